@@ -1,5 +1,5 @@
-//! One agent as a whole: the data plane's cores, and one thread beside them for
-//! everything that is not a request.
+//! Starts and stops an agent. An agent has one thread per core for serving requests, and one
+//! control thread that does all other work so that requests are not delayed by it.
 
 use std::{
     io,
@@ -47,55 +47,56 @@ use crate::{
     telemetry::{outputs, outputs::Outputs, setup::Telemetry},
 };
 
-/// An agent's settings at its start.
+/// The settings that an agent starts with.
 #[derive(Debug)]
 pub struct Settings {
-    /// Its name; `None`: the one in the state directory, or a new one.
+    /// The agent's name. If `None`, the name saved in the state directory is used, or a new one is
+    /// generated.
     pub id: Option<AgentId>,
-    /// Its POP.
+    /// The POP that the agent runs in.
     pub pop: PopId,
-    /// Threads that serve requests, 1 and up.
+    /// The number of threads that serve requests, at least 1.
     pub cores: usize,
-    /// Source of its configuration and decisions.
+    /// The source of the agent's configuration and decisions.
     pub source: Source,
-    /// Its state directory; `None`: nothing is kept.
+    /// The directory in which the agent saves its state. If `None`, nothing is saved.
     pub state_dir: Option<PathBuf>,
-    /// The host file.
+    /// The host file, which holds this machine's listeners and limits.
     pub host: HostFile,
 }
 
 /// Where an agent's configuration and decisions come from.
 #[derive(Debug)]
 pub enum Source {
-    /// The control plane, at the first of these that answers.
+    /// A control plane. The agent uses the first address in the list that responds.
     ControlPlane(Vec<ControlPlane>),
-    /// This fleet file, with local breakers only.
+    /// A local fleet file. The agent runs without a control plane and uses only its local breakers.
     File(PathBuf),
 }
 
 /// Why an agent cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The fleet file.
+    /// The configuration is invalid or missing.
     #[error("{0}")]
     Config(String),
-    /// The state directory.
+    /// The state directory cannot be created or written.
     #[error("--state-dir {path} cannot be created or written: {error}", path = path.display())]
     StateDir {
-        /// The path as given.
+        /// The path given with `--state-dir`.
         path: PathBuf,
-        /// The system's error.
+        /// The error from the operating system.
         error: io::Error,
     },
-    /// Sockets or threads.
-    #[error("cannot run: {0}")]
+    /// A socket or thread could not be set up.
+    #[error("cannot start the agent: {0}")]
     System(#[from] io::Error),
 }
 
 /// A running agent. Dropping it stops it.
 #[derive(Debug)]
 pub struct Agent {
-    /// Its name.
+    /// The agent's name.
     pub id: AgentId,
     /// The first listener's address.
     pub listen: SocketAddr,
@@ -109,28 +110,33 @@ pub struct Agent {
     ended: oneshot::Receiver<End>,
 }
 
-/// How an agent ended.
+/// The reason why an agent stopped running.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum End {
-    /// By [`Agent::stop`].
+    /// The agent was stopped by [`Agent::stop`].
     Stopped,
-    /// Another agent took over its sockets.
+    /// A new agent process took over the listening sockets.
     Succeeded,
-    /// By an error.
+    /// The agent stopped because of an error.
     Failed,
 }
 
 impl Agent {
-    /// Starts one; it serves when this returns.
+    /// Starts an agent. The agent is serving requests when this function returns.
     ///
-    /// # Errors If a setting is invalid.
+    /// # Errors
+    ///
+    /// Returns an error if a setting is invalid.
     pub fn start(settings: Settings, sockets: Sockets) -> Result<Self, StartError> {
         Self::start_with(settings, sockets, None)
     }
 
-    /// [`Self::start`], with a collector that gets what `/metrics` has.
+    /// Like [`Self::start`], but also exports the metrics of `/metrics` to an OpenTelemetry
+    /// `collector`.
     ///
-    /// # Errors If a setting is invalid.
+    /// # Errors
+    ///
+    /// Returns an error if a setting is invalid.
     pub fn start_with(
         settings: Settings,
         sockets: Sockets,
@@ -154,7 +160,7 @@ impl Agent {
         let handover = sockets.handover;
         let takes_over = handover.as_ref().is_some_and(|h| h.predecessor.is_some());
         if takes_over && !control.is_ready() {
-            let why = "cannot take over from another agent: there is no configuration yet";
+            let why = "cannot take over from the running agent: this agent has no configuration yet";
             return Err(StartError::Config(why.to_owned()));
         }
         let copies = handover
@@ -211,17 +217,17 @@ impl Agent {
                     .enable_all()
                     .build_local(local)
                 {
-                    // The receiver may be gone.
+                    // The `Agent` may already have been dropped, so a failed send is ignored.
                     Ok(runtime) => drop(ended_tx.send(runtime.block_on(beside.run(server)))),
-                    Err(error) => tracing::error!(%error, "the control thread cannot run"),
+                    Err(error) => tracing::error!(%error, "cannot start the control thread"),
                 }
             })?;
         Ok(agent)
     }
 
-    /// Reads the host file and its certificates again (SIGHUP), and without a
-    /// control plane the fleet file; backends' TLS files and names; opens the access
-    /// log anew.
+    /// Handles SIGHUP. Reloads the host file and its certificates, the TLS files of backends and,
+    /// when running without a control plane, the fleet file. Also resolves DNS names again and
+    /// reopens the access log.
     pub fn reload(&self) {
         self.reload.fleet.notify_one();
         self.reload.host.notify_one();
@@ -229,20 +235,21 @@ impl Agent {
         self.telemetry.reopen();
     }
 
-    /// Drains, says goodbye, and returns when all is done.
+    /// Drains connections, notifies the control plane, and returns when the agent has stopped.
     pub async fn stop(self) {
         self.stop.send_replace(true);
-        // A control thread that panicked has ended, too.
+        // An error means that the control thread panicked, in which case it has also stopped.
         let _ = self.ended.await;
     }
 
-    /// Waits until it ends without [`Self::stop`].
+    /// Waits until the agent stops for a reason other than [`Self::stop`].
     pub async fn ended(&mut self) -> End {
         (&mut self.ended).await.unwrap_or(End::Failed)
     }
 }
 
-/// Number of clients' connections that this host has descriptors for. Logs the agent's limits.
+/// Returns how many client connections the file descriptor limit allows, and logs the agent's
+/// connection and memory limits.
 fn capacity(host: &HostFile, cores: usize, listeners: usize) -> usize {
     let descriptors = program::raise_open_files();
     let connections = capacity::connections(descriptors, cores, listeners);
@@ -250,8 +257,8 @@ fn capacity(host: &HostFile, cores: usize, listeners: usize) -> usize {
     let allowed = host.limits.max_connections as usize;
     if connections < allowed {
         let text = format!(
-            "{connections} clients can be connected, not the {allowed} of limits.max_connections, \
-             as this process may open so many files only (ulimit -Hn, LimitNOFILE)"
+            "the open file limit allows only {connections} client connections, although \
+             limits.max_connections is {allowed}; raise it with ulimit -Hn or LimitNOFILE"
         );
         match allowed == HostLimits::default().max_connections as usize {
             true => tracing::info!("{text}"),
@@ -260,13 +267,13 @@ fn capacity(host: &HostFile, cores: usize, listeners: usize) -> usize {
     }
     let memory = Memory::of(&host, connections);
     tracing::info!(
-        "memory if all clients do their worst, as limits.max_connections of --host-config \
-         allows: {memory}"
+        "worst-case memory use at the connection limit (limits.max_connections in \
+         --host-config): {memory}"
     );
     connections
 }
 
-/// Wakes the tasks that read files again.
+/// Notifications that wake the tasks that reload files.
 #[derive(Debug, Clone, Default)]
 struct Reload {
     fleet: Arc<Notify>,
@@ -282,7 +289,7 @@ enum ConfigFeed {
 }
 
 impl ConfigFeed {
-    /// This agent's certificate, if it has joined a fleet.
+    /// Returns this agent's TLS credentials, if it has joined a fleet.
     fn credentials(&self) -> Option<Arc<Credentials>> {
         match self {
             Self::Stream(planes) => planes.iter().find_map(ControlPlane::credentials).cloned(),
@@ -302,7 +309,8 @@ fn prepare(
             let (text, file) = local_file::read_file(&path).map_err(StartError::Config)?;
             let installed = control.install_file(ConfigSource::File, 0, file, now);
             installed.map_err(StartError::Config)?;
-            // The file is this host's own, so what it names must be here.
+            // A local fleet file is written for this host, so a missing file that it refers to is a
+            // startup error.
             if let Some(problem) = control.problems().first() {
                 return Err(StartError::Config(format!("{}: {problem}", path.display())));
             }
@@ -310,12 +318,13 @@ fn prepare(
         }
         Source::ControlPlane(addresses) => {
             if addresses.is_empty() {
-                return Err(StartError::Config("no control plane is named".to_owned()));
+                return Err(StartError::Config("no control plane address was given".to_owned()));
             }
             match state_dir {
                 Some(dir) => persist::restore(control, dir),
                 None => tracing::info!(
-                    "without --state-dir: after a restart, this agent waits for the control plane"
+                    "--state-dir is not set: after a restart, this agent cannot serve requests \
+                     until it reaches the control plane"
                 ),
             }
             Ok(ConfigFeed::Stream(addresses))
@@ -323,7 +332,7 @@ fn prepare(
     }
 }
 
-/// The control thread's parts.
+/// The state and resources that the control thread owns.
 struct ControlParts {
     control: Shared,
     link: ConfigFeed,
@@ -341,8 +350,9 @@ struct ControlParts {
 }
 
 impl ControlParts {
-    /// Until stopped or succeeded, and then until the last request, report and
-    /// goodbye.
+    /// Runs the control thread's tasks until the agent is stopped or replaced by a new process.
+    /// Then waits for the remaining requests, the final report and the disconnect from the control
+    /// plane.
     async fn run(self, server: Server) -> End {
         let control = self.control;
         let (finish, finishing) = watch::channel(false);
@@ -359,7 +369,7 @@ impl ControlParts {
             Some((handover, copies)) => handover.wait(copies).await,
             None => None,
         };
-        // Tasks that stop when a successor takes over.
+        // The tasks in `alone` stop as soon as a new agent process takes over.
         let (leave, leaving) = watch::channel(false);
         let mut alone = JoinSet::new();
         let host = HostInForce {
@@ -418,17 +428,18 @@ impl ControlParts {
         let mut stopping = self.stopping;
         let leaving = async {
             stopped(&mut stopping).await;
-            // Load balancers must notice first that this agent is not ready.
+            // Keep serving for `drain_delay`, so that load balancers can notice that this agent is
+            // not ready.
             let delay = limits.load().limits.drain_delay;
-            tracing::info!(?delay, "not ready any more");
+            tracing::info!(?delay, "shutting down: reporting not ready to load balancers");
             sleep(delay).await;
         };
         let successor = tokio::select! {
             () = leaving => None,
             successor = next(waiting.as_ref()) => Some(successor),
         };
-        // Close copies of sockets first: connections that wait in the queue of the last one
-        // would be reset.
+        // Close the duplicated listening sockets before draining. Otherwise they would be the last
+        // to close, and connections waiting in their accept queues would be reset.
         drop(waiting);
         let end = match successor {
             None => End::Stopped,
@@ -451,7 +462,7 @@ impl ControlParts {
     }
 }
 
-/// The successor, if one is awaited.
+/// Waits for a new agent process to take over. Never completes if handover is not enabled.
 async fn next(waiting: Option<&Waiting>) -> Successor {
     match waiting {
         Some(waiting) => waiting.successor().await,

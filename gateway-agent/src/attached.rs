@@ -1,4 +1,5 @@
-//! What the proxy keeps with the fleet client's backends, configurations and control side.
+//! Proxy-specific state that is attached to the backends, configuration snapshots and control state
+//! of `fleet-client`, which itself knows nothing about proxying.
 
 use std::sync::{
     Arc,
@@ -18,14 +19,14 @@ use crate::{
     telemetry::setup::Telemetry,
 };
 
-/// How connections to one backend are made.
+/// The settings for opening connections to one backend.
 #[derive(Debug, Default)]
 pub(crate) struct Dialing {
-    /// `None`: no endpoint is an https one.
+    /// The TLS settings, or `None` if no endpoint of the backend uses HTTPS.
     pub(crate) tls: ArcSwapOption<Tls>,
-    /// They keep the case of fields' names.
+    /// Whether connections to the backend preserve the case of header names.
     pub(crate) keeps_case: AtomicBool,
-    /// To each endpoint, all cores together.
+    /// The maximum number of connections to each endpoint, across all cores.
     pub(crate) max_connections: AtomicU32,
 }
 
@@ -35,10 +36,10 @@ impl Dialing {
     }
 }
 
-/// What all cores share, and the admin port shows.
+/// State that all cores share and that the admin port reports.
 #[derive(Debug)]
 pub(crate) struct Serving {
-    /// Clients' connections.
+    /// The count of open client connections, used to enforce the connection limit.
     pub(crate) places: ConnectionLimit,
     /// The access log and tracing.
     pub(crate) telemetry: Telemetry,
@@ -59,7 +60,8 @@ impl External {
     }
 }
 
-/// Reads the files that a configuration names, so that requests need not.
+/// The proxy's extension of `fleet-client`. It reads the files that a configuration refers to when
+/// that configuration is applied, so that requests never have to.
 #[derive(Debug)]
 pub(crate) struct Proxy;
 
@@ -82,7 +84,7 @@ impl Extension for Proxy {
             let tls =
                 settings.map(|settings| Arc::new(Tls::load_after(before.as_deref(), &settings)));
             if let Some(why) = tls.as_ref().and_then(|tls| tls.error()) {
-                tracing::warn!("no TLS connection can be made to {}: {why}", shared.name);
+                tracing::warn!("cannot make TLS connections to {}: {why}", shared.name);
             }
             dialing.tls.store(tls);
         }
@@ -99,7 +101,7 @@ impl Extension for Proxy {
                 .fleet()
                 .backend(&backend.name)
                 .and_then(|settings| settings.srv.as_deref());
-            // Its files may be read again meanwhile.
+            // Use `rcu`, because another task may reload the backend's TLS files at the same time.
             Dialing::of(&backend.shared).tls.rcu(|tls| {
                 let changed = tls.as_ref()?.for_srv(srv);
                 changed.map(Arc::new).or_else(|| tls.clone())

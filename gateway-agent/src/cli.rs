@@ -1,4 +1,4 @@
-//! The command line, checked whole before anything starts.
+//! Defines the agent's command line, which is validated completely before anything starts.
 
 use std::{
     fs,
@@ -21,58 +21,58 @@ use crate::{
     config::host::{Host, HostFile},
 };
 
-/// What `--help` says last.
+/// The text at the end of `--help`.
 const AFTER_HELP: &str = "\
 Signals:
-  SIGTERM, SIGINT  Take no more connections, finish requests in flight (30 s at most,
-                   or what limits.drain_timeout of --host-config says), say goodbye to the
-                   control plane and exit. A second one exits at once.
-  SIGHUP           Read --host-config, its certificates, --config and the TLS files of
-                   backends again, resolve names again, and open the access log anew.
+  SIGTERM, SIGINT  Stop accepting connections, finish requests in flight (for up to 30 s,
+                   or limits.drain_timeout in --host-config), notify the control plane
+                   and exit. A second signal exits immediately.
+  SIGHUP           Reload --host-config, its certificates, --config and the TLS files of
+                   backends, resolve DNS names again, and reopen the access log.
 
 Exit codes:
-  0  Stopped when told.
-  1  Stopped otherwise: by itself, or at once by a second signal; or could not start for
-     a reason that may pass, such as a port in use. The log says why.
-  2  Cannot start as told. Standard error says why; starting again will not help.
+  0  Shut down on request.
+  1  Stopped unexpectedly or by a second signal, or could not start for a reason that
+     may be temporary, such as a port in use. See the log.
+  2  Invalid arguments or configuration. See standard error; restarting will not help.
 
-When in doubt:
-  curl http://127.0.0.1:9901/state   What this agent does with each backend, and why.
-  curl http://127.0.0.1:9901/readyz  Whether it has a configuration, and if not, why.";
+Troubleshooting:
+  curl http://127.0.0.1:9901/state   Show how this agent treats each backend, and why.
+  curl http://127.0.0.1:9901/readyz  Show whether it has a configuration, or why not.";
 
-/// In place of a POP that a token or a certificate names.
+/// The placeholder default for `--pop`, meaning that the POP comes from the join token or the
+/// certificate.
 const OF_TOKEN: &str = "of-token";
 
-const NO_POP: &str = "--pop NAME is missing: the POP that this agent is in, as the fleet file names \
-                      it";
+const NO_POP: &str = "--pop NAME is required: give the name of this agent's POP as it appears in the fleet file";
 
-/// The default listener.
+/// The address to listen on if neither `--listen` nor the host file gives one.
 const LISTEN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 8080);
 
-/// More threads than this are taken for a typing error.
+/// The largest value accepted for `--cores`. A larger one is assumed to be a typo.
 const MAX_CORES: usize = 1024;
 
-/// A gateway that obeys the fleet's decisions.
+/// Rampmeter's reverse proxy, with fleet-wide circuit breaking, backpressure and failover.
 ///
-/// With a control plane on this machine or a trusted network:
+/// Connect to a control plane on this machine or a trusted network:
 ///   gateway-agent --control-plane http://127.0.0.1:7700 --pop fra1 --state-dir /var/lib/rampmeter
-/// At a new POP, with the token that `rampctl join create` prints:
+/// Join from a new POP, with the token that `rampctl join create` prints:
 ///   gateway-agent --join TOKEN@cp.example.com:7700 --state-dir /var/lib/rampmeter
-/// Alone, with local breakers only:
+/// Run without a control plane, using only local breakers:
 ///   gateway-agent --config fleet.yaml --pop fra1
 #[derive(Debug, Parser)]
 #[command(name = "gateway-agent", version, verbatim_doc_comment, after_help = AFTER_HELP)]
 #[command(group(ArgGroup::new("source").required(true).multiple(true).args(["control_plane", "join", "config"])))]
 pub struct Cli {
-    /// Control planes, `http://HOST:PORT`, separated by commas: the first that
-    /// answers is used. `https://HOST:PORT` where this agent has joined.
+    /// Control plane URLs (`http://HOST:PORT`), separated by commas. The first one that responds is
+    /// used. Use `https://HOST:PORT` if this agent has joined the fleet with --join.
     #[arg(long, env = "RAMPMETER_CONTROL_PLANE", value_name = "URL[,URL…]", value_delimiter = ',',
           value_parser = ControlPlane::new)]
     pub control_plane: Vec<ControlPlane>,
 
-    /// Join a fleet over TLS: TOKEN@HOST:PORT[,HOST:PORT…] as `rampctl join create` prints
-    /// it, or a file that has it. The certificate is kept and renewed, so the same command
-    /// starts the agent again, also after the token has expired.
+    /// Join a fleet over TLS. Give TOKEN@HOST:PORT[,HOST:PORT…] as printed by
+    /// `rampctl join create`, or a file that contains it. The agent saves and renews its
+    /// certificate, so the same command still starts it after the token has expired.
     #[arg(
         long,
         env = "RAMPMETER_JOIN",
@@ -81,17 +81,18 @@ pub struct Cli {
     )]
     pub join: Option<String>,
 
-    /// Folder with this agent's certificate: ca.pem, cert.pem and key.pem, or ca.crt, tls.crt and
-    /// tls.key. Without it, pki in the state directory.
+    /// Directory with this agent's certificate files: ca.pem, cert.pem and key.pem, or ca.crt,
+    /// tls.crt and tls.key. Defaults to pki in the state directory.
     #[arg(long, env = "RAMPMETER_AGENT_PKI", value_name = "DIR")]
     pub pki: Option<PathBuf>,
 
-    /// Fleet file to run by alone, without a control plane. Read again when it
-    /// changes and on SIGHUP.
+    /// Run without a control plane, using this fleet file. The file is reloaded when it changes and
+    /// on SIGHUP.
     #[arg(long, env = "RAMPMETER_CONFIG", value_name = "FILE")]
     pub config: Option<PathBuf>,
 
-    /// The POP this agent is in, as the fleet file names it. With --join, the token's.
+    /// Name of this agent's POP, as it appears in the fleet file. With --join, defaults to the POP
+    /// in the token.
     #[arg(
         long,
         env = "RAMPMETER_POP",
@@ -102,24 +103,23 @@ pub struct Cli {
     )]
     pub pop: PopId,
 
-    /// This agent's name, unique in the fleet. Without it, the one kept in the
-    /// state directory, or a new one.
+    /// Name of this agent, which must be unique in the fleet. Defaults to the name saved in the
+    /// state directory, or a generated one.
     #[arg(long, env = "RAMPMETER_ID", value_name = "NAME", value_parser = agent)]
     pub id: Option<AgentId>,
 
-    /// Where to serve requests, IP:PORT; port 0 takes a free one. Without it, the
-    /// listeners of --host-config, and without those 0.0.0.0:8080.
+    /// Address to serve requests on, as IP:PORT. Port 0 picks a free port. Defaults to the
+    /// listeners in --host-config, or to 0.0.0.0:8080 if there are none.
     #[arg(long, value_parser = address, env = "RAMPMETER_LISTEN", value_name = "ADDR")]
     pub listen: Option<SocketAddr>,
 
-    /// File about this host: listeners with TLS and PROXY protocol, limits, trusted
-    /// proxies. Read again, with its certificates, when it changes and on SIGHUP.
+    /// Host file with this machine's settings: listeners (with TLS and PROXY protocol), limits and
+    /// trusted proxies. The file and its certificates are reloaded when they change and on SIGHUP.
     #[arg(long, env = "RAMPMETER_HOST_CONFIG", value_name = "FILE")]
     pub host_config: Option<PathBuf>,
 
-    /// Where to serve /metrics, /healthz, /readyz and /state, IP:PORT; port 0
-    /// takes a free one. It shows everything to everybody, so keep it on loopback or a
-    /// network of your own.
+    /// Address to serve /metrics, /healthz, /readyz and /state on, as IP:PORT. Port 0 picks a free
+    /// port. There is no authentication by default, so use a loopback address or a private network.
     #[arg(
         long,
         value_parser = address,
@@ -129,34 +129,34 @@ pub struct Cli {
     )]
     pub admin: SocketAddr,
 
-    /// Show the admin port to other machines over TLS only, and for a token or a certificate; health
-    /// and readiness stay open. Needs a certificate: see --join.
+    /// Require TLS, and a token or client certificate, for admin requests from other machines.
+    /// /healthz and /readyz stay open. The agent needs a certificate: see --join.
     #[arg(long, env = "RAMPMETER_ADMIN_LOGIN")]
     pub admin_login: bool,
 
-    /// OpenTelemetry collector that gets the metrics every 30 s, OTLP over gRPC:
+    /// Export metrics to this OpenTelemetry collector every 30 s, using OTLP over gRPC:
     /// http://HOST:PORT.
     #[arg(long, env = "RAMPMETER_OTLP_METRICS", value_name = "URL")]
     pub otlp_metrics: Option<Collector>,
 
-    /// Where to keep the agent's name, the last good configuration and the last
-    /// decisions, so that it can start while the control plane is away. Without
-    /// it nothing is kept.
+    /// Directory in which to save the agent's name, the last valid configuration and the latest
+    /// decisions, so that the agent can start while the control plane is unreachable. By default,
+    /// nothing is saved.
     #[arg(long, env = "RAMPMETER_STATE_DIR", value_name = "DIR")]
     pub state_dir: Option<PathBuf>,
 
-    /// Unix socket through which a new agent takes over from the one that runs: it
-    /// gets the listening sockets, and once it serves, the old one drains and exits.
-    /// No connection is refused meanwhile. With --control-plane it needs --state-dir.
+    /// Unix socket for restarts without refused connections. A new agent receives the listening
+    /// sockets from the running one, which drains and exits once the new agent is serving. With
+    /// --control-plane, this requires --state-dir.
     #[arg(long, env = "RAMPMETER_HANDOVER", value_name = "PATH")]
     pub handover: Option<PathBuf>,
 
-    /// Threads that serve requests, 1 to 1024; without it, one for each core.
+    /// Number of threads that serve requests, from 1 to 1024. Defaults to one per CPU core.
     #[arg(long, visible_alias = "workers", env = "RAMPMETER_CORES", value_name = "N", value_parser = cores)]
     pub cores: Option<usize>,
 
-    /// What to log, to standard error: error, warn, info, debug, trace, or by
-    /// module, such as `warn,gateway_agent=debug`.
+    /// Log level: error, warn, info, debug or trace. Levels can be set per module, as in
+    /// `warn,gateway_agent=debug`. Logs go to standard error.
     #[arg(
         long,
         env = "RAMPMETER_LOG",
@@ -171,31 +171,32 @@ struct Newer {
     #[command(flatten)]
     log_format: program::log::LogFormat,
 
-    /// As --admin-login, and for this machine, too: plain text gets only health checks. Needed
-    /// behind any proxy or sidecar.
+    /// Like --admin-login, but also for requests from this machine: without TLS, only /healthz and
+    /// /readyz are served. Use this behind any proxy or sidecar.
     #[arg(long, env = "RAMPMETER_ADMIN_REQUIRE_TLS")]
     admin_require_tls: bool,
 
-    /// Let everybody read /metrics, in spite of --admin-require-tls and --admin-login.
+    /// Allow anyone to read /metrics, even with --admin-require-tls or --admin-login.
     #[arg(long, env = "RAMPMETER_PUBLIC_METRICS")]
     public_metrics: bool,
 }
 
-/// The whole command line: [`Cli`], which is released and gains no field, and the newer flags.
+/// The complete command line. [`Cli`] is a released public type that cannot gain fields, so newer
+/// flags are stored separately.
 #[derive(Debug)]
 pub struct Flags {
-    /// Those of the first releases.
+    /// The flags that have existed since the first releases.
     pub cli: Cli,
     newer: Newer,
 }
 
 impl Flags {
-    /// Whether the log is JSON.
+    /// Returns whether logs are written as JSON.
     pub fn logs_json(&self) -> bool {
         self.newer.log_format.is_json()
     }
 
-    /// As [`Cli::read`].
+    /// Parses the command line like [`Cli::read`], including the newer flags.
     pub fn read() -> Self {
         let matches = program::arguments(Newer::augment_args(Cli::command()));
         Self {
@@ -204,18 +205,21 @@ impl Flags {
         }
     }
 
-    /// As [`Cli::settings`].
+    /// Converts the flags into agent settings, like [`Cli::settings`].
     ///
-    /// # Errors If a flag or the host file is invalid, in sentences.
+    /// # Errors
+    ///
+    /// Returns a message for the user if a flag or the host file is invalid.
     pub fn settings(self) -> Result<Settings, String> {
         self.cli.settings_with(&self.newer)
     }
 }
 
 impl Cli {
-    /// Reads the command line and the environment, or ends the process with what is wrong.
-    /// Of --control-plane and --config, the one that is typed counts: the other may be set
-    /// for another program of this host.
+    /// Parses the command line and the environment, or prints an error and exits.
+    ///
+    /// If only one of `--control-plane` and `--config` is given on the command line, the other's
+    /// environment variable is ignored, because it may be meant for another program on this host.
     pub fn read() -> Self {
         Self::of(&program::arguments(Self::command()))
     }
@@ -234,9 +238,11 @@ impl Cli {
         cli
     }
 
-    /// Turns the command line into settings.
+    /// Converts the command line into agent settings.
     ///
-    /// # Errors If the host file is invalid, in sentences.
+    /// # Errors
+    ///
+    /// Returns a message for the user if the host file is invalid.
     pub fn settings(self) -> Result<Settings, String> {
         self.settings_with(&Newer::default())
     }
@@ -245,13 +251,13 @@ impl Cli {
         let all = || thread::available_parallelism().map_or(1, usize::from);
         self.join(newer)?;
         if self.config.is_some() && !self.control_plane.is_empty() {
-            let why = "--control-plane (RAMPMETER_CONTROL_PLANE) and --config \
-                       (RAMPMETER_CONFIG) exclude each other: leave one out";
+            let why = "--control-plane (RAMPMETER_CONTROL_PLANE) and --config (RAMPMETER_CONFIG) \
+                 cannot be used together: remove one of them";
             return Err(why.to_owned());
         }
         if self.handover.is_some() && self.config.is_none() && self.state_dir.is_none() {
-            let why = "--handover needs --state-dir: a successor must have a configuration \
-                       before it takes connections";
+            let why = "--handover needs --state-dir: the new agent must have a configuration before it \
+                 takes over connections";
             return Err(why.to_owned());
         }
         let host = HostFile::open(self.host_config)?;
@@ -270,7 +276,8 @@ impl Cli {
 }
 
 impl Cli {
-    /// Finds the control planes and the POP of a token, and the certificate for both.
+    /// Applies `--join` and `--pki`: takes the control plane addresses and the POP from the join
+    /// token, and loads the agent's credentials.
     fn join(&mut self, newer: &Newer) -> Result<(), String> {
         let kept = self.state_dir.as_ref().map(|dir| dir.join("pki"));
         let dir = self.pki.clone().or(kept);
@@ -278,7 +285,8 @@ impl Cli {
         if let Some(join) = &self.join {
             let planes;
             (token, planes) = read_join(join.trim(), dir.as_deref())?;
-            // They are where the token is valid.
+            // Addresses given with the token override `--control-plane`, because the token is valid
+            // at those addresses.
             if !planes.is_empty() {
                 self.control_plane = planes;
             }
@@ -287,7 +295,7 @@ impl Cli {
         if !self.control_plane.iter().any(ControlPlane::is_tls) {
             return match () {
                 () if token.is_some() => {
-                    Err("--join: the control plane is missing: TOKEN@HOST:PORT".to_owned())
+                    Err("--join: the control plane address is missing; use TOKEN@HOST:PORT".to_owned())
                 }
                 () if newer.admin_require_tls => {
                     Err("--admin-require-tls needs a certificate: see --join".to_owned())
@@ -300,7 +308,7 @@ impl Cli {
             };
         }
         let Some(dir) = dir else {
-            let why = "https:// control planes need --state-dir, where the certificate is kept";
+            let why = "https:// control planes need --state-dir, where the agent stores its certificate";
             return Err(why.to_owned());
         };
         let mut credentials = Credentials::open(&dir, token.as_deref(), self.admin_login)?;
@@ -312,7 +320,8 @@ impl Cli {
             None if is_unplaced => return Err(NO_POP.to_owned()),
             Some(pop) if self.pop != pop => {
                 return Err(format!(
-                    "--pop {}: this agent's token or certificate is for {pop}; leave --pop out",
+                    "--pop {}: this agent's token or certificate is for the POP {pop}; remove \
+                     --pop",
                     self.pop
                 ));
             }
@@ -326,8 +335,8 @@ impl Cli {
     }
 }
 
-/// Reads `TOKEN@HOST:PORT,HOST:PORT`, or a file that has it. An agent that has joined starts
-/// without the file, too.
+/// Parses the value of `--join`, which is `TOKEN@HOST:PORT,HOST:PORT` or the path of a file that
+/// contains it. An agent that has already joined can start even if the file is missing.
 fn read_join(
     given: &str,
     dir: Option<&Path>,
@@ -341,20 +350,21 @@ fn read_join(
             (Ok(text), _) => text,
             (Err(error), Some(host)) => {
                 tracing::warn!(
-                    "cannot read the --join file: {error}; this agent has joined already and goes \
-                     on without it"
+                    "cannot read the --join file: {error}; continuing without it, because this \
+                     agent has already joined"
                 );
                 return Ok((None, planes(&host)?));
             }
-            // What was given may be a misspelt secret.
+            // Do not echo the value, because it may be a mistyped secret token.
             (Err(error), None) => {
                 return Err(format!(
-                    "--join is neither a token, which begins with rmj1., nor a file: {error}"
+                    "--join is neither a token (tokens begin with rmj1.) nor a readable file: \
+                     {error}"
                 ));
             }
         },
     };
-    // A file may have the whole command.
+    // The file may contain a whole command line, so search it for the token.
     let mut words = text.split_whitespace();
     let token = words.find(|word| word.starts_with(JoinToken::KIND));
     let token = token.unwrap_or(text.trim());
@@ -369,16 +379,20 @@ fn planes(hosts: &str) -> Result<Vec<ControlPlane>, String> {
     planes.map_err(|error| format!("--join: {error}"))
 }
 
-/// The listeners: `--listen`, the host file's, or the default.
+/// Returns the addresses to listen on: `--listen`, the host file's listeners, or the default
+/// address.
 ///
-/// # Errors If both are given.
+/// # Errors
+///
+/// Returns an error if both `--listen` and the host file specify listeners.
 pub fn addresses(listen: Option<SocketAddr>, host: &Host) -> Result<Vec<SocketAddr>, String> {
     let listeners: Vec<_> = host.addresses().collect();
     match (listen, listeners.is_empty()) {
         (None, false) => Ok(listeners),
         (listen, true) => Ok(vec![listen.unwrap_or(LISTEN)]),
         (Some(listen), false) => Err(format!(
-            "--listen {listen} and the listeners of --host-config exclude each other: leave one out"
+            "--listen {listen} and the listeners in --host-config cannot be used together: \
+             remove one of them"
         )),
     }
 }
@@ -393,13 +407,13 @@ fn agent(name: &str) -> Result<AgentId, String> {
 
 fn address(text: &str) -> Result<SocketAddr, String> {
     let parsed = text.parse();
-    parsed.map_err(|_| "allowed is IP:PORT, for example 0.0.0.0:8080 or [::1]:8080".to_owned())
+    parsed.map_err(|_| "expected IP:PORT, for example 0.0.0.0:8080 or [::1]:8080".to_owned())
 }
 
 fn cores(text: &str) -> Result<usize, String> {
     let number = text.parse().ok();
     let fits = number.filter(|number| (1..=MAX_CORES).contains(number));
-    fits.ok_or_else(|| format!("allowed is 1 to {MAX_CORES}"))
+    fits.ok_or_else(|| format!("expected a number from 1 to {MAX_CORES}"))
 }
 
 #[cfg(test)]

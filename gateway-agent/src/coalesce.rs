@@ -1,16 +1,17 @@
-//! Joins short writes. hyper passes header and body as separate slices; copying less than a
-//! page is cheaper than a vectored write.
+//! Combines short vectored writes into a single buffer. hyper passes the headers and the body as
+//! separate slices, and copying less than a page is cheaper than a vectored write.
 
 use std::{cell::RefCell, io::IoSlice};
 
-/// Most bytes that are copied.
+/// The largest total size, in bytes, of slices that are copied into one buffer.
 const SHORT: usize = 2048;
 
 thread_local! {
     static SPACE: RefCell<[u8; SHORT]> = const { RefCell::new([0; SHORT]) };
 }
 
-/// Writes slices that are short together as one, and others as they are.
+/// Writes `slices` as one buffer through `whole` if their total size is small, and otherwise
+/// unchanged through `each`.
 pub(crate) fn write<W, T>(
     to: W,
     slices: &[IoSlice<'_>],
@@ -37,7 +38,7 @@ pub(crate) fn write<W, T>(
 mod tests {
     use super::*;
 
-    /// The written bytes, and the number of slices.
+    /// Returns the bytes written and the number of slices that they were written in.
     fn written(parts: &[&[u8]]) -> (Vec<u8>, usize) {
         let slices: Vec<_> = parts.iter().map(|part| IoSlice::new(part)).collect();
         let whole = |(), bytes: &[u8]| (bytes.to_vec(), 1);

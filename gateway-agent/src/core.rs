@@ -1,6 +1,6 @@
-//! One core's view of the configuration: its routes, and each backend's endpoints with this
-//! core's connections. Built when the configuration changes; a request keeps the table it
-//! started with.
+//! One core's view of the configuration: the routes, and each backend's endpoints with this core's
+//! connections. The table is rebuilt when the configuration changes, and a request keeps using the
+//! table that it started with.
 
 use std::{
     cell::{Cell, RefCell, RefMut},
@@ -48,95 +48,99 @@ use crate::{
     telemetry::setup::{CoreTelemetry, Telemetry},
 };
 
-/// State shared by all cores besides that table.
+/// The state that all cores share, other than the fleet configuration.
 #[derive(Debug, Clone, Default)]
 pub struct Edge {
-    /// The host in force.
+    /// The active host settings.
     pub host: SharedHost,
-    /// The agent's name, for `Via`.
+    /// The agent's name, used in the `Via` header.
     pub agent: Option<AgentId>,
-    /// Limit on clients' connections.
+    /// The count of open client connections, used to enforce the connection limit.
     pub(crate) places: ConnectionLimit,
     /// The access log and tracing.
     pub(crate) telemetry: Telemetry,
     /// Wakes the task that refreshes DNS names and TLS files.
     pub(crate) renew: Arc<Notify>,
-    /// Client connections that the descriptors allow; `None`: no limit.
+    /// The number of client connections that the file descriptor limit allows, or `None` for no
+    /// limit.
     pub connections: Option<usize>,
 }
 
-/// One core's data plane.
+/// The state that one core uses to serve requests.
 #[derive(Debug)]
 pub(crate) struct Core {
     pub(crate) gate: CoreGate,
     pub(crate) edge: Edge,
     pub(crate) drain: Rc<Drain>,
-    /// The last moment of a drain, in which requests that are still unsent get their answer.
+    /// Signals the final moment of a drain, when requests that have not been forwarded yet get an
+    /// error response.
     pub(crate) drain_end: Drain,
     pub(crate) via: Via,
     pub(crate) telemetry: CoreTelemetry,
     pub(crate) connections: Rc<Connections>,
-    /// Running now.
+    /// The number of requests in progress on this core.
     requests: Rc<Cell<u32>>,
     table: RefCell<Rc<Table>>,
     started: Instant,
-    /// Picks endpoints.
+    /// The random number generator used for picking endpoints.
     pub(crate) dice: Dice,
-    /// Concurrent cache misses.
+    /// The cache misses in progress, which concurrent requests for the same response can wait for.
     pub(crate) flights: Rc<Flights>,
 }
 
-/// One configuration with this core's connections.
+/// One version of the configuration, prepared for one core, with that core's connection pools.
 #[derive(Debug)]
 pub(crate) struct Table {
     snapshot: Arc<Snapshot>,
     pub(crate) router: Router<Rc<Destination>>,
     pub(crate) counting: Counting,
     upstreams: BTreeMap<BackendIndex, Upstream>,
-    /// Some backend needs field names in the client's case.
+    /// Whether any service needs header names forwarded in the client's original case.
     pub(crate) keeps_case: bool,
 }
 
-/// One backend.
+/// One core's view of a backend: its endpoints and the settings for forwarding to it.
 #[derive(Debug)]
 pub(crate) struct Upstream {
     pub(crate) name: BackendName,
-    /// `None`: `max_retries` is 0.
+    /// The service's retry settings and budget, or `None` if `max_retries` is 0.
     pub(crate) retries: Option<Rc<Retries>>,
     pub(crate) endpoints: Rc<Endpoints>,
-    /// It is asked for load reports.
+    /// Whether requests ask the backend to include a load report in its response.
     pub(crate) reports_load: bool,
-    /// HTTP/2 for all requests, not only gRPC.
+    /// Whether all requests to the backend use HTTP/2, not only gRPC calls.
     pub(crate) http2: bool,
-    /// Its host and path names.
+    /// The rules for rewriting the host and path of requests to this backend.
     pub(crate) naming: Naming,
-    /// Field names keep the client's case.
+    /// Whether header names are forwarded in the client's original case.
     pub(crate) keeps_case: bool,
     shared: Arc<Backend>,
 }
 
-/// How one core retries a service's requests; the same for all its regions.
+/// One core's retry settings and budget for a service, shared by all of the service's regions.
 #[derive(Debug)]
 pub(crate) struct Retries {
     pub(crate) settings: Retry,
-    /// The service has `retry:`. Without it, only requests that were refused, that hang or whose
-    /// connection failed are sent again, and only elsewhere.
+    /// Whether the service has a `retry:` section. Without one, a request is resent only if it was
+    /// rejected, hangs or had a connection failure, and only to a different endpoint or region.
     pub(crate) configured: bool,
-    /// There is another region.
+    /// Whether the service has more than one region.
     pub(crate) regions: bool,
     cores: usize,
-    /// Made with the first request, as many services have none.
+    /// The retry budget. It is allocated on the first request, because many services get no
+    /// requests.
     budget: RefCell<Option<Box<Budget>>>,
 }
 
 impl Retries {
-    /// Settings for the retry after `nth` others; `None`: no more.
+    /// Returns the retry settings if `retry:` allows another retry after `nth` retries, and `None`
+    /// otherwise.
     pub(crate) fn settings(&self, nth: u32) -> Option<&Retry> {
         let left = self.configured && nth < self.settings.max_retries;
         left.then_some(&self.settings)
     }
 
-    /// Whether a request may be sent elsewhere after `nth` retries.
+    /// Returns whether a request may be sent to another endpoint or region after `nth` retries.
     pub(crate) fn may_resend(&self, nth: u32) -> bool {
         nth < self.settings.max_retries
     }
@@ -145,18 +149,18 @@ impl Retries {
         RefMut::map(self.budget.borrow_mut(), Option::get_or_insert_default)
     }
 
-    /// A request came.
+    /// Counts a new request towards the retry budget.
     pub(crate) fn request(&self, second: u64) {
         self.budget().request(second);
     }
 
-    /// Takes a retry out of the budget, if one is left.
+    /// Takes one retry from the budget, and returns whether one was available.
     pub(crate) fn take(&self, second: u64) -> bool {
         let percent = self.settings.budget_percent;
         self.budget().take(second, percent, self.cores)
     }
 
-    /// It was not made.
+    /// Refunds a retry that was taken from the budget in `second` but never sent.
     pub(crate) fn give_back(&self, second: u64) {
         self.budget().give_back(second);
     }
@@ -188,7 +192,8 @@ impl Core {
         })
     }
 
-    /// The table of the configuration in force.
+    /// Returns the table for the active configuration, rebuilding it if the configuration has
+    /// changed.
     pub(crate) fn table(&self) -> Rc<Table> {
         let current = self.table.borrow().clone();
         if self.gate.is_current(&current.snapshot) {
@@ -205,7 +210,7 @@ impl Core {
         next
     }
 
-    /// This core's requests and their limit.
+    /// Returns the limiter for the number of concurrent requests on this core.
     pub(crate) fn crowd(&self, limits: &HostLimits) -> RequestLimit {
         let allowed = limits
             .max_connections
@@ -214,7 +219,8 @@ impl Core {
         RequestLimit::new(self.requests.clone(), (allowed / cores).max(LEAST_REQUESTS))
     }
 
-    /// Closes connections that have idled for too long.
+    /// Performs periodic housekeeping: refreshes the limits and closes connections that have
+    /// exceeded the idle timeout.
     pub(crate) fn sweep(&self) {
         self.telemetry.refresh();
         self.connections.refresh();
@@ -226,14 +232,15 @@ impl Core {
         }
     }
 
-    /// Whole seconds since the start.
+    /// Returns the number of whole seconds since this core started.
     pub(crate) fn second(&self) -> u64 {
         self.started.elapsed().as_secs()
     }
 }
 
 impl Table {
-    /// Builds a table; `before` is its predecessor.
+    /// Builds the table for a configuration. Connection pools and retry budgets carry over from the
+    /// previous table, `before`.
     fn new(snapshot: Arc<Snapshot>, connections: &Rc<Connections>, before: Option<&Self>) -> Self {
         let mut services = snapshot.fleet().services.values();
         Self {
@@ -245,12 +252,13 @@ impl Table {
         }
     }
 
-    /// Whether there was a configuration to make it of.
+    /// Returns whether the table was built from a configuration, as opposed to the agent having
+    /// none yet.
     pub(crate) fn is_configured(&self) -> bool {
         self.snapshot.config.is_some()
     }
 
-    /// The backend of an index that this table's router gave.
+    /// Returns the backend for an index that this table's router produced.
     pub(crate) fn upstream(&self, index: BackendIndex) -> Option<&Upstream> {
         self.upstreams.get(&index)
     }
@@ -296,7 +304,7 @@ fn upstreams(
     snapshot.backends().filter_map(upstream).collect()
 }
 
-/// How a service is retried; its budget goes on where it was.
+/// Builds a service's retry settings, carrying over its retry budget from the previous table.
 fn retries(
     service: &Service,
     name: &ServiceName,
@@ -324,12 +332,13 @@ fn retries(
 }
 
 impl Upstream {
-    /// Its number.
+    /// Returns the backend's index.
     pub(crate) fn index(&self) -> BackendIndex {
         self.shared.index
     }
 
-    /// Applies a refusal, a broken connection or a success to the choice of regions.
+    /// Records an attempt's result (a rejection, a broken connection or a success), which
+    /// influences the choice of region for later requests.
     pub(crate) fn note_answer(
         &self,
         trip: &Trip<'_>,
@@ -350,16 +359,17 @@ impl Upstream {
 
     fn note_reset(&self, core: &Core, pool: &Pool) {
         if self.endpoints.count_reset(pool) && self.shared.shared.avoid.resets(core.gate.now()) {
-            tracing::info!(backend = %self.name, "its connections keep breaking: other regions are asked first");
+            tracing::info!(backend = %self.name, "connections to the backend keep breaking; trying other regions first");
         }
     }
 
-    /// Counts a request that is retried with `permit`, which is of another backend.
+    /// Counts a request that is moved away from this backend for a retry. `permit` is the permit of
+    /// the new backend.
     pub(crate) fn count_moved(&self, core: &Core, reason: DiversionReason, permit: &mut Permit) {
         self.shared.shards[core.gate.core()].count_moved(reason, permit);
     }
 
-    /// Counts for this core.
+    /// Increments one of the backend's counters on this core.
     pub(crate) fn count(&self, core: &Core, tally: Tally) {
         self.shared.shards[core.gate.core()].recorder.count(tally);
     }

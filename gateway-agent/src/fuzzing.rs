@@ -13,8 +13,8 @@ use crate::{
     },
 };
 
-/// A header as text: the method and target on its first line, a field on each
-/// other.
+/// Fuzzes request validation and hop-by-hop header removal. The first line of the input holds the
+/// method and target, and each further line holds one header.
 pub fn request(header: &[u8]) {
     let mut lines = header.split(|byte| *byte == b'\n');
     let first = lines.next().unwrap_or_default();
@@ -40,7 +40,7 @@ pub fn request(header: &[u8]) {
         assert!(!target.path.split('/').any(|segment| segment == ".."));
         let again =
             fleet_config::paths::normalise(&target.path).expect("it was well-formed before");
-        assert_eq!(again, target.path, "normal forms are stable");
+        assert_eq!(again, target.path, "normalising a path twice must not change it");
         assert!(!target.host.bytes().any(|byte| byte.is_ascii_uppercase()));
     }
     let named: Vec<HeaderName> = parts
@@ -55,21 +55,22 @@ pub fn request(header: &[u8]) {
     for name in named.iter().map(HeaderName::as_str).chain(["connection"]) {
         assert!(
             !parts.headers.contains_key(name),
-            "{name} is for one hop only"
+            "the hop-by-hop header {name} was not removed"
         );
     }
 }
 
-/// An HTTP/1 connection's bytes: whatever comes, the same passes, however it comes.
+/// Fuzzes HTTP/1 framing. The same bytes must be accepted regardless of how the input is split into
+/// reads.
 pub fn framing(bytes: &[u8]) {
     let whole = passed(bytes, bytes.len().max(1));
     for size in [1, 7] {
-        assert_eq!(passed(bytes, size), whole, "in pieces of {size}");
+        assert_eq!(passed(bytes, size), whole, "the result differs when the input is read in chunks of {size} bytes");
     }
 }
 
-/// What passes of bytes that come in pieces of this size while every request is
-/// answered at once, and whether the rest was refused.
+/// Feeds `bytes` to the framing check in chunks of `size`, as if every request got an immediate
+/// response. Returns the accepted bytes, and whether the rest was rejected.
 fn passed(bytes: &[u8], size: usize) -> (Vec<u8>, bool) {
     let limits = HostLimits::default();
     let mut framing = Framing::new();
@@ -79,11 +80,11 @@ fn passed(bytes: &[u8], size: usize) -> (Vec<u8>, bool) {
         while !waiting.is_empty() {
             match framing.next(&waiting, u64::MAX, &limits) {
                 Next::Pass(count) => {
-                    assert!(count > 0, "it goes on");
+                    assert!(count > 0, "the parser must make progress");
                     out.extend(waiting.drain(..count));
                 }
                 Next::Replace(count, instead) => {
-                    assert!(count > 0, "it goes on");
+                    assert!(count > 0, "the parser must make progress");
                     waiting.drain(..count);
                     out.extend(instead);
                 }
@@ -95,7 +96,7 @@ fn passed(bytes: &[u8], size: usize) -> (Vec<u8>, bool) {
     (out, false)
 }
 
-/// The lines of a `Cache-Control` field.
+/// Fuzzes the `Cache-Control` parser. Each line of the input is one header value.
 pub fn directives(field: &[u8]) {
     let lines = || field.split(|byte| *byte == b'\n');
     let read = Directives::parse(lines());
@@ -104,11 +105,11 @@ pub fn directives(field: &[u8]) {
     if Directives::parse(lines().chain([&b"no-store"[..]])).no_store {
         return;
     }
-    // Only an open quotation may swallow what follows it, and not on another line.
+    // An unterminated quoted string may hide later directives, but only on its own line.
     panic!("no-store on a line of its own always applies");
 }
 
-/// A PROXY protocol header, alone.
+/// Fuzzes the PROXY protocol parser with an input that consists of just the header.
 pub fn proxy_protocol(header: &[u8]) {
     let read = proxy_protocol::parse(header);
     let _ = proxy_protocol::client_speaks_tls(header);

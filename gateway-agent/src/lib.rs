@@ -1,19 +1,21 @@
-//! The gateway agent: a reverse proxy that obeys the fleet's decisions.
+//! The gateway agent: a reverse proxy that applies the fleet's breaker, failover and backpressure
+//! decisions.
 //!
-//! The gate and the link to the control plane are in the crate `fleet-client`, cached answers in `response-cache`.
+//! Request admission and the connection to the control plane are in the `fleet-client` crate. The
+//! response cache is in `response-cache`.
 //!
-//! | folder | what |
+//! | module | purpose |
 //! |---|---|
-//! | `serve` | clients' connections |
-//! | `core` | what one core holds: its configuration, routes and connections |
-//! | `request` | one request's way, and our own answers |
-//! | `backend` | upstream connections, one exchange, its outcome |
-//! | `attached` | what the proxy keeps with the state of `fleet-client` |
+//! | `serve` | accepts and serves client connections |
+//! | `core` | per-core state: configuration, routes and connections |
+//! | `request` | handles one request, and generates the agent's own responses |
+//! | `backend` | upstream connections, forwarding, and recording outcomes |
+//! | `attached` | proxy state that is attached to the state of `fleet-client` |
 //! | `probe` | active health checks |
-//! | `config` | where configuration comes from and is kept |
-//! | `telemetry` | single requests: traces, spans, the access log |
+//! | `config` | loads and saves configuration |
+//! | `telemetry` | per-request traces, spans and the access log |
 //! | `admin` | `/metrics`, `/healthz`, `/readyz`, `/state` |
-//! | `simulation` | with that feature: the agent on a simulated network |
+//! | `simulation` | runs the agent on a simulated network (`simulation` feature only) |
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
@@ -29,7 +31,7 @@ mod core;
 pub mod fuzzing;
 mod in_place;
 pub mod limits;
-#[allow(clippy::disallowed_methods, reason = "it decides nothing")]
+#[allow(clippy::disallowed_methods, reason = "this module does not affect decisions, so it need not be deterministic")]
 pub mod logging;
 pub mod probe;
 mod request;
@@ -38,7 +40,7 @@ pub mod serve;
 pub mod simulation;
 mod sockets;
 mod stream;
-#[allow(clippy::disallowed_methods, reason = "it decides nothing")]
+#[allow(clippy::disallowed_methods, reason = "this module does not affect decisions, so it need not be deterministic")]
 mod telemetry;
 
 pub use fleet_client::{admit, clock, fleet};

@@ -1,5 +1,5 @@
-//! Limits of the request path with their reasons. They bound the resources that one client or
-//! backend can use.
+//! The size and time limits on the request path, each with its reason. They bound the resources
+//! that one client or backend can use.
 
 use std::{fmt, time::Duration};
 
@@ -7,96 +7,105 @@ pub use breaker_core::step::MAX_RETRY_AFTER;
 use fleet_config::{HostLimits, UpstreamLimits};
 use http::HeaderMap;
 
-/// Concurrent requests for each allowed connection, over all connections together.
+/// The average number of concurrent requests allowed per connection. Multiplied by
+/// `max_connections`, this gives the agent's limit on concurrent requests.
 pub(crate) const REQUESTS_PER_CONNECTION: u32 = 2;
 
-/// Least limit of concurrent requests of a core: one client with all its streams.
+/// The minimum for a core's limit on concurrent requests. It lets a single HTTP/2 client use all of
+/// its streams.
 pub(crate) const LEAST_REQUESTS: u32 = 1_000;
 
-/// Read and write buffer of an HTTP/1 connection, at most. A header is refused
-/// earlier; bodies want larger reads.
+/// The maximum size of an HTTP/1 connection's read and write buffers, in bytes. Bodies benefit from
+/// large reads; oversized headers are rejected by a lower limit.
 pub const MAX_BUFFER_BYTES: usize = 64 << 10;
 
-/// Unsent data that the kernel may buffer for a client: enough to keep any link busy, instead
-/// of megabytes.
+/// The number of unsent bytes that the kernel may buffer for a client. This keeps any link busy
+/// without letting the buffer grow to megabytes.
 pub(crate) const MAX_UNSENT_BYTES: u32 = 128 << 10;
 
-/// By default: time for a whole header, and from accepting a connection to its first request.
+/// The default timeout for receiving complete request headers, and for the first request on a new
+/// connection.
 pub const HEADER_READ_TIMEOUT: Duration = HostLimits::DEFAULT.header_read_timeout;
 
-/// By default: how long a client's connection may idle.
+/// The default idle timeout of a client connection.
 pub const KEEP_ALIVE_IDLE: Duration = HostLimits::DEFAULT.keep_alive_timeout;
 
-/// By default: how long a body may pause in either direction.
+/// The default limit on a pause in a request or response body.
 pub const BODY_IDLE: Duration = HostLimits::DEFAULT.body_idle_timeout;
 
-/// The same for streams that are meant to pause: gRPC and server-sent events.
+/// The default limit on a pause in a stream that pauses by design: gRPC or server-sent events.
 pub const STREAM_IDLE: Duration = HostLimits::DEFAULT.stream_idle_timeout;
 
-/// Flow-control window of one HTTP/2 stream.
+/// The flow-control window of one HTTP/2 stream, in bytes.
 pub const H2_STREAM_WINDOW: u32 = 64 << 10;
 
-/// Flow-control window of an HTTP/2 connection. h2 closes a connection when unread DATA frames,
-/// at 256 bytes each, cost half of it; this size allows one stream's window to be full of
-/// ten-byte messages.
+/// The flow-control window of an HTTP/2 connection, in bytes. h2 charges 256 bytes per unread DATA
+/// frame, and closes the connection when that reaches half the window. This size lets one stream
+/// fill its window with ten-byte messages.
 pub const H2_CONNECTION_WINDOW: u32 = 4 << 20;
 
-/// The same for a backend, whose connection is shared by many callers, of which ten may be
-/// stalled.
+/// The flow-control window of an HTTP/2 connection to a backend, in bytes. Many clients share such
+/// a connection, and the size allows for ten of them to be stalled.
 pub const H2_BACKEND_WINDOW: u32 = 32 << 20;
 
-/// Unsent data of one HTTP/2 stream.
+/// The maximum number of unsent bytes buffered for one HTTP/2 stream.
 pub const H2_SEND_BUFFER: usize = 64 << 10;
 
-/// Most bytes of one HTTP/2 connection that are sent together: two whole frames and some.
+/// The maximum number of bytes batched into one write on an HTTP/2 connection. This is a little
+/// more than two full frames.
 pub(crate) const H2_BATCH_BYTES: usize = 40 << 10;
 
-/// Pending reset streams; more close the connection (rapid reset, CVE-2023-44487).
+/// The maximum number of reset streams pending on an HTTP/2 connection. Exceeding it closes the
+/// connection, to defend against the rapid reset attack (CVE-2023-44487).
 pub const H2_PENDING_RESETS: usize = 20;
 
-/// Pause after an accept that failed for lack of descriptors or memory.
+/// How long to wait after `accept` fails for lack of file descriptors or memory.
 pub const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// The listen backlog.
+/// The length of a listening socket's accept queue.
 pub const BACKLOG: i32 = 4_096;
 
-/// How often idle upstream connections are looked for.
+/// How often to check for idle upstream connections to close.
 pub const LOOK_FOR_IDLE: Duration = Duration::from_secs(5);
 
-/// hyper's buffer for an HTTP/1 header within the limits, with 4 more bytes a line for `: ` and
-/// CRLF.
+/// Returns the buffer size that hyper needs for HTTP/1 request headers within `limits`. Each line
+/// needs 4 extra bytes for `: ` and CRLF.
 pub(crate) fn header_buffer_bytes(limits: &HostLimits) -> usize {
     let lines = 4 * (limits.max_headers as usize + 2) + 64;
     limits.max_target_bytes as usize + limits.max_header_bytes as usize + lines
 }
 
-/// The same for HTTP/2, which adds 32 bytes for each field (RFC 9113 §6.5.2) and includes the
-/// target. Half as much again is accepted, so that the error can name the size. h2 refuses
-/// longer ones without a reason, and closes the connection only at four times the limit.
+/// Returns the HTTP/2 header list size to accept for requests, which includes the target and 32
+/// bytes of overhead per header (RFC 9113 §6.5.2).
+///
+/// The result is 50% above the limit, so that the agent can report the actual size in its error. h2
+/// rejects larger lists without giving a reason, and closes the connection only at four times its
+/// limit.
 pub(crate) fn header_list_bytes(limits: &HostLimits) -> u32 {
     let allowed = limits.max_target_bytes + limits.max_header_bytes + 32 * (limits.max_headers + 4);
     allowed + allowed / 2
 }
 
-/// [`header_buffer_bytes`] for a response, whose first line is short.
+/// Like [`header_buffer_bytes`], but for response headers, whose first line is short.
 pub(crate) fn response_buffer_bytes(limits: &UpstreamLimits) -> usize {
     let lines = 4 * (limits.max_headers as usize + 2) + 64;
     limits.max_header_bytes as usize + lines
 }
 
-/// The same for a response, of which twice as much is read.
+/// Returns the HTTP/2 header list size to accept for responses, which is twice the configured
+/// limit.
 pub(crate) fn response_list_bytes(limits: &UpstreamLimits) -> u32 {
     2 * (limits.max_header_bytes + 32 * (limits.max_headers + 4))
 }
 
-/// How much one header may have.
+/// The limits on the headers of one request or response.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct HeaderLimits {
-    /// Bytes of a field, its name and its value.
+    /// The maximum size of a single header (name plus value), in bytes.
     pub(crate) field: u32,
-    /// Bytes of all fields.
+    /// The maximum total size of all headers, in bytes.
     pub(crate) all: u32,
-    /// Fields.
+    /// The maximum number of headers.
     pub(crate) number: u32,
 }
 
@@ -121,7 +130,8 @@ impl From<&UpstreamLimits> for HeaderLimits {
 }
 
 impl HeaderLimits {
-    /// The limit exceeded by a header that hyper refused. It does not say which of two.
+    /// Describes the limit for headers that hyper rejected as too large. hyper does not say whether
+    /// their size or their number was exceeded, so the result names both.
     pub(crate) fn exceeded_unread(self) -> Excess {
         Excess {
             part: LimitedPart::HeaderOrFields(self.number),
@@ -130,7 +140,7 @@ impl HeaderLimits {
         }
     }
 
-    /// The limit that a header exceeds, if any.
+    /// Returns the first limit that `headers` exceed, if any.
     pub(crate) fn exceeded_by(self, headers: &HeaderMap) -> Option<Excess> {
         let (mut longest, mut all, mut cookies) = (0, 0, 0_usize);
         for (name, value) in headers {
@@ -139,7 +149,8 @@ impl HeaderLimits {
             all += length;
             cookies += usize::from(name == http::header::COOKIE);
         }
-        // HTTP/2 sends each cookie by itself; they are joined into one field.
+        // HTTP/2 sends each cookie as a separate header. Count them as one, because they are joined
+        // later.
         let fields = headers.len() - cookies.saturating_sub(1);
         [
             Excess::of(LimitedPart::Field, longest, self.field),
@@ -152,32 +163,32 @@ impl HeaderLimits {
     }
 }
 
-/// A part of a message that has a limit.
+/// The part of an HTTP message that a size limit applies to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LimitedPart {
-    /// A request's target.
+    /// The request target (path and query).
     Target,
-    /// One field.
+    /// The size of a single header.
     Field,
-    /// All fields together.
+    /// The total size of all headers.
     Header,
-    /// Their number.
+    /// The number of headers.
     Fields,
-    /// One of the last two, with the allowed number of fields.
+    /// Either the total size or the number of headers. The value is the allowed number.
     HeaderOrFields(u32),
 }
 
-/// A part that exceeds its limit.
+/// A violation of a size limit, for use in error messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Excess {
     pub(crate) part: LimitedPart,
-    /// `None`: it was not read to its end.
+    /// The actual size, or `None` if the agent stopped reading before the end.
     pub(crate) size: Option<usize>,
     pub(crate) allowed: u32,
 }
 
 impl Excess {
-    /// `None`: it is allowed.
+    /// Returns the violation if `size` exceeds `allowed`, and `None` otherwise.
     pub(crate) fn of(part: LimitedPart, size: usize, allowed: u32) -> Option<Self> {
         (size > allowed as usize).then_some(Self {
             part,
@@ -186,7 +197,7 @@ impl Excess {
         })
     }
 
-    /// The excess of a part that has not ended yet.
+    /// Like `of`, but for a part that is still being received, so that its final size is unknown.
     pub(crate) fn of_unfinished(part: LimitedPart, size: usize, allowed: u32) -> Option<Self> {
         let excess = Self::of(part, size, allowed)?;
         Some(Self {

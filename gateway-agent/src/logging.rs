@@ -1,5 +1,5 @@
-//! The agent's log: at most one line a second of each kind. Libraries log every error of a
-//! client, and one client can cause thousands a second.
+//! Sets up the agent's log, which is rate-limited to one line per second for each kind of message.
+//! Libraries log every client error, and a single client can cause thousands per second.
 
 use std::{
     collections::HashMap,
@@ -25,13 +25,15 @@ use tracing_subscriber::{
 
 use crate::telemetry::failure_limit::FailureLimit;
 
-/// Kinds that are remembered; those of a second ago are forgotten first.
+/// The maximum number of message kinds that the rate limiter tracks. When it is reached, kinds not
+/// seen in the current second are dropped.
 const MOST_KINDS: usize = 1000;
 
-/// Logs to standard error from now on.
+/// Installs the global logger, which writes text to standard error.
 ///
 /// # Panics
-/// If something logs already.
+///
+/// Panics if a global logger is already installed.
 pub fn start(filter: EnvFilter) {
     tracing_subscriber::fmt()
         .with_env_filter(filter)
@@ -42,10 +44,11 @@ pub fn start(filter: EnvFilter) {
         .init();
 }
 
-/// As [`start`], with one JSON object a line.
+/// Like [`start`], but writes one JSON object per line.
 ///
 /// # Panics
-/// If something logs already.
+///
+/// Panics if a global logger is already installed.
 pub fn start_json(filter: EnvFilter) {
     let limited = Limited {
         is_json: true,
@@ -59,8 +62,8 @@ pub fn start_json(filter: EnvFilter) {
         .init();
 }
 
-/// Drops repeated lines of a kind within a second; the next one has their number. `debug` and
-/// `trace` lines are never dropped.
+/// A log formatter that drops repeats of a message within the same second. The next line of that
+/// kind reports how many were dropped. `debug` and `trace` lines are never dropped.
 struct Limited<F> {
     format: F,
     is_json: bool,
@@ -78,14 +81,16 @@ impl<F> Limited<F> {
         }
     }
 
-    /// The number of dropped lines before this one; `None`: drop it as well.
+    /// Returns `None` if a line of this `kind` must be dropped. Otherwise returns how many such
+    /// lines were dropped before it.
     fn let_through(&self, kind: u64) -> Option<u64> {
         let second = self.since.elapsed().as_secs();
         let mut kinds = self.kinds.lock().unwrap_or_else(PoisonError::into_inner);
         if kinds.len() >= MOST_KINDS {
             kinds.retain(|_, flood| flood.is_of(second));
         }
-        // More kinds than that in one second are a flood, too.
+        // If too many different kinds occur in one second, the excess ones share a single rate
+        // limit.
         let kind = match kinds.len() < MOST_KINDS || kinds.contains_key(&kind) {
             true => kind,
             false => 0,
@@ -129,14 +134,16 @@ where
     }
 }
 
-/// Our lines are grouped by their text, which contains configured names only. Lines of
-/// libraries may contain clients' data, so they are grouped by their place in the code.
+/// Returns the key by which a log event is rate-limited. The agent's own lines are grouped by their
+/// text, which contains only configured names. Lines from libraries may contain client data, so
+/// they are grouped by call site.
 fn kind(event: &Event<'_>) -> u64 {
     let metadata = event.metadata();
     let mut kind = Kind {
         hasher: DefaultHasher::new(),
         fields: match metadata.target() {
-            // Lines of the `log` crate all come from the same place.
+            // Events from the `log` crate share one call site, so group them by their `log.*`
+            // fields.
             "log" => "log.",
             target if target.starts_with(env!("CARGO_CRATE_NAME")) => "",
             _ => "none",
@@ -149,7 +156,7 @@ fn kind(event: &Event<'_>) -> u64 {
 
 struct Kind {
     hasher: DefaultHasher,
-    /// How the names of fields begin that make a kind.
+    /// The name prefix of the event fields that are included in the hash.
     fields: &'static str,
 }
 
@@ -181,7 +188,7 @@ mod tests {
         }
     }
 
-    /// Runs `work` and returns its log.
+    /// Runs `work` and returns the text that it logged.
     fn logged(work: impl FnOnce()) -> String {
         let lines = Lines::default();
         let into = lines.clone();

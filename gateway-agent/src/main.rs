@@ -1,4 +1,5 @@
-//! `gateway-agent`: parse, bind, serve until a signal.
+//! The `gateway-agent` binary. It parses the command line, binds the sockets, and serves until it
+//! receives a signal.
 
 use std::{process::ExitCode, time::Duration};
 
@@ -12,15 +13,16 @@ use mimalloc::MiMalloc;
 use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::EnvFilter;
 
-/// Faster than the system's allocator for the twenty small allocations of a request, and
-/// returns the memory of idle connections to the system.
+/// mimalloc is faster than the system allocator for the roughly twenty small allocations per
+/// request, and it returns the memory of idle connections to the operating system.
 #[global_allocator]
 static ALLOCATOR: MiMalloc = MiMalloc;
 
 /// Exit code for usage and configuration errors; the same as clap's.
 const USAGE: u8 = 2;
 
-/// Signals this close are one: `timeout` sends its to the process and to its group.
+/// Stop signals within this interval count as one, because the `timeout` command signals both the
+/// process and its process group.
 const ONE_SIGNAL: Duration = Duration::from_millis(300);
 
 fn main() -> ExitCode {
@@ -81,7 +83,7 @@ async fn run(flags: Flags) -> anyhow::Result<ExitCode> {
                 if end == End::Succeeded {
                     return Ok(ExitCode::SUCCESS);
                 }
-                eprintln!("gateway-agent: stopped by itself; the log says why");
+                eprintln!("gateway-agent: stopped unexpectedly; see the log for the cause");
                 return Ok(ExitCode::FAILURE);
             }
         }
@@ -99,16 +101,17 @@ async fn run(flags: Flags) -> anyhow::Result<ExitCode> {
         () = agent.stop() => return Ok(ExitCode::SUCCESS),
         () = again => {}
     }
-    eprintln!("gateway-agent: told twice to stop; requests in flight are cut");
+    eprintln!("gateway-agent: received a second stop signal; aborting requests in flight");
     Ok(ExitCode::FAILURE)
 }
 
-/// A level for `gateway_agent` holds for the crate `fleet-client` too, whose modules it exports.
+/// Extends a log filter so that each level set for `gateway_agent` also applies to the
+/// `fleet-client` crate, whose modules the agent re-exports.
 fn with_fleet_client(filter: &str) -> String {
     let twins = filter
         .split(',')
         .filter_map(|part| part.trim().strip_prefix("gateway_agent"));
-    // A level that names the crate itself comes later, and wins.
+    // Put the derived directives first, so that an explicit `fleet_client` level overrides them.
     twins
         .map(|rest| format!("fleet_client{rest},"))
         .collect::<String>()

@@ -1,4 +1,5 @@
-//! The parts of `/state` that say why requests are moved away from a backend.
+//! Builds the parts of `/state` that explain why the agent diverts requests from a backend to other
+//! regions.
 
 use breaker_core::Timestamp;
 use fleet_client::admit::{
@@ -7,8 +8,9 @@ use fleet_client::admit::{
 };
 use serde_json::{Value, json};
 
-/// The reasons for which other regions are asked first now, and how long each lasts unless it is
-/// renewed; null where health checks end it.
+/// Lists the reasons why the agent currently tries other regions before this backend, each with the
+/// time until it expires unless renewed. The time is null for a reason that only health checks can
+/// clear.
 pub(super) fn avoided(backend: &Backend, now: Timestamp) -> Vec<Value> {
     let avoid = &backend.shared.avoid;
     let entry = |reason: DiversionReason| {
@@ -21,7 +23,7 @@ pub(super) fn avoided(backend: &Backend, now: Timestamp) -> Vec<Value> {
     avoid.reasons(now).map(entry).collect()
 }
 
-/// Requests moved away since the start, by reason.
+/// Returns the number of requests diverted from this backend since the agent started, by reason.
 pub(super) fn moved(backend: &Backend) -> Value {
     let counts = DiversionCounts::of(backend).by_reason();
     let counts = counts.map(|(reason, count)| (reason.as_str().to_owned(), count.moved.into()));

@@ -1,4 +1,5 @@
-//! Splits, discovery and what the agent lacks for its fleet file, on `/state` and `/metrics`.
+//! Builds the `/state` and `/metrics` entries for traffic splits, endpoint discovery, and resources
+//! that the fleet file refers to but this agent cannot read.
 
 use breaker_core::{BackendName, Timestamp};
 use fleet_client::fleet::{control::Control, discovery::Discovery};
@@ -25,7 +26,8 @@ pub(super) fn splits(control: &Control) -> Vec<Value> {
     all.collect()
 }
 
-/// Null for a backend that this agent does not discover.
+/// Returns the state of endpoint discovery for a backend, or `None` if this agent does not use
+/// discovery for it.
 pub(super) fn discovery(control: &Control, name: &BackendName, now: Timestamp) -> Option<Value> {
     let discovery = control.discovery.get(name)?;
     Some(json!({
@@ -37,7 +39,8 @@ pub(super) fn discovery(control: &Control, name: &BackendName, now: Timestamp) -
 }
 
 pub(super) fn add_metrics(control: &Control, all: &mut Families) {
-    let help = "Files, keys of tokens and lists of endpoints that the fleet file names and this agent cannot read.";
+    let help = "Number of files, JWT key sets and endpoint lists that the fleet file refers to and this \
+         agent cannot read.";
     all.gauge("rampmeter_agent_problems", help)
         .set(control.problems().len());
     let (now, each) = (control.clock.now(), || {
@@ -47,14 +50,15 @@ pub(super) fn add_metrics(control: &Control, all: &mut Families) {
             .map(|(name, one)| (of_backend(name), one))
     });
     let listed = each().filter_map(|(labels, one)| Some((labels, one.list.as_ref()?.len())));
-    let help = "Endpoints from Kubernetes or SRV records; absent: the fleet file's are used.";
+    let help = "Number of endpoints discovered from Kubernetes or SRV records. Absent while the \
+         endpoints in the fleet file are used.";
     all.gauge("rampmeter_agent_discovered_endpoints", help)
         .by(&BACKEND, listed);
     let stale = |one: &Discovery| {
         one.stale_since
             .map_or(0.0, |since| now.since(since).as_secs_f64())
     };
-    let help = "For how long the source of a backend's endpoints has not answered.";
+    let help = "Seconds for which the backend's discovery source (Kubernetes or DNS) has not responded.";
     all.gauge("rampmeter_agent_discovery_stale_seconds", help)
         .by(&BACKEND, each().map(|(labels, one)| (labels, stale(one))));
     let splits = || {
@@ -68,7 +72,8 @@ pub(super) fn add_metrics(control: &Control, all: &mut Families) {
     };
     all.gauge(
         "rampmeter_agent_split_rolled_back",
-        "The target of a split gets no requests here.",
+        "1 if the traffic split is rolled back, so that this agent sends no requests to its \
+         target.",
     )
     .by(
         &VERSIONS,
@@ -82,7 +87,8 @@ pub(super) fn add_metrics(control: &Control, all: &mut Families) {
             kinds.map(move |(kind, count)| (labels.and(kind), count))
         })
     });
-    let help = "Requests of routes with a split, by the version that was to serve them.";
+    let help = "Requests on routes with a traffic split, by the version of the service chosen to serve \
+         them.";
     all.counter("rampmeter_agent_split_requests_total", help)
         .by(&["service", "target", "version", "kind"], counts);
 }

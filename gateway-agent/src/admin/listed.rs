@@ -1,15 +1,18 @@
-//! What `/metrics` lists: every backend and service of a usual fleet. Of a very large one, those
-//! that this agent has something to say about: the page would have tens of MiB otherwise.
+//! Selects the backends and services that `/metrics` lists.
+//!
+//! For a fleet of ordinary size, all are listed. For a very large fleet, only those with activity
+//! at this agent are listed, because the page would otherwise be tens of MiB long.
 
 use fleet_client::{
     admit::counts::{diversion::DiversionCounts, recorder::Counters},
     fleet::{backend_state::BackendState, control::Control, service_state::ServiceState},
 };
 
-/// Backends, or services, of a usual fleet.
+/// The largest number of backends, or of services, for which `/metrics` also lists the unused ones.
 const USUAL: usize = 1000;
 
-/// Once listed for its requests, a backend stays. `all`: `/metrics/all` is asked for.
+/// Returns the backends to list. A backend that has had requests stays listed. `all` is set for
+/// `/metrics/all`, which lists every backend.
 pub(super) fn backends(control: &Control, all: bool) -> impl Iterator<Item = &BackendState> {
     let all = all || control.backends.len() <= USUAL;
     let backends = control.backends.values().map(Box::as_ref);
@@ -19,7 +22,8 @@ pub(super) fn backends(control: &Control, all: bool) -> impl Iterator<Item = &Ba
     })
 }
 
-/// The same for services.
+/// Returns the services to list. In a very large fleet, unused services are omitted unless `all` is
+/// set.
 pub(super) fn services(control: &Control, all: bool) -> impl Iterator<Item = &ServiceState> {
     let all = all || control.services.len() <= USUAL;
     let services = control.services.values().map(Box::as_ref);

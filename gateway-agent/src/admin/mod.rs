@@ -1,4 +1,5 @@
-//! An agent's admin port: read-only, with a few pages.
+//! The agent's read-only admin port, which serves metrics, health endpoints and a JSON view of the
+//! agent's state.
 
 mod diversions;
 mod edge;

@@ -1,4 +1,5 @@
-//! The admin port: `/metrics`, `/healthz`, `/readyz`, `/state`. Read-only.
+//! The HTTP server of the admin port. It is read-only and serves `/metrics`, `/healthz`, `/readyz`
+//! and `/state`.
 
 use std::{
     net::{SocketAddr, TcpListener},
@@ -35,28 +36,31 @@ use crate::{
     serve::listener,
 };
 
-/// Connections at once: scrapers and people.
+/// The maximum number of concurrent admin connections. Only metric scrapers and operators connect,
+/// so few are needed.
 pub(crate) const MAX_CONNECTIONS: usize = 64;
 
-/// Longest life of a connection; scrapers that keep one open reconnect.
+/// The maximum lifetime of an admin connection. Scrapers that keep a connection open then
+/// reconnect.
 const MAX_CONNECTION: Duration = Duration::from_secs(60);
 
-/// Time for unfinished answers when a successor takes over the port.
+/// The time that unfinished responses get to complete when a new agent process takes over the admin
+/// port.
 const LAST_ANSWERS: Duration = Duration::from_millis(250);
 
-/// Limit from connecting to a complete request header.
+/// The maximum time from accepting a connection to receiving the complete request headers.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The settings in force of this host.
+/// The active host settings, as shown on `/state`.
 #[derive(Debug, Clone)]
 pub(crate) struct HostInForce {
     pub(crate) host: SharedHost,
-    /// Where it listens if the host file names no listeners.
+    /// The address that the agent listens on if the host file defines no listeners.
     pub(crate) listen: SocketAddr,
 }
 
 impl HostInForce {
-    /// An object with a member for each.
+    /// Returns a JSON object with one member per host setting.
     fn settings(&self) -> Value {
         let mut config = self.host.load().config.clone();
         if config.listeners.is_empty() {
@@ -77,7 +81,8 @@ impl HostInForce {
     }
 }
 
-/// Answers in plain text until `finish`; not ready from `stopping` on.
+/// Serves the admin port without TLS until `finish` is set. Once `stopping` is set, `/readyz`
+/// reports that the agent is not ready.
 pub async fn serve(
     socket: TcpListener,
     control: Shared,
@@ -87,7 +92,8 @@ pub async fn serve(
     serve_with(socket, control, None, None, stopping, finish).await;
 }
 
-/// [`serve`], with the settings of the host, and with `credentials` also over TLS.
+/// Like [`serve`], but also shows the `host` settings on `/state`, and accepts TLS if `credentials`
+/// are given.
 pub(crate) async fn serve_with(
     socket: TcpListener,
     control: Shared,
@@ -100,7 +106,7 @@ pub(crate) async fn serve_with(
     let listening = listening.and_then(|()| tokio::net::TcpListener::from_std(socket));
     let socket = match listening {
         Ok(socket) => socket,
-        Err(error) => return tracing::error!("the admin port cannot be served: {error}"),
+        Err(error) => return tracing::error!("cannot serve the admin port: {error}"),
     };
     let places = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     let mut connections = JoinSet::new();
@@ -148,13 +154,13 @@ pub(crate) async fn serve_with(
                 .timer(TokioTimer::new())
                 .header_read_timeout(HEADER_TIMEOUT)
                 .serve_connection(TokioIo::new(stream), service);
-            // Errors concern this client only.
+            // A connection error affects only this client, so it is ignored.
             let _ = timeout(MAX_CONNECTION, connection).await;
         });
     }
     drop(socket);
     let last = async { while connections.join_next().await.is_some() {} };
-    // Idle connections are closed.
+    // Connections that are still open after the timeout, such as idle ones, are closed.
     let _ = timeout(LAST_ANSWERS, last).await;
 }
 
@@ -167,7 +173,7 @@ fn answer(
     credentials: Option<&Credentials>,
 ) -> Response<Full<Bytes>> {
     if !matches!(*method, Method::GET | Method::HEAD) {
-        let reason = "the admin port is read-only: GET\n";
+        let reason = "the admin port is read-only: use GET or HEAD\n";
         let mut refusal = text(StatusCode::METHOD_NOT_ALLOWED, reason);
         let allowed = HeaderValue::from_static("GET, HEAD");
         refusal.headers_mut().insert(ALLOW, allowed);
@@ -198,12 +204,13 @@ fn answer(
         }
         _ => text(
             StatusCode::NOT_FOUND,
-            "here are /metrics, /metrics/all, /healthz, /readyz and /state\n",
+            "not found; available paths: /metrics, /metrics/all, /healthz, /readyz and /state\n",
         ),
     }
 }
 
-/// All metrics now.
+/// Returns the current values of all metrics, including certificate expiry and process resource
+/// usage.
 pub(crate) fn families(
     control: &Shared,
     host: Option<&SharedHost>,

@@ -1,5 +1,5 @@
-//! `/state`: what this agent does and why, as JSON for a person at 3 a.m. and
-//! for tests.
+//! Builds the `/state` page: a JSON view of what this agent is doing and why, for on-call operators
+//! and for tests.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -36,7 +36,7 @@ use crate::{
     attached::Serving,
 };
 
-/// The whole page.
+/// Returns the complete JSON document served at `/state`.
 pub fn state(control: &Control) -> Value {
     let now = control.clock.now();
     let backends = control.backends.values();
@@ -69,8 +69,8 @@ pub fn state(control: &Control) -> Value {
     })
 }
 
-/// Requests of all services, and of none, that were answered here with an error, each
-/// once, by reason.
+/// Counts the error responses that this agent generated, by reason. The counts cover all services
+/// and unrouted requests, and include each request once.
 fn errors(control: &Control) -> Value {
     let services = control.services.values();
     let of_services = services.flat_map(|service_state| service_state.service.errors());
@@ -154,7 +154,7 @@ fn quota(service_state: &ServiceState, now: Timestamp) -> Option<Value> {
     }))
 }
 
-/// Results of its cache; null without one.
+/// Returns the service's cache counters, or `None` if the service has no cache.
 fn kept(service_state: &ServiceState) -> Option<Value> {
     let kept = service_state.service.kept.as_ref()?;
     let counts = COUNTED.into_iter().zip(kept.counts.read());
@@ -162,7 +162,7 @@ fn kept(service_state: &ServiceState) -> Option<Value> {
     Some(Value::Object(counts.collect()))
 }
 
-/// How its requests find their region.
+/// Returns the name of the strategy that selects a region for the service's requests.
 fn course(routing: &RegionRouting) -> &'static str {
     match routing.course {
         Strategy::InOrder(_) => "IN_ORDER",
@@ -237,7 +237,8 @@ fn backend(control: &Control, backend_state: &BackendState, now: Timestamp) -> V
     })
 }
 
-/// Every address: how long it is still ejected and why, and how new it is.
+/// Describes each endpoint address of the backend: its ejection, drain, health check and slow start
+/// status.
 fn endpoints(backend_state: &BackendState) -> Vec<Value> {
     let (addresses, now) = (&backend_state.backend.shared.addresses, clock::instant());
     let targets = addresses.targets();
@@ -259,7 +260,7 @@ fn endpoints(backend_state: &BackendState) -> Vec<Value> {
     targets.iter().map(endpoint).collect()
 }
 
-/// A URL or caller that requests failed of lately.
+/// Describes a URL or client whose requests have recently failed.
 fn accused(accused: &Accused) -> Value {
     let seen = accused.outcomes.seen_since(Timestamp::default());
     let outcomes = seen.as_slow();
@@ -276,7 +277,7 @@ fn accused(accused: &Accused) -> Value {
     })
 }
 
-/// Health checks that this agent sends.
+/// Describes the health checks that this agent runs, with their latest results.
 fn probing(control: &Control, now: Timestamp) -> Value {
     let alone = control.probing.alone.iter();
     let found = control.probing.found().map(|(target, found)| {
@@ -294,7 +295,7 @@ fn probing(control: &Control, now: Timestamp) -> Value {
     })
 }
 
-/// A state as every breaker library writes it.
+/// Returns the conventional upper-case name of a breaker state, such as `HALF_OPEN`.
 pub fn state_name(state: StateName) -> &'static str {
     match state {
         StateName::Closed => "CLOSED",
@@ -313,7 +314,8 @@ fn mode_name(mode: Mode) -> &'static str {
     }
 }
 
-/// The decision that refuses requests; null if none does.
+/// Returns who made the decision that currently rejects requests (`FLEET`, `POP`, `AGENT` or
+/// `OPERATOR`), or `None` if no decision rejects any.
 fn decided_by(
     control: &Control,
     rule: &AdmissionRule,

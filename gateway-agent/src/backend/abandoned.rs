@@ -1,5 +1,8 @@
-//! Most backends work on after a connection has closed. So while a learned limit is in force, a request whose caller
-//! has left stays open and keeps its place.
+//! Keeps a backend request open after its client has disconnected.
+//!
+//! Most backends keep working on a request after the connection has closed. While a learned
+//! concurrency limit is active, an abandoned request therefore stays open and keeps its concurrency
+//! slot.
 
 use std::{
     pin::Pin,
@@ -16,13 +19,15 @@ use crate::backend::{
     pool::Pool,
 };
 
-/// It is cancelled this long after its caller has left.
+/// How long a backend request stays open after its client has disconnected, before it is cancelled.
 const KEPT_FOR: Duration = Duration::from_secs(10);
 
-/// The wait for a response's header. If it is dropped before its end, the caller has left.
+/// A future that waits for the response headers. If the future is dropped before it completes, the
+/// client has disconnected, and the backend request may be kept open.
 pub(super) struct KeptOpen<'a, F: Future<Output = Sent> + 'static> {
     pub(super) header: Option<HeaderWithin<'a, Pin<Box<F>>>>,
-    /// `None`: it has ended, or is cancelled with its caller.
+    /// The endpoint's pool. `None` if the wait has completed, or if the request must be cancelled
+    /// as soon as its client disconnects.
     pub(super) pool: Option<&'a Rc<Pool>>,
 }
 

@@ -1,4 +1,5 @@
-//! One core's connections to a service of `forward_auth`. They count against the same limit as those to backends.
+//! One core's connection pools for `forward_auth` services. These connections count towards the
+//! same limit as connections to backends.
 
 use std::{
     cell::{Cell, RefCell},
@@ -31,21 +32,23 @@ use crate::{
     stream::Stream,
 };
 
-/// Largest body of a refusal that is passed on; a larger one is left out.
+/// The largest body of an auth service's rejection that is relayed to the client, in bytes. A
+/// larger body is omitted.
 const MAX_BODY_BYTES: usize = 256 << 10;
 
-/// For the requests of clients that name none.
+/// The `User-Agent` sent to the auth service when the client did not send one.
 const USER_AGENT: HeaderValue =
     HeaderValue::from_static(concat!("rampmeter/", env!("CARGO_PKG_VERSION")));
 
 type Sender = http1::SendRequest<Empty<Bytes>>;
 type Lookup = Shared<LocalBoxFuture<'static, Result<Vec<SocketAddr>, AskError>>>;
 
-/// Why there is no reply.
+/// The reason why a request to the auth service got no response.
 #[derive(Debug, Clone, thiserror::Error)]
 pub(crate) enum AskError {
     #[error(
-        "it has all connections that upstream.max_connections and the limit of open files leave it"
+        "the auth service is using all the connections that upstream.max_connections and the \
+         open file limit allow it"
     )]
     Limit,
     #[error("{0}")]
@@ -55,11 +58,11 @@ pub(crate) enum AskError {
 pub(crate) struct Reply {
     pub(crate) status: StatusCode,
     pub(crate) headers: HeaderMap,
-    /// `None`: too large.
+    /// The response body, or `None` if it exceeded `MAX_BODY_BYTES`.
     pub(crate) body: Option<Bytes>,
 }
 
-/// The pools of one configuration, by address and by the authorities that they trust.
+/// The auth service pools of one configuration, keyed by address and by the set of trusted CAs.
 pub(crate) struct AuthPools {
     connections: Rc<Connections>,
     pools: HashMap<(HeaderValue, Option<*const FileValue<Authorities>>), Rc<AuthPool>>,
@@ -73,7 +76,8 @@ impl AuthPools {
         }
     }
 
-    /// The pool for a URL. `authorities`: `None` for plain text.
+    /// Returns the pool for `url`, creating it if needed. `authorities` holds the trusted CAs, and
+    /// is `None` for plain HTTP.
     pub(crate) fn get(
         &mut self,
         url: &Url,
@@ -109,11 +113,13 @@ pub(crate) struct AuthPool {
     port: u16,
     authority: HeaderValue,
     authorities: Option<Arc<FileValue<Authorities>>>,
-    /// Made when first used, and again when the authorities change.
+    /// The TLS configuration and the CAs that it was built from. It is built on first use and
+    /// rebuilt when the CAs change.
     tls: RefCell<Option<(Arc<Authorities>, Arc<ClientConfig>)>>,
-    /// The last one. Connections share it while it runs, as a look-up needs a descriptor and cannot be cancelled.
+    /// The most recent DNS lookup. New connections share a lookup that is still running, because
+    /// each lookup needs a file descriptor and cannot be cancelled.
     lookup: RefCell<Option<Lookup>>,
-    /// Each with its expiry, the oldest first.
+    /// The idle connections with their expiry times, oldest first.
     idle: RefCell<VecDeque<(Sender, Instant)>>,
     open: Rc<Cell<u32>>,
     connections: Rc<Connections>,
@@ -124,7 +130,7 @@ impl AuthPool {
         &self.host
     }
 
-    /// Sends a GET, and reads its reply. Dropping this closes the connection.
+    /// Sends a GET request and reads the response. Dropping the future closes the connection.
     pub(crate) async fn ask(&self, target: &Uri, mut fields: HeaderMap) -> Result<Reply, AskError> {
         fields.insert(header::HOST, self.authority.clone());
         fields.entry(header::USER_AGENT).or_insert(USER_AGENT);
@@ -134,7 +140,8 @@ impl AuthPool {
         let mut request = Request::new(Empty::new());
         (*request.uri_mut(), *request.headers_mut()) = (target.clone(), fields);
         let tls = self.tls()?;
-        // It may have closed an idle connection just now.
+        // Try an idle connection first. The auth service may have just closed it, so a failure
+        // falls through to a new connection.
         if let Some(mut sender) = self.take_idle()
             && sender.ready().await.is_ok()
             && let Ok(response) = sender.send_request(request.clone()).await
@@ -178,7 +185,7 @@ impl AuthPool {
         self.take_idle().is_some()
     }
 
-    /// Closes those that have idled for too long.
+    /// Closes connections that have exceeded the idle timeout.
     pub(crate) fn sweep(&self, now: Instant) {
         self.idle.borrow_mut().retain(|(_, until)| now < *until);
     }
@@ -189,7 +196,7 @@ impl AuthPool {
         };
         let trusted = file
             .get()
-            .ok_or_else(|| AskError::Failed("its ca_file cannot be read".to_owned()))?;
+            .ok_or_else(|| AskError::Failed("cannot read the ca_file of the auth service".to_owned()))?;
         let mut tls = self.tls.borrow_mut();
         if tls
             .as_ref()
@@ -215,7 +222,7 @@ impl AuthPool {
         )
         .await;
         let socket = raced.map_err(|last| {
-            last.map_or_else(|| AskError::Failed("it has no address".to_owned()), failed)
+            last.map_or_else(|| AskError::Failed("the auth service's host name has no address".to_owned()), failed)
         })?;
         socket.set_nodelay(true).map_err(failed)?;
         let stream = match tls {
@@ -244,7 +251,7 @@ impl AuthPool {
     }
 }
 
-/// An error with its causes.
+/// Converts an error into an `AskError` whose message includes the whole chain of causes.
 fn failed(error: impl Error) -> AskError {
     let all = successors(Some(&error as &dyn Error), |error| (*error).source());
     AskError::Failed(Vec::from_iter(all.map(ToString::to_string)).join(": "))

@@ -1,8 +1,9 @@
-//! An upstream connection while one request has it.
+//! An upstream connection, or an HTTP/2 stream of one, that is in use by a request.
 //!
-//! An HTTP/2 connection may be dead though it is open. It is silent once a request on it is
-//! overdue or given up, and nothing has arrived for a second since requests were sent. Then no
-//! request joins it until something does arrive. Its streams go on, and it closes with the last.
+//! An HTTP/2 connection can be open but dead. It is marked as silent when a request on it is
+//! overdue or abandoned, and no data has arrived for a second since requests were sent. A silent
+//! connection takes no new requests until data arrives again. Its existing streams continue, and it
+//! closes when the last one ends.
 
 use std::{cell::Cell, rc::Rc, time::Duration};
 
@@ -25,14 +26,16 @@ use crate::backend::{
     upload::Upload,
 };
 
-/// No response, and the request, if nothing of it was written.
+/// The error from a send that produced no response. It contains the request if no part of the
+/// request was written.
 pub(crate) type Unsent = Box<TrySendError<Request<Upload>>>;
 
-/// A connection lent to one request.
+/// An upstream connection that one request has borrowed from a pool.
 #[derive(Debug)]
 pub(crate) struct Connection {
     kind: Kind,
-    /// It has been used before, so the endpoint may be closing it.
+    /// Whether the connection has been used before, in which case the endpoint may be about to
+    /// close it.
     pub(crate) reused: bool,
     pub(crate) alarm: Alarm,
     pub(crate) owner: Owner,
@@ -50,7 +53,7 @@ enum Kind {
     Http1 {
         line: IdleHttp1,
         pool: Rc<Pool>,
-        /// How long the endpoint lets it idle.
+        /// How long the connection may stay idle before the endpoint is expected to close it.
         idle: Duration,
     },
     Http2 {
@@ -63,7 +66,7 @@ enum Kind {
 #[derive(Debug)]
 struct Http2Stream {
     all: Rc<Streams>,
-    /// Its request was sent, and has no response yet.
+    /// Whether the stream's request has been sent and is still waiting for a response.
     waits: bool,
 }
 
@@ -79,7 +82,7 @@ impl Drop for Http2Stream {
 }
 
 impl Connection {
-    /// An HTTP/1 connection of `pool`.
+    /// Wraps an HTTP/1 connection that belongs to `pool`.
     pub(crate) fn http1(line: IdleHttp1, pool: Rc<Pool>, reused: bool, alarm: Alarm) -> Self {
         let idle = pool.connections.limits().idle_timeout;
         let kind = Kind::Http1 { line, pool, idle };
@@ -91,7 +94,7 @@ impl Connection {
         }
     }
 
-    /// Sends a request; the future waits for the response.
+    /// Sends a request and returns a future that resolves to the response.
     pub(crate) fn send(
         &mut self,
         request: Request<Upload>,
@@ -110,23 +113,27 @@ impl Connection {
         sent.map(|sent| sent.map(Box::new).map_err(Box::new))
     }
 
-    /// The response's header has come.
+    /// Records that the response headers have arrived.
     pub(crate) fn answered(&mut self) {
         if let Kind::Http2 { stream, .. } = &mut self.kind {
             stream.waits = false;
         }
     }
 
-    /// Its request has waited far longer than usual.
+    /// Records that the request has waited far longer than the baseline latency, which may mark an
+    /// HTTP/2 connection as silent.
     pub(crate) fn note_overdue(&self) {
         if let Kind::Http2 { stream, .. } = &self.kind {
             stream.all.check_silence(Instant::now());
         }
     }
 
-    /// A request has had no answer for so long, and is given up. Whether it may still have
-    /// waited for a stream, which says nothing about the endpoint. `by_caller`: the time was its
-    /// caller's deadline, which may be too short to tell that the connection is silent.
+    /// Records that the request timed out after `waited` without a response. Returns whether the
+    /// request may still have been waiting for a free HTTP/2 stream, which is not the endpoint's
+    /// fault.
+    ///
+    /// `by_caller` means that the client's deadline expired. Such a deadline may be too short to
+    /// show that the connection is silent.
     pub(crate) fn ran_out_of_time(&self, waited: Duration, by_caller: bool) -> bool {
         let Kind::Http2 { stream, .. } = &self.kind else {
             return false;
@@ -138,12 +145,12 @@ impl Connection {
         open.get() as usize > line.allows()
     }
 
-    /// No other request is on it.
+    /// Returns whether the request has the connection to itself, as it does with HTTP/1.
     pub(crate) fn is_own(&self) -> bool {
         matches!(self.kind, Kind::Http1 { .. })
     }
 
-    /// It can take no more requests.
+    /// Returns whether the connection is closed to further requests.
     pub(crate) fn is_closed(&self) -> bool {
         match &self.kind {
             Kind::Http1 { line, .. } => line.sender.is_closed(),
@@ -151,14 +158,15 @@ impl Connection {
         }
     }
 
-    /// The endpoint closes it after this long without a request.
+    /// Lowers the idle timeout of an HTTP/1 connection to `promised`, the time after which the
+    /// endpoint says it closes idle connections.
     pub(crate) fn expires_after(&mut self, promised: Duration) {
         if let Kind::Http1 { idle, .. } = &mut self.kind {
             *idle = promised.min(*idle);
         }
     }
 
-    /// The answer is whole, and the request is still on its way.
+    /// Records that the response is complete while the request body is still being sent.
     pub(crate) fn answered_early(&self) {
         if let Kind::Http1 { line, .. } = &self.kind {
             line.owes.set(StillExpected::Nothing);
@@ -185,25 +193,28 @@ struct Streams {
     line: Rc<Http2State>,
     open: Cell<u32>,
     used: Cell<bool>,
-    /// The first request after the last read: [`Received::reads`] then, and its time.
+    /// The value of [`Received::reads`], and the time, when the first request after the latest read
+    /// was sent.
     asked: Cell<Option<(u64, Instant)>>,
-    /// [`Received::reads`] when it was found silent.
+    /// The value of [`Received::reads`] when the connection was marked as silent. Any further read
+    /// clears the mark.
     silent: Cell<Option<u64>>,
-    /// Most streams, and the idle time-out.
+    /// The configured maximum number of concurrent streams on the connection.
     most: u32,
     idle: Duration,
-    /// When the last one ended.
+    /// The time at which the most recent stream ended.
     ended: Cell<Instant>,
 }
 
 impl Streams {
-    /// Since when requests were sent and nothing has arrived.
+    /// Returns when the first request after the latest read was sent, or `None` if data has arrived
+    /// since.
     fn unanswered_since(&self) -> Option<Instant> {
         let (reads, since) = self.asked.get()?;
         (reads == self.line.received.reads()).then_some(since)
     }
 
-    /// A request is sent.
+    /// Records that a request is being sent.
     fn ask(&self) {
         if self.unanswered_since().is_none() {
             let reads = self.line.received.reads();
@@ -211,7 +222,8 @@ impl Streams {
         }
     }
 
-    /// A request is overdue or given up.
+    /// Marks the connection as silent if no data has arrived for `NOTICED` since a request was
+    /// sent. Called when a request is overdue or abandoned.
     fn check_silence(&self, now: Instant) {
         if self
             .unanswered_since()
@@ -227,7 +239,7 @@ impl Streams {
 }
 
 impl Multiplexed {
-    /// A connection just made.
+    /// Wraps a newly established HTTP/2 connection.
     pub(crate) fn new(
         sender: http2::SendRequest<Upload>,
         line: Rc<Http2State>,
@@ -247,24 +259,25 @@ impl Multiplexed {
         Self { sender, streams }
     }
 
-    /// It is closed, or silent and without a stream.
+    /// Returns whether the connection is closed, or is silent and has no open streams.
     pub(crate) fn is_closed(&self) -> bool {
         self.sender.is_closed() || (self.streams.is_silent() && self.streams.open.get() == 0)
     }
 
-    /// It has had no stream for as long as it may.
+    /// Returns whether the connection has had no streams for its whole idle timeout.
     pub(crate) fn is_stale(&self, now: Instant) -> bool {
         self.idles_until().is_some_and(|until| until <= now)
     }
 
-    /// Until when it is kept, if it has no stream.
+    /// Returns when the connection's idle timeout expires, or `None` if it has open streams.
     pub(crate) fn idles_until(&self) -> Option<Instant> {
         let idles = self.streams.open.get() == 0;
         idles.then(|| self.streams.ended.get() + self.streams.idle)
     }
 
-    /// Whether another stream fits our limit and the endpoint's, if that is known. The first
-    /// always does; h2 would queue others.
+    /// Returns whether the connection can take another stream within both the configured limit and
+    /// the endpoint's limit. Until the endpoint's limit is known, only one stream is allowed,
+    /// because h2 would queue any excess.
     pub(crate) fn has_room(&self) -> bool {
         let Streams {
             line, open, most, ..
@@ -277,13 +290,14 @@ impl Multiplexed {
         }
     }
 
-    /// Set while the endpoint's limit is not known yet.
+    /// Returns a handle for awaiting the endpoint's HTTP/2 settings, or `None` if its stream limit
+    /// is already known.
     pub(crate) fn unsettled(&self) -> Option<Rc<Received>> {
         let received = &self.streams.line.received;
         (!received.is_settled()).then(|| received.clone())
     }
 
-    /// Lends a stream.
+    /// Reserves a stream on this connection for one request.
     pub(crate) fn lend(&self) -> Connection {
         let reused = self.streams.used.replace(true);
         self.streams.open.update(|n| n + 1);

@@ -1,9 +1,11 @@
-//! One core's upstream connections over all backends and services of `forward_auth`, and their limits.
+//! Counts and limits one core's upstream connections, across all backends and `forward_auth`
+//! services.
 //!
-//! Each connection needs a descriptor, and some must be left for the control stream and the
-//! admin port. So their number is limited, and idle ones are closed for new ones. A backend
-//! that hangs keeps its connections; to leave some for others, each backend may have only a
-//! multiple of the free ones (the dynamic threshold of Choudhury and Hahne, 1998).
+//! Each connection needs a file descriptor, and some descriptors must remain for the control plane
+//! stream and the admin port. The number of connections is therefore limited, and idle ones are
+//! closed to allow new ones. A hung backend holds on to its connections. To leave some for other
+//! backends, each backend may use only a multiple of the number still free (the dynamic threshold
+//! of Choudhury and Hahne, 1998).
 
 use std::{
     cell::{Cell, RefCell},
@@ -24,34 +26,37 @@ use crate::{
     limits::HeaderLimits,
 };
 
-/// That multiple: one backend alone can use four fifths of all.
+/// A backend may hold at most this many times the number of free connections. A single backend can
+/// therefore use four fifths of the total.
 const TIMES_WHAT_IS_LEFT: u32 = 4;
 
-/// That of a service of `forward_auth`: it can use half of all, as the requests that it admits need one, too.
+/// A `forward_auth` service may hold at most this many times the number of free connections. That
+/// limits it to half of the total, because each request that it admits also needs a backend
+/// connection.
 const AUTH_TIMES_WHAT_IS_LEFT: u32 = 1;
 
-/// The copies of all mirrors together use at most one connection in so many.
+/// Mirrored requests, across all mirrors, may use at most one in this many connections.
 const CONNECTIONS_PER_COPY: u32 = 4;
 
-/// One core's.
+/// One core's upstream connection counts and limits.
 #[derive(Debug)]
 pub(crate) struct Connections {
     pub(crate) share: Share,
     host: SharedHost,
-    /// Connections to endpoints that there are descriptors for, all cores together.
+    /// The number of upstream connections that the file descriptor limit allows, across all cores.
     descriptors: u32,
-    /// Those of them that discovery uses.
+    /// The number of `descriptors` that are reserved for endpoint discovery.
     reserved: Cell<u32>,
-    /// Limits of the host file, refreshed every few seconds.
+    /// The upstream limits from the host file, refreshed every few seconds.
     limits: Cell<UpstreamLimits>,
     open: Cell<u32>,
     pools: RefCell<Vec<Weak<Pool>>>,
     auth_pools: RefCell<Vec<Weak<AuthPool>>>,
-    /// Has one further reference for each copy of a mirror in flight.
+    /// A counter of mirrored requests in flight. Each one holds a clone of this `Rc`.
     copies: Rc<()>,
 }
 
-/// Counts an open connection as long as it lives.
+/// A guard that counts one open connection until it is dropped.
 #[derive(Debug)]
 pub(crate) struct Counted {
     connections: Rc<Connections>,
@@ -66,7 +71,8 @@ impl Drop for Counted {
 }
 
 impl Connections {
-    /// `descriptors`: connections that the descriptor limit allows; `None`: no limit.
+    /// Creates the counters for one core. `descriptors` is the number of connections that the file
+    /// descriptor limit allows, or `None` for no limit.
     pub(crate) fn new(share: Share, host: SharedHost, descriptors: Option<usize>) -> Rc<Self> {
         let descriptors = descriptors.and_then(|n| u32::try_from(n).ok());
         let limits = Cell::new(host.load().config.upstream);
@@ -83,12 +89,13 @@ impl Connections {
         })
     }
 
-    /// The limits in force, up to a few seconds old.
+    /// Returns the active upstream limits, which may be a few seconds out of date.
     pub(crate) fn limits(&self) -> UpstreamLimits {
         self.limits.get()
     }
 
-    /// Reads the current host file, removes dropped pools, and closes expired connections of `forward_auth`.
+    /// Reloads the limits from the host file, forgets dropped pools, and closes expired
+    /// `forward_auth` connections.
     pub(crate) fn refresh(&self) {
         self.limits.set(self.host.load().config.upstream);
         let gone = |pool: &Weak<Pool>| pool.strong_count() == 0;
@@ -99,23 +106,25 @@ impl Connections {
             .retain(|pool| pool.upgrade().map(sweep).is_some());
     }
 
-    /// Leaves descriptors to so many sources of endpoints, but keeps half for requests.
+    /// Reserves one file descriptor for each of the discovery `sources`, but always leaves half of
+    /// the descriptors for requests.
     pub(crate) fn reserve(&self, sources: usize) {
         let sources = u32::try_from(sources).unwrap_or(u32::MAX);
         self.reserved.set(sources.min(self.descriptors / 2));
     }
 
-    /// Limits of a response's header.
+    /// Returns the size limits for response headers.
     pub(crate) fn header_limits(&self) -> HeaderLimits {
         HeaderLimits::from(&self.limits.get())
     }
 
-    /// Registers a pool whose connections may be closed for others.
+    /// Registers a backend pool, so that its connections can be closed when another pool needs one.
     pub(crate) fn add(&self, pool: &Rc<Pool>) {
         self.pools.borrow_mut().push(Rc::downgrade(pool));
     }
 
-    /// Likewise.
+    /// Registers a `forward_auth` pool, so that its idle connections can be closed when another
+    /// pool needs one.
     pub(crate) fn add_auth(&self, pool: &Rc<AuthPool>) {
         self.auth_pools.borrow_mut().push(Rc::downgrade(pool));
     }
@@ -133,7 +142,7 @@ impl Connections {
         search.evict_one(pools.filter(|pool| fits(pool)), wanted, Instant::now())
     }
 
-    /// Connections that this core may have.
+    /// Returns the maximum number of upstream connections for this core.
     fn most(&self) -> u32 {
         self.share.of(self
             .limits
@@ -142,12 +151,13 @@ impl Connections {
             .min(self.descriptors - self.reserved.get()))
     }
 
-    /// Those that it may still open.
+    /// Returns how many more upstream connections this core may open.
     fn left(&self) -> u32 {
         self.most().saturating_sub(self.open.get())
     }
 
-    /// Counts a mirror's copy for as long as the result lives, if there is room for one.
+    /// Counts one mirrored request until the returned value is dropped. Returns `None` if the limit
+    /// on mirrored requests is reached.
     pub(crate) fn count_copy(&self) -> Option<Rc<()>> {
         let most = self.most().div_ceil(CONNECTIONS_PER_COPY) as usize;
         (Rc::strong_count(&self.copies) <= most).then(|| self.copies.clone())
@@ -158,7 +168,8 @@ impl Connections {
         self.count_within(of_backend, TIMES_WHAT_IS_LEFT)
     }
 
-    /// The same for a service of `forward_auth`. It closes an idle connection if it must, and evicts no client.
+    /// Counts one more connection to a `forward_auth` service, if the limits allow it. Closes idle
+    /// connections if necessary, but never evicts a client.
     pub(crate) async fn count_auth(self: &Rc<Self>, of_service: &Rc<Cell<u32>>) -> Option<Counted> {
         let count = || self.count_within(of_service, AUTH_TIMES_WHAT_IS_LEFT);
         let mut counted = count();
@@ -185,9 +196,9 @@ impl Connections {
         })
     }
 
-    /// Closes the oldest idle connection or, if there is none, evicts the longest-stalled
-    /// client; only of `pool`'s backend, if that one is over its limit. Returns whether a
-    /// connection is about to close.
+    /// Frees a connection for `pool` by closing the oldest idle one or, if none is idle, by
+    /// evicting the longest-stalled client. If only the backend's own limit is reached, only that
+    /// backend's clients can be evicted. Returns whether a connection is about to close.
     pub(crate) fn make_room(&self, pool: &Pool) -> bool {
         let fits = |other: &Pool| self.left() == 0 || other.is_sibling_of(pool);
         self.close_idle() || self.evict_one(&pool.search, Wanted::Connection, fits)
@@ -217,8 +228,8 @@ pub(crate) async fn closed() {
     }
 }
 
-/// Drives a connection until it ends, in a task of its own: driving it from a request's task
-/// was 5 % slower. Its requests receive the error.
+/// Spawns a task that drives a connection until it closes. Driving it from the request's task was
+/// measured to be 5% slower. Connection errors are reported to the requests, not here.
 pub(crate) fn run(task: impl Future + 'static, open: impl Sized + 'static) {
     tokio::task::spawn_local(async move {
         task.await;
@@ -262,7 +273,7 @@ mod tests {
         assert_eq!(taken.len(), 80);
         let others = fill(&connections, &other);
         assert_eq!(others.len(), 16);
-        // What it gives back, it may take again only while enough is left.
+        // A backend that releases connections can reopen them only while enough remain free.
         taken.truncate(70);
         assert_eq!(fill(&connections, &greedy).len(), 0);
         drop(others);

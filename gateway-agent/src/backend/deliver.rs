@@ -1,4 +1,5 @@
-//! A backend's response on its way to becoming ours.
+//! Converts a backend's response into the response for the client: classifies the outcome, removes
+//! hop-by-hop headers and sets up the body's timeouts.
 
 use std::{cell::RefCell, rc::Rc, time::Duration};
 
@@ -24,12 +25,13 @@ use crate::{
     },
 };
 
-/// Extension of responses whose body ends with the connection, or with a drain, so that truncation cannot be
-/// detected.
+/// A response extension that marks a body that ends when the connection closes or the region is
+/// drained. Truncation of such a body cannot be detected.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct UntilClose;
 
-/// Turns a backend's response into ours.
+/// Converts a backend's response into the response for the client, and prepares a retry if the
+/// response warrants one.
 pub(crate) fn deliver(
     (response, spare): (Box<Response<Incoming>>, Option<Box<RetryCopy>>),
     mut exchange: Exchange,
@@ -82,11 +84,13 @@ pub(crate) fn deliver(
         {
             exchange.connection.expires_after(promised);
         }
-        // A length beside it would give the body another end (RFC 9112 §6.3).
+        // `Content-Length` alongside `Transfer-Encoding` would give the body two conflicting
+        // lengths (RFC 9112 §6.3).
         if hop_by_hop.has(OfConnection::TransferEncoding) {
             parts.headers.remove(header::CONTENT_LENGTH);
         }
-        // This status must name the protocol to switch to (RFC 9110 §15.5.22).
+        // A 426 response must keep its `Upgrade` header, which names the protocol to switch to (RFC
+        // 9110 §15.5.22).
         let names_protocol = parts.status == StatusCode::UPGRADE_REQUIRED;
         let upgrade = names_protocol.then(|| parts.headers.remove(header::UPGRADE));
         hop_by_hop.strip(&mut parts.headers);
@@ -106,7 +110,9 @@ pub(crate) fn deliver(
             parts.extensions.insert(UntilClose);
         }
         let mut relay = Relay::new(body, exchange, patience, grpc, parts.status);
-        // Their clients reconnect by themselves; an answer to a POST could not be resumed.
+        // gRPC and event stream clients reconnect automatically, so a region drain may end these
+        // streams. An event stream in response to a POST is exempt, because it could not be
+        // resumed.
         if grpc || (call.trip.info.idempotent && !sized && is_event_stream(&parts.headers)) {
             relay.leave_when_drained();
             if !grpc {
@@ -114,7 +120,7 @@ pub(crate) fn deliver(
             }
         }
         if let Some(deadline) = call.trip.deadline {
-            // A body with a length has no trailers.
+            // A body with a `Content-Length` cannot carry trailers.
             let sized = parts.headers.contains_key(header::CONTENT_LENGTH);
             relay.expire_at(deadline.at, deadline.trailers && !sized);
         }
@@ -127,8 +133,8 @@ pub(crate) fn deliver(
     }
 }
 
-/// Removes repeated lengths and the length of a 204 (RFC 9110 §8.6), which hyper accepts and
-/// clients may not.
+/// Removes duplicate `Content-Length` values, and the `Content-Length` of a 204 response (RFC 9110
+/// §8.6). hyper accepts both, but clients may reject them.
 fn mend_length(parts: &mut http::response::Parts, body: &Incoming) {
     let Some(length) = parts.headers.get(header::CONTENT_LENGTH) else {
         return;
@@ -143,7 +149,8 @@ fn mend_length(parts: &mut http::response::Parts, body: &Incoming) {
     if !repeats && is_number(&length.as_bytes()) {
         return;
     }
-    // To HEAD, and in a 304, a length is of no body, and was not checked.
+    // In a response to HEAD or a 304, `Content-Length` describes no actual body, so hyper has not
+    // validated it.
     let first = length.as_bytes().split(|byte| *byte == b',').next();
     let first = first.map(<[u8]>::trim_ascii).filter(is_number);
     let first = first.and_then(|first| HeaderValue::from_bytes(first).ok());
@@ -154,8 +161,9 @@ fn mend_length(parts: &mut http::response::Parts, body: &Incoming) {
     }
 }
 
-/// How long the body may pause. Streams pause by design, and a body without a length may be one
-/// (JSON lines, a watch).
+/// Chooses the timeouts for a response body. Streams pause by design and get the stream idle
+/// timeout. By default so does any body of unknown length, which may be a stream such as JSON lines
+/// or a watch.
 fn patience(headers: &HeaderMap, sized: bool, left: Option<Duration>, call: Call<'_>) -> Patience {
     let streams = call.grpc || is_event_stream(headers);
     let limits = call.trip.limits();
@@ -171,7 +179,8 @@ fn patience(headers: &HeaderMap, sized: bool, left: Option<Duration>, call: Call
     }
 }
 
-/// Whether its body ends with its connection, so that a truncated one looks complete.
+/// Returns whether the response body is delimited by closing the connection, in which case a
+/// truncated body looks complete.
 fn is_until_close(parts: &http::response::Parts) -> bool {
     let framed = [header::CONTENT_LENGTH, header::TRANSFER_ENCODING];
     let framed = framed.iter().any(|name| parts.headers.contains_key(name));
@@ -183,7 +192,8 @@ fn is_event_stream(headers: &HeaderMap) -> bool {
     value.is_some_and(|value| value.starts_with(b"text/event-stream"))
 }
 
-/// How long the endpoint keeps the connection by its own word, less a second for the network.
+/// Returns the idle timeout that the endpoint announces in its `Keep-Alive` header, minus one
+/// second to allow for network delay.
 fn keep_alive(headers: &HeaderMap) -> Option<Duration> {
     let value = headers.get(KEEP_ALIVE)?.to_str().ok()?;
     let mut items = value.split(',').map(str::trim);

@@ -1,4 +1,4 @@
-//! Making a connection to an endpoint, in plain text or with TLS.
+//! Opens a TCP connection to an endpoint, with or without TLS.
 
 use std::{io, net::SocketAddr, rc::Rc, time::Duration};
 
@@ -16,17 +16,17 @@ use crate::{
     stream::Stream,
 };
 
-/// TCP keepalive: idle time before the first probe, interval and number of probes. PINGs of
-/// HTTP/2 are not used, as gRPC servers allow one in five minutes and close the connection for
-/// more.
+/// The TCP keepalive settings: the idle time before the first probe, the interval between probes,
+/// and their number. HTTP/2 PINGs are not used, because gRPC servers close a connection that gets
+/// more than one in five minutes.
 const SILENT: Duration = Duration::from_secs(15);
 const ASK_EVERY: Duration = Duration::from_secs(5);
 const ASK: u32 = 2;
 
-/// Why there is no connection.
+/// The reason why a connection to an endpoint could not be opened.
 #[derive(Debug, Clone, thiserror::Error)]
 pub(crate) enum DialError {
-    /// The name does not resolve, or nothing listens there.
+    /// The host name did not resolve, or the TCP connection failed.
     #[error("{0}")]
     Refused(Rc<io::Error>),
     /// The TLS handshake failed.
@@ -35,7 +35,7 @@ pub(crate) enum DialError {
 }
 
 impl DialError {
-    /// Whether this host has no descriptor left, which is not the endpoint's fault.
+    /// Returns whether the agent ran out of file descriptors, which is not the endpoint's fault.
     pub(crate) fn is_ours(&self) -> bool {
         let Self::Refused(error) = self else {
             return false;
@@ -47,7 +47,8 @@ impl DialError {
     }
 }
 
-/// Connects, to this address of the endpoint if it is known. `tls` is for https.
+/// Connects to the endpoint, using `address` if it is already resolved. `tls` is required for HTTPS
+/// endpoints.
 pub(crate) async fn dial(
     endpoint: &Endpoint,
     address: Option<SocketAddr>,
@@ -72,7 +73,7 @@ pub(crate) async fn dial(
     stream.set_nodelay(true).map_err(refused)?;
     let asking = TcpKeepalive::new().with_time(SILENT);
     let asking = asking.with_interval(ASK_EVERY).with_retries(ASK);
-    // Without keepalive, time-outs detect a dead host.
+    // Failing to enable keepalive is harmless, because timeouts also detect a dead host.
     let _ = SockRef::from(&stream).set_tcp_keepalive(&asking);
     match (endpoint.scheme, tls) {
         (Scheme::Http, _) => Ok(Stream::Plain(stream.into())),
@@ -81,13 +82,14 @@ pub(crate) async fn dial(
             Ok(Stream::Tls(Box::new(stream.into())))
         }
         (Scheme::Https, None) => {
-            let why = "its TLS settings are not there yet".to_owned();
+            let why = "the backend's TLS settings have not been loaded yet".to_owned();
             Err(TlsError::Files(why).into())
         }
     }
 }
 
-/// Connects. If it is dropped meanwhile, the connection is reset, as in `abandoned`.
+/// Opens a TCP connection. If the future is dropped while connecting, the connection is reset
+/// instead of closed normally (see `reset_on_close`).
 async fn connect(address: SocketAddr) -> io::Result<TcpStream> {
     let socket = match address {
         SocketAddr::V4(_) => TcpSocket::new_v4(),

@@ -1,5 +1,8 @@
-//! Runs the sources of a backend's endpoints besides the fleet file's list. Each yields whole lists, and
-//! [`fleet_client::fleet::discovery`] decides which list is used. The addresses of names are looked up for any list.
+//! Runs endpoint discovery from Kubernetes and DNS SRV records.
+//!
+//! Each source yields complete endpoint lists, and [`fleet_client::fleet::discovery`] decides which
+//! list is used. Host names are resolved to addresses in the same way whichever list they come
+//! from.
 
 mod kubernetes;
 pub(crate) mod names;
@@ -24,14 +27,15 @@ use tokio::{
 
 use crate::config::host::SharedHost;
 
-/// Interval of checks for another configuration, and of stale lists.
+/// How often to check for a new configuration and for stale endpoint lists.
 const LOOK: Duration = Duration::from_millis(200);
 
-/// Where one backend's endpoints are looked for.
+/// The source from which one backend's endpoints are discovered.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Source {
     Kubernetes(Cluster, KubernetesService),
-    /// The name, the scheme of its targets, and the DNS servers.
+    /// DNS SRV records: the name to query, the URL scheme of the targets, and the DNS servers to
+    /// use.
     Srv(String, Scheme, Vec<SocketAddr>),
 }
 
@@ -44,7 +48,7 @@ impl fmt::Display for Source {
     }
 }
 
-/// Follows the sources until stopped.
+/// Runs one discovery task per source, following configuration changes, until `stop` is set.
 pub(crate) async fn run(control: Shared, host: SharedHost, mut stop: watch::Receiver<bool>) {
     let (mut tasks, mut running) = (
         JoinSet::new(),
@@ -87,12 +91,14 @@ pub(crate) async fn run(control: Shared, host: SharedHost, mut stop: watch::Rece
     }
 }
 
-/// How many sources this agent follows. Each has one connection or look-up at a time.
+/// Returns the number of discovery sources that this agent watches. Each source uses one connection
+/// or DNS lookup at a time.
 pub(crate) fn count(table: &Snapshot, host: &HostOptions) -> usize {
     sources(table, host).len()
 }
 
-/// Pods' addresses are of use only inside their own cluster.
+/// Returns the discovery source of each backend that has one. Kubernetes is used only for backends
+/// in the agent's own cluster, because pod addresses are not reachable from outside it.
 fn sources(table: &Snapshot, host: &HostOptions) -> BTreeMap<BackendName, Source> {
     let sources = table.backends().filter_map(|backend| {
         let (name, settings) = (&backend.name, table.fleet().backend(&backend.name)?);

@@ -1,5 +1,5 @@
-//! One core's connections to one backend's endpoints, and the choice of an endpoint for each
-//! request. Connections survive a change of the configuration and follow DNS.
+//! Holds one core's connection pools for a backend's endpoints, and picks an endpoint for each
+//! request. The pools survive configuration changes and follow changes in DNS.
 
 use std::{
     cell::{Cell, RefCell},
@@ -28,10 +28,11 @@ use crate::backend::{
     stalled::{Search, Wanted},
 };
 
-/// Most stalled clients that a core evicts at a time for requests of other cores.
+/// The maximum number of stalled clients that a core evicts in one sweep to free concurrency slots
+/// for other cores.
 const ROOM_AT_ONCE: u32 = 16;
 
-/// A core's number and the number of all cores.
+/// A core's index and the total number of cores, used to divide limits between cores.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Share {
     pub(crate) core: usize,
@@ -39,7 +40,8 @@ pub(crate) struct Share {
 }
 
 impl Share {
-    /// This core's part of `all`, at least one; the first cores get the remainder.
+    /// Returns this core's share of the limit `all`, which is at least 1. The remainder goes to the
+    /// lowest-numbered cores.
     pub(crate) fn of(self, all: u32) -> u32 {
         let cores = u32::try_from(self.cores.max(1)).unwrap_or(u32::MAX);
         let more = (self.core as u64) < u64::from(all % cores);
@@ -47,33 +49,34 @@ impl Share {
     }
 }
 
-/// One backend's endpoints, as one core uses them.
+/// One core's view of a backend's endpoints.
 #[derive(Debug)]
 pub(crate) struct Endpoints {
     shared: Arc<SharedState>,
     connections: Rc<Connections>,
-    /// Connections to all of them.
+    /// The number of connections that this core has open to all of the backend's endpoints.
     open: Rc<Cell<u32>>,
     siblings: Rc<Siblings>,
     search: Search,
-    /// `SharedState::missed` when it was last looked at.
+    /// The value of `SharedState::missed` at the previous sweep.
     missed: Cell<u32>,
     view: RefCell<View>,
 }
 
-/// The endpoints as last read.
+/// A cached view of the backend's endpoints, rebuilt when they change.
 #[derive(Debug, Default)]
 struct View {
-    /// `Reach::changes` at that time; `None`: not read yet.
+    /// The value of the address list's change counter when the view was built, or `None` if it has
+    /// not been built yet.
     seen: Option<u64>,
-    /// Expires when an ejection ends.
+    /// The time at which the next ejection ends and the view must be rebuilt.
     until: Option<Instant>,
-    /// One for each target.
+    /// One connection pool per endpoint address.
     pools: Vec<Rc<Pool>>,
-    /// Pools of addresses that DNS no longer returns, and since when. Their connections are
-    /// kept until they idle for too long, as the addresses may return.
+    /// The pools of addresses that DNS no longer returns, each with the time it disappeared. Their
+    /// connections are kept until the idle timeout, because the addresses may come back.
     resting: Vec<(Rc<Pool>, Instant)>,
-    /// Indexes of `pools` that may be used.
+    /// The indexes of the `pools` that may receive requests.
     usable: Vec<usize>,
 }
 
@@ -90,12 +93,12 @@ impl Endpoints {
         })
     }
 
-    /// The cheaper of two endpoints drawn at random among those that may be used.
+    /// Picks two usable endpoints at random and returns the one with the lower load-balancing cost.
     pub(crate) fn pick(&self, roll: u64) -> Option<Rc<Pool>> {
         self.refresh();
         let view = self.view.borrow();
         let at = match view.usable.as_slice() {
-            // Saves reading the clock.
+            // With a single endpoint there is no choice to make, so skip reading the clock.
             [only] => only,
             usable => {
                 let now = self.shared.addresses.since_start(clock::instant());
@@ -105,15 +108,16 @@ impl Endpoints {
         view.pools.get(*at).cloned()
     }
 
-    /// The endpoint that has a connection of this client's own.
+    /// Returns the endpoint that has a connection reserved for this client, if any.
     pub(crate) fn pick_own(&self, tie: Tie<'_>) -> Option<Rc<Pool>> {
         self.refresh();
         let view = self.view.borrow();
         view.pools.iter().find(|pool| pool.has_own(tie)).cloned()
     }
 
-    /// The endpoint for this key, the same at every agent (rendezvous hashing). Another one
-    /// only while it cannot be used. `is_wanted` narrows the choice, by an endpoint's salt.
+    /// Picks the endpoint for an affinity `key` by rendezvous hashing, so that every agent picks
+    /// the same one. Another endpoint is picked only while that one is unusable. `is_wanted`
+    /// filters the candidates by their hash salt.
     pub(crate) fn pick_for(
         &self,
         key: ShedKey,
@@ -132,8 +136,8 @@ impl Endpoints {
         Some(pool.clone())
     }
 
-    /// An endpoint not among `tried`: a usable one, else an ejected one, which may have
-    /// recovered, else any.
+    /// Picks an endpoint that is not in `tried`. Prefers a usable one, then an ejected one, which
+    /// may have recovered. If all have been tried, picks any endpoint.
     pub(crate) fn pick_other(&self, roll: u64, tried: &[Rc<Pool>]) -> Option<Rc<Pool>> {
         self.refresh();
         let view = self.view.borrow();
@@ -143,8 +147,9 @@ impl Endpoints {
         other.or_else(|| self.pick(roll))
     }
 
-    /// A usable endpoint that is not among `tried` and does not keep refusing. Where all are full,
-    /// more attempts would only cost them more refusals.
+    /// Picks a usable endpoint that is not in `tried` and is not repeatedly rejecting requests.
+    /// Returns `None` if there is none, because more attempts would only add load to overloaded
+    /// endpoints.
     pub(crate) fn pick_serving(&self, roll: u64, tried: &[Rc<Pool>]) -> Option<Rc<Pool>> {
         self.refresh();
         let view = self.view.borrow();
@@ -155,7 +160,8 @@ impl Endpoints {
         choice::untried(&view.pools, &view.usable, is_out, roll).cloned()
     }
 
-    /// Whether it has usable endpoints, and all of them keep refusing.
+    /// Returns whether the backend has usable endpoints and all of them are repeatedly rejecting
+    /// requests.
     pub(crate) fn keep_refusing(&self) -> bool {
         self.refresh();
         let view = self.view.borrow();
@@ -163,8 +169,8 @@ impl Endpoints {
         !view.usable.is_empty() && view.usable.iter().all(refuses)
     }
 
-    /// Counts a broken connection to one of them. Returns whether those to all usable ones keep
-    /// breaking.
+    /// Records a broken connection to the endpoint of `pool`. Returns whether connections to all
+    /// usable endpoints keep breaking.
     pub(crate) fn count_reset(&self, pool: &Pool) -> bool {
         let now = self.shared.addresses.since_start(clock::instant());
         pool.resets().update(|resets| resets.broke(now));
@@ -174,7 +180,8 @@ impl Endpoints {
         resets::keep_breaking(usable, now)
     }
 
-    /// Whether there is an endpoint not among `tried`; `usable`: that may be used.
+    /// Returns whether the backend has an endpoint that is not in `tried`. If `usable` is set, only
+    /// usable endpoints count.
     pub(crate) fn has_other(&self, tried: &[Rc<Pool>], usable: bool) -> bool {
         self.refresh();
         let view = self.view.borrow();
@@ -185,8 +192,8 @@ impl Endpoints {
         }
     }
 
-    /// Evicts one stalled client to free an in-flight slot. Returns whether there was one; if
-    /// not, another core may evict one in its [`Self::sweep`].
+    /// Evicts one stalled client to free a concurrency slot, and returns whether there was one. If
+    /// this core has none, another core may evict one in its [`Self::sweep`].
     pub(crate) fn make_room(&self) -> bool {
         let made = self.evict_one();
         if !made {
@@ -201,10 +208,10 @@ impl Endpoints {
             .evict_one(&self.search, Wanted::Place, ours)
     }
 
-    /// Closes connections that have idled for too long. Evicts stalled clients if requests
-    /// found no slot since the last call.
+    /// Closes connections that have exceeded the idle timeout. Also evicts stalled clients if
+    /// requests have failed to get a concurrency slot since the last call.
     pub(crate) fn sweep(&self) {
-        // Pools are made for the first request.
+        // Pools are created on the first request, so an unused backend has nothing to sweep.
         if self.view.borrow().seen.is_none() {
             return;
         }
@@ -231,7 +238,7 @@ impl Endpoints {
         });
     }
 
-    /// The backend left the configuration.
+    /// Retires all pools, because the backend was removed from the configuration.
     pub(crate) fn retire(&self) {
         let view = self.view.borrow();
         let resting = view.resting.iter().map(|(pool, _)| pool);
@@ -241,7 +248,8 @@ impl Endpoints {
             .for_each(|pool| pool.retire());
     }
 
-    /// Applies changes of the endpoints. Mostly costs one read.
+    /// Rebuilds the view if the endpoints have changed. When nothing has changed, this costs a
+    /// single read.
     fn refresh(&self) {
         let changes = self.shared.addresses.changes();
         let view = &mut *self.view.borrow_mut();
@@ -254,7 +262,8 @@ impl Endpoints {
         self.sort_out(view);
     }
 
-    /// Makes pools for the current addresses. Others only finish their requests.
+    /// Creates pools for new addresses. The pools of removed addresses take no new requests, but
+    /// finish those in flight.
     fn follow(&self, view: &mut View) {
         let targets = self.shared.addresses.undrained();
         let same = view.pools.len() == targets.len()
@@ -285,7 +294,7 @@ impl Endpoints {
         Pool::new(target.clone(), self.shared.clone(), connections, siblings)
     }
 
-    /// Sets which endpoints may be used.
+    /// Recomputes which endpoints are usable, based on health checks and ejections.
     fn sort_out(&self, view: &mut View) {
         let (addresses, now) = (&self.shared.addresses, clock::instant());
         let unhealthy = addresses.unhealthy();
@@ -321,7 +330,8 @@ mod tests {
     use super::*;
     use crate::{backend::stalled::Stands, config::host::SharedHost};
 
-    /// A request whose client has stalled since then, until it is evicted.
+    /// A fake request whose client has been stalled since the given time. The flag records its
+    /// eviction.
     struct StalledRequest(Instant, Cell<bool>);
 
     impl Stands for StalledRequest {

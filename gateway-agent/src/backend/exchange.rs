@@ -1,5 +1,5 @@
-//! The resources of one forwarded request: its permit, its part of the endpoint's load, its
-//! upstream connection.
+//! Holds the resources of one forwarded request, so that they are released together: its admission
+//! permit, its entry in the endpoint's load, and its upstream connection.
 
 use std::{
     cell::RefCell,
@@ -25,11 +25,11 @@ use crate::backend::{
     upload::{Progress, UploadFault},
 };
 
-/// One request at one endpoint. Dropping it frees everything and closes the connection, as its
-/// state is not known.
+/// One request in flight to one endpoint. Dropping an `Exchange` releases its resources and closes
+/// the connection, whose state is then unknown.
 #[derive(Debug)]
 pub(crate) struct Exchange {
-    /// `None` once settled.
+    /// The admission permit, or `None` once the outcome has been recorded.
     permit: Option<Permit>,
     pub(crate) connection: Connection,
     upload: Rc<Progress>,
@@ -51,17 +51,17 @@ impl Exchange {
         }
     }
 
-    /// Its backend.
+    /// Returns the shared state of the request's backend.
     pub(crate) fn shared(&self) -> &Arc<SharedState> {
         self.load.shared()
     }
 
-    /// Registers the client, which may stall and then be evicted.
+    /// Registers the client with the pool, so that it can be evicted if it stalls.
     pub(crate) fn may_stand(&self, client: Weak<dyn Stands>) {
         self.load.may_stand(client);
     }
 
-    /// Whether evicting it would free this resource.
+    /// Returns whether evicting this request would free the `wanted` resource.
     pub(crate) fn has(&self, wanted: Wanted) -> bool {
         match wanted {
             Wanted::Place => self.permit.is_some(),
@@ -69,35 +69,38 @@ impl Exchange {
         }
     }
 
-    /// Whether the backend waits for the client's body.
+    /// Returns whether the backend is waiting for more of the client's request body.
     pub(crate) fn client_owes(&self) -> bool {
         !self.upload.ended() && self.upload.waits_for_client()
     }
 
-    /// Records a failure; or none, if the client's body broke off and ended the connection.
+    /// Records a backend failure, unless a fault in the client's upload caused the connection to
+    /// end.
     pub(crate) fn broke(mut self, kind: FailureKind) {
         if self.upload.fault().is_none() {
             self.settle(Verdict::failure(kind));
         }
     }
 
-    /// A good header arrived after this time.
+    /// Records that successful response headers arrived after `waited`.
     pub(crate) fn observe(&self, waited: Duration, now: Instant) {
         self.load.observe(waited, now);
     }
 
-    /// The caller's deadline has passed. For the backend it counts as a client that left.
+    /// Abandons the request, for example because the client's deadline has passed. This counts as a
+    /// client disconnect, not as a backend failure.
     pub(crate) fn give_up(self) {
         self.upload.cut(UploadFault::Over);
     }
 
-    /// The backend gave up at the caller's deadline. Unless that left it time enough, it counts
-    /// as a client that left.
+    /// Handles an error that the backend returned at the client's deadline. The error counts as a
+    /// client disconnect, unless the deadline gave the backend enough time to respond.
     pub(crate) fn met_deadline(&mut self, waited: Duration) {
         self.permit.take_if(|permit| !permit.is_late(waited));
     }
 
-    /// Its stalled client is evicted. For the backend it counts as a client that left.
+    /// Ends the request to evict its stalled client. This counts as a client disconnect, not as a
+    /// backend failure.
     pub(crate) fn evict(mut self) {
         if let Some(permit) = self.permit.take() {
             permit.evict();
@@ -105,7 +108,7 @@ impl Exchange {
         self.give_up();
     }
 
-    /// Records the outcome, once.
+    /// Records the request's outcome. Later calls do nothing.
     pub(crate) fn settle(&mut self, verdict: Verdict) {
         if let Some(mut permit) = self.permit.take() {
             self.load.judge_attempt(verdict.class, &mut permit);
@@ -120,8 +123,8 @@ impl Exchange {
         Some(permit.finish_attempt(verdict.class, verdict.retry_after))
     }
 
-    /// The response is over: records its outcome and gives the connection back,
-    /// unless the backend answered before it had the whole request.
+    /// Records the outcome of a completed response and returns the connection to its pool. The
+    /// connection is not reused if the backend responded before it had received the whole request.
     pub(crate) fn complete(mut self, verdict: Verdict) {
         self.settle(verdict);
         match self.upload.ended() {
@@ -131,7 +134,8 @@ impl Exchange {
     }
 }
 
-/// A permit until the response begins. A client that does not finish its body may be evicted.
+/// Holds a request's admission permit until the response begins. A client that stalls while sending
+/// its body can be evicted, which releases the permit.
 #[derive(Debug)]
 pub(crate) enum SendingPermit {
     Whole(RefCell<Option<Permit>>),
@@ -146,7 +150,8 @@ pub(crate) struct Uploading {
 }
 
 impl SendingPermit {
-    /// Registers a request with this upload at its pool.
+    /// Wraps the permit of a request whose body is still being uploaded, and registers the request
+    /// with its pool for possible eviction.
     pub(crate) fn part(
         permit: Permit,
         progress: Rc<Progress>,
@@ -162,17 +167,20 @@ impl SendingPermit {
         Self::Part(uploading)
     }
 
-    /// For a request whose client owes nothing.
+    /// Wraps the permit of a request that is not subject to eviction during its upload, such as one
+    /// without a body.
     pub(crate) fn whole(permit: Permit) -> Self {
         Self::Whole(RefCell::new(Some(permit)))
     }
 
-    /// The backend has owed a header for this time. Returns when to call this again.
+    /// Reports that the request has waited `owed` for the backend's response headers. Returns the
+    /// wait time at which to call this again.
     pub(crate) fn owed_for(&self, owed: Duration) -> Option<Duration> {
         self.with(|permit| permit.owed_for(owed))
     }
 
-    /// Its client is still sending.
+    /// Releases the request's slot of the learned concurrency limit while the client is still
+    /// sending its body.
     pub(crate) fn give_back_place(&self) {
         self.permit()
             .borrow()
@@ -180,12 +188,12 @@ impl SendingPermit {
             .for_each(Permit::give_back_place);
     }
 
-    /// Asks the permit; `None`: the client was evicted.
+    /// Calls `ask` with the permit. Returns `None` if the client was evicted.
     pub(crate) fn with<T>(&self, ask: impl FnOnce(&Permit) -> Option<T>) -> Option<T> {
         ask(self.permit().borrow().as_ref()?)
     }
 
-    /// Takes the permit; `None`: the client was evicted.
+    /// Takes the permit out. Returns `None` if the client was evicted.
     pub(crate) fn end(&self) -> Option<Permit> {
         self.permit().take()
     }

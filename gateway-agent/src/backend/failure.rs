@@ -1,5 +1,5 @@
-//! Why an endpoint gave no usable response, and what that means for the backend, the client and
-//! retries.
+//! Classifies why an endpoint gave no usable response: whether that counts against the backend,
+//! which error the client gets, and whether to retry.
 
 use breaker_core::outcome::FailureKind;
 use http::{HeaderMap, Response, header};
@@ -11,25 +11,26 @@ use crate::{
     serve::framing::CHUNKED,
 };
 
-/// Why there is no response.
+/// The reason why an attempt produced no usable response.
 #[derive(Debug)]
 pub(crate) enum Failure {
     Connect(ConnectError),
     Upload(UploadFault),
     Reset(hyper::Error),
     Upgraded,
-    /// A header longer, or more, than allowed.
+    /// The response headers exceed a limit on their size or number.
     Oversized(Excess),
-    /// A transfer coding that was not requested.
+    /// The response uses a transfer coding that the agent did not request.
     Coded,
-    /// `per_try`: the time-out of one attempt expired, not the request's.
+    /// A timeout expired. `per_try` is set if it was the timeout of one attempt rather than of the
+    /// whole request.
     Timeout {
         per_try: bool,
     },
 }
 
 impl Failure {
-    /// The failure of a connection without a response.
+    /// Classifies a hyper error that occurred before a response arrived.
     pub(crate) fn of(error: hyper::Error, limits: HeaderLimits) -> Self {
         match error.is_parse_too_large() {
             true => Self::Oversized(limits.exceeded_unread()),
@@ -37,7 +38,7 @@ impl Failure {
         }
     }
 
-    /// Why a response cannot be passed on; `None`: it can.
+    /// Returns the reason why a response cannot be relayed to the client, or `None` if it can.
     pub(crate) fn of_response<B>(response: &Response<B>, limits: HeaderLimits) -> Option<Self> {
         let headers = response.headers();
         if let Some(excess) = limits.exceeded_by(headers) {
@@ -47,12 +48,13 @@ impl Failure {
         coded.then_some(Self::Coded)
     }
 
-    /// Whether the backend answered and the answer cannot be passed on.
+    /// Returns whether the backend sent a response that cannot be relayed to the client.
     pub(crate) fn is_unfit_answer(&self) -> bool {
         matches!(self, Self::Oversized(_) | Self::Coded)
     }
 
-    /// The failure to count for the backend, if any.
+    /// Returns the kind of failure to count against the backend, or `None` if the backend is not at
+    /// fault.
     pub(crate) fn held_against_backend(&self) -> Option<FailureKind> {
         match self {
             Self::Connect(ConnectError::Limit)
@@ -65,8 +67,8 @@ impl Failure {
         }
     }
 
-    /// Whether the endpoint did not process the request: it refused the stream (RFC 9113 §8.7),
-    /// or its GOAWAY excludes it (§6.8).
+    /// Returns whether HTTP/2 guarantees that the endpoint did not process the request: it sent
+    /// `REFUSED_STREAM` (RFC 9113 §8.7), or a GOAWAY that excludes the stream (§6.8).
     pub(crate) fn left_undone(&self) -> bool {
         let Self::Reset(error) = self else {
             return false;
@@ -99,8 +101,8 @@ impl Failure {
         }
     }
 
-    /// Whether to retry a request that may be sent twice. Not after a time-out of the whole
-    /// request, as retries make a slow backend slower.
+    /// Returns whether this failure is worth retrying, assuming that the request is safe to send
+    /// twice. A timeout of the whole request is not, because retries make a slow backend slower.
     pub(crate) fn is_worth_it(&self) -> bool {
         match self {
             Self::Connect(ConnectError::Limit)
@@ -114,8 +116,8 @@ impl Failure {
     }
 }
 
-/// Whether a response has a transfer coding besides chunked. Its client would get coded bytes
-/// without the `Transfer-Encoding` that explains them.
+/// Returns whether a response has a transfer coding other than chunked. The client would receive
+/// the encoded bytes without the `Transfer-Encoding` header needed to decode them.
 fn is_coded(headers: &HeaderMap) -> bool {
     let codings = headers.get_all(header::TRANSFER_ENCODING).iter();
     let mut codings = codings.flat_map(|value| value.as_bytes().split(|byte| *byte == b','));

@@ -1,9 +1,9 @@
-//! Sends one request to one endpoint and waits for the response's header. The outcome is
-//! counted exactly once.
+//! Sends one request to one endpoint and waits for the response headers. The outcome is counted
+//! exactly once.
 //!
-//! Time-outs count only the time spent waiting for the backend: `response_headers` starts when
-//! the client's data has been sent, and the rest of `total` is for the body. Streams (gRPC,
-//! server-sent events) pause by design, so only their idle time-out ends them.
+//! Timeouts count only the time spent waiting for the backend. `response_headers` starts once the
+//! client's data has been sent, and what remains of `total` applies to the response body. Streams
+//! (gRPC, server-sent events) pause by design, so only their idle timeout ends them.
 
 use std::{pin::pin, rc::Rc, time::Duration};
 
@@ -39,23 +39,25 @@ use crate::{
     request::{agent_error::AgentError, body::BoxedResponse, trip::Trip},
 };
 
-/// Context of a request.
+/// The context and retry options for one attempt at a request.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Call<'a> {
     pub(crate) grpc: bool,
-    /// Its retry settings; `None`: no further attempt.
+    /// The retry settings, or `None` if they allow no further attempt.
     pub(crate) retry: Option<&'a Retry>,
-    /// It may go to another endpoint or region if this one refuses it.
+    /// Whether the request may go to another endpoint or region if this endpoint rejects it.
     pub(crate) may_move: bool,
-    /// It may be sent elsewhere if the connection failed, also without `retry`.
+    /// Whether the request may be sent elsewhere after a connection failure, even when `retry` is
+    /// `None`.
     pub(crate) may_resend: bool,
-    /// Regions that it must not go back to.
+    /// The backends that the request has already left and must not return to.
     pub(crate) refused: &'a [BackendIndex],
     pub(crate) trip: &'a Trip<'a>,
 }
 
 impl Call<'_> {
-    /// Whether a failure now is due to its caller's deadline.
+    /// Returns whether the client's deadline is so close that a failure now is attributed to the
+    /// deadline.
     pub(crate) fn runs_out(&self) -> bool {
         self.trip
             .deadline
@@ -63,27 +65,30 @@ impl Call<'_> {
     }
 }
 
-/// The result of one attempt.
+/// The result of one attempt to forward a request.
 #[derive(Debug)]
 pub(crate) struct Attempt {
     pub(crate) answer: Result<BoxedResponse, AgentError>,
     /// Time spent waiting for the backend.
     pub(crate) waited: Duration,
-    /// Set if it may be retried. Boxed to keep every request's future small.
+    /// The state needed for a retry, if the request may be retried. Boxed to keep every request's
+    /// future small.
     pub(crate) again: Option<Box<Again>>,
 }
 
-/// The state for another attempt.
+/// The request to resend in a retry, and the pending outcome of the failed attempt.
 #[derive(Debug)]
 pub(crate) struct Again {
     pub(crate) request: Box<Request<Upload>>,
     pub(crate) owed: PendingOutcome,
 }
 
-/// Sends an admitted request to an endpoint: at once, if a connection is free.
+/// Sends an admitted request to an endpoint and waits for the response headers. The request is sent
+/// immediately if a pooled connection is free.
 #[expect(
     clippy::manual_async_fn,
-    reason = "it would keep its arguments twice, and be too large for a cheap allocation"
+    reason = "an async fn would store its arguments twice, making the future too large for a cheap \
+         allocation"
 )]
 pub(crate) fn forward(
     permit: Permit,
@@ -95,7 +100,7 @@ pub(crate) fn forward(
     async move {
         let load = pool.enter();
         let progress = request.body().progress().clone();
-        // Streams of gRPC pause by design.
+        // gRPC streams pause by design, so their clients are not evicted for a stalled upload.
         let sending = match progress.ended() || call.grpc {
             true => SendingPermit::whole(permit),
             false => {
@@ -155,26 +160,26 @@ pub(crate) fn forward(
             }
             Err(failed) => {
                 let endpoint = load.endpoint();
-                tracing::debug!(%endpoint, why = ?failed.why, "no response");
+                tracing::debug!(%endpoint, why = ?failed.why, "no response from the endpoint");
                 failed.conclude(permit, &load, waited, call)
             }
         }
     }
 }
 
-/// A response's header.
+/// A response whose headers have arrived, with the connection that carries it.
 struct Answered {
     response: Box<Response<Incoming>>,
     connection: Connection,
-    /// How long making the connection took.
+    /// The time spent opening the connection, or zero if a pooled one was used.
     connecting: Duration,
     spare: Option<Box<RetryCopy>>,
 }
 
-/// No response.
+/// An attempt that produced no response.
 pub(crate) struct Failed {
     pub(crate) why: Failure,
-    /// The request, if it may be sent again: nothing of it was written, or it is safe to
+    /// The request, if it can be sent again because none of it was written or because it is safe to
     /// repeat.
     pub(crate) again: Option<Box<Request<Upload>>>,
 }
@@ -193,7 +198,8 @@ impl Failed {
         let timed_out = matches!(self.why, Failure::Timeout { .. });
         let may_go_on = call.retry.is_some() || (call.may_resend && !timed_out);
         let mut kind = self.why.held_against_backend();
-        // Without a connection it may still wait for one.
+        // A request that got no connection is kept even if no retry is left, because it may still
+        // wait for a connection.
         let unsent = kind == Some(FailureKind::Connect);
         let leaves = call.trip.has_moved();
         let hopeful = unsent || leaves || (may_go_on && self.why.is_worth_it());
@@ -204,7 +210,8 @@ impl Failed {
         if !unsent && call.runs_out() && !permit.is_late(waited) {
             kind = None;
         }
-        // A hang was counted for its region.
+        // A request that hung and moved to another region has already been counted against its
+        // region, so do not also count it against the endpoint.
         if let Some(kind) = kind.filter(|_| !leaves) {
             load.judge_attempt(OutcomeClass::Failure(kind), &mut permit);
             if kind == FailureKind::Timeout {
@@ -219,7 +226,7 @@ impl Failed {
             (Some(kind), None) => permit.finish(OutcomeClass::Failure(kind), None),
             (None, _) if fault == AgentError::Limit => permit.withdraw(RefusalReason::Limit),
             (None, _) if self.why.is_unfit_answer() => permit.unfit_answer(),
-            // Caused by the client: dropping the permit counts it as gone.
+            // The client caused the failure. Dropping the permit records a client disconnect.
             (None, _) => {}
         }
         Attempt {
@@ -230,11 +237,11 @@ impl Failed {
     }
 }
 
-/// Sends a request. If the endpoint has closed the idle connection meanwhile, sends it again on
-/// a new one.
+/// Sends a request, and resends it on a new connection if the endpoint turns out to have closed the
+/// pooled one.
 ///
-/// New connections are rare and their futures large, so they are boxed to keep every request's
-/// future small.
+/// New connections are rare and their futures are large, so those futures are boxed to keep every
+/// request's future small.
 async fn attempt(
     pool: &Rc<Pool>,
     timeouts: &Timeouts,
@@ -290,7 +297,7 @@ async fn attempt(
     afresh.boxed_local().await
 }
 
-/// The protocol that a request is sent in.
+/// Returns the HTTP version to use for sending `request`.
 pub(crate) fn protocol_of(request: &Request<Upload>) -> Protocol {
     match request.version() {
         http::Version::HTTP_2 => Protocol::Http2,
@@ -298,7 +305,7 @@ pub(crate) fn protocol_of(request: &Request<Upload>) -> Protocol {
     }
 }
 
-/// Sends it and waits for the response's header.
+/// Sends the request on `connection` and returns a future that waits for the response headers.
 fn send<'a>(
     (pool, connection): (&'a Rc<Pool>, &'a mut Connection),
     (request, spare): (Box<Request<Upload>>, Option<&'a RetryCopy>),
@@ -325,7 +332,8 @@ fn send<'a>(
     }
 }
 
-/// Makes a connection. A caller's deadline ends the wait for it, and is no failed connection.
+/// Opens a connection to the endpoint. If the client's deadline expires first, the result is a
+/// request timeout rather than a connection failure.
 async fn connect(
     pool: &Rc<Pool>,
     protocol: Protocol,
@@ -409,7 +417,8 @@ struct FailedSend {
 
 pub(super) type Sent = Result<Box<Response<Incoming>>, Unsent>;
 
-/// Turns the result of a send into a response or a failure; `None`: it timed out.
+/// Converts the result of a send into a response or a failure. `answered` is `None` if the wait
+/// timed out.
 fn judge(
     answered: Option<Sent>,
     Limit { per_try, time }: Limit,
@@ -426,7 +435,7 @@ fn judge(
             },
             unsent: None,
         }),
-        // The client did not ask for it: `Upgrade` does not pass.
+        // A 101 is an error here, because the `Upgrade` header was not forwarded with this request.
         Some(Ok(response)) if response.status() == StatusCode::SWITCHING_PROTOCOLS => {
             Err(FailedSend {
                 why: Failure::Upgraded,
@@ -449,15 +458,17 @@ fn judge(
     }
 }
 
-/// A copy of the request, if it may be sent twice and its body is kept.
+/// Returns a copy of the request for a retry, if the request may be sent twice and its body is
+/// empty or buffered.
 fn spare(request: &Request<Upload>, call: Call<'_>) -> Option<Box<RetryCopy>> {
     let is_free = call.trip.is_repeatable && request.body().is_end_stream();
     let http2 = request.version() == http::Version::HTTP_2;
     (is_free || keeps_body(http2, call)).then(|| RetryCopy::of(request))?
 }
 
-/// Whether a request's body is kept for another attempt. That takes memory, so the file must ask for it. Over HTTP/2 a
-/// server can say that it did not process a request ([`Failure::left_undone`]).
+/// Returns whether to buffer a request's body for a retry. Buffering costs memory, so the fleet
+/// file must enable it. Over HTTP/2, even non-repeatable requests are buffered, because a server
+/// can report that it did not process them ([`Failure::left_undone`]).
 pub(crate) fn keeps_body(http2: bool, call: Call<'_>) -> bool {
     match call.retry {
         Some(_) => call.trip.is_repeatable || http2,
@@ -465,7 +476,7 @@ pub(crate) fn keeps_body(http2: bool, call: Call<'_>) -> bool {
     }
 }
 
-/// The connection ended before a byte of the response came.
+/// Returns whether the connection closed before any byte of the response arrived.
 fn went_stale(why: &Failure, connection: &Connection) -> bool {
     matches!(why, Failure::Reset(error) if !error.is_parse()) && connection.is_closed()
 }

@@ -1,5 +1,6 @@
-//! An HTTP/2 connection to a backend that limits useless frames, as is done for clients: h2
-//! answers pings and settings and accepts empty frames without limit.
+//! Limits the unproductive HTTP/2 frames that a backend may send, as the agent also does for
+//! clients. Without this, h2 would acknowledge PING and SETTINGS frames and accept empty frames
+//! without limit.
 
 use std::{
     io::{self, IoSlice},
@@ -19,22 +20,24 @@ use crate::{
     stream::Stream,
 };
 
-/// Frames that a backend may send for each request: header, trailers, reset and window updates.
+/// The number of extra frames that a backend may send per request, for headers, trailers, a reset
+/// and window updates.
 const FRAMES_PER_REQUEST: u32 = 4;
 
-/// The connection.
+/// An HTTP/2 backend connection that fails if the backend sends too many unproductive frames.
 #[derive(Debug)]
 pub(crate) struct FrameLimited {
     inner: StillReadable,
     received: Rc<Received>,
     came: FrameLimit,
     sent: Frames,
-    /// Frames that it may send in answer to ours, not yet added to `came`.
+    /// The number of frames that the backend may send in response to the agent's frames, not yet
+    /// credited to `came`.
     owed: u32,
 }
 
 impl FrameLimited {
-    /// A new connection.
+    /// Wraps a newly opened connection.
     pub(crate) fn new(inner: Stream, received: Rc<Received>) -> Self {
         Self {
             inner: inner.into(),
@@ -64,7 +67,8 @@ impl FrameLimited {
 }
 
 impl Drop for FrameLimited {
-    /// Wakes requests that wait for the settings.
+    /// Wakes any requests that are waiting for the backend's HTTP/2 settings, which will never
+    /// arrive.
     fn drop(&mut self) {
         self.received.settle();
     }

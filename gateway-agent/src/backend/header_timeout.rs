@@ -1,4 +1,5 @@
-//! The time-out for a response's header. Time spent waiting for the client does not count.
+//! Implements the timeout for response headers. Time spent waiting for the client's request body
+//! does not count, so a slow client cannot make the backend look slow.
 
 use std::{
     ops::ControlFlow,
@@ -15,22 +16,23 @@ use tokio::time::{Instant, Sleep, sleep_until};
 
 use crate::backend::{exchange::SendingPermit, lookout::Lookout, upload::Progress};
 
-/// A timer that fires this late means that the process was suspended or its core busy.
+/// A timer that fires at least this late indicates that the process was suspended or the core was
+/// busy.
 const LATE: Duration = Duration::from_millis(250);
 
-/// Extra time then, to read answers that have arrived meanwhile.
+/// The extra time granted after a late timer, to read responses that arrived in the meantime.
 const GRACE: Duration = Duration::from_secs(1);
 
-/// The time that is left for a header.
+/// The time remaining for the response headers to arrive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Limit {
     pub(crate) time: Duration,
-    /// It is the time-out of one attempt.
+    /// Whether the limit comes from the per-attempt timeout (`per_try`).
     pub(crate) per_try: bool,
 }
 
-/// The time left for a header after `spent` on the connection. `total` bounds all attempts
-/// together, since a trial's lease relies on it.
+/// Returns the time remaining for the response headers after `spent` was used for connecting.
+/// `total` bounds all attempts together, because the lease of a trial request relies on that bound.
 pub(crate) fn header_limit(timeouts: &Timeouts, spent: Duration) -> Limit {
     let left = timeouts.total.saturating_sub(spent);
     let limit = timeouts.response_headers.min(left);
@@ -46,24 +48,25 @@ pub(crate) fn header_limit(timeouts: &Timeouts, spent: Duration) -> Limit {
     }
 }
 
-/// A timer that a connection keeps between requests. Letting it run on is cheaper than setting
-/// and cancelling one for each request, as the next request mostly needs a later time.
+/// A timer that a connection keeps between requests. Leaving it running is cheaper than setting and
+/// cancelling a timer per request, because the next request usually needs a later deadline.
 #[derive(Debug, Default)]
 pub(crate) struct Alarm {
     sleep: Option<Pin<Box<Sleep>>>,
-    /// When the current wait is due to be checked.
+    /// The time at which the current wait was next due to be checked.
     due: Option<Instant>,
-    /// It fired late during this wait.
+    /// Whether the timer fired late during the current wait.
     late: bool,
 }
 
 impl Alarm {
-    /// Whether the process was suspended during the wait, so that the latency is not known.
+    /// Returns whether the process was suspended during the wait, which makes the measured latency
+    /// meaningless.
     pub(crate) fn overslept(&self, now: Instant) -> bool {
         self.late || self.due.is_some_and(|due| now >= due + LATE)
     }
 
-    /// Ready at `at`, or soon after.
+    /// Polls the timer, which becomes ready at `at` or shortly after.
     fn poll(&mut self, cx: &mut Context<'_>, at: Instant) -> Poll<()> {
         let sleep = self.sleep.get_or_insert_with(|| Box::pin(sleep_until(at)));
         if at < sleep.deadline() {
@@ -79,38 +82,40 @@ impl Alarm {
     }
 }
 
-/// The wait for a response's header.
+/// The parameters of a wait for response headers.
 #[derive(Debug)]
 pub(crate) struct Wait<'a> {
-    /// While the backend owes it.
+    /// The timeout, which runs only while the request is waiting for the backend.
     pub(crate) limit: Duration,
-    /// When the request was sent.
+    /// The time at which the request was sent.
     pub(crate) since: Instant,
-    /// Progress of the upload.
+    /// The progress of the request body's upload.
     pub(crate) progress: Rc<Progress>,
     pub(crate) alarm: Alarm,
-    /// Notified when the header is overdue.
+    /// The request's permit, which is notified when the response headers are overdue.
     pub(crate) sending: Option<&'a SendingPermit>,
-    /// Called now and then; it may end the wait.
+    /// A periodic check that can end the wait early to move the request to another region.
     pub(crate) lookout: Option<Lookout<'a>>,
 }
 
 pin_project! {
-    /// Resolves to the response, or to `None` after the time-out or if the lookout ends it.
+    /// A future that resolves to the response, or to `None` if the timeout expires or the `Lookout`
+    /// ends the wait.
     pub(crate) struct HeaderWithin<'a, F> {
         #[pin]
         sent: F,
         wait: Wait<'a>,
         until: Instant,
-        // The wait after which `sending` is to be notified.
+        // The wait time after which `wait.sending` is next told that the headers are overdue.
         overdue: Option<Duration>,
-        // The extra time after a late timer was used.
+        // Whether the grace period after a late timer has been used.
         forgiven: bool,
     }
 }
 
 impl<'a> Wait<'a> {
-    /// Waits for the header. Returns the timer for reuse.
+    /// Returns a future that waits for the response headers. The future's output includes the
+    /// timer, so that it can be reused.
     pub(crate) fn header<F: Future>(self, sent: F) -> HeaderWithin<'a, F> {
         let first = self.lookout.as_ref().map_or(NOTICED, Lookout::first);
         let until = self.since + self.limit.min(first);
@@ -123,7 +128,7 @@ impl<'a> Wait<'a> {
         }
     }
 
-    /// `Ok`: the wait is over; `Err`: when to check again.
+    /// Returns `Ok` if the wait should end, or `Err` with the time of the next check.
     fn is_over(&mut self, now: Instant, overdue: &mut Option<Duration>) -> Result<(), Instant> {
         let owed_since = self.progress.owed_since(self.since).unwrap_or(now);
         let owed = now.saturating_duration_since(owed_since);
@@ -162,7 +167,7 @@ impl<F: Future> Future for HeaderWithin<'_, F> {
             Poll::Pending => loop {
                 ready!(this.wait.alarm.poll(cx, *this.until));
                 let now = Instant::now();
-                // Data may have arrived that was not read yet.
+                // The timer fired late, so a response may be waiting unread. Extend the wait once.
                 if now >= *this.until + LATE && !*this.forgiven {
                     *this.forgiven = true;
                     *this.until = now + GRACE;
@@ -210,7 +215,7 @@ mod tests {
         .header(pending::<()>())
         .await;
         assert_eq!(started.elapsed(), LIMIT);
-        // Sooner than it is set for, later, and once it has rung.
+        // Reuse the timer with an earlier deadline, with a later one, and after it has fired.
         for limit in [LIMIT / 2, 2 * LIMIT, LIMIT] {
             let started = Instant::now();
             let wait = Wait {

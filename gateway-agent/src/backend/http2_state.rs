@@ -1,5 +1,5 @@
-//! State of an HTTP/2 connection to a backend besides its streams: how many the backend allows,
-//! and when data last arrived.
+//! Tracks connection-level state of an HTTP/2 backend connection: the backend's stream limit, and
+//! when data last arrived.
 
 use std::{
     cell::{Cell, RefCell},
@@ -19,25 +19,26 @@ use crate::{
     serve::executor::Holding,
 };
 
-/// hyper's connection, which knows the backend's settings.
+/// hyper's HTTP/2 connection future, which also exposes the backend's settings.
 type Driver = http2::Connection<TokioIo<FrameLimited>, Upload, Holding<Open>>;
 
-/// The shared state of one connection.
+/// The state of one HTTP/2 connection, shared by its task and its streams.
 #[derive(Default)]
 pub(crate) struct Http2State {
-    /// `None`: not yet, or no more.
+    /// hyper's connection, or `None` before the handshake and after the connection has ended.
     driver: RefCell<Option<Driver>>,
     pub(crate) received: Rc<Received>,
 }
 
-/// Data received over a connection.
+/// A record of the read activity on a connection.
 #[derive(Debug)]
 pub(crate) struct Received {
-    /// When anything did.
+    /// The time at which data last arrived.
     last: Cell<Instant>,
-    /// How often anything did.
+    /// The number of reads that returned data.
     reads: Cell<u64>,
-    /// The backend's settings have arrived or are not waited for.
+    /// Whether the backend's HTTP/2 settings have arrived, or the agent has stopped waiting for
+    /// them.
     settled: Cell<bool>,
     waiting: Notify,
 }
@@ -59,7 +60,7 @@ impl Received {
         self.reads.update(|n| n + 1);
     }
 
-    /// Changes whenever anything arrives.
+    /// Returns a counter that increases whenever data arrives.
     pub(crate) fn reads(&self) -> u64 {
         self.reads.get()
     }
@@ -75,27 +76,27 @@ impl Received {
         self.settled.get()
     }
 
-    /// Waits for the settings.
+    /// Waits until the backend's HTTP/2 settings have arrived or the wait is abandoned.
     pub(crate) async fn settled(&self) {
         if !self.is_settled() {
             self.waiting.notified().await;
         }
     }
 
-    /// Whether nothing has arrived for this time.
+    /// Returns whether no data has arrived for at least `time`.
     pub(crate) fn is_silent_for(&self, time: Duration) -> bool {
         self.last.get().elapsed() >= time
     }
 }
 
 impl Http2State {
-    /// Sets the connection to drive.
+    /// Stores the hyper connection that `poll` drives.
     pub(crate) fn drive(&self, driver: Driver) {
         *self.driver.borrow_mut() = Some(driver);
     }
 
-    /// Drives the connection; ready at its end. Dropping the driver gives its requests the
-    /// error.
+    /// Drives the connection, and returns `Ready` when it has ended. The driver is then dropped,
+    /// which delivers the error to any pending requests.
     pub(crate) fn poll(&self, cx: &mut Context<'_>) -> Poll<()> {
         let mut driver = self.driver.borrow_mut();
         let ended = match &mut *driver {
@@ -111,7 +112,7 @@ impl Http2State {
         Poll::Ready(())
     }
 
-    /// Streams that the backend allows at once.
+    /// Returns the number of concurrent streams that the backend allows.
     pub(crate) fn allows(&self) -> usize {
         let driver = self.driver.try_borrow().ok();
         let driver = driver.as_ref().and_then(|driver| driver.as_ref());

@@ -1,4 +1,5 @@
-//! What happens while a request waits for a response's header, and when its caller leaves then.
+//! Monitors a request while it waits for response headers, and records the outcome if a gRPC client
+//! cancels it at its deadline.
 
 use std::{ops::ControlFlow, time::Duration};
 
@@ -14,17 +15,19 @@ use crate::{
     request::{deadline::Deadline, hanging::ShutWatch},
 };
 
-/// Time between two looks. It grows to an eighth of the wait, so that long polls cost little.
+/// The minimum interval between checks of a waiting request. The interval grows to an eighth of the
+/// time waited, so that long polls cost little.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 
-/// Looks after one request without a header: has a silent HTTP/2 connection replaced, and lets
-/// the request leave a region that has opened.
+/// Periodically checks one request that is waiting for response headers. It flags a silent HTTP/2
+/// connection for replacement, and moves the request to another region if the current region's
+/// breaker has opened.
 #[derive(Debug)]
 pub(crate) struct Lookout<'a> {
     sending: &'a SendingPermit,
     connection: &'a Connection,
     call: &'a Call<'a>,
-    /// Its copy, if it may go to another region.
+    /// A copy of the request, present only if the request may move to another region.
     spare: Option<&'a RetryCopy>,
     shut: ShutWatch,
 }
@@ -46,7 +49,7 @@ impl<'a> Lookout<'a> {
         }
     }
 
-    /// The wait before the first look.
+    /// Returns the delay before the first check.
     pub(crate) fn first(&self) -> Duration {
         match self.spare {
             Some(_) => LOOK_EVERY,
@@ -54,8 +57,9 @@ impl<'a> Lookout<'a> {
         }
     }
 
-    /// The backend has owed the header for this time. `Break`: another region has admitted the
-    /// request. Else the wait, from the same start, before the next look.
+    /// Checks a request that has waited `owed` for response headers. Returns `Break` if another
+    /// region has admitted the request. Otherwise returns the total wait time at which to check
+    /// again, if any.
     pub(crate) fn look(&mut self, owed: Duration) -> ControlFlow<(), Option<Duration>> {
         if owed < self.first() {
             return ControlFlow::Continue(Some(self.first()));
@@ -81,8 +85,8 @@ impl<'a> Lookout<'a> {
     }
 }
 
-/// Judges a call that its caller cancels at its deadline, when it is dropped. The caller's timer
-/// and ours race, and the winner must not matter.
+/// A guard that records the outcome of a gRPC call that the client cancels at its deadline. The
+/// client's timer races with the agent's, and the outcome must be the same whichever fires first.
 pub(crate) struct Cancelled<'a> {
     pub(crate) deadline: &'a Deadline,
     pub(crate) sending: &'a SendingPermit,
@@ -98,7 +102,8 @@ impl Drop for Cancelled<'_> {
             return;
         };
         let waited = since.elapsed();
-        // Without a usual latency it is a client that left, like any other.
+        // Without a baseline latency to compare with, count the call as an ordinary client
+        // disconnect.
         let Some(had_time) = permit.had_time(waited) else {
             return;
         };

@@ -1,5 +1,5 @@
-//! The other side: connections to endpoints, one request's exchange with one of
-//! them, and what its outcome says about the backend.
+//! The upstream side of the proxy: connections to endpoints, forwarding a request to one of them,
+//! and recording the outcome for the backend.
 
 mod abandoned;
 pub(crate) mod auth_pool;

@@ -1,7 +1,8 @@
-//! Connections reserved for one client. NTLM, and Negotiate at many servers, authenticate a
-//! connection once and take all later requests on it for the same user (RFC 4559). So a
-//! connection that carried such credentials is only reused for the client's connection that
-//! sent them.
+//! Pins backend connections to a single client connection.
+//!
+//! NTLM, and Negotiate on many servers, authenticate a connection once and attribute all later
+//! requests on it to the same user (RFC 4559). A backend connection that has carried such
+//! credentials is therefore reused only for the client connection that sent them.
 
 use std::{
     cell::OnceCell,
@@ -10,15 +11,15 @@ use std::{
 
 use http::{HeaderMap, header};
 
-/// Identifies a client's connection that has backend connections of its own.
+/// The identity of a client connection, created when it first needs a pinned backend connection.
 #[derive(Debug, Default)]
 pub(crate) struct Ties(OnceCell<Rc<()>>);
 
-/// The client's connection, for one of its requests.
+/// A request's reference to its client connection, used to find or pin a backend connection.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Tie<'a> {
     to: &'a Rc<()>,
-    /// This request has such credentials.
+    /// Whether this request carries NTLM or Negotiate credentials.
     ties: bool,
 }
 
@@ -26,8 +27,8 @@ pub(crate) struct Tie<'a> {
 pub(crate) type Owner = Option<Weak<()>>;
 
 impl Ties {
-    /// For a request with this header. `None`: no backend connection is reserved for its
-    /// client.
+    /// Returns the `Tie` for a request with these headers, or `None` if its client connection has
+    /// never sent NTLM or Negotiate credentials.
     pub(crate) fn of(&self, headers: &HeaderMap) -> Option<Tie<'_>> {
         let ties = names_a_connection(headers);
         let to = match ties {
@@ -39,14 +40,15 @@ impl Ties {
 }
 
 impl Tie<'_> {
-    /// Reserves the connection if the request has such credentials.
+    /// Reserves the backend connection for this client if the request carries NTLM or Negotiate
+    /// credentials.
     pub(crate) fn own(self, owner: &mut Owner) {
         if self.ties {
             *owner = Some(Rc::downgrade(self.to));
         }
     }
 
-    /// Whether a connection is reserved for this client.
+    /// Returns whether the backend connection with this `owner` is reserved for this client.
     pub(crate) fn is(self, owner: &Owner) -> bool {
         let owner = owner.as_ref();
         owner.is_some_and(|owner| std::ptr::eq(owner.as_ptr(), Rc::as_ptr(self.to)))

@@ -1,5 +1,6 @@
-//! One core's connections to one endpoint, without locks. The last used is taken first, so that
-//! unneeded ones age and are closed.
+//! One core's connection pool for one endpoint. Pools are per core, so they need no locks. The most
+//! recently used connection is reused first, so that surplus connections reach the idle timeout and
+//! close.
 
 use std::{
     cell::{Cell, RefCell},
@@ -35,10 +36,11 @@ pub(crate) use record::Siblings;
 use recovery::Recovery;
 pub(crate) use recovery::wait_for_turn;
 
-/// Time for a request to finish after its response, before its connection is dropped.
+/// How long a connection may take to become ready again after a response, before it is dropped
+/// instead of pooled.
 const READY_AGAIN: Duration = Duration::from_secs(1);
 
-/// The protocol of an endpoint.
+/// The HTTP version used to talk to an endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Protocol {
     /// HTTP/1.1.
@@ -47,30 +49,31 @@ pub(crate) enum Protocol {
     Http2,
 }
 
-/// One address of an endpoint and one core's connections to it.
+/// One core's connection pool for one address of an endpoint.
 #[derive(Debug)]
 pub(crate) struct Pool {
     target: Arc<TargetAddress>,
     shared: Arc<SharedState>,
-    /// Its own host, for requests that name none.
+    /// The endpoint's own host and port, used as `Host` for requests that have none.
     pub(crate) authority: HeaderValue,
     pub(crate) connections: Rc<Connections>,
-    /// Connections of all of its backend's pools on this core.
+    /// The number of connections in all of this backend's pools on this core.
     of_backend: Rc<Cell<u32>>,
     record: Record,
     siblings: Rc<Siblings>,
-    /// When it was last logged that TLS fails.
+    /// The time at which a TLS failure was last logged for this endpoint.
     tls_logged: Cell<Option<Instant>>,
     open: Cell<u32>,
     in_flight: Cell<u32>,
-    /// Its endpoint left the configuration, so connections are not kept.
+    /// Whether the endpoint was removed from the configuration, in which case connections are not
+    /// pooled.
     retired: Cell<bool>,
     idle: RefCell<VecDeque<Idle>>,
-    /// Its requests whose clients may stall.
+    /// The pool's requests whose clients can be evicted if they stall.
     pub(crate) standing: Clients,
     pub(crate) search: Search,
     multiplexed: RefCell<Vec<Multiplexed>>,
-    /// The HTTP/2 connection being made, shared by all requests that wait for it.
+    /// The HTTP/2 connection attempt in progress, shared by all requests that are waiting for it.
     connecting: RefCell<Option<Connecting>>,
     pub(crate) recovery: Recovery,
 }
@@ -84,7 +87,7 @@ struct Idle {
 }
 
 impl Pool {
-    /// A pool without connections.
+    /// Creates an empty pool for `target`.
     pub(crate) fn new(
         target: Arc<TargetAddress>,
         shared: Arc<SharedState>,
@@ -123,30 +126,30 @@ impl Pool {
         &self.target
     }
 
-    /// Whether it belongs to this address.
+    /// Returns whether this pool connects to the address `target`.
     pub(crate) fn is_of(&self, target: &Arc<TargetAddress>) -> bool {
         Arc::ptr_eq(&self.target, target)
     }
 
-    /// Whether it belongs to this backend.
+    /// Returns whether this pool belongs to the backend with the state `shared`.
     pub(crate) fn is_of_backend(&self, shared: &Arc<SharedState>) -> bool {
         Arc::ptr_eq(&self.shared, shared)
     }
 
-    /// Whether both belong to one backend.
+    /// Returns whether both pools belong to the same backend.
     pub(crate) fn is_sibling_of(&self, other: &Self) -> bool {
         self.is_of_backend(&other.shared)
     }
 
-    /// Closes idle connections, now and later. Needed because their tasks and the pool keep
-    /// each other alive.
+    /// Closes the idle connections and stops pooling new ones. This must be explicit, because the
+    /// connections' tasks and the pool keep each other alive.
     pub(crate) fn retire(&self) {
         self.retired.set(true);
         self.idle.borrow_mut().clear();
         self.multiplexed.borrow_mut().clear();
     }
 
-    /// Closes connections that have idled for too long.
+    /// Closes connections that have exceeded the idle timeout.
     pub(crate) fn sweep(&self, now: Instant) {
         let left = |owner: &Owner| {
             owner
@@ -161,7 +164,7 @@ impl Pool {
         self.multiplexed.borrow_mut().retain(wanted);
     }
 
-    /// When the first of its idle connections is closed.
+    /// Returns the earliest time at which one of the pool's idle connections expires.
     pub(crate) fn idles_until(&self) -> Option<Instant> {
         let idle = self.idle.borrow().front().map(|idle| idle.until);
         let all = self.multiplexed.borrow();
@@ -169,7 +172,7 @@ impl Pool {
         all.chain(idle).min()
     }
 
-    /// Closes that one.
+    /// Closes the idle connection that would expire first.
     pub(crate) fn close_idle(&self) {
         let Some(first) = self.idles_until() else {
             return;
@@ -183,7 +186,7 @@ impl Pool {
         self.multiplexed.borrow_mut().retain(other);
     }
 
-    /// An existing connection, if one is free.
+    /// Takes a pooled connection, or a stream on one, if any is available.
     pub(crate) fn take(
         self: &Rc<Self>,
         protocol: Protocol,
@@ -196,7 +199,7 @@ impl Pool {
         }
     }
 
-    /// Keeps a connection for later, as soon as its request has ended.
+    /// Returns a connection to the pool as soon as it is ready for another request.
     pub(crate) fn keep(
         self: Rc<Self>,
         line: IdleHttp1,
@@ -225,7 +228,8 @@ impl Pool {
         }
     }
 
-    /// This client's own connection, or one that belongs to no client.
+    /// Takes an idle HTTP/1 connection, preferring one that is reserved for this client.
+    /// Connections reserved for other clients are never used.
     fn take_idle(self: &Rc<Self>, now: Instant, tie: Option<Tie<'_>>) -> Option<Connection> {
         let mut idle = self.idle.borrow_mut();
         loop {
@@ -246,12 +250,12 @@ impl Pool {
         }
     }
 
-    /// It keeps a connection that is this client's own.
+    /// Returns whether the pool has an idle connection that is reserved for this client.
     pub(crate) fn has_own(&self, tie: Tie<'_>) -> bool {
         self.idle.borrow().iter().any(|idle| tie.is(&idle.owner))
     }
 
-    /// There are HTTP/2 connections.
+    /// Returns whether the pool has an open HTTP/2 connection.
     fn has_shared(&self) -> bool {
         let all = self.multiplexed.borrow();
         all.iter().any(|connection| !connection.is_closed())

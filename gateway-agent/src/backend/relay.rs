@@ -1,6 +1,7 @@
-//! Passes a backend's response body to a client. It holds the request's permit and records its
-//! outcome exactly once: at the end, when it breaks or stalls, or, if dropped before, as a
-//! client that left.
+//! Streams a backend's response body to the client.
+//!
+//! The relay holds the request's permit and records the outcome exactly once: when the body ends,
+//! breaks or stalls. A relay that is dropped earlier records a client disconnect.
 
 use std::{
     cell::RefCell,
@@ -27,29 +28,30 @@ use crate::{
     request::deadline,
 };
 
-/// Why a response's body ended early. The client sees its connection or stream cut, as the
-/// header was sent.
+/// The reason why a response body ended early. The headers have already been sent, so the client
+/// sees its connection or stream aborted.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Broken {
-    /// The backend broke off.
-    #[error("the backend broke off: {0}")]
+    /// The backend closed the connection or reset the stream.
+    #[error("the backend aborted the response: {0}")]
     Reset(#[from] hyper::Error),
-    /// The time-out setting that ended it.
-    #[error("{0} ended it")]
+    /// A timeout expired. The value is the name of the timeout setting.
+    #[error("the response body timed out ({0})")]
     Stalled(&'static str),
-    /// The caller's deadline has passed.
-    #[error("the caller's deadline passed")]
+    /// The client's deadline has passed.
+    #[error("the client's deadline passed")]
     Deadline,
-    /// The client was stalled, and its slot was needed.
-    #[error("the client stood still")]
+    /// The client had stalled, and was evicted because another request needed its concurrency slot
+    /// or connection.
+    #[error("the client stalled and was evicted")]
     Evicted,
-    /// A bug of ours.
-    #[error("the body panicked")]
+    /// Polling the body panicked, which indicates a bug in the agent.
+    #[error("streaming the response body panicked")]
     Panicked,
 }
 
 impl Broken {
-    /// The reason, as in `x-rampmeter`.
+    /// Returns the reason code, in the form used by the `x-rampmeter` header.
     pub(crate) const fn reason(&self) -> &'static str {
         match self {
             Self::Reset(_) => "reset",
@@ -60,7 +62,7 @@ impl Broken {
         }
     }
 
-    /// The setting that ended it.
+    /// Returns the name of the timeout setting that ended the body, if any.
     pub(crate) const fn ended_by(&self) -> Option<&'static str> {
         match self {
             Self::Stalled(setting) => Some(setting),
@@ -75,33 +77,35 @@ enum Source {
     Backend(Incoming),
     /// The stalled client was evicted.
     Evicted,
-    /// The deadline has passed or the region is drained, and the end was sent.
+    /// The client's deadline has passed or the region is drained, and the end of the body has been
+    /// sent.
     Expired,
 }
 
-/// Time-outs of a response's body.
+/// The timeouts that apply to a response body.
 #[derive(Debug)]
 pub(crate) struct Patience {
     pub(crate) watchdog: Watchdog,
-    /// The setting behind the longest pause.
+    /// The name of the setting that limits a pause in the body, for error reports.
     pub(crate) pause: &'static str,
-    /// It has a length, so a pause is the backend's failure. Without one it may be a stream
-    /// that pauses by design.
+    /// Whether the body has a known length, in which case a stall counts as a backend failure. A
+    /// body of unknown length may be a stream that pauses by design.
     pub(crate) sized: bool,
 }
 
-/// The caller's deadline for a response.
+/// The gRPC client's deadline for a response.
 #[derive(Debug)]
 struct Expiry {
     sleep: Pin<Box<Sleep>>,
-    /// The caller reads trailers.
+    /// Whether the client can receive trailers, and so can be sent a gRPC status at the deadline.
     trailers: bool,
 }
 
-/// Whether a stream ends when its region is drained.
+/// Tracks whether a streaming response must end because its region is drained.
 enum Leaving {
     Never,
-    /// It has not waited for its backend yet, as most calls never do.
+    /// The stream ends on a drain, but the drain is not watched until the stream first waits for
+    /// the backend. Most calls never wait.
     Later,
     When(LocalBoxFuture<'static, ()>),
 }
@@ -112,11 +116,11 @@ impl std::fmt::Debug for Leaving {
     }
 }
 
-/// A relay that its pool may evict.
+/// A shared handle to a relay, which lets the pool evict a stalled client.
 pub(crate) type SharedRelay = Rc<RefCell<Relay>>;
 
-/// The next frame. A response with more than one frame is registered at its pool, as its client
-/// may stall.
+/// Polls for the next frame of the body. A response with more than one frame is registered with its
+/// pool, so that its client can be evicted if it stalls.
 pub(crate) fn poll(
     relay: &SharedRelay,
     cx: &mut Context<'_>,
@@ -135,15 +139,15 @@ pub(crate) fn poll(
     polled
 }
 
-/// A response's body and its resources.
+/// A backend's response body, together with the resources that the request holds.
 #[derive(Debug)]
 pub(crate) struct Relay {
     body: Source,
-    /// `None` once settled and given back.
+    /// The request's resources, or `None` once the outcome is recorded and they are released.
     exchange: Option<Exchange>,
-    /// Since when its client has been stalled.
+    /// The time since which the relay has been waiting for the client to take the next frame.
     stands_since: Option<Instant>,
-    /// It is registered at its pool.
+    /// Whether the relay is registered with its pool for eviction.
     known: bool,
     patience: Patience,
     expiry: Option<Expiry>,
@@ -204,7 +208,8 @@ impl Relay {
         self.patience.watchdog.fed();
         match next {
             None => self.end(None),
-            // The body is complete by its length; only its end is missing.
+            // All bytes of the declared length have arrived, so ignore an error that affects only
+            // the end-of-stream marker.
             Some(Err(_)) if !self.grpc && self.size_hint().exact() == Some(0) => {
                 self.end(None);
                 return Poll::Ready(None);
@@ -228,7 +233,7 @@ impl Relay {
         Poll::Ready(next.map(|frame| frame.map_err(Broken::from)))
     }
 
-    /// A time-out expired.
+    /// Handles an expired body timeout: records the outcome and returns the error for the client.
     fn run_out(&mut self) -> Broken {
         let too_long = self.patience.watchdog.is_spent();
         if self.patience.sized && !too_long {
@@ -242,13 +247,14 @@ impl Relay {
         })
     }
 
-    /// Ends it at its caller's deadline.
+    /// Arranges for the response to end at the client's deadline, `at`.
     pub(crate) fn expire_at(&mut self, at: Instant, trailers: bool) {
         let sleep = Box::pin(sleep_until(at));
         self.expiry = Some(Expiry { sleep, trailers });
     }
 
-    /// Ends it during a drain of its region, at a moment when the backend sends nothing.
+    /// Arranges for the response to end when its region is drained, at a moment when the backend is
+    /// not sending.
     pub(crate) fn leave_when_drained(&mut self) {
         self.leaving = Leaving::Later;
     }
@@ -263,7 +269,8 @@ impl Relay {
         due.poll_unpin(cx).is_ready()
     }
 
-    /// Ends it so that its client asks again: gRPC with `UNAVAILABLE`.
+    /// Ends the stream in a way that makes the client reconnect. A gRPC call ends with
+    /// `UNAVAILABLE`.
     fn leave(&mut self) -> Poll<Option<Result<Frame<Bytes>, Broken>>> {
         self.body = Source::Expired;
         if let Some(exchange) = self.exchange.take() {
@@ -271,7 +278,7 @@ impl Relay {
         }
         let fields = [
             ("grpc-status", "14"),
-            ("grpc-message", "its region is drained"),
+            ("grpc-message", "the backend's region is being drained"),
         ];
         let fields = fields.map(|(name, value)| {
             (
@@ -290,7 +297,8 @@ impl Relay {
         self.expiry.as_ref().is_some_and(late)
     }
 
-    /// Ends it at the deadline: with trailers if the caller reads them, else by cutting it.
+    /// Ends the response at the deadline: with gRPC trailers if the client can receive them, and
+    /// otherwise by aborting it.
     fn expire(&mut self) -> Poll<Option<Result<Frame<Bytes>, Broken>>> {
         self.body = Source::Expired;
         if let Some(exchange) = self.exchange.take() {
@@ -303,7 +311,8 @@ impl Relay {
         }))
     }
 
-    /// Whether the last frame was taken. For gRPC that is the trailers.
+    /// Returns whether the last frame of the body has been read. Always false for gRPC, where only
+    /// the trailers end the response.
     fn ends_here(&self) -> bool {
         !self.grpc && self.body().is_none_or(Incoming::is_end_stream)
     }
@@ -314,8 +323,8 @@ impl Relay {
         }
     }
 
-    /// Whether the backend waits for the client's body. Then a pause is not its fault; the
-    /// upload's own time-out ends both.
+    /// Returns whether the backend is waiting for the client's request body. A pause in the
+    /// response is then not the backend's fault, and the upload's own timeout ends both directions.
     fn client_owes(&self) -> bool {
         self.exchange.as_ref().is_some_and(Exchange::client_owes)
     }
@@ -354,7 +363,7 @@ impl Stands for RefCell<Relay> {
         exchange.has(wanted).then_some(relay.stands_since)?
     }
 
-    /// Cuts the response. For the backend it counts as a client that left.
+    /// Aborts the response. This counts as a client disconnect, not as a backend failure.
     fn evict(&self) {
         let mut relay = self.borrow_mut();
         relay.body = Source::Evicted;
@@ -365,8 +374,8 @@ impl Stands for RefCell<Relay> {
 }
 
 impl Drop for Relay {
-    /// hyper stops reading once the length is complete, though the backend may end its HTTP/2
-    /// stream later. That is a success and not a client that left.
+    /// Records a success rather than a client disconnect if the whole declared length was sent.
+    /// hyper stops reading at that point, although the backend may end its HTTP/2 stream later.
     fn drop(&mut self) {
         if !self.grpc && self.size_hint().exact() == Some(0) {
             self.end(None);

@@ -1,8 +1,9 @@
-//! Keeps a request's body while it is sent, for a retry: the bytes themselves, without copies,
-//! up to [`MAX_KEPT_BYTES`], or on a route with `repeatable` up to [`MAX_LARGE_BYTES`].
+//! Buffers a request body while it is being sent, so that a retry can replay it. The chunks are
+//! retained without copying, up to [`MAX_KEPT_BYTES`], or up to [`MAX_LARGE_BYTES`] on a route with
+//! `repeatable`.
 //!
-//! One attempt reads it at a time. The connection of a failed attempt may live a moment longer,
-//! so attempts are numbered and only the newest gets data.
+//! Only one attempt reads the body at a time. The connection of a failed attempt may linger
+//! briefly, so attempts are numbered and only the newest receives data.
 
 use std::{
     cell::{Cell, RefCell},
@@ -17,59 +18,63 @@ use http_body::{Body as _, Frame, SizeHint};
 
 use crate::{backend::upload::UploadFault, serve::client_body::ClientBody};
 
-/// Most of a request's body that is kept.
+/// The maximum number of bytes of a request body that are buffered for a retry.
 const MAX_KEPT_BYTES: usize = 64 << 10;
 
-/// Most of a large one, such as the prompt of a language model.
+/// The maximum number of bytes buffered on a route with `repeatable`, whose bodies may be large,
+/// such as prompts for a language model.
 const MAX_LARGE_BYTES: usize = 1 << 20;
 
-/// What all large bodies of a core together may have beyond [`MAX_KEPT_BYTES`].
+/// The total number of bytes that all large bodies on a core may buffer beyond their first
+/// [`MAX_KEPT_BYTES`].
 const ALL_LARGE_BYTES: usize = 32 << 20;
 
-/// A piece counts as at least so many bytes, as each has overhead however small it is.
+/// The minimum number of bytes that each chunk counts as, because even a tiny chunk has memory
+/// overhead.
 const PIECE_BYTES: usize = 256;
 
 thread_local! {
-    /// The part of [`ALL_LARGE_BYTES`] that is in use.
+    /// The number of bytes of the [`ALL_LARGE_BYTES`] budget that this core is using.
     static LARGE_BYTES: Cell<usize> = const { Cell::new(0) };
 }
 
-/// A body that several attempts read one after the other.
+/// A request body that successive attempts can each read from the start.
 #[derive(Debug)]
 pub(crate) struct ReplayBody(RefCell<Inner>);
 
 #[derive(Debug)]
 struct Inner {
-    /// The rest of the client's body; `None` at its end.
+    /// The unread part of the client's body, or `None` once it has ended.
     rest: Option<ClientBody>,
-    /// Bytes that the client may send in all.
+    /// The maximum total size of the body, in bytes.
     max_bytes: u64,
     bytes: Vec<Bytes>,
     size: usize,
     may_be_large: bool,
-    /// Its part of `LARGE_BYTES`.
+    /// The number of bytes that this body contributes to `LARGE_BYTES`.
     large_bytes: usize,
     trailers: Option<HeaderMap>,
-    /// It exceeds the limit and cannot be sent again.
+    /// Whether the body can no longer be replayed, for example because it exceeded the buffer
+    /// limit.
     lost: bool,
-    /// Number of the attempt that reads it.
+    /// The number of the attempt that is currently allowed to read the body.
     attempt: u32,
 }
 
-/// One attempt's position in a kept body.
+/// One attempt's read position in a buffered request body.
 #[derive(Debug)]
 pub(crate) struct Cursor {
     kept: Rc<ReplayBody>,
     attempt: u32,
-    /// How many of the kept pieces it has.
+    /// The number of buffered chunks that this attempt has read.
     pieces: u32,
-    /// Bytes in the pieces that it has.
+    /// The number of buffered bytes that this attempt has read.
     read: u32,
     has_trailers: bool,
 }
 
 impl Cursor {
-    /// Starts with an unread body.
+    /// Creates the first attempt's cursor for a body that has not been read yet.
     pub(crate) fn new(body: ClientBody, max_bytes: u64, may_be_large: bool) -> Self {
         let inner = Inner {
             rest: Some(body),
@@ -95,27 +100,28 @@ impl Cursor {
         }
     }
 
-    /// The cursor for another attempt, which begins with [`Self::restart`].
+    /// Creates the cursor for the next attempt. Call [`Self::restart`] on it before reading.
     pub(crate) fn another(&self) -> Self {
         Self::at_start(self.kept.clone(), self.attempt + 1)
     }
 
-    /// Bytes that the client may send in all.
+    /// Returns the maximum total size of the body, in bytes.
     pub(crate) fn max_bytes(&self) -> u64 {
         self.kept.0.borrow().max_bytes
     }
 
-    /// Takes over from the attempt before.
+    /// Makes this cursor the active reader, so that the previous attempt receives no more data.
     pub(crate) fn restart(&self) {
         self.kept.0.borrow_mut().attempt = self.attempt;
     }
 
-    /// Everything that was sent is still there.
+    /// Returns whether everything read from the client so far is still buffered, so that the body
+    /// can be replayed.
     pub(crate) fn is_whole(&self) -> bool {
         !self.kept.0.borrow().lost
     }
 
-    /// The next piece: one that was kept, else one from the client.
+    /// Polls for the next frame, replaying buffered chunks before reading more from the client.
     pub(crate) fn poll(
         &mut self,
         cx: &mut Context<'_>,
@@ -147,7 +153,7 @@ impl Cursor {
                 Some(Err(UploadFault::of(&error)))
             }
             Some(Ok(frame)) => {
-                // Pieces need not be kept when no other attempt can follow.
+                // If this is the only cursor, no retry can follow, so stop buffering.
                 match Rc::strong_count(&self.kept) {
                     1 => inner.lose(),
                     _ => inner.keep(&frame),
@@ -163,7 +169,7 @@ impl Cursor {
         })
     }
 
-    /// Nothing more will come.
+    /// Returns whether this cursor has reached the end of the body, including any trailers.
     pub(crate) fn is_end(&self) -> bool {
         let inner = self.kept.0.borrow();
         let replayed = self.pieces as usize == inner.bytes.len();
@@ -172,12 +178,12 @@ impl Cursor {
         replayed && trailers_replayed && ended
     }
 
-    /// The size of the rest.
+    /// Returns the size of the part of the body that this cursor has not read yet.
     pub(crate) fn size_hint(&self) -> SizeHint {
         let inner = self.kept.0.borrow();
         let kept = (inner.size as u64).saturating_sub(u64::from(self.read));
         match &inner.rest {
-            // Trailers do not go with a length.
+            // Report an unknown size, because a body with a `Content-Length` cannot carry trailers.
             None if inner.trailers.is_some() => SizeHint::default(),
             None => SizeHint::with_exact(kept),
             Some(rest) => {

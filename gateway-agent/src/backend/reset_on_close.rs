@@ -1,12 +1,13 @@
-//! An HTTP/1 connection to a backend that is reset if it is closed before its answer.
+//! Wraps an HTTP/1 backend connection so that closing it before the response arrives sends a TCP
+//! reset.
 //!
-//! A normal close keeps one of our ports busy for a minute. Clients that send requests and
-//! disconnect can cause thousands of closes a second and use up all ports. So a connection
-//! whose answer is outstanding is reset, which also shows the backend at once that nobody waits
-//! for the answer.
+//! A normal close ties up a local port for a minute. Clients that send requests and disconnect can
+//! cause thousands of closes per second and exhaust the ports. A reset avoids this, and also shows
+//! the backend immediately that nobody is waiting for the response.
 //!
-//! A backend may also answer an upload, and neither take the rest nor close. Many clients
-//! read no answer before they have sent everything, so the rest is thrown away for it.
+//! A backend may also respond during an upload and then neither read the rest nor close the
+//! connection. Many clients do not read the response until they have sent everything, so the rest
+//! of the upload is discarded in that case.
 
 use std::{
     cell::Cell,
@@ -27,31 +28,33 @@ use crate::{
     stream::Stream,
 };
 
-/// The connection.
+/// An HTTP/1 backend connection that is reset if it is dropped while a response is outstanding.
 #[derive(Debug)]
 pub(crate) struct ResetOnClose {
     inner: StillReadable,
     owes: Owes,
-    /// Until then, a backend that has begun to answer may take nothing.
+    /// A timer that limits how long a write may block after the backend has started to respond.
     stuck: Option<Pin<Box<Sleep>>>,
 }
 
-/// The outstanding part of the backend's last response.
+/// The part of the backend's latest response that has not arrived yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) enum StillExpected {
     #[default]
     BoxedResponse,
-    /// In the middle of an answer, the kernel resets the connection by itself if more has
-    /// come than was read; but what was sent until then arrives, as the rest of an upload may.
+    /// The response has started. If the connection is closed now with unread data, the kernel
+    /// resets it anyway. Otherwise the close is normal, so that data already sent, such as the rest
+    /// of an upload, still arrives.
     Rest,
-    /// The answer is whole, and the request is not.
+    /// The response is complete, but the request body is still being sent.
     Nothing,
 }
 
 pub(crate) type Owes = Rc<Cell<StillExpected>>;
 
 impl ResetOnClose {
-    /// A new connection. The caller sets `owes` when it sends a request.
+    /// Wraps a newly opened connection. The calling code must set `owes` whenever it sends a
+    /// request.
     pub(crate) fn new(inner: Stream, owes: Owes) -> Self {
         owes.set(StillExpected::BoxedResponse);
         Self {
@@ -61,8 +64,8 @@ impl ResetOnClose {
         }
     }
 
-    /// What came of writing, or of flushing. `all` of it was written, if a backend that has
-    /// answered takes nothing.
+    /// Handles the result of a write or flush. If the backend has responded completely and stopped
+    /// reading, discards the data and reports `all` of it as written.
     fn poll_taken<T>(
         &mut self,
         cx: &mut Context<'_>,
@@ -154,7 +157,7 @@ mod tests {
 
     use super::*;
 
-    /// More than the kernel buffers for a peer that does not read.
+    /// A size in bytes that exceeds what the kernel buffers for a peer that does not read.
     const LONG: usize = 64 << 20;
 
     #[tokio::test(start_paused = true)]

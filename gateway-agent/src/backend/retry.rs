@@ -1,10 +1,9 @@
-//! Which requests and failures are retried, after which wait, and within which budget. Pure: time and random
-//! numbers are arguments.
+//! Decides which requests and failures are retried, with what backoff, and within what budget. The
+//! code is pure: time and random numbers are arguments.
 //!
-//! The budget limits retries to a fixed share of the load, so that they cannot turn a backend's
-//! bad minute into an outage (as in Finagle and linkerd). It counts seconds in a window,
-//! because a token bucket that fills in calm times would allow a storm of retries when a
-//! failure begins.
+//! As in Finagle and linkerd, the budget limits retries to a fixed share of the traffic, so that
+//! they cannot turn a brief fault into an outage. It uses a sliding window of one-second counts. A
+//! token bucket would fill up in steady state and then allow a retry storm when a failure begins.
 
 use std::time::Duration;
 
@@ -17,19 +16,20 @@ const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 
 const PUSHBACK: &str = "grpc-retry-pushback-ms";
 
-/// gRPC's code.
+/// The gRPC status code `UNAVAILABLE`.
 pub(crate) const UNAVAILABLE: u8 = 14;
 
-/// Length of the window in seconds: long enough for bursts, short enough that an hour without
-/// failures does not pay for a storm.
+/// The length of the retry budget's window, in seconds. It is long enough to allow bursts, and
+/// short enough that a long healthy period cannot save up for a retry storm.
 const WINDOW_SECONDS: usize = 10;
 
-/// Retries a second that a service may always have, over the whole agent, as a share of very
-/// few requests would be zero.
+/// The number of retries per second that each service is always allowed, across the whole agent.
+/// Without this floor, a percentage of very little traffic would round to zero.
 const FLOOR_PER_SECOND: usize = 3;
 
-/// Whether a request may be sent again although a backend may have acted on it. No answer proves that it has not: an
-/// application may book a payment, and then pass on its bank's 429.
+/// Returns whether a request is safe to send again even though a backend may have acted on it. No
+/// response proves that the backend did not act: an application may book a payment and then relay a
+/// 429 from its bank.
 #[inline]
 pub(crate) fn is_repeatable(route: Repeatable, request: &Parts) -> bool {
     let backend_gets_key = || {
@@ -47,13 +47,14 @@ pub(crate) fn is_repeatable(route: Repeatable, request: &Parts) -> bool {
     }
 }
 
-/// Whether an answer is 503, or gRPC's `UNAVAILABLE` without a pushback: another endpoint may serve the request.
+/// Returns whether a response is a 503, or a gRPC `UNAVAILABLE` without a retry pushback header. In
+/// both cases another endpoint may be able to serve the request.
 pub(crate) fn is_unavailable(grpc: bool, status: StatusCode, headers: &HeaderMap) -> bool {
     status == StatusCode::SERVICE_UNAVAILABLE
         || (grpc && grpc_code(headers) == Some(UNAVAILABLE) && !headers.contains_key(PUSHBACK))
 }
 
-/// Whether a call has ended at once with one of `grpc_codes`.
+/// Returns whether the response headers carry a gRPC status that is listed in `grpc_codes`.
 pub(crate) fn has_listed_code(settings: &Retry, headers: &HeaderMap) -> bool {
     grpc_code(headers).is_some_and(|code| settings.grpc_codes.contains(&code))
 }
@@ -62,8 +63,9 @@ fn grpc_code(headers: &HeaderMap) -> Option<u8> {
     headers.get("grpc-status")?.to_str().ok()?.parse().ok()
 }
 
-/// Whether an answer is worth a retry: it reports a failure in between, not an overload. A 503
-/// without Retry-After may be retried, and still counts as overload for the breaker.
+/// Returns whether a response is worth retrying because it reports a transient failure rather than
+/// overload. A 503 without `Retry-After` may be retried, but still counts as overload for the
+/// breaker.
 pub(crate) fn is_worth_it(
     settings: &Retry,
     grpc: bool,
@@ -76,15 +78,15 @@ pub(crate) fn is_worth_it(
         }
         _ if grpc => false,
         StatusCode::BAD_GATEWAY | StatusCode::GATEWAY_TIMEOUT => true,
-        // With a Retry-After it means overload.
+        // A 503 with `Retry-After` signals overload, which a retry would make worse.
         StatusCode::SERVICE_UNAVAILABLE => !headers.contains_key(header::RETRY_AFTER),
         _ => false,
     }
 }
 
-/// The wait before the `nth` retry, from 1: random up to a bound that doubles each time ("full
-/// jitter"), so that requests that failed together are not retried together. `roll` is uniform
-/// in [0, 1).
+/// Returns the delay before the `nth` retry, counting from 1. The delay is random up to a bound
+/// that doubles each time ("full jitter"), so that requests that failed together are not retried
+/// together. `roll` must be uniform in `[0, 1)`.
 pub(crate) fn backoff(settings: &Retry, nth: u32, roll: f64) -> Duration {
     let doublings = nth.saturating_sub(1).min(16);
     settings
@@ -93,29 +95,30 @@ pub(crate) fn backoff(settings: &Retry, nth: u32, roll: f64) -> Duration {
         .mul_f64(roll)
 }
 
-/// How many retries one core may cause for one service.
+/// One core's retry budget for one service.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Budget {
     seconds: [Second; WINDOW_SECONDS],
 }
 
-/// Counts of one second.
+/// The numbers of requests and retries in one second of the window.
 #[derive(Debug, Clone, Copy, Default)]
 struct Second {
-    /// The second's number, from any start.
+    /// The second that these counts belong to, counted from an arbitrary start.
     at: u64,
     requests: u64,
     retries: u64,
 }
 
 impl Budget {
-    /// A request, which is no retry itself, came in this second.
+    /// Counts an original request (not a retry) in the second `now`.
     pub(crate) fn request(&mut self, now: u64) {
         self.second(now).requests += 1;
     }
 
-    /// Takes a retry out of the budget, if one is left: `percent` of the window's
-    /// requests, or one core's part of what is always allowed if that is more.
+    /// Takes one retry from the budget, and returns whether one was available. The budget is
+    /// `percent` of the requests in the window, or this core's share of the guaranteed minimum if
+    /// that is larger.
     pub(crate) fn take(&mut self, now: u64, percent: f64, cores: usize) -> bool {
         self.second(now);
         let (mut requests, mut retries) = (0, 0);
@@ -133,7 +136,7 @@ impl Budget {
         left
     }
 
-    /// Returns a retry taken in the second `paid` that was not made.
+    /// Refunds a retry that was taken from the budget in the second `paid` but never sent.
     pub(crate) fn give_back(&mut self, paid: u64) {
         let second = &mut self.seconds[(paid % WINDOW_SECONDS as u64) as usize];
         if second.at == paid {
@@ -153,7 +156,7 @@ impl Budget {
     }
 }
 
-/// One core's part of what is always allowed in a window, one at least.
+/// Returns one core's share of the retries that are always allowed per window, which is at least 1.
 fn floor(cores: usize) -> u64 {
     (FLOOR_PER_SECOND * WINDOW_SECONDS / cores.max(1)).max(1) as u64
 }
@@ -225,13 +228,13 @@ mod tests {
         let mut budget = Budget::default();
         for second in 7..107 {
             assert!(budget.take(second, 20.0, 1));
-            // After a pause it is another second.
+            // After a backoff, the next retry falls into a later second.
             assert!(budget.take(second + 1, 20.0, 1));
             budget.give_back(second);
             budget.give_back(second + 1);
         }
         assert!((0..30).all(|_| budget.take(107, 20.0, 1)));
-        // Too late to matter.
+        // A refund for a second that has left the window has no effect.
         budget.give_back(97);
         assert!(!budget.take(107, 20.0, 1));
     }
@@ -249,7 +252,7 @@ mod tests {
     }
 
     proptest! {
-        /// Against a model that keeps every event.
+        /// Compares the budget with a model that stores every event.
         #[test]
         fn retries_never_exceed_their_share_of_any_window(
             events in prop::collection::vec((0..3u64, any::<bool>()), 1..2000),

@@ -1,12 +1,12 @@
-//! A copy of a request for a retry. As few are retried, the fields are packed into one piece:
-//! cheap to make and drop, and unpacked only when needed.
+//! Copies a request for a possible retry. Few requests are retried, so the headers are packed into
+//! one buffer that is cheap to create and drop, and are unpacked only when needed.
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Uri, Version};
 
 use crate::backend::upload::Upload;
 
-/// A request that can be sent again.
+/// A copy of a request from which a retry can be sent.
 #[derive(Debug)]
 pub(crate) struct RetryCopy {
     method: Method,
@@ -17,7 +17,7 @@ pub(crate) struct RetryCopy {
 }
 
 impl RetryCopy {
-    /// Packs a request before it is sent; `None`: its body can be read only once.
+    /// Copies a request before it is sent. Returns `None` if its body can be read only once.
     pub(crate) fn of(request: &Request<Upload>) -> Option<Box<Self>> {
         let body = request.body().another()?;
         Some(Box::new(Self {
@@ -33,7 +33,7 @@ impl RetryCopy {
         &self.body
     }
 
-    /// The request.
+    /// Rebuilds the request from the copy.
     pub(crate) fn unpack(self) -> Box<Request<Upload>> {
         let mut request = Request::new(self.body);
         *request.method_mut() = self.method;
@@ -44,15 +44,16 @@ impl RetryCopy {
     }
 }
 
-/// Fields in one piece: for each the lengths of name and value, whether it is
-/// sensitive, name, value.
+/// Headers packed into one buffer. Each entry holds the name's length, the value's length, a
+/// sensitivity flag, the name and the value.
 #[derive(Debug)]
 struct Packed(Vec<u8>);
 
-/// Bytes before each name.
+/// The size in bytes of the prefix before each header name: two 4-byte lengths and a flag.
 const LENGTHS: usize = 9;
 
-/// Most requests fit. Larger pieces are slower to allocate.
+/// The initial buffer capacity, in bytes. The headers of most requests fit, and larger buffers are
+/// slower to allocate.
 const MOSTLY: usize = 1_000;
 
 impl Packed {
@@ -61,7 +62,7 @@ impl Packed {
         for (name, value) in headers {
             let (name, text) = (name.as_str().as_bytes(), value.as_bytes());
             let mut lengths = [0; LENGTHS];
-            // No header is as long as 4 GiB.
+            // The casts cannot truncate, because no header is 4 GiB long.
             lengths[..4].copy_from_slice(&(name.len() as u32).to_le_bytes());
             lengths[4..8].copy_from_slice(&(text.len() as u32).to_le_bytes());
             lengths[8] = value.is_sensitive().into();
@@ -83,7 +84,7 @@ impl Packed {
             };
             let name = HeaderName::from_bytes(&bytes.split_to(length(0)));
             let value = HeaderValue::from_maybe_shared(bytes.split_to(length(4)));
-            // Both were valid before.
+            // Parsing cannot fail, because the name and value came from a valid `HeaderMap`.
             if let (Ok(name), Ok(mut value)) = (name, value) {
                 value.set_sensitive(lengths[8] != 0);
                 headers.append(name, value);

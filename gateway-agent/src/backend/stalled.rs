@@ -1,6 +1,8 @@
-//! Stalled clients: they do not read a long response, or do not finish their body. Each holds
-//! an in-flight slot and mostly a connection, so a few could block a backend for all others.
-//! When no slot is left, the client stalled longest is evicted.
+//! Finds and evicts stalled clients, which have stopped reading a long response or sending their
+//! request body.
+//!
+//! Each stalled client holds a concurrency slot and usually a connection, so a few could block a
+//! backend for everyone. When no slot is free, the client that has been stalled longest is evicted.
 
 use std::{
     cell::{Cell, RefCell},
@@ -13,33 +15,36 @@ use tokio::time::Instant;
 
 use crate::backend::pool::Pool;
 
-/// A client that makes no progress for this long is stalled. Responses are sent in pieces of up
-/// to 64 KiB, so this means less than 13 KB/s.
+/// How long a client must make no progress to count as stalled. Responses are sent in chunks of up
+/// to 64 KiB, so this corresponds to reading less than 13 KB/s.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// Pause after a search without a result, since it looks at every client and refusals must stay
-/// cheap.
+/// The pause after a search that found no stalled client. A search visits every client, and
+/// rejecting requests must stay cheap.
 const SEARCH_AGAIN: Duration = Duration::from_millis(100);
 
-/// A resource that a new request needs.
+/// The resource that a new request needs, and that an eviction should free.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Wanted {
-    /// An in-flight slot.
+    /// A concurrency slot.
     Place,
-    /// A connection. HTTP/2 requests share theirs.
+    /// An upstream connection. Evicting an HTTP/2 request frees none, because its connection is
+    /// shared.
     Connection,
 }
 
-/// A request whose client may stall.
+/// A request that can be evicted if its client stalls.
 pub(crate) trait Stands {
-    /// Since when its client has been stalled, if evicting it frees what is `wanted`.
+    /// Returns when the client stopped making progress. Returns `None` if it has not, or if
+    /// evicting it would not free the `wanted` resource.
     fn stands_since(&self, wanted: Wanted) -> Option<Instant>;
 
-    /// Ends it. Its slot is free at once, its connection when its task has ended.
+    /// Aborts the request. Its concurrency slot is freed immediately, and its connection once the
+    /// connection's task has ended.
     fn evict(&self);
 }
 
-/// Requests of one pool whose clients may stall.
+/// The requests in one pool that can be evicted if their clients stall.
 #[derive(Default)]
 pub(crate) struct Clients(RefCell<Vec<Weak<dyn Stands>>>);
 
@@ -53,7 +58,8 @@ impl Clients {
     pub(crate) fn add(&self, client: Weak<dyn Stands>) {
         let mut clients = self.0.borrow_mut();
         if clients.len() == clients.capacity() {
-            // Most have ended, so the list grows only with live ones.
+            // Most entries belong to finished requests. Remove them first, so that the list grows
+            // only with live ones.
             clients.retain(|client| client.strong_count() > 0);
             let more = clients.len().max(16);
             clients.reserve(more);
@@ -61,13 +67,13 @@ impl Clients {
         clients.push(client);
     }
 
-    /// Removes ended requests.
+    /// Removes the entries of finished requests.
     pub(crate) fn sweep(&self) {
         let mut clients = self.0.borrow_mut();
         clients.retain(|client| client.strong_count() > 0);
     }
 
-    /// The client stalled longest, and since when.
+    /// Returns the client that has been stalled longest, with the time at which it stalled.
     fn longest(&self, wanted: Wanted, now: Instant) -> Option<(Instant, Rc<dyn Stands>)> {
         let clients = self.0.borrow();
         let standing = clients.iter().filter_map(|client| {
@@ -79,10 +85,10 @@ impl Clients {
     }
 }
 
-/// Searches for stalled clients.
+/// A rate-limited search for stalled clients.
 #[derive(Debug, Default)]
 pub(crate) struct Search {
-    /// Time of the last search without a result.
+    /// The time of the last search that found no stalled client.
     in_vain: Cell<Option<Instant>>,
 }
 

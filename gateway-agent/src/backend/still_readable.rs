@@ -1,8 +1,9 @@
-//! A connection that can still be read after writes fail.
+//! Keeps a backend connection readable after writes to it fail.
 //!
-//! A backend may answer an upload early and close its connection. Further writes then fail
-//! although the answer can be read (RFC 9112 §9.5), and hyper would stop at the first error. So
-//! failed writes are reported as successful, and reading returns the answer or the error.
+//! A backend may respond to an upload early and close the connection. Further writes then fail
+//! although the response can still be read (RFC 9112 §9.5), and hyper would stop at the first
+//! error. Failed writes are therefore reported as successful, and the next read returns the
+//! response or the error.
 
 use std::{
     io::{self, ErrorKind, IoSlice},
@@ -14,11 +15,11 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::stream::Stream;
 
-/// The connection.
+/// A backend connection that discards writes once the peer has stopped accepting them.
 #[derive(Debug)]
 pub(crate) struct StillReadable {
     inner: Stream,
-    /// Writes have failed.
+    /// Whether writes are discarded, because the peer no longer accepts them.
     deaf: bool,
 }
 
@@ -33,12 +34,13 @@ impl StillReadable {
         &self.inner
     }
 
-    /// What is written from here on counts as written.
+    /// Discards all further writes, while reporting them as successful.
     pub(crate) fn write_no_more(&mut self) {
         self.deaf = true;
     }
 
-    /// Reports `all` as written if the other side has closed.
+    /// Passes the result of a write through, but reports `all` of the data as written if the peer
+    /// has closed the connection.
     fn wrote<T>(&mut self, written: io::Result<T>, all: impl FnOnce() -> T) -> io::Result<T> {
         let gone = [ErrorKind::BrokenPipe, ErrorKind::ConnectionReset];
         match written {
@@ -51,7 +53,7 @@ impl StillReadable {
     }
 }
 
-/// Bytes in them.
+/// Returns the total length of `slices`, in bytes.
 pub(crate) fn all_of(slices: &[IoSlice<'_>]) -> usize {
     slices.iter().map(|slice| slice.len()).sum()
 }

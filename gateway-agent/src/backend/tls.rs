@@ -1,6 +1,7 @@
-//! TLS to endpoints: trusted authorities and our client certificate. Files are read with each
-//! configuration and when they change, never by requests; if a file cannot be read or has expired, the
-//! previous one stays in force.
+//! TLS for connections to endpoints: the trusted CAs and the agent's client certificate.
+//!
+//! The files are read when a configuration is applied and when they change, never on the request
+//! path. If a new file is unreadable or has expired, the previous version stays active.
 
 mod srv_name;
 
@@ -26,26 +27,28 @@ use tokio_rustls::{TlsConnector, client::TlsStream};
 use self::srv_name::{AddressOrName, service_name};
 use crate::serve::tls::KEYS_THAT_WORK;
 
-/// How often the system's authorities are read.
+/// How often the system's CA certificates are reloaded.
 const SYSTEM_EVERY: Duration = Duration::from_mins(1);
 
-const NO_AUTHORITY: &str = "this host trusts no authority: set tls.ca_file";
+const NO_AUTHORITY: &str = "no trusted CA certificates were found on this host: set tls.ca_file";
 
-/// How to speak TLS to one backend's endpoints.
+/// The TLS configuration for connections to one backend's endpoints.
 #[derive(Debug)]
 pub(crate) struct Tls {
     pub(crate) settings: UpstreamTls,
-    /// A certificate for this name is as good as one for an endpoint's address.
+    /// The service name from the backend's SRV records. A certificate for this name is accepted in
+    /// place of one for the endpoint's IP address.
     srv_name: Option<ServerName<'static>>,
-    /// The settings, or why they cannot be used.
+    /// The loaded client configurations, or the reason why loading failed.
     loaded: Result<Loaded, String>,
-    /// When each file was last changed.
+    /// The modification time of each TLS file, used to detect changes.
     stamps: Vec<Option<SystemTime>>,
-    /// Of the authorities, then of the client certificate.
+    /// The validity periods of the CA file and of the client certificate, in that order.
     pub(crate) expiries: Vec<Expiry>,
 }
 
-/// One for each protocol, as ALPN must choose the one that the request needs.
+/// The rustls client configurations. There is one per HTTP version, because ALPN must select the
+/// version that the request needs.
 #[derive(Debug)]
 struct Loaded {
     roots: Arc<RootCertStore>,
@@ -53,22 +56,23 @@ struct Loaded {
     http2: Arc<ClientConfig>,
 }
 
-/// Why there is no TLS connection.
+/// The reason why a TLS connection to an endpoint could not be established.
 #[derive(Debug, Clone, thiserror::Error)]
 pub(crate) enum TlsError {
-    /// Our own files.
+    /// The agent's CA or client certificate files could not be loaded.
     #[error("{0}")]
     Files(String),
-    /// The handshake failed: a certificate was refused, or the endpoint does not speak TLS.
+    /// The handshake failed, because a certificate was rejected or the endpoint does not support
+    /// TLS.
     #[error("TLS: {0}")]
     Handshake(String),
-    /// It speaks TLS, but not the protocol that is wanted.
+    /// The handshake succeeded, but the endpoint did not agree to HTTP/2.
     #[error("TLS: the endpoint does not offer HTTP/2 (ALPN h2)")]
     Alpn,
 }
 
 impl Tls {
-    /// Reads the files.
+    /// Reads the CA and client certificate files that `settings` refers to.
     pub(crate) fn load(settings: &UpstreamTls) -> Self {
         Self {
             srv_name: None,
@@ -79,14 +83,14 @@ impl Tls {
         }
     }
 
-    /// Reads the files of changed settings. If the client certificate is not valid now, the one from
-    /// `before` stays until it is.
+    /// Loads changed TLS settings. If the new client certificate is not currently valid, the one
+    /// from `before` stays in use until it is.
     pub(crate) fn load_after(before: Option<&Self>, settings: &UpstreamTls) -> Self {
         let mut next = Self::load(settings);
         let Some(Err(why)) = next.client_expiry().map(Expiry::check) else {
             return next;
         };
-        tracing::error!("{why}; a valid certificate from before stays in use, if there is one");
+        tracing::error!("{why}; keeping the previous certificate, if it is still valid");
         if let Some(before) = before
             && let Some(valid) = before
                 .client_expiry()
@@ -104,7 +108,8 @@ impl Tls {
         next
     }
 
-    /// The same for a backend with these SRV records; `None`: unchanged.
+    /// Returns a configuration that also accepts certificates for the service name in the SRV name
+    /// `srv`, or `None` if nothing changes.
     pub(crate) fn for_srv(&self, srv: Option<&str>) -> Option<Self> {
         let name = srv
             .filter(|_| self.settings.server_name.is_none())
@@ -136,7 +141,8 @@ impl Tls {
         self.settings.client.as_ref().and(self.expiries.last())
     }
 
-    /// Reads the files again if they changed; `None`: unchanged or invalid.
+    /// Reloads the TLS files if they have changed. Returns `None` if they are unchanged or the new
+    /// ones are invalid.
     pub(crate) fn reload(&self) -> Option<Self> {
         if stamps(&self.settings) == self.stamps && !self.system_has_changed() {
             return None;
@@ -149,7 +155,7 @@ impl Tls {
             .and_then(|_| check_replacement(&self.expiries, &next.expiries));
         match (usable, &self.loaded) {
             (Err(why), Ok(_)) => {
-                tracing::warn!("TLS files changed, but what was read before stays: {why}");
+                tracing::warn!("cannot use the changed TLS files, keeping the previous ones: {why}");
                 None
             }
             _ => Some(next),
@@ -164,12 +170,13 @@ impl Tls {
         self.settings.ca_file.is_none() && own_authorities().is_ok_and(is_new)
     }
 
-    /// Why no connection can be made, if that is known.
+    /// Returns the error from loading the TLS files, if any. No connection can be made while there
+    /// is one.
     pub(crate) fn error(&self) -> Option<&str> {
         self.loaded.as_ref().err().map(String::as_str)
     }
 
-    /// Does the handshake on a new connection and verifies the certificate.
+    /// Performs the TLS handshake on a new connection and verifies the endpoint's certificate.
     pub(crate) async fn handshake(
         &self,
         endpoint: &Endpoint,
@@ -251,7 +258,7 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     let read = CertificateDer::pem_file_iter(path).and_then(Iterator::collect);
     let found: Vec<_> = read.map_err(|error| format!("{}: {error}", path.display()))?;
     match found.is_empty() {
-        true => Err(format!("{}: there is no certificate in it", path.display())),
+        true => Err(format!("{}: the file contains no certificate", path.display())),
         false => Ok(found),
     }
 }
@@ -265,7 +272,7 @@ fn authorities(path: &Path) -> Result<RootCertStore, String> {
     Ok(roots)
 }
 
-/// The system's authorities: the same `Arc` until they change.
+/// Returns the system's CA certificates. The same `Arc` is returned until they change.
 fn own_authorities() -> Result<Arc<RootCertStore>, String> {
     static OWN: Mutex<(Option<Instant>, Option<Arc<RootCertStore>>)> = Mutex::new((None, None));
     let (read_at, known) = &mut *OWN.lock().unwrap_or_else(PoisonError::into_inner);
@@ -306,7 +313,8 @@ mod tests {
             }),
             ..UpstreamTls::default()
         });
-        // Files that are written within one tick of the clock have the same time.
+        // Force a reload, because files written within one clock tick have the same modification
+        // time.
         tls.stamps.clear();
         for (years, is_taken) in [(2020..2021, false), (2099..2100, false), (2020..2101, true)] {
             authority.sign_for_years("a", years);

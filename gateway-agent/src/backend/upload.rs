@@ -1,5 +1,5 @@
-//! Passes a client's body to a backend. It tracks which side waits, so that a slow client does
-//! not count against the backend.
+//! Streams a client's request body to a backend. The upload tracks which side is being waited for,
+//! so that a slow client does not count against the backend.
 
 use std::{
     cell::{Cell, RefCell},
@@ -20,31 +20,32 @@ use crate::{
     serve::{activity::LEAST_PROGRESS, client_body::ClientBody},
 };
 
-/// A client's error while sending.
+/// The reason why the upload of a request body ended early.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum UploadFault {
-    /// Its body broke off.
-    #[error("the client broke off")]
+    /// The client disconnected before the body was complete.
+    #[error("the client disconnected during the upload")]
     Gone,
-    /// Its body is malformed.
+    /// The body has invalid chunked encoding.
     #[error("the client's body has a malformed chunk")]
     Malformed,
-    /// Nothing came for too long.
+    /// The client sent no data for too long.
     #[error("the client's body stalled")]
     Stalled,
-    /// It is longer than the route allows.
+    /// The body is larger than the route allows.
     #[error("the client's body is too large")]
     TooLarge,
-    /// The exchange has ended; not the client's fault.
-    #[error("the call is over")]
+    /// The request has already ended. This is not the client's fault.
+    #[error("the request has already ended")]
     Over,
-    /// Another attempt reads it now; not the client's fault.
-    #[error("the request is being sent again")]
+    /// A retry has taken over reading the body. This is not the client's fault.
+    #[error("a retry has taken over the request body")]
     Superseded,
 }
 
 impl UploadFault {
-    /// Classifies an error of a client's body. Malformed chunks are reported as invalid data.
+    /// Classifies an error from reading a client's body. hyper reports malformed chunks as invalid
+    /// data or invalid input.
     pub(crate) fn of(error: &hyper::Error) -> Self {
         let cause = std::error::Error::source(error);
         let cause = cause.and_then(|cause| cause.downcast_ref::<io::Error>());
@@ -55,28 +56,29 @@ impl UploadFault {
     }
 }
 
-/// Which side has to act next.
+/// The side that an upload is currently waiting for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ActsNext {
     Client,
-    /// The backend's, since the request was sent.
+    /// The upload has been waiting for the backend since the request was sent.
     Backend,
-    /// The backend's, since then.
+    /// The upload has been waiting for the backend since the given time.
     BackendSince(Instant),
 }
 
-/// Progress of an upload, read while waiting for the response.
+/// The progress of an upload, shared with the code that waits for the response.
 #[derive(Debug)]
 pub(crate) struct Progress {
     ended: Cell<bool>,
     turn: Cell<ActsNext>,
     fault: Cell<Option<UploadFault>>,
     bytes: Cell<u64>,
-    /// Since when the client has been stalled; `None`: the backend has to act.
+    /// The time since which the client has made no progress, or `None` while the upload is waiting
+    /// for the backend.
     stands_since: Cell<Option<Instant>>,
-    /// Why the upload was ended early.
+    /// The reason for aborting the upload, once `cut` has been called.
     cut: Cell<Option<UploadFault>>,
-    /// Woken then.
+    /// The waker of the task that polls the body, woken when the upload is aborted.
     waker: RefCell<Option<Waker>>,
 }
 
@@ -93,13 +95,13 @@ impl Progress {
         }
     }
 
-    /// The whole body is sent.
+    /// Returns whether the whole body has been sent.
     pub(crate) fn ended(&self) -> bool {
         self.ended.get()
     }
 
-    /// Since when the backend has had to act, at `started` at the earliest; `None`: the client
-    /// has to.
+    /// Returns since when the request has been waiting for the backend, but no earlier than
+    /// `started`. Returns `None` while it is waiting for the client.
     pub(crate) fn owed_since(&self, started: Instant) -> Option<Instant> {
         match self.turn.get() {
             ActsNext::Client => None,
@@ -108,22 +110,22 @@ impl Progress {
         }
     }
 
-    /// Whether the client has to act next.
+    /// Returns whether the upload is waiting for more data from the client.
     pub(crate) fn waits_for_client(&self) -> bool {
         self.turn.get() == ActsNext::Client
     }
 
-    /// The error that ended the upload early.
+    /// Returns the client error that ended the upload early, if any.
     pub(crate) fn fault(&self) -> Option<UploadFault> {
         self.fault.get()
     }
 
-    /// How many bytes the client has sent.
+    /// Returns the number of body bytes that the client has sent.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes.get()
     }
 
-    /// Another attempt begins.
+    /// Resets the progress for a new attempt.
     fn restart(&self, ended: bool) {
         self.ended.set(ended);
         self.turn.set(ActsNext::Backend);
@@ -132,12 +134,13 @@ impl Progress {
         self.bytes.set(0);
     }
 
-    /// Since when the client has been stalled.
+    /// Returns the time since which the client has made no progress, if the upload is waiting for
+    /// it.
     pub(crate) fn stands_since(&self) -> Option<Instant> {
         self.stands_since.get()
     }
 
-    /// Ends the upload, whatever the client still sends.
+    /// Aborts the upload with `fault`, regardless of what the client still sends.
     pub(crate) fn cut(&self, fault: UploadFault) {
         self.cut.set(Some(fault));
         if let Some(waker) = self.waker.take() {
@@ -165,9 +168,9 @@ impl Progress {
 /// Where a request's body comes from.
 #[derive(Debug)]
 enum Source {
-    /// The client, and once only.
+    /// The body is read directly from the client, and can be sent only once.
     Client(ClientBody),
-    /// The client, and what is kept of it for another attempt.
+    /// The body is read through a buffer, so that a retry can replay it.
     Kept(Cursor),
 }
 
@@ -193,21 +196,22 @@ impl Source {
     }
 }
 
-/// How slow a body may be.
+/// The limits on how slowly a client may send a request body.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct BodyPace {
-    /// How long it may pause.
+    /// The longest allowed pause in the body.
     pub(crate) idle: Duration,
-    /// Longest time for [`LEAST_PROGRESS`] bytes; `None`: no limit, for streams with small,
-    /// rare messages.
+    /// The longest time allowed for sending [`LEAST_PROGRESS`] bytes. `None` means no limit, for
+    /// streams with small, infrequent messages.
     pub(crate) trickle: Option<Duration>,
 }
 
-/// A request's body. Most requests have none, so the state for sending one is boxed.
+/// A request body on its way to a backend. Most requests have no body, so the sending state is
+/// boxed.
 #[derive(Debug)]
 pub(crate) struct Upload {
     progress: Rc<Progress>,
-    /// `None`: it ended.
+    /// The sending state, or `None` if the body is empty or has ended.
     sending: Option<Box<Sending>>,
 }
 
@@ -216,9 +220,9 @@ struct Sending {
     body: Source,
     watchdog: Watchdog,
     pace: BodyPace,
-    /// Bytes since the last [`LEAST_PROGRESS`].
+    /// The number of bytes received since the total last reached [`LEAST_PROGRESS`].
     progressed: usize,
-    /// Bytes that may still come.
+    /// The number of bytes that the client may still send before the body is too large.
     allowance: u64,
 }
 
@@ -233,7 +237,8 @@ impl Sending {
         })
     }
 
-    /// Single bytes now and then do not count as progress.
+    /// Counts `length` received bytes. The timeout is renewed only after `LEAST_PROGRESS` bytes, so
+    /// that trickling single bytes does not count as progress.
     fn came(&mut self, length: usize) {
         self.progressed += length;
         if self.progressed >= LEAST_PROGRESS {
@@ -244,12 +249,12 @@ impl Sending {
 }
 
 impl Upload {
-    /// Sends `body`, up to `max_bytes`, at this pace.
+    /// Creates an upload of `body` that is limited to `max_bytes` and must keep up with `pace`.
     pub(crate) fn new(body: ClientBody, max_bytes: Option<u64>, pace: BodyPace) -> Self {
         Self::of(body, max_bytes, pace, Source::Client)
     }
 
-    /// The same, to be kept for another attempt.
+    /// Like `new`, but buffers the body so that a retry can replay it.
     pub(crate) fn kept(
         body: ClientBody,
         max_bytes: Option<u64>,
@@ -261,7 +266,7 @@ impl Upload {
         Self::of(body, max_bytes, pace, source)
     }
 
-    /// No body, of a request that may switch protocols.
+    /// Creates an empty upload for a protocol upgrade request.
     pub(crate) fn none(progress: Rc<Progress>) -> Self {
         Self {
             progress,
@@ -283,8 +288,8 @@ impl Upload {
         }
     }
 
-    /// The same body for another attempt, to begin with [`restart`](Self::restart);
-    /// `None`: it can be sent only once.
+    /// Returns a copy of the body for a retry, or `None` if the body can be sent only once. Call
+    /// [`restart`](Self::restart) on the copy before sending it.
     pub(crate) fn another(&self) -> Option<Self> {
         let sending = match &self.sending {
             None => None,
@@ -302,7 +307,7 @@ impl Upload {
         })
     }
 
-    /// Starts the next attempt. An earlier one gets no more data.
+    /// Starts the next attempt. Earlier attempts receive no more data.
     pub(crate) fn restart(&self) {
         self.progress.restart(self.is_end_stream());
         if let Some(Source::Kept(cursor)) = self.source() {
@@ -310,7 +315,7 @@ impl Upload {
         }
     }
 
-    /// All of it is there to be sent.
+    /// Returns whether the complete body is still available for sending.
     pub(crate) fn is_whole(&self) -> bool {
         match self.source() {
             None | Some(Source::Client(_)) => true,
@@ -318,7 +323,7 @@ impl Upload {
         }
     }
 
-    /// The upload's progress.
+    /// Returns the shared progress of the upload.
     pub(crate) fn progress(&self) -> &Rc<Progress> {
         &self.progress
     }

@@ -1,4 +1,5 @@
-//! Detects a stalled body. Free while data flows: the timer exists only after a wait.
+//! Detects a stalled request or response body. The watchdog costs nothing while data flows, because
+//! its timer is created only at the first wait.
 
 use std::{
     future::Future,
@@ -9,21 +10,23 @@ use std::{
 
 use tokio::time::{Instant, Sleep, sleep_until};
 
-/// Counts the time spent waiting for the other side, not the time it waits for us.
+/// A timeout for reading a body. It counts only the time that the agent waits for the peer, not the
+/// time that the peer waits for the agent.
 #[derive(Debug)]
 pub(crate) struct Watchdog {
-    /// Limit for one wait.
+    /// The maximum duration of a single wait.
     idle: Duration,
-    /// Limit for all waits together; `None`: no limit.
+    /// The maximum total duration of all waits, or `None` for no limit.
     budget: Option<Duration>,
-    /// Time waited so far.
+    /// The total duration of the completed waits.
     waited: Duration,
     waiting_since: Option<Instant>,
     sleep: Option<Pin<Box<Sleep>>>,
 }
 
 impl Watchdog {
-    /// Expires after `idle` without data, or once all waits together exceed `budget`.
+    /// Creates a watchdog that expires after `idle` without data, or once all waits together exceed
+    /// `budget`.
     pub(crate) fn new(idle: Duration, budget: Option<Duration>) -> Self {
         Self {
             idle,
@@ -34,30 +37,31 @@ impl Watchdog {
         }
     }
 
-    /// Something came.
+    /// Records that data has arrived, which ends the current wait.
     pub(crate) fn fed(&mut self) {
         if let Some(since) = self.waiting_since.take() {
             self.waited += since.elapsed();
         }
     }
 
-    /// Start of the current wait, moved back by earlier waits; `None`: no wait.
+    /// Returns the start of the current wait, moved back by the duration of earlier waits. Returns
+    /// `None` if no wait is in progress.
     pub(crate) fn waits_since(&self) -> Option<Instant> {
         self.waiting_since?.checked_sub(self.waited)
     }
 
-    /// Resets the budget.
+    /// Resets the total time waited, which restores the full budget.
     pub(crate) fn renew(&mut self) {
         self.waited = Duration::ZERO;
     }
 
-    /// Whether the budget expired, and not the single wait.
+    /// Returns whether the total budget is used up, as opposed to a single wait having timed out.
     pub(crate) fn is_spent(&self) -> bool {
         let waited = self.waited + self.waiting_since.map_or(Duration::ZERO, |s| s.elapsed());
         self.budget.is_some_and(|budget| waited >= budget)
     }
 
-    /// Restarts the wait after an expiry that was not the other side's fault.
+    /// Restarts the current wait after an expiry that was not the peer's fault.
     pub(crate) fn forgive(&mut self) {
         let now = Instant::now();
         self.waiting_since = Some(now);
@@ -66,7 +70,8 @@ impl Watchdog {
         }
     }
 
-    /// Polled without data: ready once the time is over.
+    /// Starts or continues a wait, and returns `Ready` once the timeout expires. Call this when the
+    /// body has no data available.
     pub(crate) fn poll_bite(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if self.waiting_since.is_none() {
             let now = Instant::now();
@@ -98,7 +103,7 @@ mod tests {
         since.elapsed().as_secs()
     }
 
-    /// Waits for so long, then feeds it.
+    /// Lets the watchdog wait for `time`, then signals that data has arrived.
     async fn wait(watchdog: &mut Watchdog, time: Duration) {
         let bitten = tokio::time::timeout(time, poll_fn(|cx| watchdog.poll_bite(cx)));
         assert!(bitten.await.is_err(), "it bit before");
@@ -118,7 +123,7 @@ mod tests {
     async fn all_waits_together_may_be_as_long_as_the_budget() {
         let mut watchdog = Watchdog::new(10 * SECOND, Some(20 * SECOND));
         wait(&mut watchdog, 9 * SECOND).await;
-        // Time in which nothing was asked of the other side does not count.
+        // Time during which the agent is not waiting for the peer does not count.
         tokio::time::sleep(100 * SECOND).await;
         wait(&mut watchdog, 9 * SECOND).await;
         assert!(!watchdog.is_spent());

@@ -1,5 +1,8 @@
-//! What the fleet file names and does not have itself: values of header fields, keys of tokens, and authorities.
-//! All cores share them. A host that lacks one refuses only the requests that need it, and says so.
+//! Loads the external resources that the fleet file refers to: header values stored in files, JWT
+//! keys and CA certificates.
+//!
+//! All cores share these resources. If one is missing on a host, the agent reports the problem and
+//! rejects only the requests that need it.
 
 use std::{
     collections::BTreeMap,
@@ -14,18 +17,19 @@ use http::HeaderValue;
 use identity::jwt::{KeySource, Keys};
 use network::fetch::Authorities;
 
-/// Those of one configuration.
+/// The external resources of one configuration.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct External {
     values: BTreeMap<PathBuf, Arc<FileValue<HeaderValue>>>,
-    /// By `ca_file`; `None`: the host's.
+    /// The trusted CAs, keyed by `ca_file`. The key `None` stands for the system's CAs.
     authorities: BTreeMap<Option<PathBuf>, Arc<FileValue<Authorities>>>,
-    /// By their source and `ca_file`.
+    /// The JWT verification keys, keyed by their source and `ca_file`.
     keys: BTreeMap<(KeySource, Option<PathBuf>), Arc<Keys>>,
 }
 
 impl External {
-    /// Those that a fleet names. What `self` has is kept, and new files are read.
+    /// Builds the resources for a new configuration. Resources already in `self` are reused, and
+    /// new files are read.
     pub(crate) fn next(&self, fleet: &Fleet) -> Self {
         let mut next = Self::default();
         for path in fleet.value_files() {
@@ -53,7 +57,7 @@ impl External {
         self.values.get(path).cloned()
     }
 
-    /// `None` for plain text.
+    /// Returns the CAs to trust for a `forward_auth` service, or `None` if it uses plain HTTP.
     pub(crate) fn authorities(&self, auth: &ForwardAuth) -> Option<Arc<FileValue<Authorities>>> {
         self.authorities
             .get(&auth.ca_file)
@@ -69,14 +73,14 @@ impl External {
         self.keys.values()
     }
 
-    /// Reads values and `ca_file`s again. It blocks.
+    /// Reloads the header value files and the CA files. This function blocks on file I/O.
     pub(crate) fn reread(&self) {
         self.values.values().for_each(|file| file.read());
         let of_files = self.authorities.iter().filter(|(file, _)| file.is_some());
         of_files.for_each(|(_, file)| file.read());
     }
 
-    /// What cannot be read now.
+    /// Returns an error message for each resource that currently cannot be read.
     pub(crate) fn problems(&self) -> impl Iterator<Item = String> {
         let values = self.values.values().filter_map(|file| file.problem());
         let authorities = self.authorities.values().filter_map(|file| file.problem());
@@ -111,21 +115,21 @@ fn new_keys(jwt: &Jwt) -> Arc<Keys> {
     let mut keys = Keys::new(source);
     keys.ca_file = ca_file;
     keys.hint = |error| match error.contains("UnknownIssuer") {
-        true => "; name its authority with access.jwt.ca_file",
+        true => "; set access.jwt.ca_file to the CA that signed its certificate",
         false => "",
     };
     Arc::new(keys)
 }
 
-/// The last good content of a file.
+/// The most recent valid content of a file.
 pub(crate) struct FileValue<T> {
     load: Box<dyn Fn() -> Result<T, String> + Send + Sync>,
     value: ArcSwapOption<T>,
-    /// Why the last read failed. Requests do not take this lock.
+    /// The error from the latest read, if it failed. Requests never take this lock.
     problem: Mutex<Option<String>>,
 }
 
-/// The content may be a secret.
+/// Omits the file's content, which may be a secret.
 impl<T> fmt::Debug for FileValue<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("FileValue").finish_non_exhaustive()
@@ -174,8 +178,8 @@ impl<T: PartialEq> FileValue<T> {
         );
         if let Some(why) = problem.as_ref().filter(|_| *known != problem) {
             match self.is_read() {
-                true => tracing::error!("{why}; its previous content stays in use"),
-                false => tracing::error!("{why}; requests that need it get 503"),
+                true => tracing::error!("{why}; keeping the previous content"),
+                false => tracing::error!("{why}; requests that need this file are rejected with 503"),
             }
         }
         *known = problem;

@@ -1,8 +1,8 @@
-//! The host file and the certificates that it names: loaded as a whole, and again when any of
-//! them changes.
+//! Loads the host file together with the certificates that it refers to, and reloads them all when
+//! any of them changes.
 //!
-//! A connection keeps the [`Host`] it was accepted with, so changes apply to new connections
-//! only.
+//! A connection keeps the [`Host`] that was active when it was accepted, so changes apply only to
+//! new connections.
 
 mod files;
 
@@ -29,40 +29,43 @@ use tokio::{
 use self::files::Files;
 use crate::serve::{tls, tls::ServerTls};
 
-/// Interval of checks for changed files.
+/// How often to check the host file and its certificates for changes.
 const LOOK: Duration = Duration::from_secs(5);
 
-/// The host settings in force.
+/// A shared handle to the active host settings.
 pub type SharedHost = Arc<ArcSwap<Host>>;
 
 /// The loaded host settings.
 #[derive(Debug, Default)]
 pub struct Host {
-    /// In the file's order; empty: one in plain text at the command line's address.
+    /// The listeners, in the order of the host file. If empty, the agent has one plain HTTP
+    /// listener at the address from the command line.
     pub(crate) listeners: Vec<Listener>,
-    /// Limits for clients.
+    /// The limits on client connections and requests.
     pub limits: HostLimits,
-    /// The parsed file.
+    /// The parsed host file.
     pub config: HostConfig,
-    /// The settings that `config` has no field for.
+    /// The host file settings that `HostConfig` has no field for.
     pub(crate) options: HostOptions,
-    /// Of its certificates.
+    /// The validity periods of the certificates that the host file refers to.
     pub(crate) expiries: Vec<Expiry>,
 }
 
 /// Settings of one listener.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Listener {
-    /// Connections begin with a PROXY protocol v2 header.
+    /// Whether connections begin with a PROXY protocol v2 header.
     pub(crate) proxy_protocol: bool,
-    /// Then they begin with a TLS handshake.
+    /// The TLS settings, if the listener uses TLS. The handshake follows any PROXY protocol header.
     pub(crate) tls: Option<ServerTls>,
-    /// The clients' scheme in front of a load balancer, if configured.
+    /// The scheme that clients use to reach the load balancer in front of this listener, if
+    /// configured.
     pub(crate) forwarded_proto: Option<Scheme>,
 }
 
 impl Host {
-    /// The listeners' addresses; empty: the command line's.
+    /// Returns the addresses of the host file's listeners. If there are none, the address from the
+    /// command line applies.
     pub fn addresses(&self) -> impl Iterator<Item = SocketAddr> {
         self.config
             .listeners
@@ -70,13 +73,13 @@ impl Host {
             .map(|listener| listener.address)
     }
 
-    /// The listener's settings at this index.
+    /// Returns the settings of the listener at index `place`, or the defaults if there is none.
     pub(crate) fn listener(&self, place: usize) -> Listener {
         self.listeners.get(place).cloned().unwrap_or_default()
     }
 
-    /// Whether a client is a proxy whose `Forwarded` and `X-Forwarded-*` are
-    /// believed.
+    /// Returns whether `client` is a trusted proxy, whose `Forwarded` and `X-Forwarded-*` headers
+    /// are accepted.
     pub(crate) fn trusts(&self, client: std::net::IpAddr) -> bool {
         let mut trusted = self.config.trusted_proxies.iter();
         trusted.any(|range| range.contains(client))
@@ -106,7 +109,7 @@ impl Host {
         }
         let expiries = files.expiries(&config);
         for why in expiries.iter().filter_map(|expiry| expiry.check().err()) {
-            tracing::error!("{why}: clients refuse it");
+            tracing::error!("{why}: clients will reject this certificate");
         }
         Ok(Self {
             options,
@@ -118,24 +121,25 @@ impl Host {
     }
 }
 
-/// A host, and the file it can be loaded from again.
+/// The host settings, together with the state needed to reload them from the host file.
 #[derive(Debug, Default)]
 pub struct HostFile {
     path: Option<PathBuf>,
-    /// The hash of the files last loaded or refused.
+    /// The hash of the files that were last loaded or rejected, used to detect changes.
     seen: u64,
-    /// What `host` was loaded from.
+    /// The file contents from which `host` was loaded.
     in_use: Files,
     hasher: RandomState,
     host: SharedHost,
 }
 
 impl HostFile {
-    /// Loads the file given with `--host-config`; without one, everything is as
-    /// it is by default.
+    /// Loads the host file given with `--host-config`, or uses the default settings if `path` is
+    /// `None`.
     ///
     /// # Errors
-    /// What is wrong, in sentences for the file's author.
+    ///
+    /// Returns a message for the file's author if the file is invalid.
     pub fn open(path: Option<PathBuf>) -> Result<Self, String> {
         let Some(path) = path else {
             return Ok(Self::default());
@@ -152,16 +156,19 @@ impl HostFile {
         })
     }
 
-    /// The host in force.
+    /// Returns the handle to the active host settings.
     pub fn host(&self) -> &SharedHost {
         &self.host
     }
 
-    /// Loads everything again if any of it has changed; whether it had.
+    /// Reloads the host file and its certificates if any of them has changed. Returns whether there
+    /// was a change.
     ///
-    /// # Errors If the new file is invalid, in sentences. The previous one stays in force, but
-    /// its certificates are still renewed, so that an uncorrected mistake does not let them
-    /// expire. The same error is returned once.
+    /// # Errors
+    ///
+    /// Returns a message, once per change, if the new file is invalid. The previous file stays
+    /// active, but its certificates are still renewed, so that an uncorrected mistake does not let
+    /// them expire.
     pub fn reload(&mut self) -> Result<bool, String> {
         let Some(path) = &self.path else {
             return Ok(false);
@@ -203,20 +210,19 @@ impl HostFile {
     }
 }
 
-/// Checks that a new file has the listeners of the running one.
+/// Checks that a new host file has the same listener addresses as the active one.
 fn fits(path: &Path, running: &Host, config: HostConfig) -> Result<HostConfig, String> {
     let addresses = config.listeners.iter().map(|listener| listener.address);
     match addresses.eq(running.addresses()) {
         true => Ok(config),
         false => Err(format!(
-            "{}: the addresses of listeners have changed, which needs a restart",
+            "{}: the listener addresses have changed; restart the agent to apply this change",
             path.display()
         )),
     }
 }
 
-/// Puts every good change of the file, or of a certificate, into force, until
-/// stopped.
+/// Applies each valid change to the host file or its certificates, until `stop` is set.
 pub(crate) async fn watch(
     control: Shared,
     mut file: HostFile,
@@ -234,22 +240,23 @@ pub(crate) async fn watch(
             () = reload.notified() => {}
             () = stopped(&mut stop) => return,
         }
-        // Reading files and checking keys takes time.
+        // Reading files and checking keys can be slow, so keep that work off the control thread.
         let reloaded = tokio::task::spawn_blocking(move || (file.reload(), file)).await;
         let Ok((outcome, same)) = reloaded else {
-            tracing::error!("the host file is no longer watched: reading it panicked");
+            tracing::error!("reloading the host file panicked; further changes to it will be ignored");
             return;
         };
         file = same;
         match outcome {
             Ok(false) => {}
             Ok(true) => {
-                tracing::info!("the changed host file and certificates are in force");
+                tracing::info!("reloaded the host file and its certificates");
                 control.lock().host_error = None;
             }
             Err(error) => {
                 tracing::error!(
-                    "the changed host file or certificate is refused, the one before stays in force: {error}"
+                    "rejected the changed host file or certificate, keeping the previous one: \
+                     {error}"
                 );
                 control.lock().host_error = Some(cut(error));
             }
@@ -325,7 +332,7 @@ mod tests {
         ] {
             fs::write(&path, other).expect("written");
             let error = file.reload().expect_err(other);
-            assert!(error.ends_with("which needs a restart"), "{error}");
+            assert!(error.ends_with("restart the agent to apply this change"), "{error}");
         }
         let same = "listeners: [{address: \"127.0.0.1:8080\", proxy_protocol: true}]\n";
         fs::write(&path, same).expect("written");

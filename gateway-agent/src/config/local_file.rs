@@ -1,5 +1,5 @@
-//! `--config FILE`: runs without a control plane, by a local fleet file, which is read again
-//! when it changes.
+//! Implements `--config FILE`, which runs the agent from a local fleet file without a control
+//! plane. The file is reloaded when it changes.
 
 use std::{
     path::{Path, PathBuf},
@@ -17,18 +17,20 @@ use tokio::{
     time::interval,
 };
 
-/// Interval of checks for a changed file.
+/// How often to check the fleet file for changes.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// Reads a fleet file: its text, and what it says.
+/// Reads a fleet file, and returns its text and the parsed configuration.
 ///
 /// # Errors
-/// What is wrong, in sentences for the file's author.
+///
+/// Returns a message for the file's author if the file is unreadable or invalid.
 pub fn read(path: &Path) -> Result<(String, FleetConfig), String> {
     read_file(path).map(|(text, file)| (text, file.config))
 }
 
-/// As [`read`], with the options.
+/// Like [`read`], but returns the whole `FleetFile`, including the options that `FleetConfig`
+/// lacks.
 pub(crate) fn read_file(path: &Path) -> Result<(String, FleetFile), String> {
     let named = path.display().to_string();
     let text =
@@ -45,8 +47,8 @@ fn read_text(path: &Path) -> Result<String, String> {
     fleet_config::decode(bytes)
 }
 
-/// Puts every good change of the file into force, until stopped. `text` is what
-/// is in force now.
+/// Applies each valid change to the fleet file, until `stop` is set. `text` is the content of the
+/// currently active file.
 pub async fn watch(
     control: Shared,
     path: PathBuf,
@@ -79,7 +81,7 @@ fn take(control: &Shared, path: &Path) {
     let taken = read.and_then(|(_, file)| control.install_file(ConfigSource::File, 0, file, now));
     if let Err(error) = &taken {
         tracing::error!(
-            "the changed fleet file is refused, the one before stays in force: {error}"
+            "rejected the changed fleet file, keeping the previous one: {error}"
         );
     }
     control.config_error = taken.err().map(cut);

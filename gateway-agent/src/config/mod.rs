@@ -1,5 +1,6 @@
-//! Where an agent's configuration comes from, and what it keeps on disk to start
-//! without the control plane.
+//! Loads the agent's configuration: the host file, a local fleet file, and the resources that the
+//! fleet file refers to. Also re-exports the code that saves state to disk for starting without the
+//! control plane.
 
 pub(crate) mod external;
 pub mod host;
@@ -7,6 +8,6 @@ pub mod local_file;
 
 pub use fleet_client::config::{configuration, persist, state_dir};
 
-// Where these were at the first release.
+// Re-exported so that the paths from the first release keep working.
 #[doc(hidden)]
 pub use self::{local_file as alone, persist as memory};

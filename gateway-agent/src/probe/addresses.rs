@@ -1,4 +1,5 @@
-//! The health of each address of a name that has several. The name is healthy while one of them is.
+//! Tracks the health of each IP address of an endpoint whose host name resolves to several. The
+//! endpoint is healthy while at least one address is.
 
 use std::sync::Arc;
 
@@ -7,10 +8,10 @@ use fleet_client::{addresses::TargetAddress, admit::backend::SharedState, clock}
 
 use super::ask::CANNOT_CONNECT;
 
-/// One probe of an address.
+/// An address and the result of one health check of it.
 pub(super) type Probed = (Arc<TargetAddress>, Result<(), String>);
 
-/// The findings about one name.
+/// The health check state of all addresses of one host name.
 pub(super) struct AddressHealth {
     shared: Arc<SharedState>,
     found: Vec<(Arc<TargetAddress>, Health)>,
@@ -24,7 +25,8 @@ impl AddressHealth {
         }
     }
 
-    /// Stops judging an address. One that left DNS while it failed must pass a check on its return.
+    /// Stops tracking an address. If it disappeared from DNS while unhealthy, it must pass a health
+    /// check when it comes back.
     fn release(&self, target: &TargetAddress) {
         if target.is_failing() && target.may_return() {
             target.await_check();
@@ -32,8 +34,8 @@ impl AddressHealth {
         self.shared.addresses.set_failing(target, false);
     }
 
-    /// Applies one round of probes. Returns a prober's error about the unhealthy addresses; empty if
-    /// there are none.
+    /// Applies one round of health check results. Returns an error message about the unhealthy
+    /// addresses, or an empty string if there are none.
     pub(super) fn record(&mut self, round: &[Probed], limits: RiseFall) -> String {
         let addresses = &self.shared.addresses;
         let mut before = std::mem::take(&mut self.found);
@@ -59,10 +61,10 @@ impl AddressHealth {
             if addresses.set_failing(target, !health.is_healthy()) {
                 match health.is_healthy() {
                     true => {
-                        tracing::info!(%endpoint, address, "health checks of an address succeed again");
+                        tracing::info!(%endpoint, address, "an endpoint address passes health checks again");
                     }
                     false => {
-                        tracing::warn!(%endpoint, address, why, "health checks of an address fail");
+                        tracing::warn!(%endpoint, address, why, "an endpoint address is failing health checks");
                     }
                 }
             }
@@ -84,8 +86,9 @@ impl AddressHealth {
     }
 }
 
-/// A host without IPv6 connects to no such address. That must not make the whole fleet check them for
-/// ever.
+/// Returns whether this host could connect to any address of the same IP family as `target`. On a
+/// host without IPv6, all IPv6 addresses fail, and reporting that would make the whole fleet check
+/// them forever.
 fn reaches_family_of(target: &TargetAddress, round: &[Probed]) -> bool {
     let is_ipv6 = |one: &TargetAddress| one.address.map(|address| address.is_ipv6());
     let mut family = round

@@ -1,5 +1,5 @@
-//! One probe of one endpoint, on a new connection, which proves that the endpoint accepts
-//! connections.
+//! Runs one health check against one endpoint. Each check uses a new connection, to prove that the
+//! endpoint still accepts connections.
 
 use std::{convert::Infallible, net::SocketAddr};
 
@@ -26,28 +26,31 @@ use crate::{
     stream::Stream,
 };
 
-/// The probes' User-Agent.
+/// The `User-Agent` header of health check requests.
 const AGENT: &str = concat!("rampmeter-health/", env!("CARGO_PKG_VERSION"));
 
-/// Most bytes read of a gRPC health answer, which has seven.
+/// The maximum number of bytes read from a gRPC health check response. A normal response has seven.
 const MAX_ANSWER_BYTES: usize = 4 << 10;
 
-/// Hint for HTTP/2 servers that only speak gRPC.
+/// A hint added to the error when an HTTP health check fails against an HTTP/2 server that may
+/// support only gRPC.
 const NO_HTTP: &str = "if this is a gRPC server, set health_check.protocol: grpc";
 
-/// gRPC's code of an unknown method.
+/// The gRPC status code that a server returns for an unknown method.
 const UNIMPLEMENTED: &[u8] = b"12";
 
-/// Begins the reason of a probe that got no connection.
+/// The prefix of the error message of a health check that could not connect.
 pub(super) const CANNOT_CONNECT: &str = "cannot connect";
 
-/// Longest reason that is stored and shown.
+/// The maximum length of a health check's error message, in characters.
 const MAX_REASON: usize = 120;
 
-/// Sends one probe, within the check's time-out. Must run on a local runtime.
+/// Runs one health check, limited by the check's timeout. Must be called on a local
+/// (single-threaded) runtime.
 ///
 /// # Errors
-/// Why the endpoint counts as failed, in a few words.
+///
+/// Returns a short description of why the check failed.
 pub(crate) async fn ask(
     job: &Job,
     address: Option<SocketAddr>,
@@ -56,7 +59,7 @@ pub(crate) async fn ask(
 ) -> Result<(), String> {
     let limit = job.check.timeout;
     let asked = timeout(limit, exchange(job, address, tls, limits)).await;
-    let answer = asked.unwrap_or_else(|_| Err(format!("no answer within {limit:?}")));
+    let answer = asked.unwrap_or_else(|_| Err(format!("no response within {limit:?}")));
     answer.map_err(|why| {
         let printable = why
             .chars()
@@ -65,7 +68,8 @@ pub(crate) async fn ask(
     })
 }
 
-/// Uses the service's protocol, as many servers speak only one.
+/// Connects and sends the health check request. Uses the same HTTP version as the service's
+/// traffic, because many servers support only one.
 async fn exchange(
     job: &Job,
     address: Option<SocketAddr>,
@@ -90,11 +94,12 @@ async fn exchange(
                 },
                 Err(why) => why,
             };
-            // `/` is the default, which a server that only speaks gRPC does not have.
+            // `/` is the default path, which a gRPC-only server does not serve. Fall back to a gRPC
+            // health check.
             match path.as_str() {
                 "/" => {
                     let called = answers_calls(connect().await?, job, limits).await;
-                    called.map_err(|as_grpc| format!("{why}; by gRPC: {as_grpc}"))
+                    called.map_err(|as_grpc| format!("{why}; gRPC check: {as_grpc}"))
                 }
                 _ => Err(format!("{NO_HTTP}: {why}")),
             }
@@ -106,7 +111,8 @@ async fn exchange(
     }
 }
 
-/// A server without a health service is healthy if it says so.
+/// Checks an endpoint with the gRPC health protocol. A server without the health service counts as
+/// healthy if it responds with `UNIMPLEMENTED`.
 async fn answers_calls(
     io: TokioIo<Stream>,
     job: &Job,
@@ -119,7 +125,7 @@ async fn answers_calls(
     }
 }
 
-/// A request as HTTP/2 has it.
+/// Builds a health check request with an absolute URI, as HTTP/2 requires.
 fn request<B>(job: &Job, method: Method, path: &str, body: B) -> Result<Request<B>, String> {
     let uri = format!("{}://{}{path}", job.endpoint.scheme, job.host);
     let request = Request::builder().method(method).uri(uri).body(body);
@@ -128,7 +134,7 @@ fn request<B>(job: &Job, method: Method, path: &str, body: B) -> Result<Request<
     fields.insert(USER_AGENT, HeaderValue::from_static(AGENT));
     fields.insert(ACCEPT, HeaderValue::from_static("*/*"));
     for (name, value) in &job.check.headers {
-        // The fleet file's reader took them.
+        // The headers were already validated when the fleet file was parsed.
         if let (Ok(name), Ok(value)) = (HeaderName::try_from(name), HeaderValue::try_from(value)) {
             fields.insert(name, value);
         }
@@ -143,17 +149,17 @@ async fn http1(
     limits: &UpstreamLimits,
 ) -> Result<(), String> {
     let (mut sender, connection) = http1_builder(limits)
-        // For servers that compare names case-sensitively.
+        // Some servers compare header names case-sensitively.
         .title_case_headers(true)
         .handshake(io)
         .await
         .map_err(in_words)?;
-    // Ends with this probe.
+    // The `JoinSet` aborts the connection's task when this health check ends.
     let mut driver = JoinSet::new();
     driver.spawn_local(connection);
     let mut request = request(job, Method::GET, path, Empty::<Bytes>::new())?;
     let host = HeaderValue::try_from(&job.host).map_err(|error| error.to_string())?;
-    *request.uri_mut() = path.parse().map_err(|_| "the path is none".to_owned())?;
+    *request.uri_mut() = path.parse().map_err(|_| "the health check path is invalid".to_owned())?;
     request.headers_mut().insert(HOST, host);
     let close = HeaderValue::from_static("close");
     request.headers_mut().insert(CONNECTION, close);
@@ -173,8 +179,8 @@ fn expected(check: &HealthCheck, status: StatusCode) -> Result<(), String> {
     }
 }
 
-/// One request on a connection of its own: the answer's status, and the answer with its
-/// whole body, if that is wanted.
+/// Sends one request on a new HTTP/2 connection. Returns the status and the response, whose body
+/// has not been read yet.
 async fn http2_exchange<B>(
     io: TokioIo<Stream>,
     request: Request<B>,
@@ -200,7 +206,7 @@ where
     ))
 }
 
-/// A response whose body is still to be read; then its connection ends.
+/// A response whose body can still be read. Dropping this value closes its connection.
 struct Answer {
     response: Response<Incoming>,
     _driver: JoinSet<hyper::Result<()>>,
@@ -213,14 +219,15 @@ struct CheckRequest {
     service: String,
 }
 
-/// `grpc.health.v1.HealthCheckResponse`; its status is 1 for `SERVING`.
+/// The message `grpc.health.v1.HealthCheckResponse`. A `status` of 1 means `SERVING`.
 #[derive(Clone, PartialEq, Message)]
 struct CheckResponse {
     #[prost(int32, tag = "1")]
     status: i32,
 }
 
-/// Calls `Health/Check`: the fields with the call's status, and its message.
+/// Calls the gRPC method `Health/Check`. Returns the trailers or headers that carry the gRPC
+/// status, and the response body.
 async fn call(
     io: TokioIo<Stream>,
     job: &Job,
@@ -249,7 +256,8 @@ async fn call(
     Ok((fields, whole.to_bytes()))
 }
 
-/// One message as gRPC frames it: not compressed, its length, itself.
+/// Encodes a message with gRPC framing: a zero byte for "uncompressed", the length, and the
+/// message.
 fn framed(message: &impl Message) -> Bytes {
     let length = message.encoded_len() as u32;
     let mut frame = vec![0];
@@ -258,7 +266,8 @@ fn framed(message: &impl Message) -> Bytes {
     frame.into()
 }
 
-/// The call's own status: in the trailers, or in the header when it was refused.
+/// Checks `grpc-status`, which is in the trailers or, if the call was rejected outright, in the
+/// response headers.
 fn check_status(fields: &HeaderMap) -> Result<(), String> {
     let field = |name| fields.get(name).and_then(|value| value.to_str().ok());
     match field("grpc-status") {
@@ -269,14 +278,14 @@ fn check_status(fields: &HeaderMap) -> Result<(), String> {
                 .trim_end()
                 .to_owned())
         }
-        None => Err("no gRPC status".to_owned()),
+        None => Err("the response has no gRPC status".to_owned()),
     }
 }
 
 fn serving(body: &[u8]) -> Result<(), String> {
     let answer = match body {
         [0, _, _, _, _, message @ ..] => CheckResponse::decode(message),
-        _ => return Err("the answer is no gRPC message".to_owned()),
+        _ => return Err("the response is not a gRPC message".to_owned()),
     };
     match answer.map(|answer| answer.status) {
         Ok(1) => Ok(()),
@@ -287,7 +296,8 @@ fn serving(body: &[u8]) -> Result<(), String> {
     }
 }
 
-/// hyper's own message is general; what went wrong is behind it.
+/// Formats a hyper error together with its source, because hyper's own message is too general to be
+/// useful.
 fn in_words(error: hyper::Error) -> String {
     match std::error::Error::source(&error) {
         Some(cause) => format!("{error}: {cause}"),

@@ -1,6 +1,8 @@
-//! Active health checks. The control plane assigns a few endpoints to this agent and sends the
-//! merged findings of the fleet. Without a control plane, the agent probes every endpoint
-//! itself. All of it runs on the control thread; requests only read which endpoints to skip.
+//! Active health checks.
+//!
+//! The control plane assigns a few endpoints to each agent, and distributes the merged results of
+//! the whole fleet. Without a control plane, the agent checks every endpoint itself. Checks run on
+//! the control thread; requests only read which endpoints to skip.
 
 mod addresses;
 pub mod ask;

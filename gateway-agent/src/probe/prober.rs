@@ -1,5 +1,5 @@
-//! Sends probes: one task for each endpoint, started at random times, so that probes are spread
-//! over the interval.
+//! Schedules health checks, with one task per endpoint. The tasks start at random times, so that
+//! the checks are spread over the interval.
 
 use std::{
     collections::{BTreeMap, btree_map::Entry},
@@ -27,28 +27,32 @@ use crate::{
     config::host::SharedHost,
 };
 
-/// Most concurrent probes, to leave descriptors for requests when many endpoints do not answer.
+/// The maximum number of concurrent health checks. This leaves file descriptors for requests when
+/// many endpoints do not respond.
 pub(crate) const AT_A_TIME: usize = 128;
 
-/// Interval of checks whether this agent probes alone.
+/// How often to re-evaluate whether this agent must check all endpoints itself, and which checks
+/// should run early.
 const LOOK: Duration = Duration::from_millis(100);
 
-/// Refused or ejected endpoints are probed this many times as often, as requests need them
-/// back. The first probe of a new endpoint comes this much sooner.
+/// The factor by which the check interval is shortened for endpoints that refuse connections or are
+/// ejected, so that they return to service sooner. It also applies to the first check of a new
+/// endpoint.
 const SOONER: u32 = 5;
 
-/// Random variation of the interval, so that probers do not stay synchronised.
+/// The random variation of the check interval, as a fraction. It keeps agents from checking in
+/// lockstep.
 const JITTER: f64 = 0.1;
 
-/// The task that probes one endpoint.
+/// The task that health-checks one endpoint.
 struct ProbeTask {
     job: Job,
     task: AbortHandle,
-    /// Wakes it before its time.
+    /// Wakes the task to run its next check early.
     sooner: Rc<Notify>,
 }
 
-/// Probes until stopped.
+/// Runs health checks for the endpoints assigned to this agent, until `stop` is set.
 pub async fn run(control: Shared, host: SharedHost, mut stop: watch::Receiver<bool>) {
     control.lock().extend(&Proxy);
     let changed = control.lock().probing.changed.clone();
@@ -92,7 +96,7 @@ pub async fn run(control: Shared, host: SharedHost, mut stop: watch::Receiver<bo
     }
 }
 
-/// Probes one endpoint for ever.
+/// Health-checks one endpoint periodically, until the task is aborted.
 async fn watch(
     (control, host): (Shared, SharedHost),
     target: ProbeTarget,
@@ -109,12 +113,12 @@ async fn watch(
         .backends
         .get(&target.backend)
         .map(|backend_state| backend_state.backend.shared.clone());
-    // The job of a backend that has left ends, too.
+    // The backend has been removed from the configuration, so there is nothing to check.
     let Some(shared) = shared else { return };
     let probe = async |address: Option<SocketAddr>| {
-        // Never closed.
+        // The semaphore is never closed, so acquiring cannot fail.
         let _place = places.acquire().await;
-        // Probes use the TLS settings of requests.
+        // Health checks use the same TLS settings as requests.
         let (tls, limits) = (
             Dialing::of(&shared).tls.load_full(),
             host.load().config.upstream,
@@ -139,7 +143,8 @@ async fn watch(
         });
         let round =
             stream::iter(&addresses).map(async |one| (one.clone(), probe(one.address).await));
-        // A large name that hangs leaves places for others.
+        // Use at most half of the concurrency limit, so that a host name with many unresponsive
+        // addresses cannot block other checks.
         let round: Vec<_> = round.buffered(AT_A_TIME / 2).collect().await;
         let failing = health.record(if has_several { &round } else { &[] }, limits);
         let best = round

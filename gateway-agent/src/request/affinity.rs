@@ -1,4 +1,5 @@
-//! Sends a client's requests to the same endpoint, for services that keep sessions in memory.
+//! Session affinity: sends all of a client's requests to the same endpoint, for services that keep
+//! sessions in memory.
 
 pub(crate) mod pins;
 
@@ -15,7 +16,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, header};
 use self::pins::{NewPins, Pins};
 use crate::{backend::pool::Pool, core::Upstream, request::client_request::Client};
 
-/// What identifies a client.
+/// The part of a request that identifies a client for session affinity.
 #[derive(Debug)]
 pub(crate) enum Affinity {
     Address,
@@ -35,7 +36,7 @@ impl Affinity {
         }
     }
 
-    /// `None`: any endpoint will do.
+    /// Returns the request's affinity key, or `None` if it has none and may go to any endpoint.
     pub(crate) fn key(&self, client: &Client, headers: &HeaderMap) -> Option<ShedKey> {
         match self {
             Self::Address => Some(client.address_key(headers)),
@@ -44,7 +45,8 @@ impl Affinity {
         }
     }
 
-    /// A client's endpoint, and its new pins if that is another one than they name.
+    /// Picks the client's endpoint. Also returns an updated pin cookie if the client's current one
+    /// does not name that endpoint.
     pub(crate) fn pick(
         &self,
         client: &Client,
@@ -73,7 +75,8 @@ impl Affinity {
         ))
     }
 
-    /// With their cookie's name. A client that does not return that cookie is not sent it again.
+    /// Returns the name and value of the request's pin cookie. A client that does not send the
+    /// cookie back is not issued it again.
     fn pins<'h>(&self, headers: &'h HeaderMap) -> Option<(&str, Pins<'h>)> {
         let Self::Cookie { of_pins, .. } = self else {
             return None;
@@ -85,7 +88,7 @@ impl Affinity {
     }
 }
 
-/// The `Set-Cookie` for `NAME=VALUE`.
+/// Builds the `Set-Cookie` header value for a `NAME=VALUE` pair.
 pub(super) fn set_cookie(pair: &str, scheme: Scheme) -> Option<HeaderValue> {
     let secure = if scheme == Scheme::Https {
         "; Secure"
@@ -97,7 +100,7 @@ pub(super) fn set_cookie(pair: &str, scheme: Scheme) -> Option<HeaderValue> {
         .ok()
 }
 
-/// The value of a request's first cookie of this name that has one.
+/// Returns the first non-empty value of the request cookie `name`.
 pub(super) fn cookie<'h>(headers: &'h HeaderMap, name: &str) -> Option<&'h [u8]> {
     let fields = headers.get_all(header::COOKIE).into_iter();
     let pairs = fields.flat_map(|field| field.as_bytes().split(|byte| *byte == b';'));

@@ -1,7 +1,8 @@
-//! The agent's own answers: RFC 9457 problems for HTTP, a status without a body for gRPC. The
-//! field `x-rampmeter` marks them and has the reason.
+//! Builds the responses that the agent generates itself: RFC 9457 problem documents for HTTP, and a
+//! status without a body for gRPC. The `x-rampmeter` header marks these responses and carries the
+//! reason code.
 //!
-//! Names and reasons here are of `[A-Za-z0-9._/-]`, so nothing needs escaping.
+//! Names and reason codes contain only `[A-Za-z0-9._/-]`, so they need no escaping.
 
 mod words;
 
@@ -24,12 +25,12 @@ const RATE_LIMIT_POLICY: HeaderName = HeaderName::from_static("ratelimit-policy"
 const PROBLEM: HeaderValue = HeaderValue::from_static("application/problem+json");
 const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
 
-/// All methods but CONNECT, the only one that is refused.
+/// The value of the `Allow` header. It omits CONNECT, the only method that the agent rejects.
 pub(crate) const METHODS: HeaderValue =
     HeaderValue::from_static("GET, HEAD, POST, PUT, PATCH, DELETE, OPTIONS, TRACE");
 
-/// Raw answer to an HTTP/1 client whose header was not complete in time, as hyper has no
-/// request to answer yet.
+/// The raw 408 response for an HTTP/1 client that did not send its request headers in time. It is
+/// written directly, because hyper has no request to respond to yet.
 pub(crate) const HEADER_TIMEOUT: &str = "HTTP/1.1 408 Request Timeout\r\n\
     content-type: application/problem+json\r\n\
     content-length: 138\r\n\
@@ -38,7 +39,8 @@ pub(crate) const HEADER_TIMEOUT: &str = "HTTP/1.1 408 Request Timeout\r\n\
     {\"type\":\"about:blank\",\"title\":\"Request Timeout\",\"status\":408,\
     \"detail\":\"the request header did not end in time\",\"reason\":\"header_timeout\"}\n";
 
-/// The same for a small body that was awaited with its header.
+/// The raw 408 response for an HTTP/1 client that did not finish a small body, which the agent was
+/// waiting for together with the headers.
 pub(crate) const BODY_TIMEOUT: &str = "HTTP/1.1 408 Request Timeout\r\n\
     content-type: application/problem+json\r\n\
     content-length: 147\r\n\
@@ -47,40 +49,43 @@ pub(crate) const BODY_TIMEOUT: &str = "HTTP/1.1 408 Request Timeout\r\n\
     {\"type\":\"about:blank\",\"title\":\"Request Timeout\",\"status\":408,\
     \"detail\":\"the rest of the request body did not come in time\",\"reason\":\"body_stalled\"}\n";
 
-/// The answer to a refused request: the fast one.
+/// Builds the 503 response for a request that was not admitted to a backend. This is the fail-fast
+/// path.
 pub(crate) fn refused(refusal: &Refusal, grpc: bool) -> Response<Body> {
     let face = face(
         StatusCode::SERVICE_UNAVAILABLE,
         code::UNAVAILABLE,
         refusal.reason.as_str(),
-        "the backend is not taking this request now; come back after Retry-After",
+        "the backend is not accepting this request right now; try again after the Retry-After \
+         delay",
     );
     let subject = Some(Subject::Backend(refusal.backend.as_str()));
     let wait = Some(refusal.retry_after);
     answer(&face, subject, Some(refusal.version), wait, grpc)
 }
 
-/// The answer to a request that no region has room for.
+/// Builds the 503 response for a request that was shed because no region has spare capacity.
 pub(crate) fn shed(shed: &Shed, grpc: bool) -> Response<Body> {
     let face = face(
         StatusCode::SERVICE_UNAVAILABLE,
         code::UNAVAILABLE,
         "shed",
-        "the service has no room for this request in any region; come back after Retry-After",
+        "no region of the service has spare capacity for this request; try again after the \
+         Retry-After delay",
     );
     let subject = Some(Subject::Service(shed.service.as_str()));
     let wait = Some(shed.retry_after);
     answer(&face, subject, Some(shed.version), wait, grpc)
 }
 
-/// The answer to a request over its quota, with the fields of
+/// Builds the 429 response for a request over its quota, with the headers from
 /// draft-ietf-httpapi-ratelimit-headers-10.
 pub(crate) fn over_quota(over: &OverQuota, grpc: bool) -> Response<Body> {
     let face = face(
         StatusCode::TOO_MANY_REQUESTS,
         code::RESOURCE_EXHAUSTED,
         "quota",
-        "this is more than the quota allows; come back after Retry-After",
+        "the request quota is exceeded; try again after the Retry-After delay",
     );
     let subject = Some(Subject::Service(over.service.as_str()));
     let mut response = answer(&face, subject, None, Some(over.retry_after), grpc);
@@ -88,7 +93,7 @@ pub(crate) fn over_quota(over: &OverQuota, grpc: bool) -> Response<Body> {
     let wait = whole_seconds(over.retry_after);
     let headers = response.headers_mut();
     let mut field = |name, text: String| {
-        // Digits and punctuation always make a value.
+        // This cannot fail, because the text is always a valid header value.
         if let Ok(value) = HeaderValue::from_maybe_shared(Bytes::from(text)) {
             headers.insert(name, value);
         }
@@ -98,11 +103,12 @@ pub(crate) fn over_quota(over: &OverQuota, grpc: bool) -> Response<Body> {
     response
 }
 
-/// Longest window for rates of at least one request in it.
+/// The longest window advertised in `RateLimit-Policy`, in seconds. Only rates below one request
+/// per this window use a longer one.
 const MAX_WINDOW: u64 = 60;
 
-/// A rate as whole requests in whole seconds: the shortest window with an error below a
-/// thousandth, rounded down.
+/// Expresses `rate` as a whole number of requests, rounded down, per whole number of seconds. Picks
+/// the shortest window with an error below 0.1%.
 fn policy(rate: f64) -> (u64, u64) {
     let least = (1.0 / rate).ceil().max(1.0) as u64;
     let within = |window: u64| ((rate * window as f64 + 1e-9) as u64, window);
@@ -113,10 +119,10 @@ fn policy(rate: f64) -> (u64, u64) {
         .unwrap_or_else(|| within(least.max(MAX_WINDOW)))
 }
 
-/// The answer to a request that failed; with the backend, and the decision it
-/// was admitted under, if it got that far.
+/// Builds the error response for a failed request. If the request was admitted, `at` holds its
+/// backend and the version of the decision that admitted it.
 pub(crate) fn fault(fault: AgentError, at: Option<(&str, Version)>, grpc: bool) -> Response<Body> {
-    // These resolve themselves soon.
+    // These errors are temporary, so tell the client to retry after a second.
     let wait = matches!(
         fault,
         AgentError::Limit
@@ -171,7 +177,7 @@ fn status_only(face: &Face, wait: Option<Duration>) -> Response<Body> {
     headers.insert(GRPC_STATUS, u16::from(face.grpc).into());
     let message = match face.detail.excess {
         None => HeaderValue::from_static(face.detail.text),
-        // Words and numbers always make a value.
+        // The fallback is never used, because the description is always a valid header value.
         Some(_) => HeaderValue::try_from(face.detail.to_string())
             .unwrap_or(HeaderValue::from_static(face.detail.text)),
     };
@@ -194,7 +200,8 @@ fn problem(face: &Face, text: Bytes, wait: Option<Duration>) -> Response<Body> {
     response
 }
 
-/// Rounded up, and at least 1, as 0 would cause a storm of retries.
+/// Converts a delay to whole seconds for `Retry-After`. Rounds up to at least 1, because 0 would
+/// cause a retry storm.
 fn whole_seconds(wait: Duration) -> u64 {
     let partial = u64::from(wait.subsec_nanos() > 0);
     (wait.as_secs() + partial).max(1)

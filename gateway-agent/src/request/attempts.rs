@@ -1,5 +1,5 @@
-//! From a routed request to a backend's response: admits it, picks an endpoint, forwards it,
-//! and retries where that is safe.
+//! Takes a routed request to a backend: admits the request, picks an endpoint, forwards it, and
+//! retries where that is safe.
 
 use std::rc::Rc;
 
@@ -33,7 +33,7 @@ use crate::{
     telemetry::request_record::RequestRecord,
 };
 
-/// Gets a service's answer to a request.
+/// Charges the request to its quota, admits it to a region, and returns the service's response.
 pub(crate) async fn run(
     context: &Context,
     asked: Box<ClientRequest>,
@@ -56,7 +56,7 @@ pub(crate) async fn run(
     forward(&trip, permit, asked, record).await
 }
 
-/// Gets the answer to an admitted request.
+/// Forwards an admitted request, retrying if allowed, and returns the response.
 pub(crate) async fn forward(
     trip: &Trip<'_>,
     permit: Permit,
@@ -82,7 +82,7 @@ pub(crate) async fn forward(
         answer.extensions_mut().insert(*pins);
     }
     let mut answer = match attempt.again.is_some() {
-        // Retry: the rare case, so its future is boxed.
+        // Retries are rare, so their future is boxed to keep the common path's future small.
         true => {
             let attempts = Attempts::new(trip, upstream, pool);
             Box::pin(attempts.go_on(attempt, decision, renamed.as_deref(), record)).await?
@@ -95,20 +95,23 @@ pub(crate) async fn forward(
     Ok(answer)
 }
 
-/// A first attempt on its way.
+/// The first attempt at a request, with the state needed to handle its response.
 struct Begun<'a> {
     attempt: LocalBoxFuture<'a, Attempt>,
     upstream: &'a Upstream,
     pool: Rc<Pool>,
     decision: Version,
-    /// `None`: all backends get the client's host and path.
+    /// The state for rewriting the host and path for each backend. `None` if all backends get the
+    /// client's host and path unchanged.
     renamed: Option<Box<Renamed>>,
     origin: ClientOrigin,
     pins: Option<Box<NewPins>>,
 }
 
-/// Sends an admitted request. No `async fn`, as nothing in it waits: what it needs
-/// for a moment would be part of every request's future, which hyper moves.
+/// Prepares an admitted request and starts its first attempt.
+///
+/// Nothing here waits, so this is not an `async fn`. Its temporaries would otherwise enlarge every
+/// request's future, which hyper moves in memory.
 fn begin<'a>(
     trip: &'a Trip<'a>,
     permit: Permit,
@@ -130,7 +133,7 @@ fn begin<'a>(
             decision,
         ));
     };
-    // A request to switch protocols is never retried, as the backend may have acted on it.
+    // An upgrade request is never retried, because the backend may have acted on it.
     let upgrade = asked.upgrade.take();
     let retries = upstream.retries.as_deref().filter(|_| upgrade.is_none());
     if let Some(retries) = retries {
@@ -165,7 +168,8 @@ fn begin<'a>(
     })
 }
 
-/// The endpoint that has the client's own connection, else that of its affinity, else the cheaper of two.
+/// Picks the endpoint for a request. An endpoint with a connection reserved for this client comes
+/// first, then the one chosen by session affinity, then the less loaded of two random endpoints.
 #[inline]
 fn pick_endpoint(
     trip: &Trip<'_>,
@@ -183,8 +187,9 @@ fn pick_endpoint(
         .or_else(|| Some((endpoints.pick(trip.core.dice.roll())?, None)))
 }
 
-/// The request for a backend, with the routed path and a cleaned header, and the origin that its client asked for.
-/// `http2`: the endpoint's scheme, if it gets HTTP/2.
+/// Builds the request for the backend, with the routed path and sanitised headers. Also returns the
+/// scheme and host that the client requested. `http2` holds the endpoint's scheme if the request is
+/// sent over HTTP/2.
 #[inline]
 fn build_request(
     call: Call<'_>,
@@ -207,7 +212,8 @@ fn build_request(
     let is_cleaned = headers::prepare_request(&mut parts.headers, &trip.client, &host);
     trip.core.via.add_to(&mut parts.headers, parts.version);
     match upstream.keeps_case {
-        // hyper keeps the case of names there, in a type of its own.
+        // hyper stores the original case of header names in a private extension, so the extensions
+        // cannot all be cleared.
         true => {
             parts.extensions.remove::<OnUpgrade>();
             parts.extensions.remove::<Protocol>();
@@ -236,11 +242,13 @@ fn build_request(
     Ok((request, ClientOrigin { host, scheme }))
 }
 
-/// The body for backends. `is_kept`: for a retry.
+/// Wraps the client's body for sending to a backend. If `is_kept` is set, the body is buffered for
+/// a retry.
 #[inline]
 fn upload(trip: &Trip<'_>, body: ClientBody, is_kept: bool) -> Upload {
     let (limits, most) = (trip.limits(), trip.destination.max_request_bytes);
-    // gRPC streams pause on both sides.
+    // A gRPC stream may pause in either direction, so its request body gets the stream idle
+    // timeout.
     let pace = match trip.grpc {
         true => BodyPace {
             idle: limits.stream_idle_timeout,
@@ -257,7 +265,8 @@ fn upload(trip: &Trip<'_>, body: ClientBody, is_kept: bool) -> Upload {
     }
 }
 
-/// The time-outs of the first attempt. The backend is told of its caller's deadline.
+/// Returns the timeouts for the first attempt, and passes the client's gRPC deadline on to the
+/// backend.
 #[inline]
 fn timeouts(trip: &Trip<'_>, permit: &Permit, request: &mut Request<Upload>) -> Timeouts {
     let timeouts = patience(trip.destination.timeouts, trip.grpc, permit);
@@ -269,7 +278,8 @@ fn timeouts(trip: &Trip<'_>, permit: &Permit, request: &mut Request<Upload>) -> 
     deadline.bound(timeouts)
 }
 
-/// Time-outs of an attempt: longer for gRPC streams, and within the lease for trials.
+/// Returns the timeouts for one attempt. gRPC calls get longer ones because they may be streams,
+/// except for trial requests, which must finish within their lease.
 pub(crate) fn patience(timeouts: Timeouts, grpc: bool, permit: &Permit) -> Timeouts {
     match grpc && !permit.is_trial() {
         true => timeouts.of_call(),
@@ -277,8 +287,8 @@ pub(crate) fn patience(timeouts: Timeouts, grpc: bool, permit: &Permit) -> Timeo
     }
 }
 
-/// Makes one attempt. Boxed, so that what is around it stays small: hyper moves a
-/// request's future into place, and to move kilobytes for each request shows.
+/// Starts one attempt. The future is boxed to keep the enclosing one small: hyper moves each
+/// request's future, and moving kilobytes per request has a measurable cost.
 pub(crate) fn send<'a>(
     permit: Permit,
     (upstream, pool): (&Upstream, Rc<Pool>),
@@ -299,7 +309,7 @@ pub(crate) fn send<'a>(
     }
 }
 
-/// The last attempt's answer is the request's.
+/// Converts the result of the last attempt into the result of the request.
 pub(crate) fn conclude(
     answer: Result<BoxedResponse, AgentError>,
     upstream: &Upstream,
@@ -308,8 +318,8 @@ pub(crate) fn conclude(
     answer.map_err(|fault| Rejection::ErrorAt(fault, upstream.name.clone(), decision))
 }
 
-/// The client's host, or the endpoint's own for a client that named none, or an empty one. Also
-/// returns whether the header has it already.
+/// Returns the host that the client requested, or the endpoint's own if the client gave none or an
+/// empty one. Also returns whether the `Host` header already has this value.
 fn client_host(parts: &Parts, pool: &Pool) -> (HeaderValue, bool) {
     let target = parts.uri.authority();
     let target = target.and_then(|target| HeaderValue::from_str(target.as_str()).ok());
@@ -332,7 +342,7 @@ fn as_http2(parts: &mut Parts) -> Result<(), AgentError> {
     Ok(())
 }
 
-/// `host`: set if the header may lack it.
+/// Converts a request to HTTP/1.1. `host` is given if the `Host` header must be set.
 #[inline]
 fn as_http1(parts: &mut Parts, body: &Upload, host: Option<&HeaderValue>) {
     if parts.version == http::Version::HTTP_2 {
@@ -345,7 +355,8 @@ fn as_http1(parts: &mut Parts, body: &Upload, host: Option<&HeaderValue>) {
     framed::say_length(&parts.method, &mut parts.headers, body);
 }
 
-/// The path that was routed, with the query as it came; absolute for HTTP/2.
+/// Builds the URI for the backend from the routed path and the original query. The URI is absolute
+/// for HTTP/2.
 fn upstream_uri(
     uri: &Uri,
     path: Option<&str>,

@@ -1,5 +1,5 @@
-//! Trailers for a gRPC response that breaks off. Callers would take a reset stream for a
-//! protocol error (`INTERNAL`) and not retry.
+//! Builds the trailers for a gRPC response that the backend did not finish. If the stream were
+//! reset instead, clients would see a protocol error (`INTERNAL`) and would not retry.
 
 use http::{HeaderMap, HeaderValue};
 
@@ -8,14 +8,15 @@ use crate::{
     request::agent_error::{GRPC_MESSAGE, GRPC_STATUS, OURS},
 };
 
-/// The status of calls that may be retried.
+/// The gRPC status code that tells a client that it may retry the call.
 const UNAVAILABLE: u16 = 14;
 
-/// The trailers; `None`: the caller is gone or has its answer.
+/// Returns the trailers that end a broken call. Returns `None` if the client is gone or has already
+/// been given a result.
 pub(crate) fn trailers(broken: &Broken) -> Option<HeaderMap> {
     let (detail, why) = match broken {
-        Broken::Reset(_) => ("the backend broke off", "reason=reset"),
-        Broken::Stalled(_) => ("nothing has come for too long", "reason=stalled"),
+        Broken::Reset(_) => ("the backend aborted the response", "reason=reset"),
+        Broken::Stalled(_) => ("the backend sent no data for too long", "reason=stalled"),
         Broken::Deadline | Broken::Evicted | Broken::Panicked => return None,
     };
     Some(HeaderMap::from_iter([

@@ -1,4 +1,5 @@
-//! What a request needs from the cache.
+//! Decides how a request uses the cache: whether it can be served from the cache, invalidates
+//! entries, or bypasses it.
 
 use std::{
     collections::BTreeSet,
@@ -20,19 +21,23 @@ use response_cache::{
 
 use crate::request::{client_request::ClientRequest, context::Context, headers};
 
-/// What the fleet file says about who may share a route's answers.
+/// The settings from the fleet file that determine which clients may share a route's cached
+/// responses.
 #[derive(Debug, Default)]
 pub(crate) struct Sharing {
-    /// Stands for the route and for what it does to requests, so that its answers outlast other changes of the file.
+    /// A hash of the route and of the changes it makes to requests. Cached responses stay valid
+    /// across fleet file changes that leave this hash the same.
     route: u64,
-    /// The fields by which the file tells callers apart.
+    /// The request headers that the fleet file uses to distinguish clients.
     credentials: Vec<HeaderName>,
-    /// It tells all callers apart: by a check of `access`, or by their address.
+    /// Whether the route distinguishes every client, through an `access` check or by client
+    /// address.
     identifies_all: bool,
 }
 
 impl Sharing {
-    /// For the requests of a route that go to `target`: its own service, or that of a split.
+    /// Computes the sharing rules for a route's requests to `target`, which is the route's own
+    /// service or the target of a split.
     pub(crate) fn new(entry: RouteEntry<'_>, target: &Service) -> Self {
         if target.fallback.is_none() {
             return Self::default();
@@ -73,7 +78,8 @@ impl Sharing {
     }
 }
 
-/// Hashes which requests a route has, and what the backends of `service` get for them.
+/// Hashes the route's match conditions, and the settings that change what the backends of `service`
+/// receive.
 fn hash_route(entry: RouteEntry<'_>, service: &Service, hasher: &mut impl Hasher) {
     let route = entry.route;
     (entry.name, &route.hosts, &route.path).hash(hasher);
@@ -88,32 +94,32 @@ fn hash_route(entry: RouteEntry<'_>, service: &Service, hasher: &mut impl Hasher
     BTreeSet::from_iter(names).hash(hasher);
 }
 
-/// A request's relation to the cache.
+/// How a request interacts with the cache.
 #[derive(Debug)]
 pub(crate) enum Question {
-    /// It may be answered from the cache.
+    /// The request may be served from the cache.
     Get(Box<Get>),
-    /// Its success invalidates cached answers.
+    /// The request has an unsafe method, so its success invalidates cached responses for its URL.
     Change(Box<BaseUrl>),
-    /// Nothing.
+    /// The request bypasses the cache.
     Other,
 }
 
-/// A request that may be answered from the cache.
+/// A GET or HEAD request that may be served from the cache.
 #[derive(Debug)]
 pub(crate) struct Get {
     pub(crate) key: Key,
     route: u64,
     pub(crate) credentials: Credentials,
-    /// Its fields as backends get them.
+    /// The request headers, as backends would receive them.
     pub(crate) headers: HeaderMap,
     pub(crate) said: Directives,
-    /// It wants the header only.
+    /// Whether this is a HEAD request.
     pub(crate) head: bool,
 }
 
 impl Question {
-    /// Reads a request to a service.
+    /// Classifies a request to a service that has a cache.
     pub(crate) fn of(context: &Context, asked: &ClientRequest) -> Self {
         let service = context.service().name.as_str();
         let scheme = match context.client.scheme_of(&asked.parts.headers) {
@@ -160,7 +166,8 @@ impl Question {
     }
 }
 
-/// Whether it asks for an upgrade or for the current state only.
+/// Returns whether the request asks for a protocol upgrade or has a precondition that only the
+/// backend can evaluate.
 fn is_not_for_caches(headers: &HeaderMap) -> bool {
     let names = [
         header::UPGRADE,
@@ -187,12 +194,14 @@ impl Get {
         Asker::new(self.route, &self.headers, self.credentials)
     }
 
-    /// Requests with the same one may wait for each other's answer.
+    /// Returns the key for request coalescing. Concurrent requests with the same key may wait for
+    /// one response.
     pub(crate) fn flight(&self) -> Key {
         self.key.of_route(self.route)
     }
 
-    /// Whether it asks for a complete answer, so that others may wait for it.
+    /// Returns whether the request is an unconditional, unauthenticated GET for the full response,
+    /// so that it can be coalesced with others.
     pub(crate) fn is_plain(&self, sent: &HeaderMap) -> bool {
         let names = [
             header::AUTHORIZATION,
@@ -203,7 +212,8 @@ impl Get {
         !self.head && !names.iter().any(|name| sent.contains_key(name))
     }
 
-    /// Whether the cache may add its own validators.
+    /// Returns whether the cache may add its own validators (such as `If-None-Match`) to the
+    /// request.
     pub(crate) fn may_validate(&self) -> bool {
         !self.head && !self.headers.contains_key(header::RANGE)
     }

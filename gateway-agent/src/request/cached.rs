@@ -1,5 +1,6 @@
-//! The steps of a request to a service with a cache: look it up, wait for a concurrent miss,
-//! forward it, store the answer, and fall back to a stale one if that fails.
+//! Handles a request to a service that has a cache. The steps are: look up the request, wait for a
+//! concurrent miss on the same key, forward the request, and store the response. If forwarding
+//! fails, a stale response may be served instead.
 
 mod answer;
 pub(crate) mod fill;
@@ -41,17 +42,18 @@ use crate::{
     telemetry::request_record::RequestRecord,
 };
 
-/// Least age at which an answer stored for outages is replaced.
+/// The minimum age of a response that is cached only as an outage fallback, before a newer one
+/// replaces it.
 const REPLACE_AFTER: Duration = Duration::from_secs(1);
 
-/// A request's context with its service's cache.
+/// A request's context together with its service's cache.
 #[derive(Debug, Clone)]
 struct Cache {
     context: Context,
     kept: Arc<ServiceCache>,
 }
 
-/// Answers a request to a service with a cache.
+/// Handles a request to a service that has a cache.
 pub(crate) async fn run(
     context: &Context,
     kept: &Arc<ServiceCache>,
@@ -79,13 +81,13 @@ pub(crate) async fn run(
     }
 }
 
-/// Why and how a request is forwarded.
+/// Describes why the cache forwards a request to a backend, and what depends on the response.
 #[derive(Debug)]
 struct Forward {
     why: &'static str,
-    /// The cached answer that it revalidates.
+    /// The cached response that the request revalidates, if any.
     validating: Option<Arc<Stored>>,
-    /// Others wait for it.
+    /// Set if other requests for the same key are waiting for this request's response.
     leading: Option<Leading>,
 }
 
@@ -108,7 +110,7 @@ impl Cache {
         attempts::run(&self.context, asked, record).map_ok(|answer| *answer)
     }
 
-    /// Serves fresh answers and forwards other requests.
+    /// Serves the request from the cache if a usable response is stored, and forwards it otherwise.
     async fn look(
         &self,
         get: Box<Get>,
@@ -171,7 +173,7 @@ impl Cache {
         self.ask(get, asked, forward, record).await
     }
 
-    /// Revalidates in the background. One request for each key at a time.
+    /// Revalidates a stale response in the background. At most one such request runs per key.
     fn ask_beside(&self, get: Box<Get>, mut asked: Box<ClientRequest>, stored: Arc<Stored>) {
         let Role::Lead(leading) = self.context.core.flights.join(&get.flight()) else {
             return;
@@ -194,12 +196,12 @@ impl Cache {
         });
     }
 
-    /// A cached answer that this client may get, fresh or stale.
+    /// Returns a cached response, fresh or stale, that this client is allowed to receive.
     fn find(&self, get: &Get) -> Option<Arc<Stored>> {
         self.kept.store.find_for(&get.key, get.asker())
     }
 
-    /// Forwards the request, and falls back to a stale answer if that fails.
+    /// Forwards the request, and falls back to a stale response if that fails.
     async fn ask(
         &self,
         get: Box<Get>,
@@ -238,7 +240,8 @@ impl Cache {
         }
     }
 
-    /// A stale answer for an outage, if it may be used.
+    /// Returns a cached response to serve in place of a failure, if `stale-if-error` rules allow
+    /// one.
     fn instead(
         &self,
         get: &Get,
@@ -263,7 +266,8 @@ impl Cache {
         Some((response, stored))
     }
 
-    /// The client's answer for a backend's response, and whether it is a stale one.
+    /// Updates the cache with a backend's response, and returns the response for the client. The
+    /// flag is true if a cached response replaced a backend error.
     fn answered(
         &self,
         get: &Get,
@@ -341,8 +345,8 @@ impl Cache {
         fill
     }
 
-    /// Whether the stored answer is recent enough for outages, which saves copying every answer
-    /// of a busy key.
+    /// Returns whether a fallback-only cache already holds a recent enough response for this
+    /// request. This avoids copying every response for a busy key.
     fn has_one_as_good(&self, get: &Get, status: StatusCode, now: Instant) -> bool {
         let fits = |stored: Arc<Stored>| {
             stored.head.status == status && now < stored.head.came + REPLACE_AFTER
@@ -350,7 +354,8 @@ impl Cache {
         !self.kept.purpose().serve_fresh && self.find(get).is_some_and(fits)
     }
 
-    /// Renews a confirmed answer. If it must not be stored like this, only this client gets it.
+    /// Refreshes a cached response that the backend confirmed with a 304, and returns whether the
+    /// result was stored. If it must not be shared, only this client gets it.
     fn renew(
         &self,
         get: &Get,
@@ -366,7 +371,8 @@ impl Cache {
             kept.store.invalidate(&get.key);
             return (stored.clone(), false);
         }
-        // A confirmation with a cookie needs its own mark: the stored one was given without this cookie.
+        // A 304 that sets a cookie must itself be marked as shareable, because the stored
+        // directives came without this cookie.
         let marks = match unchanged.contains_key(header::SET_COOKIE) {
             true => freshness::directives(unchanged),
             false => said,
@@ -392,8 +398,8 @@ impl Cache {
         (renewed, keeps)
     }
 
-    /// Forwards a request that changes something. Its success invalidates the answers of its
-    /// URL and of those its answer names on the same host (RFC 9111 §4.4).
+    /// Forwards a request with an unsafe method. On success, invalidates the cached responses for
+    /// its URL, and for same-host URLs in `Location` and `Content-Location` (RFC 9111 §4.4).
     async fn change(
         &self,
         place: &BaseUrl,
@@ -419,7 +425,8 @@ impl Cache {
     }
 }
 
-/// Adds the cached answer's validators to a request, if possible.
+/// Adds the cached response's validators to the request, if possible. Returns the response that is
+/// being revalidated.
 fn validate(
     found: Option<Arc<Stored>>,
     get: &Get,

@@ -1,4 +1,4 @@
-//! Watches the body of a gRPC answer for the status in its trailers.
+//! Watches the body of a gRPC response, to learn the call's final status from its trailers.
 
 use std::{
     fmt,
@@ -26,7 +26,8 @@ impl fmt::Debug for CallEnd {
 }
 
 impl CallEnd {
-    /// `ended` is told whether the status is a failure of the backend. Without trailers it is not called.
+    /// Wraps `body` so that `ended` is called when the trailers arrive, with `true` if their status
+    /// is a backend failure. Without trailers, `ended` is never called.
     pub(super) fn watch(body: &mut Body, ended: impl FnOnce(bool) + 'static) {
         *body = Body::CallEnd(Box::new(Self {
             body: std::mem::replace(body, Body::Empty),

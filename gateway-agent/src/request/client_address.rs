@@ -1,4 +1,5 @@
-//! The client's address behind trusted proxies.
+//! Determines the real client address from `X-Forwarded-For` for requests that come through trusted
+//! proxies.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -8,18 +9,20 @@ use crate::config::host::Host;
 
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 
-/// Longest entry that is used; an address has at most 45 bytes.
+/// The number of bytes kept of an `X-Forwarded-For` entry that is not an IP address. An IP address
+/// has at most 45.
 const MAX_BYTES: usize = 64;
 
-/// The last entry of `X-Forwarded-For` that is no trusted proxy, without its port; the first if all
-/// are. Only for a request from a trusted proxy.
+/// Returns the last `X-Forwarded-For` entry that is not a trusted proxy, without its port, or the
+/// first entry if all are trusted. Call this only for requests that come from a trusted proxy.
 pub(crate) fn forwarded<'h>(host: &Host, headers: &'h HeaderMap) -> Option<&'h [u8]> {
     let fields = headers.get_all(FORWARDED_FOR).into_iter().rev();
     let hops = fields.flat_map(|field| field.as_bytes().rsplit(|byte| *byte == b','));
     let mut client = None;
     for hop in hops.map(<[u8]>::trim_ascii).filter(|hop| !hop.is_empty()) {
         let Some((address, text)) = parse(hop) else {
-            // Whatever stands before it, the client may have written.
+            // Stop at an entry that is not an address, because the client may have forged
+            // everything before it.
             return Some(&hop[..hop.len().min(MAX_BYTES)]);
         };
         client = Some(text.as_bytes());

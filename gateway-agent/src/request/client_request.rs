@@ -1,4 +1,4 @@
-//! A request as it came, and its client.
+//! The types for an incoming request and for the client that sent it.
 
 use std::sync::Arc;
 
@@ -15,33 +15,35 @@ use crate::{
     serve::{caller::Caller, client_body::ClientBody, interim::Voice},
 };
 
-/// The client of a request.
+/// The peer of a client connection, shared by all requests on that connection.
 #[derive(Debug)]
 pub(crate) struct Client {
-    /// Its address, for backends.
+    /// The client's IP address, as a header value to send to backends.
     pub(crate) address: HeaderValue,
-    /// The same, hashed once for all its requests.
+    /// The hash of the client's address, computed once for all of its requests.
     pub(crate) key: ShedKey,
-    /// Whether it came by `http` or `https`, for backends.
+    /// The scheme that the client used (`http` or `https`), as a header value to send to backends.
     pub(crate) scheme: HeaderValue,
-    /// It is a trusted proxy.
+    /// Whether the client is a trusted proxy.
     pub(crate) trusted: bool,
-    /// The host in force when it connected.
+    /// The host settings that were active when the client connected.
     pub(crate) host: Arc<Host>,
     pub(crate) ties: Ties,
 }
 
 impl Client {
-    /// Its address, hashed; also behind a trusted proxy.
+    /// Returns the hash of the client's address. Behind a trusted proxy, the forwarded address is
+    /// used.
     pub(crate) fn address_key(&self, headers: &http::HeaderMap) -> ShedKey {
         self.forwards_for(headers).map_or(self.key, ShedKey::of)
     }
 
-    /// The scheme of its connection, or as a trusted proxy states it.
+    /// Returns the scheme of the client's connection or, behind a trusted proxy, the scheme in
+    /// `X-Forwarded-Proto`.
     pub(crate) fn scheme_of(&self, headers: &HeaderMap) -> Scheme {
         let forwarded = self.trusted.then(|| headers.get(FORWARDED_PROTO));
         let stated = forwarded.flatten().unwrap_or(&self.scheme).as_bytes();
-        // Of a list, the first is the client's.
+        // If the header lists several schemes, the first is the one that the original client used.
         let first = stated
             .split(|byte| *byte == b',')
             .next()
@@ -52,7 +54,8 @@ impl Client {
         }
     }
 
-    /// If it is a trusted proxy, the address for which it forwards a request.
+    /// Returns the original client's address if this client is a trusted proxy that forwards the
+    /// request.
     pub(crate) fn forwards_for<'h>(&self, headers: &'h HeaderMap) -> Option<&'h [u8]> {
         self.trusted
             .then(|| client_address::forwarded(&self.host, headers))?
@@ -64,20 +67,20 @@ impl Client {
 pub(crate) struct ClientRequest {
     pub(crate) parts: Parts,
     pub(crate) body: ClientBody,
-    /// Normalised, without query; `None`: as it came.
+    /// The normalised path without the query, or `None` if the original path is used unchanged.
     pub(crate) path: Option<String>,
     pub(crate) grpc: bool,
-    /// It asks to switch protocols, and its service allows that.
+    /// Set if the request asks for a protocol upgrade that its service allows.
     pub(crate) upgrade: Option<Box<Upgrade>>,
-    /// Set if its client accepts early hints.
+    /// The handle for sending 103 Early Hints, set if the client accepts them.
     pub(crate) hints: Option<Voice>,
     pub(crate) caller: Caller,
 }
 
 impl ClientRequest {
-    /// Its kind, for learned latencies.
+    /// Returns the request's class, which selects the baseline latency that it is compared with.
     pub(crate) fn class(&self) -> RequestClass {
-        // gRPC messages have no length and are small.
+        // gRPC requests declare no length and are small, so they are classed as having no body.
         let body = match self.grpc {
             true => Some(0),
             false => http_body::Body::size_hint(&self.body).exact(),
@@ -85,7 +88,7 @@ impl ClientRequest {
         RequestClass::of(self.parts.method.as_str(), self.path(), body)
     }
 
-    /// Wraps a request as it came.
+    /// Wraps a request received from a client.
     pub(crate) fn new(request: Request<Incoming>) -> Box<Self> {
         let (parts, body) = request.into_parts();
         let body = ClientBody::new(body, parts.version);
@@ -105,17 +108,17 @@ impl ClientRequest {
         })
     }
 
-    /// Whether it is a gRPC call. A request to switch protocols is none.
+    /// Returns whether the request is a gRPC call. An upgrade request never counts as one.
     pub(crate) fn is_call(&self) -> bool {
         self.grpc && self.upgrade.is_none()
     }
 
-    /// Normalised path, without query.
+    /// Returns the normalised path, without the query.
     pub(crate) fn path(&self) -> &str {
         self.path.as_deref().unwrap_or(self.parts.uri.path())
     }
 
-    /// Host and port as the client sent them; empty if it named none.
+    /// Returns the host and port as the client sent them, or an empty string if it sent none.
     pub(crate) fn authority(&self) -> &str {
         validate::authority(&self.parts).unwrap_or_default()
     }

@@ -1,4 +1,4 @@
-//! What every step of a routed request needs.
+//! The context that is passed to every step of a request once it has been routed.
 
 use std::{pin::Pin, rc::Rc};
 
@@ -11,30 +11,32 @@ use crate::{
     serve::caller::Caller,
 };
 
-/// The context of one request. Clones are cheap, for work that outlives it.
+/// The context of one routed request. Cloning is cheap, so that background work can outlive the
+/// request.
 #[derive(Debug, Clone)]
 pub(crate) struct Context {
     pub(crate) core: Rc<Core>,
-    /// The configuration that it was routed by.
+    /// The configuration that was used to route the request.
     pub(crate) table: Rc<Table>,
     pub(crate) client: Rc<Client>,
     pub(crate) destination: Rc<Destination>,
-    /// The route's own destination, if a split has chosen another.
+    /// The route's original destination, set if a traffic split has chosen a different one.
     pub(crate) split_from: Option<Rc<Destination>>,
 }
 
 impl Context {
-    /// The service that it goes to.
+    /// Returns the service that the request goes to.
     pub(crate) fn service(&self) -> &Service {
         &self.destination.service
     }
 
-    /// Limits of the client's connection.
+    /// Returns the limits that apply to the client's connection.
     pub(crate) fn limits(&self) -> &HostLimits {
         &self.client.host.limits
     }
 
-    /// Waits for something that an unsent request needs, while its caller stays and the agent runs.
+    /// Awaits `work` for a request that has not been forwarded yet. The wait ends early if the
+    /// client disconnects or the agent shuts down.
     pub(crate) async fn wait_unsent<T>(
         &self,
         caller: &Caller,
@@ -46,12 +48,13 @@ impl Context {
             done = caller.watch(work) => Some(done),
             () = end.begun() => None,
         };
-        // The requests that end now free their slots, but one that is sent now would be cut.
+        // At the end of a drain, finishing requests free their slots, but a request forwarded now
+        // would be aborted. Reject it instead.
         done.filter(|_| !end.has_begun())
             .ok_or(AgentError::ShuttingDown)
     }
 
-    /// The same for another destination.
+    /// Returns a copy of this context with a different destination.
     pub(crate) fn towards(&self, destination: &Rc<Destination>) -> Self {
         Self {
             destination: destination.clone(),

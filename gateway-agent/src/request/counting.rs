@@ -1,5 +1,6 @@
-//! Counts each request under the route that the file in force gives it, whatever a staged file does with it. So a service
-//! whose requests are swallowed or lost shows that itself.
+//! Counts each request's outcome under the route that the active fleet file gives it, even while a
+//! rollout's staged file routes it differently. If the staged file diverts or loses a service's
+//! requests, that service's own statistics then show it.
 
 use std::sync::Arc;
 
@@ -19,7 +20,8 @@ use super::{agent_error::GRPC_STATUS, body::BoxedResponse, client_request::Clien
 #[derive(Debug)]
 pub(crate) struct Counting {
     answers: Arc<Answers>,
-    /// Only while another file is staged.
+    /// A router for the active fleet file, present only while a different file is staged on this
+    /// agent.
     in_force: Option<Router<usize>>,
 }
 
@@ -32,7 +34,7 @@ impl Counting {
         Self { answers, in_force }
     }
 
-    /// `route`: the number of the one that the request takes.
+    /// Starts counting a request. `route` is the number of the route that actually handles it.
     #[inline]
     pub(super) fn begin(
         &self,
@@ -65,7 +67,7 @@ impl Counting {
     }
 }
 
-/// What an answer is that is no refusal of ours.
+/// Classifies a response, other than a rejection by the agent, as served, failed or a client error.
 #[inline]
 pub(super) fn answer_of(response: &BoxedResponse, grpc: bool) -> Answer {
     let (status, fields) = (response.status(), response.headers());

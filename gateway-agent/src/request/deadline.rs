@@ -1,6 +1,7 @@
-//! A gRPC caller's deadline. It bounds the time-outs and is passed on, reduced by the time
-//! spent here, so that backends do not work on expired calls. It also ends a response that has
-//! started.
+//! Handles a gRPC client's deadline (`grpc-timeout`).
+//!
+//! The deadline caps the agent's timeouts, and also ends a response that has already started. It is
+//! forwarded minus the time spent in the agent, so that backends do not work on expired calls.
 
 use std::time::Duration;
 
@@ -17,23 +18,24 @@ use crate::request::{
 
 const GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 
-/// The protocol's limit of eight digits.
+/// The largest number allowed in `grpc-timeout`, which the protocol limits to eight digits.
 const MAX_UNITS: u128 = 99_999_999;
 
-/// After less than this, the value is passed on unchanged.
+/// If a call has spent less than this time in the agent, its `grpc-timeout` is forwarded unchanged.
 const GRAIN: Duration = Duration::from_millis(1);
 
-/// The deadline of a call.
+/// The deadline of a gRPC call.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Deadline {
     arrived: Instant,
     pub(crate) at: Instant,
-    /// The caller reads trailers; over HTTP/1.1 they mostly get lost.
+    /// Whether the client can receive trailers. Over HTTP/1.1 they are usually lost.
     pub(crate) trailers: bool,
 }
 
 impl Deadline {
-    /// The deadline of a call that arrives now, if it has a valid one.
+    /// Returns the deadline of a call that is arriving now, if it has a valid `grpc-timeout`
+    /// header.
     pub(crate) fn of(call: &Parts) -> Option<Self> {
         let value = call.headers.get(GRPC_TIMEOUT)?.to_str().ok()?;
         let arrived = Instant::now();
@@ -45,7 +47,8 @@ impl Deadline {
         })
     }
 
-    /// That of a request, if it is a gRPC call. Boxed, as few have one: every request's future would be larger.
+    /// Returns the deadline of a request if it is a gRPC call. Few requests have one, so it is
+    /// boxed to keep every request's future small.
     #[inline]
     pub(crate) fn of_request(asked: &ClientRequest) -> Option<Box<Self>> {
         asked
@@ -53,18 +56,20 @@ impl Deadline {
             .then(|| Self::of(&asked.parts).map(Box::new))?
     }
 
-    /// Time left.
+    /// Returns the time remaining until the deadline.
     pub(crate) fn left(self) -> Duration {
         self.at.saturating_duration_since(Instant::now())
     }
 
-    /// Whether a failure now is due to it. Caller and backend have timers of their own, and a
-    /// backend may keep some of the time for its answer, so its last quarter counts.
+    /// Returns whether a failure now should be attributed to the deadline. This holds for the last
+    /// quarter of the allowed time, because the client and the backend have their own timers, and a
+    /// backend may reserve time for responding.
     pub(crate) fn runs_out(self) -> bool {
         self.left() <= (self.at - self.arrived) / 4
     }
 
-    /// Limits time-outs to the time left. `connect` stays, as it judges the endpoint.
+    /// Caps `timeouts` at the time remaining. The connect timeout is unchanged, because its expiry
+    /// counts against the endpoint.
     pub(crate) fn bound(self, timeouts: Timeouts) -> Timeouts {
         let left = self.left();
         Timeouts {
@@ -73,7 +78,7 @@ impl Deadline {
         }
     }
 
-    /// Writes the time left for the backend.
+    /// Sets `grpc-timeout` in the backend request to the time remaining.
     pub(crate) fn pass_on(self, headers: &mut HeaderMap) {
         if self.arrived.elapsed() < GRAIN {
             return;
@@ -84,7 +89,8 @@ impl Deadline {
     }
 }
 
-/// Tells a caller not to retry a refused call, if the wait would outlast its deadline.
+/// Changes a rejection's retry pushback to "do not retry" if the delay would extend past the
+/// client's deadline.
 pub(crate) fn bound_pushback(deadline: Instant, refusal: &mut HeaderMap) {
     let millis = refusal
         .get(GRPC_PUSHBACK)
@@ -96,7 +102,7 @@ pub(crate) fn bound_pushback(deadline: Instant, refusal: &mut HeaderMap) {
     }
 }
 
-/// Trailers for a response that exceeds the deadline.
+/// Returns the `DEADLINE_EXCEEDED` trailers for a response that runs past the deadline.
 pub(crate) fn trailers() -> HeaderMap {
     const DEADLINE_EXCEEDED: u16 = 4;
     let detail = "the call took longer than its grpc-timeout";
@@ -107,7 +113,8 @@ pub(crate) fn trailers() -> HeaderMap {
     ])
 }
 
-/// Formats it in the smallest possible unit from microseconds up, rounded down.
+/// Formats a duration as a `grpc-timeout` value, rounded down. Uses the smallest unit that fits,
+/// starting from microseconds.
 fn format(left: Duration) -> String {
     if left.as_micros() <= MAX_UNITS {
         format!("{}u", left.as_micros())

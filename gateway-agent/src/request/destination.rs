@@ -1,4 +1,4 @@
-//! A route's requests at one service: all that they need of the configuration, prepared for one core.
+//! Precomputes, for each core, all the configuration that a route's requests to one service need.
 
 use std::{rc::Rc, sync::Arc, time::Duration};
 
@@ -20,44 +20,46 @@ use crate::{
     },
 };
 
-/// The target of one route.
+/// A route combined with the service that it sends requests to.
 #[derive(Debug)]
 pub(crate) struct Destination {
-    /// The service, with its regions in the order the POP prefers them.
+    /// The service, with its regions in this POP's order of preference.
     pub(crate) service: Arc<Service>,
-    /// The route's path, for spans: `/login`, or `/api/*` for a prefix.
+    /// The route's path as used in span names: `/login`, or `/api/*` for a prefix.
     pub(crate) route: Arc<str>,
-    /// The route's place among those of the fleet.
+    /// The route's index among all routes in the fleet file.
     pub(crate) number: usize,
-    /// `None`: it has none.
+    /// The route's filters, or `None` if it has none.
     pub(crate) filters: Option<Filters>,
-    /// Its requests are compared with those of another version.
+    /// Whether the destination is part of a traffic split, so that its outcomes are compared with
+    /// those of another version.
     pub(crate) is_split: bool,
-    /// How its requests are ranked.
+    /// The rules that give each request its priority and shed key.
     pub(crate) ranking: Ranking,
-    /// Set if clients keep to one endpoint.
+    /// The session affinity setting, if clients must stay with one endpoint.
     pub(crate) affinity: Option<Affinity>,
     pub(crate) timeouts: Timeouts,
-    /// The file limits the time for a connection: by `timeouts.connect` or `timeouts.per_try`.
+    /// Whether the fleet file explicitly limits the time for connecting, with `timeouts.connect` or
+    /// `timeouts.per_try`.
     pub(crate) fixed_connect: bool,
-    /// How long a request may wait while no endpoint takes a connection.
+    /// How long a request may wait while no endpoint accepts connections.
     pub(crate) wait_for_endpoint: Option<Duration>,
-    /// The statuses that are retried; empty: the default ones.
+    /// The HTTP statuses that are retried. If empty, the default statuses apply.
     pub(crate) retry_statuses: Box<[u16]>,
-    /// Largest request body in bytes.
+    /// The maximum size of a request body, in bytes.
     pub(crate) max_request_bytes: Option<u64>,
-    /// Protocols that its requests may switch to, in lower case.
+    /// The protocols that requests may upgrade to, in lower case.
     pub(crate) upgrades: Box<[String]>,
-    /// Some backend gets another host, path or fields than the client sent.
+    /// Whether any backend receives a different host, path or headers than the client sent.
     pub(crate) renames: bool,
-    /// Paths are passed on unchanged.
+    /// Whether paths are forwarded without normalisation.
     pub(crate) as_it_came: bool,
     pub(crate) repeatable: Repeatable,
     pub(crate) sharing: Sharing,
     pub(crate) identity: IdentityFields,
 }
 
-/// The routes of a configuration.
+/// Builds the router that maps requests to the destinations of a configuration.
 pub(crate) fn router(
     snapshot: &Snapshot,
     connections: &Rc<Connections>,
@@ -99,7 +101,7 @@ impl Builder<'_> {
             .map(Rc::new)
     }
 
-    /// For the requests of a route that go to the service of this name.
+    /// Builds the destination for a route's requests that go to the service `name`.
     fn destination(
         &self,
         entry: RouteEntry<'_>,

@@ -1,5 +1,5 @@
-//! Applies a drill to an admitted request, as a failing backend would, so that everything after
-//! it is tested as well.
+//! Injects a drill's fault into an admitted request. The fault looks like a real backend failure,
+//! so that the drill also exercises everything that reacts to one.
 
 use std::{rc::Rc, time::Duration};
 
@@ -22,7 +22,7 @@ use crate::{
     request::{agent_error::AgentError, upgrade::Upgrade},
 };
 
-/// Delays or fails a request. A delayed one is then sent.
+/// Fails or delays a request as the drill specifies. A delayed request is then forwarded normally.
 pub(crate) async fn rehearse(
     mut permit: Permit,
     fault: steering::Fault,
@@ -34,7 +34,7 @@ pub(crate) async fn rehearse(
     let (kind, waited) = match fault {
         steering::Fault::Error => (FailureKind::Http5xx, Duration::ZERO),
         steering::Fault::Dead => (FailureKind::Connect, Duration::ZERO),
-        // A delay beyond the time-out fails at once.
+        // A delay that exceeds the timeout becomes a timeout, and the request is never forwarded.
         steering::Fault::Delay(by) if by >= timeouts.response_headers => {
             sleep(timeouts.response_headers).await;
             (FailureKind::Timeout, timeouts.response_headers)
@@ -66,7 +66,7 @@ pub(crate) async fn rehearse(
     }
 }
 
-/// Whether such a failure would be retried.
+/// Returns whether a real failure of this `kind` would be retried.
 fn is_worth_it(kind: FailureKind, call: Call<'_>) -> bool {
     let is_listed =
         |retry: &Retry| call.trip.may_retry_answer() && retry.grpc_codes.contains(&UNAVAILABLE);

@@ -1,22 +1,26 @@
-//! Header fields that never pass, or only from some clients: the lists, and one quick look-up.
+//! Lists the headers that are never forwarded, or are forwarded only from trusted proxies, and
+//! provides a fast lookup for them.
 
 use http::{HeaderMap, HeaderName, HeaderValue, header};
 
-/// The path prefix removed for the backend, so that it can make links.
+/// The header that tells a backend which path prefix was stripped, so that it can build correct
+/// links.
 pub(crate) const FORWARDED_PREFIX: HeaderName = HeaderName::from_static("x-forwarded-prefix");
 
-/// Fields that never pass, from any client.
+/// The request headers that are never forwarded, even from a trusted proxy.
 pub(super) static NEVER: [HeaderName; 3] = [
-    // The agent answers it itself.
+    // The agent handles `Expect` itself.
     header::EXPECT,
-    // The identity in a client's certificate, which only we could verify, and do not pass on.
+    // This header states the identity in a client certificate. Only the agent could verify that
+    // identity, and it does not forward it.
     HeaderName::from_static("x-forwarded-client-cert"),
-    // CGI makes `HTTP_PROXY` of it, and libraries send what they ask for there
-    // (CVE-2016-5385).
+    // CGI turns this header into `HTTP_PROXY`, which makes libraries send their requests to that
+    // address (CVE-2016-5385).
     HeaderName::from_static("proxy"),
 ];
 
-/// Other fields about a client's address or target that backends trust.
+/// Further headers that describe the client's address or original URL. Backends trust them, so they
+/// are forwarded only from trusted proxies.
 pub(super) static CLAIMS: [HeaderName; 5] = [
     header::FORWARDED,
     FORWARDED_PREFIX,
@@ -27,8 +31,8 @@ pub(super) static CLAIMS: [HeaderName; 5] = [
 
 pub(crate) const KEEP_ALIVE: HeaderName = HeaderName::from_static("keep-alive");
 
-/// Fields of one connection (RFC 9110 §7.6.1), without `Trailer`, which is needed to pass
-/// trailers on.
+/// The hop-by-hop headers (RFC 9110 §7.6.1). `Trailer` is excluded, because it is needed to forward
+/// trailers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OfConnection {
     Connection,
@@ -51,20 +55,20 @@ pub(super) static HOP_BY_HOP: [(OfConnection, HeaderName); 6] = [
     (OfConnection::Te, header::TE),
 ];
 
-/// The list that a name is in.
+/// The header list that a header name belongs to.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Group {
-    /// [`HOP_BY_HOP`].
+    /// A hop-by-hop header, listed in [`HOP_BY_HOP`].
     HopByHop(OfConnection),
-    /// [`CLAIMS`].
+    /// A header that is accepted only from trusted proxies, listed in [`CLAIMS`].
     Claim,
-    /// [`NEVER`].
+    /// A header that is never forwarded, listed in [`NEVER`].
     Never,
     Other,
 }
 
-/// A `match` compares lengths first, which for most names is all: each field of each message is
-/// looked at.
+/// Returns the list that `name` belongs to. This runs for every header of every message, so it uses
+/// a `match`, which rules out most names by length alone.
 pub(super) fn group(name: &HeaderName) -> Group {
     match name.as_str() {
         "connection" => Group::HopByHop(OfConnection::Connection),
@@ -80,8 +84,8 @@ pub(super) fn group(name: &HeaderName) -> Group {
     }
 }
 
-/// Which of [`HOP_BY_HOP`] a header has, as bits. Found in one pass over its names, as each
-/// look-up costs a hash.
+/// A bit set of the [`HOP_BY_HOP`] headers that a message has. It is built in one pass over the
+/// header names, because each map lookup would cost a hash.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct HopByHop(u8);
 
@@ -102,7 +106,7 @@ impl HopByHop {
         self.0 & 1 << field as u8 != 0
     }
 
-    /// Removes them, and the fields that `Connection` names.
+    /// Removes the hop-by-hop headers in this set, and the headers that `Connection` names.
     pub(crate) fn strip(self, headers: &mut HeaderMap) {
         let named = match self.has(OfConnection::Connection) {
             true => connection_options(headers),
@@ -115,15 +119,16 @@ impl HopByHop {
     }
 }
 
-/// Removes the fields of one connection, and those that `Connection` names.
+/// Removes all hop-by-hop headers, including those that `Connection` names.
 pub(crate) fn strip_hop_by_hop(headers: &mut HeaderMap) {
     HopByHop::of(headers).strip(headers);
 }
 
-/// Removes `Connection` and the end-to-end fields that it names. For use before a field is written that backends must
-/// get: a client could have it removed by naming it there.
+/// Removes `Connection` and the end-to-end headers that it names. Call this before adding a header
+/// that the backend must receive, because a client could otherwise get that header stripped by
+/// naming it in `Connection`.
 pub(crate) fn remove_connection_options(headers: &mut HeaderMap) {
-    // The request is still read by these.
+    // Keep `Host` and the hop-by-hop headers for now, because later steps still read them.
     let is_end_to_end =
         |name: &&HeaderName| !matches!(group(name), Group::HopByHop(_)) && **name != header::HOST;
     for name in connection_options(headers).iter().filter(is_end_to_end) {
@@ -132,10 +137,10 @@ pub(crate) fn remove_connection_options(headers: &mut HeaderMap) {
     headers.remove(header::CONNECTION);
 }
 
-/// The fields that `Connection` names.
+/// Returns the header names listed in `Connection`.
 pub(crate) fn connection_options(headers: &HeaderMap) -> Vec<HeaderName> {
     let values = headers.get_all(header::CONNECTION).iter();
-    // Mostly, the whole value is one of these words.
+    // The whole value is usually `close` or `keep-alive`, so check for that before splitting it.
     let values = values.map(HeaderValue::as_bytes);
     let values = values.filter(|value| !is_about_connection(value));
     let tokens = values.flat_map(|value| value.split(|byte| *byte == b','));
@@ -145,7 +150,7 @@ pub(crate) fn connection_options(headers: &HeaderMap) -> Vec<HeaderName> {
     names.collect()
 }
 
-/// `close` and `keep-alive` name no other field.
+/// Returns whether a `Connection` token is `close` or `keep-alive`, which name no header to remove.
 fn is_about_connection(token: &[u8]) -> bool {
     token.eq_ignore_ascii_case(b"close") || token.eq_ignore_ascii_case(b"keep-alive")
 }

@@ -1,12 +1,12 @@
-//! What a route does with requests and answers besides passing them on. A filter is one variant and one file, and
-//! acts at up to four points:
+//! Route filters, which inspect or change requests and responses. Each filter is one enum variant
+//! with its own file, and runs at up to four points:
 //!
-//! | point | when | may |
+//! | point | when it runs | what it may do |
 //! |---|---|---|
-//! | `on_request` | after routing; before cache, quota and shedding | answer, refuse, wait |
-//! | `choose_service` | then | send the request to another service |
-//! | `on_attempt` | once it is admitted, on the request for backends; retries keep the changes | change it |
-//! | `on_response` | on every answer: a backend's, a cached one and our own | change it |
+//! | `on_request` | after routing; before cache, quota and shedding | respond, reject or wait |
+//! | `choose_service` | after `on_request` | send the request to another service |
+//! | `on_attempt` | after admission; retries keep the changes | change the backend request |
+//! | `on_response` | on every response: from a backend, the cache or the agent | change the response |
 
 mod access;
 mod affinity_cookie;
@@ -36,7 +36,7 @@ use crate::{
     },
 };
 
-/// In the order in which they run.
+/// A route filter. The variants are listed in the order in which they run.
 #[derive(Debug)]
 enum Filter {
     RequestId,
@@ -55,18 +55,18 @@ enum Filter {
     Gzip,
 }
 
-/// A route's filters; at least one.
+/// The filters of one route. The list is never empty.
 #[derive(Debug)]
 pub(crate) struct Filters {
     all: Box<[Filter]>,
-    /// How many of them come up to and with `access`.
+    /// The number of leading filters, up to and including `access`, that `identify` runs.
     identifying: usize,
 }
 
-/// Why a filter ends a request.
+/// The reason why a filter stops a request from being forwarded.
 #[derive(Debug)]
 pub(crate) enum Stop {
-    /// It has the answer.
+    /// The filter has produced the response itself.
     Answer(BoxedResponse),
     Refuse(AgentError),
 }
@@ -77,17 +77,17 @@ impl From<AgentError> for Stop {
     }
 }
 
-/// What a filter's `on_request` returns.
+/// The result of a filter's `on_request`: either immediate, or a future to await.
 enum Step<'a> {
     Done(Result<(), Stop>),
-    /// Boxed, so that only requests that wait pay for it.
+    /// The filter must wait. The future is boxed, so that only requests that wait pay for it.
     Waits(LocalBoxFuture<'a, Result<(), Stop>>),
 }
 
-/// What filters remember of a request for its answer.
+/// Information about a request that filters save for processing its response.
 #[derive(Debug, Default)]
 pub(crate) struct Notes {
-    /// Few requests have any.
+    /// The rarely needed notes, boxed because few requests have any.
     more: Option<Box<More>>,
     gzip: gzip::Asked,
 }
@@ -96,9 +96,10 @@ pub(crate) struct Notes {
 struct More {
     reader: Option<cors::Reader>,
     request_id: Option<HeaderValue>,
-    /// Values of `Set-Cookie`.
+    /// The `Set-Cookie` values to add to the response.
     cookies: Vec<HeaderValue>,
-    /// The route whose `access` has led the request to its present one.
+    /// The route that first matched the request, if the identity established by its `access` check
+    /// moved the request to another route.
     first_route: Option<Rc<Destination>>,
 }
 
@@ -107,17 +108,20 @@ impl Notes {
         self.more.get_or_insert_default()
     }
 
-    /// The request's id, if its route gives it one.
+    /// Returns the request ID, if the route assigns one.
     pub(crate) fn request_id(&self) -> Option<&HeaderValue> {
         self.more.as_ref()?.request_id.as_ref()
     }
 
-    /// The request has passed the `access` of this route, and goes on to another.
+    /// Records that the request passed the `access` check of `route`, and is moving to another
+    /// route.
     pub(crate) fn come_from(&mut self, route: &Rc<Destination>) {
         self.more().first_route = Some(route.clone());
     }
 
-    /// The checks that it has passed there, if they count at its present route: in the same service, or with the same login.
+    /// Returns the `access` checks that the request passed on its first route, if they also count
+    /// on its current route. They count if both routes have the same service or the same
+    /// authentication settings.
     fn passed(&self, context: &Context) -> Option<&fleet_config::Access> {
         let first = self.more.as_ref()?.first_route.as_ref()?;
         let passed = first.filters.as_ref()?.access()?;
@@ -131,7 +135,7 @@ impl Notes {
         counts.then_some(passed)
     }
 
-    /// Sets a cookie, in place of an earlier one of its name.
+    /// Adds a cookie to the response, replacing an earlier one with the same name.
     pub(crate) fn set_cookie(&mut self, cookie: HeaderValue) {
         fn name(cookie: &HeaderValue) -> Option<&[u8]> {
             cookie.as_bytes().split(|byte| *byte == b'=').next()
@@ -141,7 +145,8 @@ impl Notes {
         cookies.push(cookie);
     }
 
-    /// Adds the request's id and its cookies to its answer. Returns whether there was a cookie.
+    /// Adds the request ID and the saved cookies to the response headers. Returns whether any
+    /// cookie was added.
     #[inline]
     pub(crate) fn add_to(&mut self, answer: &mut HeaderMap) -> bool {
         let Some(more) = &mut self.more else {
@@ -158,8 +163,9 @@ impl Notes {
 }
 
 impl Filters {
-    /// Runs those up to `access` on a routed request. `checked`: whether it fits its route. If not, only those filters
-    /// run that its refusal needs.
+    /// Runs the filters up to and including `access` on a routed request. `checked` is the result
+    /// of validating the request against its route. If that failed, only the filters needed for the
+    /// error response run.
     pub(crate) fn identify(
         &self,
         context: &Context,
@@ -176,7 +182,7 @@ impl Filters {
         )
     }
 
-    /// Runs the others.
+    /// Runs `on_request` for the filters that come after `access`.
     pub(crate) fn on_request(
         &self,
         context: &Context,
@@ -186,7 +192,7 @@ impl Filters {
         run(&self.all[self.identifying..], context, asked, notes, Ok(()))
     }
 
-    /// The destination that serves a request instead of the route's own.
+    /// Returns the destination that a traffic split chooses instead of the route's own, if any.
     pub(crate) fn choose_service(
         &self,
         context: &Context,
@@ -195,7 +201,7 @@ impl Filters {
         self.split()?.choose(context, asked).cloned()
     }
 
-    /// Changes the request for backends.
+    /// Applies path rewriting and header changes to the request that is sent to the backend.
     pub(crate) fn on_attempt(&self, request: &mut Request<Upload>) -> Result<(), AgentError> {
         if let Some(rewrite) = self.rewrite() {
             rewrite.on_attempt(request)?;
@@ -204,7 +210,7 @@ impl Filters {
         Ok(())
     }
 
-    /// Applies `request_headers`.
+    /// Applies the route's `request_headers` setting.
     pub(crate) fn change_request_headers(&self, headers: &mut HeaderMap) {
         for filter in &self.all {
             if let Filter::RequestHeaders(changes) = filter {
@@ -213,7 +219,8 @@ impl Filters {
         }
     }
 
-    /// Changes the answer. `is_ours`: no backend has written it.
+    /// Applies the filters to a response. `is_ours` means that the agent generated the response
+    /// rather than a backend.
     pub(crate) async fn on_response(
         &self,
         response: &mut BoxedResponse,

@@ -1,5 +1,5 @@
-//! Adds the framing fields that hyper leaves out for HTTP/1.1 backends: for a GET with a body
-//! of unknown length, and for a POST without a body.
+//! Adds the framing headers that hyper omits in requests to HTTP/1.1 backends: for a GET with a
+//! body of unknown length, and for a POST without a body.
 
 use http::{
     HeaderMap, HeaderValue, Method,
@@ -19,7 +19,8 @@ pub(crate) fn say_length(method: &Method, headers: &mut HeaderMap, body: &impl B
         }
         return;
     }
-    // Servers may insist on it (RFC 9110 §8.6, §15.5.12).
+    // Servers may require `Content-Length` for these methods even without a body (RFC 9110 §8.6,
+    // §15.5.12).
     if [Method::POST, Method::PUT, Method::PATCH].contains(method)
         && let Entry::Vacant(none) = headers.entry(header::CONTENT_LENGTH)
     {

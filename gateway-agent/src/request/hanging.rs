@@ -1,5 +1,5 @@
-//! Requests that hang in a region whose breaker has opened go to another region. They stay where
-//! they are until that has admitted them.
+//! Moves requests that hang in a region whose breaker has opened to another region. A request keeps
+//! waiting in its current region until another one has admitted it.
 
 use std::time::Duration;
 
@@ -8,23 +8,25 @@ use fleet_client::admit::{backend::BackendIndex, permit::Permit};
 
 use crate::request::trip::Trip;
 
-/// How long the region must have been shut. The fleet closes it again within this time if other
-/// regions are too small.
+/// How long a region's breaker must have been open before hanging requests leave. If the other
+/// regions lack capacity, the fleet closes the breaker again within this time.
 const SHUT_FOR: Duration = Duration::from_secs(1);
 
-/// What one waiting request has seen of its region.
+/// What a waiting request has observed about its region's breaker.
 #[derive(Debug, Default)]
 pub(crate) enum ShutWatch {
     #[default]
     Admitting,
     ShutSince(Timestamp),
-    /// Other regions had no room. Asking again and again would get it past their share.
+    /// The request has tried once to move, and no other region had spare capacity. It does not try
+    /// again, because repeated tries would exceed those regions' admitted share.
     Stays,
 }
 
 impl ShutWatch {
-    /// Looks at the region of `permit`. Returns whether it is time to leave. A trial never does,
-    /// as it was sent to a shut region on purpose.
+    /// Checks the region of `permit`, and returns whether its breaker has been open long enough for
+    /// the request to leave. A trial request never leaves, because it was sent to that region on
+    /// purpose.
     pub(crate) fn has_lasted(&mut self, permit: &Permit, now: Timestamp) -> bool {
         let is_shut = !permit.is_trial() && permit.shard.shared.stance.load().is_shut();
         match *self {
@@ -38,8 +40,9 @@ impl ShutWatch {
 }
 
 impl Trip<'_> {
-    /// A permit of another region than that of `permit`, and none of `refused`. Not of a shut
-    /// one: the request would only be its trial.
+    /// Tries to admit the request to a region other than that of `permit` and those in `refused`.
+    /// Regions with an open breaker are skipped, because the request would only serve as their
+    /// trial request.
     pub(crate) fn leave(
         &self,
         permit: &Permit,
@@ -58,7 +61,8 @@ impl Trip<'_> {
         gate.readmit(self.service(), &self.info, permit.backend(), &out)
     }
 
-    /// The same within the retry budget, for a request that a backend may be working on.
+    /// Like `leave`, but charges the move to the retry budget, because the first backend may still
+    /// be working on the request.
     pub(crate) fn leave_paid(
         &self,
         permit: &Permit,

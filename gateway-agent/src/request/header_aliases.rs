@@ -1,11 +1,13 @@
-//! Field names that servers may confuse with others. CGI and similar interfaces treat `_` as
-//! `-` (RFC 3875 §4.1.18), and some treat every other sign like that: `X_Real_IP` becomes
-//! `X-Real-IP`, which only the gateway or a trusted proxy may write.
+//! Detects and removes header names that backends may confuse with protected ones.
+//!
+//! CGI and similar interfaces treat `_` as `-` (RFC 3875 §4.1.18), and some do so for all
+//! punctuation. `X_Real_IP` would then be read as `X-Real-IP`, which only the gateway or a trusted
+//! proxy may set.
 
 use http::{HeaderMap, HeaderName};
 use response_cache::sharing::is_read_as;
 
-/// Names that must not be imitated.
+/// The protected header names, which clients must not imitate with a different spelling.
 static OWNED: [&str; 13] = [
     "content-length",
     "grpc-timeout",
@@ -22,7 +24,8 @@ static OWNED: [&str; 13] = [
     "x-real-ip",
 ];
 
-/// Their lengths, as bits: most names of a request are ruled out by theirs.
+/// A bit set of the lengths of the `OWNED` names. Most request headers can be ruled out by their
+/// length alone.
 static LENGTHS: u32 = {
     let (mut lengths, mut at) = (0, 0);
     while at < OWNED.len() {
@@ -32,7 +35,7 @@ static LENGTHS: u32 = {
     lengths
 };
 
-/// Whether a field may be confused with one of [`OWNED`].
+/// Returns whether a backend could mistake the header `name` for one of [`OWNED`].
 pub(crate) fn is_disguised(name: &HeaderName) -> bool {
     let name = name.as_str().as_bytes();
     if name.len() >= 32 || LENGTHS >> name.len() & 1 == 0 {
@@ -47,7 +50,7 @@ pub(crate) fn is_disguised(name: &HeaderName) -> bool {
     OWNED.iter().any(passes_for) && name.iter().any(odd)
 }
 
-/// Removes the fields that may be confused with one of `names`, and are not that one.
+/// Removes headers that a backend could mistake for one of `names`. Exact matches are kept.
 pub(crate) fn strip_aliases<'n>(
     headers: &mut HeaderMap,
     names: impl Iterator<Item = &'n HeaderName> + Clone,
@@ -61,7 +64,7 @@ pub(crate) fn strip_aliases<'n>(
     }
 }
 
-/// Removes all fields that may be confused with one of [`OWNED`].
+/// Removes all headers that a backend could mistake for one of [`OWNED`].
 pub(crate) fn strip_disguised(headers: &mut HeaderMap) {
     let disguised = headers.keys().filter(|name| is_disguised(name));
     for name in disguised.cloned().collect::<Vec<_>>() {

@@ -1,5 +1,5 @@
-//! Header fields between hops: removes those of one connection and writes those about the
-//! client.
+//! Prepares headers for the next hop: removes hop-by-hop headers, and adds `Via` and the headers
+//! that describe the client.
 
 use breaker_core::AgentId;
 use bytes::Bytes;
@@ -28,13 +28,14 @@ pub(crate) struct Via {
 }
 
 impl Via {
-    /// One for each core, as clones of a field share a reference count.
+    /// Builds the agent's `Via` values. Each core builds its own, because clones of a header value
+    /// share a reference count.
     pub(crate) fn new(agent: Option<&AgentId>) -> Self {
         let pseudonym = agent.map_or_else(
             || "rampmeter".to_owned(),
             |agent| format!("rampmeter-{agent}"),
         );
-        // Names are of token characters, so this is always a value.
+        // The fallback is never used, because agent names contain only token characters.
         let field = |version| HeaderValue::try_from(format!("{version} {pseudonym}"));
         let field = |version| field(version).unwrap_or(HeaderValue::from_static("1.1 rampmeter"));
         Self {
@@ -45,7 +46,7 @@ impl Via {
         }
     }
 
-    /// Whether a request has passed this agent before.
+    /// Returns whether the request has already passed through this agent, according to `Via`.
     pub(crate) fn is_in(&self, headers: &HeaderMap) -> bool {
         let values = headers.get_all(header::VIA).iter();
         let hops = values.flat_map(|value| value.as_bytes().split(|byte| *byte == b','));
@@ -56,7 +57,8 @@ impl Via {
         names.any(|name| name == self.pseudonym.as_bytes())
     }
 
-    /// Adds this hop to a header that was received with `version`.
+    /// Appends this agent to the `Via` header of a message that was received with the HTTP
+    /// `version`.
     pub(crate) fn add_to(&self, headers: &mut HeaderMap, version: Version) {
         let field = match version {
             Version::HTTP_10 => &self.http10,
@@ -71,10 +73,11 @@ impl Via {
 }
 
 pub(crate) const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
-/// The client's scheme, `http` or `https`.
+/// The header that tells the backend which scheme the client used: `http` or `https`.
 pub(crate) const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 pub(crate) const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
-/// Removes spaces around values, which HTTP/2 clients treat as malformed (RFC 9113 §8.2.1).
+/// Trims whitespace around header values, which HTTP/2 clients would treat as malformed (RFC 9113
+/// §8.2.1).
 pub(crate) fn trim_values(headers: &mut HeaderMap) {
     for value in headers.values_mut() {
         let trimmed = value.as_bytes().trim_ascii();
@@ -86,29 +89,30 @@ pub(crate) fn trim_values(headers: &mut HeaderMap) {
     }
 }
 
-/// Whether the client waits for `100 Continue` before its body.
+/// Returns whether the client waits for `100 Continue` before sending its body.
 pub(crate) fn expects_continue(headers: &HeaderMap) -> bool {
     let expected = headers.get(header::EXPECT);
     expected.is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"100-continue"))
 }
 
-/// Whether the client accepts trailers, the only value of `TE` that is passed on.
+/// Returns whether the client sent `TE: trailers`, the only `TE` value that is forwarded.
 pub(crate) fn accepts_trailers(headers: &HeaderMap) -> bool {
     let values = headers.get_all(header::TE).iter();
     let mut tokens = values.flat_map(|value| value.as_bytes().split(|byte| *byte == b','));
     tokens.any(|token| token.trim_ascii().eq_ignore_ascii_case(b"trailers"))
 }
 
-/// Transfer codings besides chunked, which the backend needs to decode the body.
+/// Returns the `Transfer-Encoding` value if it is more than plain `chunked`. The backend then needs
+/// it to decode the body.
 fn codings_of_content(headers: &HeaderMap) -> Option<HeaderValue> {
     let codings = headers.get(header::TRANSFER_ENCODING)?;
     let plain = codings.as_bytes().eq_ignore_ascii_case(CHUNKED.as_bytes());
     (!plain).then(|| codings.clone())
 }
 
-/// Prepares a client's header for a backend. `Forwarded` and `X-Forwarded-*` of clients are
-/// replaced; those of a trusted proxy are kept, with the proxy added. Returns whether any field
-/// was removed or rewritten.
+/// Prepares a client's request headers for a backend. `Forwarded` and `X-Forwarded-*` from ordinary
+/// clients are replaced. Those from a trusted proxy are kept, and the proxy is appended. Returns
+/// whether any header had to be removed or rewritten.
 pub(crate) fn prepare_request(
     headers: &mut HeaderMap,
     client: &Client,
@@ -125,27 +129,29 @@ pub(crate) fn prepare_request(
     cleaned
 }
 
-/// Joins cookies, which HTTP/2 may split over several fields (RFC 9113 §8.2.3).
+/// Joins multiple `Cookie` headers into one, because HTTP/2 clients may split them (RFC 9113
+/// §8.2.3).
 pub(crate) fn join_cookies(headers: &mut HeaderMap) {
     if headers.get_all(header::COOKIE).iter().nth(1).is_none() {
         return;
     }
     let crumbs = headers.get_all(header::COOKIE).iter();
     let crumbs: Vec<_> = crumbs.map(HeaderValue::as_bytes).collect();
-    // Values make a value.
+    // This cannot fail, because joining valid header values gives a valid one.
     if let Ok(all) = HeaderValue::from_maybe_shared(Bytes::from(crumbs.join(&b"; "[..]))) {
         headers.insert(header::COOKIE, all);
     }
 }
 
-/// Whether [`clean`] has to handle this field.
+/// Returns whether [`clean`] must remove or rewrite this header.
 fn is_for_us(name: &HeaderName, value: &HeaderValue) -> bool {
     group(name) != Group::Other
         || is_disguised(name)
         || (name == header::CONTENT_LENGTH && is_octal(value))
 }
 
-/// `010` may be read as eight.
+/// Returns whether a `Content-Length` has a leading zero. Some servers would read `010` as octal,
+/// that is, as eight.
 fn is_octal(length: &HeaderValue) -> bool {
     length.as_bytes().starts_with(b"0") && length.len() > 1
 }
@@ -159,20 +165,20 @@ fn write_length_anew(headers: &mut HeaderMap) {
     }
 }
 
-/// Removes or rewrites fields that must not reach a backend.
+/// Removes or rewrites the headers that must not reach a backend as they are.
 fn clean(headers: &mut HeaderMap, trusted: bool) {
     let trailers = accepts_trailers(headers);
     let codings = codings_of_content(headers);
     strip_hop_by_hop(headers);
     if let Some(codings) = codings {
-        // A backend that does not know the coding may misread the body's end, so its connection
-        // is not reused.
+        // A backend that does not support the coding may misjudge where the body ends, so do not
+        // reuse the connection.
         headers.insert(header::TRANSFER_ENCODING, codings);
         headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
     }
     if trailers {
         headers.insert(header::TE, HeaderValue::from_static("trailers"));
-        // For the next hop only (RFC 9110 §10.1.4).
+        // `TE` is a hop-by-hop header, so it must be listed in `Connection` (RFC 9110 §10.1.4).
         headers.append(header::CONNECTION, HeaderValue::from_static("te"));
     }
     write_length_anew(headers);
@@ -183,8 +189,8 @@ fn clean(headers: &mut HeaderMap, trusted: bool) {
     }
 }
 
-/// Removes trailers that are not allowed (RFC 9110 §6.5.1), as some servers merge them into the
-/// header.
+/// Removes trailers that are not allowed (RFC 9110 §6.5.1), because some servers merge trailers
+/// into the headers.
 pub(crate) fn clean_trailers(trailers: &mut HeaderMap) {
     let written = [FORWARDED_FOR, FORWARDED_PROTO, FORWARDED_HOST];
     let framing = [header::CONTENT_LENGTH, header::HOST];
@@ -204,10 +210,11 @@ fn replace_claims(headers: &mut HeaderMap, client: &Client, host: &HeaderValue) 
     headers.insert(FORWARDED_HOST, host.clone());
 }
 
-/// A trusted proxy's `Forwarded` with the proxy added (RFC 7239 §4), if it sent one.
+/// Returns a trusted proxy's `Forwarded` header with an entry for that proxy appended (RFC 7239
+/// §4), or `None` if it sent no such header.
 fn forwarded(headers: &HeaderMap, client: &Client, host: &HeaderValue) -> Option<HeaderValue> {
     headers.get(header::FORWARDED)?;
-    // IPv6 addresses need brackets, and values with a colon quotation marks.
+    // IPv6 addresses must be in brackets, and values that contain a colon must be quoted.
     let address = client.address.to_str().ok()?;
     let address = match address.contains(':') {
         true => format!("\"[{address}]\""),
@@ -224,7 +231,7 @@ fn forwarded(headers: &HeaderMap, client: &Client, host: &HeaderValue) -> Option
 fn extend_claims(headers: &mut HeaderMap, client: &Client, host: &HeaderValue) {
     let before = headers.get_all(FORWARDED_FOR).iter();
     let hops = before.chain([&client.address]).map(HeaderValue::as_bytes);
-    // As one field, since many backends read only the first.
+    // Send the list as a single header, because many backends read only the first.
     let list = hops.collect::<Vec<_>>().join(&b", "[..]);
     let list = HeaderValue::from_maybe_shared(Bytes::from(list));
     headers.insert(FORWARDED_FOR, list.unwrap_or(client.address.clone()));

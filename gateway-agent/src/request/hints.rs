@@ -1,5 +1,6 @@
-//! Early hints (RFC 8297): links that a page will need, sent before the page. Libraries may
-//! take them for the answer, so only browsers that open a page over HTTP/2 get them.
+//! Forwards 103 Early Hints (RFC 8297), which list the resources that a page will need before the
+//! page itself is ready. HTTP libraries may mistake a hint for the final response, so only browsers
+//! that navigate to a page over HTTP/2 get them.
 
 use http::{HeaderValue, Method, Request, StatusCode, request::Parts};
 use hyper::ext::on_informational;
@@ -9,16 +10,17 @@ use crate::{
     backend::upload::Upload, request::field_lists::strip_hop_by_hop, serve::interim::Voice,
 };
 
-/// Most hints that may wait.
+/// The maximum number of Early Hints responses queued for one request.
 const MAX_WAITING: usize = 4;
 
-/// Whether a browser opens a page with this request.
+/// Returns whether the request is a browser's navigation to a page.
 pub(crate) fn are_welcome(asked: &Parts) -> bool {
     let mode = || asked.headers.get("sec-fetch-mode");
     asked.method == Method::GET && mode() == Some(&HeaderValue::from_static("navigate"))
 }
 
-/// Passes hints on until the answer arrives. hyper does not report those of HTTP/2 backends.
+/// Forwards the backend's Early Hints to the client until the final response arrives. hyper does
+/// not report hints from HTTP/2 backends.
 pub(crate) fn pass_on(request: &mut Request<Upload>, client: Voice) {
     let (sender, mut hints) = mpsc::channel(MAX_WAITING);
     on_informational(request, move |response| {

@@ -1,5 +1,5 @@
-//! `Max-Forwards` (RFC 9110 §7.6.2) limits the hops of OPTIONS and TRACE. At zero this agent
-//! answers, so that a client can trace the path of its requests.
+//! Handles `Max-Forwards` (RFC 9110 §7.6.2), which limits the hops of OPTIONS and TRACE requests.
+//! At zero the agent responds itself, so that a client can trace the path of its requests.
 
 use bytes::Bytes;
 use http::{HeaderName, HeaderValue, Method, Response, StatusCode, header, request::Parts};
@@ -13,7 +13,8 @@ use crate::request::{
 const REASON: HeaderValue = HeaderValue::from_static("reason=max_forwards");
 const MESSAGE: HeaderValue = HeaderValue::from_static("message/http");
 
-/// Fields that the answer to a TRACE repeats. Others may contain secrets (§9.3.8).
+/// The request headers that a TRACE response echoes. Other headers may contain secrets (RFC 9110
+/// §9.3.8).
 static REPEATED: [HeaderName; 4] = [
     header::HOST,
     header::MAX_FORWARDS,
@@ -21,7 +22,8 @@ static REPEATED: [HeaderName; 4] = [
     header::FORWARDED,
 ];
 
-/// Subtracts one hop, or returns the answer if none is left. Invalid values are passed on.
+/// Decrements `Max-Forwards`, or returns the agent's own response if it is already zero. An invalid
+/// value is forwarded unchanged.
 pub(crate) fn count_down(parts: &mut Parts) -> Option<BoxedResponse> {
     if !matches!(parts.method, Method::OPTIONS | Method::TRACE) {
         return None;
@@ -29,7 +31,7 @@ pub(crate) fn count_down(parts: &mut Parts) -> Option<BoxedResponse> {
     let left = parts.headers.get(header::MAX_FORWARDS)?.as_bytes();
     let digits = !left.is_empty() && left.iter().all(u8::is_ascii_digit);
     let left = std::str::from_utf8(left).ok().filter(|_| digits)?;
-    // Too many digits count as the largest number.
+    // A value that overflows is treated as `u64::MAX`.
     match left.parse::<u64>().unwrap_or(u64::MAX).checked_sub(1) {
         Some(left) => {
             parts.headers.insert(header::MAX_FORWARDS, left.into());

@@ -1,5 +1,5 @@
-//! The path of one request: validated, routed, and passed to a backend or answered here. Start
-//! with `proxy.rs`.
+//! Handles one request: validates it, routes it, and either forwards it to a backend or responds
+//! directly. Start reading at `proxy.rs`.
 
 pub(crate) mod affinity;
 pub(crate) mod agent_error;

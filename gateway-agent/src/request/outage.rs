@@ -1,4 +1,4 @@
-//! When a cached answer may replace a failure.
+//! Decides which failures a cached response may replace (`stale-if-error`).
 
 use futures_util::FutureExt;
 use http::StatusCode;
@@ -6,16 +6,17 @@ use http_body_util::BodyExt;
 
 use crate::request::{agent_error::AgentError, body::Body, rejection::Rejection};
 
-/// Frames of a failed answer to read so that its connection can be reused.
+/// The maximum number of frames read from a discarded error response, so that its connection can be
+/// reused.
 const LEFTOVERS: usize = 16;
 
-/// Statuses for which RFC 5861 §4 allows a stale answer.
+/// Returns whether RFC 5861 §4 allows a stale response in place of this status.
 pub(crate) fn is_failure(status: StatusCode) -> bool {
     matches!(status.as_u16(), 500 | 502 | 503 | 504)
 }
 
-/// Whether backends failed the request. Exceeded quotas and stalled bodies are the client's
-/// fault.
+/// Returns whether a rejection means that the service is unavailable. Exceeded quotas and stalled
+/// request bodies are the client's fault and do not count.
 pub(crate) fn is_outage(rejection: &Rejection) -> bool {
     match rejection {
         Rejection::Refused(_) | Rejection::Shed(_) => true,
@@ -37,13 +38,13 @@ pub(crate) fn is_outage(rejection: &Rejection) -> bool {
     }
 }
 
-/// Whether the request was forwarded, or would have been to a reachable backend.
+/// Returns whether the request was forwarded, or would have been if the backend had been reachable.
 pub(crate) fn is_forwarded(rejection: &Rejection) -> bool {
     matches!(rejection, Rejection::ErrorAt(fault, ..) if !matches!(fault, AgentError::Limit | AgentError::NoEndpoints))
 }
 
-/// Reads the received part of a failed answer's body, so that its connection can be reused.
-/// During an outage, new connections would be too expensive.
+/// Reads what has already arrived of a discarded error response's body, so that its connection can
+/// be reused. Opening new connections during an outage would be too expensive.
 pub(crate) fn finish(mut body: Body) {
     for _ in 0..LEFTOVERS {
         if !matches!(body.frame().now_or_never(), Some(Some(Ok(_)))) {

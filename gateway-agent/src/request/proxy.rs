@@ -1,5 +1,5 @@
-//! The steps of one request, from its header to the answer's: route it, run its filters, get an answer from the cache
-//! or a backend, and run the filters on that.
+//! The main steps of handling a request: route it, run the request filters, get a response from the
+//! cache or a backend, and run the response filters.
 
 use std::{panic::AssertUnwindSafe, rc::Rc};
 
@@ -30,7 +30,7 @@ use crate::{
     telemetry::request_record::RequestRecord,
 };
 
-/// Answers a request. A panic fails only this request.
+/// Handles a request and returns its response. A panic fails only this request.
 pub(crate) async fn serve(
     core: Rc<Core>,
     client: Rc<Client>,
@@ -44,7 +44,8 @@ pub(crate) async fn serve(
         Err(fault) => reject(&core, None, &fault.into(), grpc, &mut record),
     };
     if version == Version::HTTP_2 {
-        // HTTP/2 has no such field; hyper ends the stream.
+        // HTTP/2 forbids the `Connection` header. hyper ends the stream instead of closing the
+        // connection.
         response.headers_mut().remove(header::CONNECTION);
         if response.status() == StatusCode::UPGRADE_REQUIRED {
             response.headers_mut().remove(header::UPGRADE);
@@ -56,7 +57,8 @@ pub(crate) async fn serve(
     record.respond(response)
 }
 
-/// Answers a request that its connection refused; `refused` describes it if it was not parsed.
+/// Builds the error response for a request that was rejected at the connection level. `refused`
+/// describes the request if it could not be parsed.
 pub(crate) fn refuse(
     core: &Core,
     client: &Client,
@@ -72,7 +74,8 @@ pub(crate) fn refuse(
     record.respond(response)
 }
 
-/// Makes the agent's own answer, counts it, by service if that is known, and records its cause.
+/// Builds the agent's error response, counts the error (per service, if the service is known), and
+/// records its cause for the access log and tracing.
 fn reject(
     core: &Core,
     service: Option<&Service>,
@@ -97,14 +100,17 @@ fn guarded<T>(
     let ended = AssertUnwindSafe(work).catch_unwind();
     ended.map(|ended| {
         ended.unwrap_or_else(|_| {
-            tracing::error!("a request panicked");
+            tracing::error!("a request handler panicked");
             Err(AgentError::Internal)
         })
     })
 }
 
-/// The steps of a request; an error if it has no route. Outcomes are recorded by the exchange, as that must also
-/// happen when the client is gone and this future was dropped.
+/// Routes a request, runs its filters and gets its response. Returns an error if the request cannot
+/// be routed.
+///
+/// Backend outcomes are recorded by `Exchange` rather than here, because they must also be recorded
+/// when the client disconnects and this future is dropped.
 async fn handle(
     core: &Rc<Core>,
     client: Rc<Client>,
@@ -181,7 +187,7 @@ async fn handle(
             .as_ref()
             .filter(|_| asked.upgrade.is_none())
         {
-            // Boxed, as few services have a cache.
+            // Few services have a cache, so this future is boxed to keep the common one small.
             Some(kept) => Box::pin(cached::run(&context, kept, asked, record))
                 .await
                 .map(Box::new),
@@ -234,7 +240,8 @@ async fn handle(
 fn mark_as_passed_on(core: &Core, response: &mut BoxedResponse) {
     let version = response.version();
     core.via.add_to(response.headers_mut(), version);
-    // The version is each hop's own (RFC 9112 §2.3); hyper knows the client's.
+    // Each hop sends its own HTTP version (RFC 9112 §2.3). hyper adapts the response to the
+    // client's version.
     if version == Version::HTTP_10 {
         *response.version_mut() = Version::HTTP_11;
     }

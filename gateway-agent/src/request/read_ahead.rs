@@ -1,4 +1,5 @@
-//! A response's body of which the start was read, to see what it is.
+//! Buffers the start of a response body, so that a filter can see how large and how fast the body
+//! is before passing it on.
 
 use std::{
     collections::VecDeque,
@@ -18,12 +19,12 @@ use crate::{backend::relay::Broken, request::body::Body};
 pub(crate) struct ReadAhead {
     frames: VecDeque<Result<Frame<Bytes>, Broken>>,
     bytes: usize,
-    /// `None`: it has ended, or broken.
+    /// The unread part of the body, or `None` if the body has ended or failed.
     rest: Option<Body>,
 }
 
 impl ReadAhead {
-    /// Reads to its end, or so many bytes, or for so long.
+    /// Buffers `body` until it ends, `most_bytes` have been read, or the time `longest` has passed.
     pub(crate) async fn read(body: Body, most_bytes: usize, longest: Duration) -> Box<Self> {
         let mut ahead = Box::new(Self {
             frames: VecDeque::new(),
@@ -43,17 +44,17 @@ impl ReadAhead {
                 ahead.frames.extend(frame);
             }
         };
-        // The rest is read later.
+        // A timeout is not an error: the rest of the body is streamed later.
         let _ = timeout(longest, read).await;
         ahead
     }
 
-    /// How many were read.
+    /// Returns the number of body bytes that were read ahead.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Whether all of it was read.
+    /// Returns whether the whole body was read without an error.
     pub(crate) fn is_whole(&self) -> bool {
         self.rest.is_none() && self.frames.back().is_none_or(Result::is_ok)
     }

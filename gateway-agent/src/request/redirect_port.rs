@@ -1,11 +1,13 @@
-//! Redirects that name the backend's own port. nginx answers `/docs` with `http://HOST:PORT/docs/`: the host that
-//! the client asked for, but its own scheme and port, which the client cannot reach.
+//! Corrects redirects that contain the backend's own port.
+//!
+//! For example, nginx redirects `/docs` to `http://HOST:PORT/docs/`. That URL has the host that the
+//! client requested, but the backend's scheme and port, which the client cannot reach.
 
 use fleet_client::admit::service::Service;
 use fleet_config::Scheme;
 use http::{HeaderMap, HeaderValue, Uri, header, uri::Authority};
 
-/// The scheme and host that a client asked for.
+/// The scheme and host that a client requested.
 #[derive(Debug, Clone)]
 pub(crate) struct ClientOrigin {
     pub(crate) host: HeaderValue,
@@ -13,7 +15,8 @@ pub(crate) struct ClientOrigin {
 }
 
 impl ClientOrigin {
-    /// Points a redirect at the client's origin if it has that host with the port of one of the service's endpoints.
+    /// Rewrites `Location` to the client's scheme and host if it combines the client's host name
+    /// with the port of one of the service's endpoints.
     #[cold]
     pub(crate) fn correct(&self, headers: &mut HeaderMap, service: &Service) {
         let is_endpoint = |scheme: &str, port| {
@@ -41,7 +44,7 @@ impl ClientOrigin {
             .ok()?
             .host()
             .eq_ignore_ascii_case(authority.host());
-        // A redirect from `http` to `https` is meant.
+        // A redirect from `http` to `https` is intentional, so it is left unchanged.
         let is_upgrade = scheme == "https" && self.scheme == Scheme::Http;
         if !is_same_name || is_upgrade || !is_endpoint(scheme, authority.port_u16()?) {
             return None;

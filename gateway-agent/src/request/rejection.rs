@@ -1,4 +1,5 @@
-//! Why the agent answers a request itself, and how.
+//! Defines `Rejection`, which covers every reason why the agent returns its own error instead of a
+//! backend's response, and converts it into that response.
 
 use breaker_core::ids::BackendName;
 use fleet_client::admit::refusal::{Denied, OverQuota, Refusal, Shed};
@@ -6,18 +7,19 @@ use http::Response;
 
 use crate::request::{agent_error::AgentError, answer, body::Body};
 
-/// Why the agent answers a request itself.
+/// The reason why the agent returns its own error response to a request.
 #[derive(Debug)]
 pub(crate) enum Rejection {
-    /// It failed before it got to a backend.
+    /// The request failed before it reached a backend.
     Error(AgentError),
-    /// It failed at this backend, admitted under this decision.
+    /// The request failed at the given backend, after being admitted under the given decision
+    /// version.
     ErrorAt(AgentError, BackendName, breaker_core::Version),
-    /// It is over its quota.
+    /// The request exceeds its quota.
     OverQuota(OverQuota),
-    /// No backend takes it.
+    /// No backend admitted the request.
     Refused(Refusal),
-    /// No region has room for it.
+    /// The request was shed, because no region has spare capacity for it.
     Shed(Shed),
 }
 
@@ -39,7 +41,7 @@ impl From<AgentError> for Rejection {
 }
 
 impl Rejection {
-    /// The fault, unless it was refused deliberately.
+    /// Returns the error, or `None` if the agent rejected the request deliberately.
     pub(crate) fn fault(&self) -> Option<AgentError> {
         match self {
             Self::Error(fault) | Self::ErrorAt(fault, ..) => Some(*fault),
@@ -47,7 +49,7 @@ impl Rejection {
         }
     }
 
-    /// The reason as `x-rampmeter` has it.
+    /// Returns the reason code for the `x-rampmeter` header.
     pub(crate) fn reason(&self) -> &'static str {
         match self {
             Self::Error(fault) | Self::ErrorAt(fault, ..) => fault.reason(),
@@ -57,7 +59,7 @@ impl Rejection {
         }
     }
 
-    /// The answer.
+    /// Builds the error response for the client.
     pub(crate) fn answer(&self, grpc: bool) -> Response<Body> {
         match self {
             Self::Refused(refusal) => answer::refused(refusal, grpc),

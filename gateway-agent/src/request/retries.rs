@@ -1,4 +1,5 @@
-//! Retries: when and where. [`retry`] decides which failures are retried.
+//! Runs the retries of a request, and chooses the time and the endpoint or region for each.
+//! [`retry`] decides which failures are retried.
 
 use std::{pin::pin, rc::Rc, time::Duration};
 
@@ -34,20 +35,20 @@ use crate::{
     telemetry::request_record::RequestRecord,
 };
 
-/// Once this many endpoints have failed a request, the fault is likely their region's, and
-/// another region comes first.
+/// The number of endpoints that a request tries in one region before it prefers another region.
+/// After this many failures, the whole region is probably at fault.
 const ENDPOINTS_FIRST: u32 = 2;
 
-/// Why an attempt did not serve its request.
+/// The reason why an attempt failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Cause {
-    /// There was no connection, so nothing was sent.
+    /// No connection could be opened, so nothing was sent.
     Unsent(AgentError),
-    /// The connection broke.
+    /// The connection broke before a response arrived.
     Reset,
-    /// The endpoint refused it: 503.
+    /// The endpoint rejected the request as overloaded (503).
     Busy,
-    /// The backend refused it: 429. Its other endpoints would apply the same quota.
+    /// The backend rejected the request with 429. Its other endpoints would apply the same quota.
     OverQuota,
     /// Any other failure.
     Failed,
@@ -59,36 +60,38 @@ impl Cause {
     }
 }
 
-/// Where a request goes next.
+/// The target of a request's next attempt.
 enum NextTry {
-    /// This endpoint of the same backend.
+    /// Retry at this endpoint of the same backend.
     Here(Rc<Pool>),
-    /// Another region.
+    /// Retry in another region, which has issued this permit.
     Elsewhere(Permit),
 }
 
-/// The attempts of a request so far.
+/// The retry state of one request.
 pub(crate) struct Attempts<'a> {
     trip: &'a Trip<'a>,
-    /// The backend of the last one, and how many it has had.
+    /// The backend of the latest attempt. `here` counts the attempts at this backend.
     upstream: &'a Upstream,
     here: u32,
     tried: Vec<Rc<Pool>>,
-    /// Those of them that refused it.
+    /// The endpoints in `tried` that rejected the request.
     busy: Vec<Rc<Pool>>,
-    /// Backends that it has left.
+    /// The backends that the request has moved away from.
     left: Vec<BackendIndex>,
-    /// Those of them that it does not go back to: they refused it, or there is no `retry:`.
+    /// The backends in `left` that the request must not return to, because they rejected it or
+    /// because the service has no `retry:` section.
     refused: Vec<BackendIndex>,
-    /// Of `timeouts.total`.
+    /// The time used so far, which counts against `timeouts.total`.
     spent: Duration,
     retries: u32,
-    /// Every attempt so far [waited for packets](Self::waits_for_packets), and the file sets no `retry:`.
+    /// Whether every attempt so far only [waited out packet loss](Self::waits_for_packets), and the
+    /// service has no `retry:` section.
     has_only_waited: bool,
 }
 
 impl<'a> Attempts<'a> {
-    /// After the first one.
+    /// Creates the retry state after the first attempt, which went to `pool`.
     pub(crate) fn new(trip: &'a Trip<'a>, upstream: &'a Upstream, pool: Rc<Pool>) -> Self {
         Self {
             trip,
@@ -104,8 +107,8 @@ impl<'a> Attempts<'a> {
         }
     }
 
-    /// Retries until an attempt succeeds or no further one is allowed. Then the last attempt's
-    /// answer is passed on, since a backend's own error says more than ours.
+    /// Retries until an attempt succeeds or no more are allowed. Returns the last attempt's
+    /// response, because a backend's own error is more informative than the agent's.
     pub(crate) async fn go_on(
         mut self,
         mut last: Attempt,
@@ -149,7 +152,8 @@ impl<'a> Attempts<'a> {
             let call = trip.call(upstream, &pool, retries, used, &self.refused);
             let at = (upstream, pool.clone());
             last = send(permit, at, timeouts, (request, None), call, record).await;
-            // A drill may have ended the attempt before it took the connection.
+            // Discard any connection opened in advance, because a drill may have ended the attempt
+            // before it was used.
             trip.connected.take();
             if let Some(renamed) = renamed {
                 renamed.answered(&mut last.answer, (upstream, &pool));
@@ -160,14 +164,16 @@ impl<'a> Attempts<'a> {
         conclude(last.answer, self.upstream, decision)
     }
 
-    /// With `retry:`, a 503 without `Retry-After` is a failure like 502.
+    /// Classifies a failed attempt. If the service has `retry:`, a 503 without `Retry-After` counts
+    /// as a failure, like a 502, rather than as a rejection.
     fn cause(&self, answer: &Result<BoxedResponse, AgentError>) -> Cause {
         let (status, fields) = match answer {
             Ok(answer) => (answer.status(), answer.headers()),
             Err(error @ (AgentError::Connect | AgentError::ConnectTimeout)) => {
                 return Cause::Unsent(*error);
             }
-            // A drill has no connection to wait for.
+            // Treat a drill's simulated connect failure as a reset, because there is no real
+            // connection to wait for.
             Err(AgentError::Reset | AgentError::Drill(FailureKind::Connect)) => {
                 return Cause::Reset;
             }
@@ -188,14 +194,15 @@ impl<'a> Attempts<'a> {
         retries.is_some_and(|retries| retries.configured)
     }
 
-    /// The service's retries, if this request may have another.
+    /// Returns the service's retry settings if this request has retries left.
     fn retries_left(&self) -> Option<&'a Retries> {
         let retries = self.upstream.retries.as_deref();
         retries.filter(|retries| retries.may_resend(self.retries))
     }
 
-    /// Where the request goes: to the region that took it while it hung, to a retry, or to the
-    /// connection that it waits for. A wait in vain changes `answer`.
+    /// Chooses the next attempt: the region that admitted the request while it was hanging, a
+    /// normal retry, or a connection that the request waits for. If that wait fails, `answer` is
+    /// replaced with its error.
     async fn next(
         &mut self,
         cause: Cause,
@@ -248,14 +255,16 @@ impl<'a> Attempts<'a> {
         })
     }
 
-    /// Packets arrive again. The attempts before sent nothing, and say nothing about their endpoints.
+    /// Resets the retry counts once packets get through again. The earlier attempts sent nothing,
+    /// and say nothing about their endpoints.
     fn count_from_last_attempt(&mut self) {
         self.tried.drain(..self.tried.len() - 1);
         (self.here, self.retries) = (1, 0);
     }
 
-    /// Whether packets to its only region are lost and may soon arrive again. A caller that leaves then
-    /// does not shorten our time-out.
+    /// Returns whether connecting to the request's only available region timed out, and that region
+    /// may recover soon. A client that disconnects in this state does not shorten the agent's
+    /// timeout.
     fn waits_for_packets(&self, cause: Cause, owed: &PendingOutcome) -> bool {
         let may_recover =
             |permit: &Permit| permit.shard.shared.may_recover(self.trip.core.gate.now());
@@ -265,10 +274,10 @@ impl<'a> Attempts<'a> {
             && owed.permit().is_some_and(may_recover)
     }
 
-    /// Waits for a retry and finds its place, if one is allowed.
+    /// Waits for the backoff and chooses the target of a retry, if one is allowed.
     ///
-    /// The budget is for retries that add load. A request that was never sent adds none, nor one
-    /// whose connection broke and that goes to another endpoint.
+    /// Only retries that add load are charged to the budget. A retry is free if the request was
+    /// never sent, or if its connection broke and it goes to a different endpoint.
     async fn retry(&mut self, cause: Cause, owed: &mut PendingOutcome) -> Option<NextTry> {
         let (retries, upstream) = (self.retries_left()?, self.upstream);
         if !retries.regions && self.endpoint(cause).is_none() {
@@ -303,7 +312,8 @@ impl<'a> Attempts<'a> {
         next
     }
 
-    /// The wait before the next retry, none after a refusal; `None`: no time is left.
+    /// Returns the delay before the next retry, which is zero after a rejection. Returns `None` if
+    /// the delay would exceed the total timeout or the client's deadline.
     fn backoff(&self, retries: &Retries, cause: Cause) -> Option<Duration> {
         let roll = unit(self.trip.core.dice.roll());
         let wait = match cause.is_refusal() {
@@ -314,7 +324,8 @@ impl<'a> Attempts<'a> {
         (!given_up && self.spent + wait < self.trip.destination.timeouts.total).then_some(wait)
     }
 
-    /// Takes a retry out of the budget. Returns the second that has paid.
+    /// Takes one retry from the budget. Returns the second that it was charged to, or `None` if the
+    /// budget is exhausted.
     fn pay(&self, retries: &Retries) -> Option<u64> {
         let second = self.trip.core.second();
         let affordable = retries.take(second);
@@ -324,8 +335,9 @@ impl<'a> Attempts<'a> {
         affordable.then_some(second)
     }
 
-    /// Whether the backend's breaker learns of a failure before the backoff. Not while another
-    /// of its endpoints may serve the request, nor while that waits for the only backend.
+    /// Returns whether the failure is reported to the backend's breaker before the backoff.
+    /// Reporting is deferred while another endpoint of the backend may serve the request, or while
+    /// the request waits for a connection to its only backend.
     fn counts_at_once(&self, cause: Cause) -> bool {
         let (endpoints, only) = (
             &self.upstream.endpoints,
@@ -339,7 +351,7 @@ impl<'a> Attempts<'a> {
         }
     }
 
-    /// Whether a region that it has not been to takes requests.
+    /// Returns whether a region that this request has not tried yet is admitting requests.
     fn another_region_serves(&self) -> bool {
         let is_new = |index| index != self.upstream.index() && !self.left.contains(&index);
         let mut regions = self.trip.service().regions.iter();
@@ -350,8 +362,9 @@ impl<'a> Attempts<'a> {
         self.tried.iter().any(|tried| Rc::ptr_eq(tried, pool))
     }
 
-    /// An endpoint of the same backend: after a refusal one that serves; after a failure any that
-    /// it has not tried, and with `retry:` one that it has tried. Never one that refused it.
+    /// Picks an endpoint of the same backend for a retry. After a rejection, the endpoint must not
+    /// be rejecting requests itself. After a failure, it is any untried endpoint or, with `retry:`,
+    /// one that was already tried. An endpoint that rejected this request is never picked.
     fn endpoint(&self, cause: Cause) -> Option<Rc<Pool>> {
         let endpoints = &self.upstream.endpoints;
         let not = |these: &[Rc<Pool>]| {
@@ -361,7 +374,8 @@ impl<'a> Attempts<'a> {
         match cause {
             Cause::OverQuota => None,
             Cause::Busy => endpoints.pick_serving(self.trip.core.dice.roll(), &self.tried),
-            // Waiting tries them again, and sooner.
+            // Do not repeat an endpoint here, because waiting for a connection retries the same
+            // endpoints sooner.
             Cause::Unsent(error) if self.trip.may_wait(error).is_some() => not(&self.tried),
             Cause::Unsent(_) | Cause::Reset | Cause::Failed => {
                 let once_more = || self.is_configured().then(|| not(&self.busy))?;
@@ -370,8 +384,8 @@ impl<'a> Attempts<'a> {
         }
     }
 
-    /// The next target: a second endpoint of the same backend, else another region, else any
-    /// other [endpoint](Self::endpoint).
+    /// Chooses the target of a retry. The order of preference is a second endpoint of the same
+    /// backend, another region, and then any other [endpoint](Self::endpoint).
     fn place(&self, cause: Cause, owed: &PendingOutcome) -> Option<NextTry> {
         let (core, service, info) = (&self.trip.core, self.trip.service(), &self.trip.info);
         let here = || {
@@ -390,7 +404,8 @@ impl<'a> Attempts<'a> {
         }
     }
 
-    /// Backends that it must not go to. After a refusal, also those that keep refusing others.
+    /// Returns the backends that the retry must avoid. After a rejection, these include backends
+    /// that are repeatedly rejecting other requests.
     fn shunned(&self, cause: Cause) -> Vec<BackendIndex> {
         let keeps_refusing = |index: &BackendIndex| {
             let upstream = self.trip.table.upstream(*index);
@@ -406,7 +421,8 @@ impl<'a> Attempts<'a> {
         full.chain(self.refused.iter().copied()).collect()
     }
 
-    /// Settles the last attempt, and returns the permit and the endpoint of the next one.
+    /// Settles the outcome of the previous attempt, and returns the permit and endpoint for the
+    /// next one.
     fn enter(
         &mut self,
         next: NextTry,

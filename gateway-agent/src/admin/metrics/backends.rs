@@ -1,4 +1,4 @@
-//! The metrics of backends: requests, states, decisions, endpoints and latencies.
+//! Builds the per-backend metrics: requests, breaker states, decisions, endpoints and latencies.
 
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -27,11 +27,11 @@ const BOUNDS_US: [u64; 14] = [
 
 const STATES: [StateName; 3] = [StateName::Closed, StateName::Open, StateName::HalfOpen];
 
-/// The backends that are listed, each with its labels.
+/// The backends to include in the metrics, each with its labels.
 struct Listed<'a>(Vec<(Labels, &'a BackendState)>);
 
 impl Listed<'_> {
-    /// One sample for each backend.
+    /// Adds one sample per backend to `family`.
     fn each<V: Into<Value>>(&self, family: &mut Family, value: impl Fn(&BackendState) -> V) {
         family.by(
             &BACKEND,
@@ -41,7 +41,7 @@ impl Listed<'_> {
         );
     }
 
-    /// Several for each, by one more label.
+    /// Adds several samples per backend to `family`, distinguished by the extra label `label`.
     fn by<V: Into<Value>, I: IntoIterator<Item = (&'static str, V)>>(
         &self,
         family: &mut Family,
@@ -55,7 +55,7 @@ impl Listed<'_> {
         family.by(&[&BACKEND[..], &[label]].concat(), samples);
     }
 
-    /// One for each of these counters.
+    /// Adds one sample per backend for each counter in `tallies`, distinguished by `label`.
     fn tallies<const N: usize>(
         &self,
         family: &mut Family,
@@ -88,47 +88,49 @@ fn counter(tally: Tally) -> impl Fn(&BackendState) -> u64 {
 }
 
 fn requests(listed: &Listed<'_>, all: &mut Families) {
-    let help = "Forwarded requests by what became of them.";
+    let help = "Requests forwarded to the backend, by outcome.";
     listed.tallies(
         all.counter("rampmeter_agent_requests_total", help),
         "outcome",
         OUTCOMES,
     );
-    let help = "Requests refused by this agent, by reason.";
+    let help = "Requests rejected by this agent, by reason.";
     listed.tallies(
         all.counter("rampmeter_agent_rejected_total", help),
         "reason",
         REFUSALS,
     );
-    let help = "Retries: sent to this backend, or not made after one failed there.";
+    let help = "Retries sent to this backend, and retries skipped after a request failed there, by \
+         outcome.";
     listed.tallies(
         all.counter("rampmeter_agent_retries_total", help),
         "outcome",
         RETRIES,
     );
-    let help = "Requests that wanted this backend, also those refused.";
+    let help = "Requests intended for this backend, including rejected ones.";
     listed.each(
         all.counter("rampmeter_agent_demand_total", help),
         counter(Tally::Demand),
     );
-    let help = "Requests that SHADOW let through.";
+    let help = "Requests that would have been rejected, but were forwarded because the breaker is in \
+         SHADOW mode.";
     listed.each(
         all.counter("rampmeter_agent_shadow_rejections_total", help),
         counter(Tally::Shadowed),
     );
-    let help = "Requests in flight.";
+    let help = "Requests in flight to the backend.";
     listed.each(all.gauge("rampmeter_agent_in_flight", help), |w| {
         w.backend.in_flight()
     });
-    let help = "Requests that wait for a slot of max_concurrency or fleet_concurrency.";
+    let help = "Requests queued because the max_concurrency or fleet_concurrency limit is reached.";
     listed.each(all.gauge("rampmeter_agent_queued", help), |w| {
         w.backend.shared.queue.len()
     });
-    let help = "Requests that wait at the agent, as the backend is at its learned limit.";
+    let help = "Requests queued at the agent because the backend is at its learned concurrency limit.";
     listed.each(all.gauge("rampmeter_agent_held", help), |w| {
         w.backend.shared.stall.held()
     });
-    let help = "Requests in flight that have switched protocols: WebSocket and others.";
+    let help = "Requests in flight that were upgraded to another protocol, such as WebSocket.";
     listed.each(all.gauge("rampmeter_agent_tunnels", help), |w| {
         w.backend.shared.tunnels.load(Relaxed)
     });
@@ -136,7 +138,8 @@ fn requests(listed: &Listed<'_>, all: &mut Families) {
 
 fn diversions(control: &Control, listed: &Listed<'_>, all: &mut Families) {
     let now = control.clock.now();
-    let help = "Requests that this agent sent to another region instead of this backend, apart from the plan, by reason.";
+    let help = "Requests that this agent diverted from this backend to another region, in addition to \
+         the failover plan, by reason.";
     listed.by(
         all.counter("rampmeter_agent_moved_total", help),
         "reason",
@@ -146,11 +149,12 @@ fn diversions(control: &Control, listed: &Listed<'_>, all: &mut Families) {
             Vec::from_iter(counts.map(|(reason, count)| (reason.as_str(), count.moved)))
         },
     );
-    let help = "This agent asks other regions before this backend, for this reason.";
+    let help = "1 if this agent tries other regions before this backend, by reason.";
     listed.by(all.gauge("rampmeter_agent_avoided", help), "reason", |w| {
         AVOID_REASONS.map(|reason| (reason.as_str(), w.backend.shared.avoid.holds(reason, now)))
     });
-    let help = "URLs that fail here alone, so that another region is asked first.";
+    let help = "Number of URLs that fail only at this backend, and are therefore sent to another region \
+         first.";
     listed.each(all.gauge("rampmeter_agent_moved_urls", help), |w| {
         w.backend.shared.moved.count()
     });
@@ -159,36 +163,38 @@ fn diversions(control: &Control, listed: &Listed<'_>, all: &mut Families) {
 fn states(control: &Control, listed: &Listed<'_>, all: &mut Families) {
     let now = control.clock.now();
     let one_hot = |is: StateName| STATES.map(|state| (state_name(state), state == is));
-    let help = "What requests meet: 1 for the state in force.";
+    let help = "The effective breaker state that applies to requests: 1 for the current state, 0 for \
+         the others.";
     listed.by(all.gauge("rampmeter_agent_state", help), "state", |w| {
         one_hot(w.state)
     });
-    let help = "This agent's own breaker: 1 for its state.";
+    let help = "The state of this agent's local breaker: 1 for the current state, 0 for the others.";
     listed.by(
         all.gauge("rampmeter_agent_local_state", help),
         "state",
         |w| one_hot(w.local.state()),
     );
-    let help = "Share of requests let through, 0 to 1.";
+    let help = "Share of requests that are admitted to the backend, from 0 to 1.";
     listed.each(all.gauge("rampmeter_agent_admission", help), |w| {
         w.stance().admission(now)
     });
-    let help = "Share of requests that the fleet's throttle or the agent's own limit lets through, 0 to 1.";
+    let help = "Share of requests admitted by the fleet's throttle or by the agent's own limit, from 0 \
+         to 1.";
     listed.each(all.gauge("rampmeter_agent_throttle", help), |w| {
         w.stance().throttle().unwrap_or(1.0)
     });
     let held = |w: &BackendState| control.decisions.get(w.backend.name.as_str());
     let version =
         |w: &BackendState| held(w).map_or_else(Default::default, |held| held.decision.version);
-    let help = "Epoch of the decision in force; 0 for none.";
+    let help = "Epoch of the active breaker decision, or 0 if there is none.";
     listed.each(all.gauge("rampmeter_agent_decision_epoch", help), |w| {
         version(w).epoch
     });
-    let help = "Revision of the decision in force; 0 for none.";
+    let help = "Revision of the active breaker decision, or 0 if there is none.";
     listed.each(all.gauge("rampmeter_agent_decision_revision", help), |w| {
         version(w).revision
     });
-    let help = "Time since the control plane last confirmed the decision.";
+    let help = "Seconds since the control plane last confirmed the breaker decision.";
     listed.each(
         all.gauge("rampmeter_agent_decision_age_seconds", help),
         |w| held(w).map_or(f64::NAN, |held| now.since(held.heard).as_secs_f64()),
@@ -205,15 +211,16 @@ fn endpoints(control: &Control, listed: &Listed<'_>, all: &mut Families) {
     });
     all.counter(
         "rampmeter_agent_probes_total",
-        "Health checks that this agent sent.",
+        "Health checks sent by this agent, by result.",
     )
     .by(&[&BACKEND[..], &["result"]].concat(), probes);
-    let help = "Endpoints that health checks took out at this agent.";
+    let help = "Endpoints that this agent does not use because they fail health checks.";
     listed.each(
         all.gauge("rampmeter_agent_unhealthy_endpoints", help),
         |w| w.backend.shared.addresses.unhealthy().0.len(),
     );
-    let help = "Addresses of endpoints that are left out for failing or refusing.";
+    let help = "Endpoint addresses that are ejected from load balancing because they fail or reject \
+         requests.";
     listed.each(all.gauge("rampmeter_agent_ejected_endpoints", help), |w| {
         let (addresses, now) = (&w.backend.shared.addresses, clock::instant());
         let targets = addresses.targets();
@@ -226,26 +233,27 @@ fn endpoints(control: &Control, listed: &Listed<'_>, all: &mut Families) {
 
 fn latencies(listed: &Listed<'_>, all: &mut Families) {
     let seconds = |tally| move |w: &BackendState| w.counters().get(tally) as f64 / 1e6;
-    let help = "Calls that took much longer than usual, or slow_call_duration.";
+    let help = "Requests that took much longer than their baseline latency, or longer than \
+         slow_call_duration.";
     listed.each(all.counter("rampmeter_agent_slow_calls_total", help), |w| {
         w.counters().slow()
     });
-    let help = "Of slow calls, those that were counted before their end.";
+    let help = "Slow requests that were counted while still in flight. A subset of slow_calls_total.";
     listed.each(
         all.counter("rampmeter_agent_overdue_calls_total", help),
         counter(Tally::Overdue),
     );
-    let help = "Time that served requests took, of those whose usual time is known.";
+    let help = "Total duration of served requests whose baseline latency is known.";
     listed.each(
         all.counter("rampmeter_agent_took_seconds_total", help),
         seconds(Tally::TookUs),
     );
-    let help = "Time that the same requests usually take.";
+    let help = "Total baseline latency of the requests counted in took_seconds_total.";
     listed.each(
         all.counter("rampmeter_agent_usual_seconds_total", help),
         seconds(Tally::UsualUs),
     );
-    let help = "Time from admission to outcome.";
+    let help = "Time from the admission of a request until its outcome is known.";
     listed.each(
         all.histogram("rampmeter_agent_request_duration_seconds", help),
         |w| {

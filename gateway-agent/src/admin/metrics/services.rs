@@ -1,4 +1,4 @@
-//! The metrics of services: what callers want and get, plans, quotas and the cache.
+//! Builds the per-service metrics: demand, outcomes, failover plans, quotas and the cache.
 
 use breaker_core::Priority;
 use fleet_client::{
@@ -12,11 +12,11 @@ use response_cache::kept::COUNTED;
 use super::{BACKEND, of_backend};
 use crate::admin::listed;
 
-/// The services that are listed, each with its labels.
+/// The services to include in the metrics, each with its labels.
 struct Listed<'a>(Vec<(Labels, &'a ServiceState)>);
 
 impl Listed<'_> {
-    /// One sample for each service that has a value.
+    /// Adds one sample to `family` for each service for which `value` returns one.
     fn some<V: Into<Value>>(
         &self,
         family: &mut Family,
@@ -52,16 +52,16 @@ fn demand(listed: &Listed<'_>, all: &mut Families) {
         let counts = Priority::ALL.into_iter().zip(s.counters().wanted().0);
         counts.map(|(priority, count)| (labels.and(priority.as_str()), count))
     });
-    let help = "Requests that wanted a service, once each, without those over its quota.";
+    let help = "Requests for the service, each counted once, excluding those over its quota.";
     all.counter("rampmeter_agent_service_demand_total", help)
         .by(&["service", "priority"], wanted);
     let served = listed.0.iter().flat_map(|(labels, s)| {
         let counters = s.counters();
         fates().map(move |(fate, tally)| (labels.and(fate), counters.get(tally)))
     });
-    let help = "What became of a service's requests, as callers saw it; abandoned: the caller gave up \
-                waiting. Do not add up: shed is part of refused, \
-                drilled of failed, shadowed of the first three.";
+    let help = "Requests for the service, by the outcome that the client saw (abandoned: the client \
+         stopped waiting). Do not sum the outcomes: shed is part of refused, drilled is part of \
+         failed, and shadowed is part of the first three outcomes.";
     all.counter("rampmeter_agent_service_requests_total", help)
         .by(&["service", "fate"], served);
 }
@@ -69,23 +69,23 @@ fn demand(listed: &Listed<'_>, all: &mut Families) {
 fn plans(control: &Control, listed: &Listed<'_>, all: &mut Families) {
     let held = |s: &ServiceState| control.steerings.get(s.service.name.as_str());
     let version = |s: &ServiceState| held(s).map_or_else(Default::default, |h| h.decision.version);
-    let help = "Epoch of the service's decision in force; 0 for none.";
+    let help = "Epoch of the service's active failover plan, or 0 if there is none.";
     listed.each(all.gauge("rampmeter_agent_plan_epoch", help), |s| {
         version(s).epoch
     });
-    let help = "Revision of the service's decision in force; 0 for none.";
+    let help = "Revision of the service's active failover plan, or 0 if there is none.";
     listed.each(all.gauge("rampmeter_agent_plan_revision", help), |s| {
         version(s).revision
     });
-    let help = "No control plane has confirmed the service's plan lately.";
+    let help = "1 if the control plane has not confirmed the service's failover plan recently.";
     listed.each(all.gauge("rampmeter_agent_plan_stale", help), |s| {
         s.way().plan().is_some_and(|(_, fresh)| !fresh)
     });
-    let help = "Share of the demand that the plan sheds, 0 to 1.";
+    let help = "Share of requests that the failover plan sheds, from 0 to 1.";
     listed.each(all.gauge("rampmeter_agent_plan_shed", help), |s| {
         s.way().plan().map_or(0.0, |(bands, _)| bands.shed())
     });
-    let help = "A drill fails or delays requests of the service here.";
+    let help = "1 if a drill is injecting failures or delays into the service's requests at this agent.";
     listed.each(all.gauge("rampmeter_agent_drill", help), |s| {
         s.way().drill.is_some()
     });
@@ -95,7 +95,7 @@ fn plans(control: &Control, listed: &Listed<'_>, all: &mut Families) {
         let regions = s.service.regions.iter().zip(bands);
         Vec::from_iter(regions.map(|(backend, band)| (of_backend(&backend.name), band.share)))
     });
-    let help = "Share of the demand that the plan sends to a region, 0 to 1.";
+    let help = "Share of requests that the failover plan sends to the region, from 0 to 1.";
     all.gauge("rampmeter_agent_plan_share", help)
         .by(&BACKEND, shares);
 }
@@ -103,29 +103,30 @@ fn plans(control: &Control, listed: &Listed<'_>, all: &mut Families) {
 fn quotas(control: &Control, listed: &Listed<'_>, all: &mut Families) {
     let now = nanos(control.clock.now());
     let standing = |s: &ServiceState| Some(s.service.quota.as_ref()?.standing(now));
-    let help = "Requests a second that this agent has, for all callers without their own.";
+    let help = "Requests per second that the quota allows at this agent, shared by all clients that \
+         have no bucket of their own.";
     listed.some(all.gauge("rampmeter_agent_quota_rate", help), |s| {
         Some(standing(s)?.rate)
     });
-    let help = "Callers with a bucket of their own.";
+    let help = "Number of clients that have their own quota bucket.";
     listed.some(all.gauge("rampmeter_agent_quota_keys", help), |s| {
         Some(standing(s)?.keys)
     });
 }
 
-/// Results of services with `fallback` or `cache`.
+/// Adds the cache metrics. Per-service counters exist only for services with `fallback` or `cache`.
 fn cache(control: &Control, listed: &Listed<'_>, all: &mut Families) {
     for (at, (name, help)) in COUNTED.into_iter().enumerate() {
         let family = all.counter(format!("rampmeter_agent_cache_{name}_total"), help);
         listed.some(family, |s| Some(s.service.kept.as_ref()?.counts.read()[at]));
     }
     let store = control.store();
-    let help = "Memory for kept answers that is in use, all services together.";
+    let help = "Bytes of memory used by cached responses, across all services.";
     all.gauge("rampmeter_agent_cache_bytes", help)
         .set(store.bytes());
     all.gauge(
         "rampmeter_agent_cache_entries",
-        "Answers kept, of all services.",
+        "Number of cached responses, across all services.",
     )
     .set(store.entries());
 }

@@ -1,5 +1,7 @@
-//! Endpoints from the EndpointSlices of a Service in the agent's own cluster: lists them, then watches from that
-//! version. That is two GETs and lines of JSON, so no client library is used.
+//! Discovers endpoints from the EndpointSlices of a Kubernetes Service in the agent's own cluster.
+//!
+//! The agent lists the slices, then watches for changes from that resource version. This takes only
+//! two GET requests and line-delimited JSON, so no Kubernetes client library is used.
 
 mod slices;
 
@@ -15,21 +17,24 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use self::slices::{Event, Slices};
 use super::Finding;
 
-/// The server ends a watch after this time, plus up to half of it at random. That shows that it is alive.
+/// The minimum duration of a watch. The API server is asked to end each watch after this time plus
+/// up to 50% jitter, which shows that the server is still alive.
 const WATCH_FOR: Duration = Duration::from_secs(20);
 
-/// Time for an answer's header, for a whole list, and for the end of a watch that is due.
+/// How long to wait for response headers from the API server, and for an expired watch to end.
+/// `LIST_WITHIN` limits the time for a complete list.
 const PATIENCE: Duration = Duration::from_secs(5);
 const LIST_WITHIN: Duration = Duration::from_secs(30);
 
-/// The pause after a failure doubles from the first to the longest.
+/// The initial backoff after a failure. The backoff doubles up to `LONGEST_PAUSE`.
 const FIRST_PAUSE: Duration = Duration::from_millis(250);
 const LONGEST_PAUSE: Duration = Duration::from_secs(4);
 
-/// Largest list, and largest event: about 30,000 pods.
+/// The maximum size of a list response or of a watch event, in bytes. This is enough for about
+/// 30,000 pods.
 const MAX_BYTES: usize = 16 << 20;
 
-/// Follows a Service for ever.
+/// Watches a Kubernetes Service forever, and calls `found` with each new endpoint list or error.
 pub(crate) async fn watch(cluster: &Cluster, service: &KubernetesService, found: impl Fn(Finding)) {
     let mut pause = FIRST_PAUSE;
     loop {
@@ -45,7 +50,8 @@ pub(crate) async fn watch(cluster: &Cluster, service: &KubernetesService, found:
     }
 }
 
-/// Lists, and watches until the version has expired or something fails.
+/// Lists the Service's slices, then watches them until the resource version expires or an error
+/// occurs.
 async fn follow(
     cluster: &Cluster,
     service: &KubernetesService,
@@ -78,7 +84,8 @@ async fn follow(
                 .map_or(0, |end| end + 1);
             for event in serde_json::Deserializer::from_slice(&buffer[..whole]).into_iter() {
                 match event.map_err(malformed)? {
-                    // Mostly 410: the version has expired.
+                    // An error event is usually 410 Gone: the resource version has expired, so list
+                    // again.
                     Event::Error(_) => return Ok(()),
                     event => slices.apply(event),
                 }
@@ -86,14 +93,15 @@ async fn follow(
             buffer.drain(..whole);
             found(slices.finding(service));
         }
-        // A server that ends watches at once is asked no more often than one that fails.
+        // If the server ends watches immediately, return so that the same backoff applies as after
+        // a failure.
         if started.elapsed() < LONGEST_PAUSE {
             return Ok(());
         }
     }
 }
 
-/// The slices of one Service at the API server.
+/// A client that fetches the EndpointSlices of one Service from the API server.
 struct Api<'a> {
     client: reqwest::Client,
     cluster: &'a Cluster,
@@ -103,7 +111,8 @@ struct Api<'a> {
 impl<'a> Api<'a> {
     async fn new(cluster: &'a Cluster, service: &KubernetesService) -> Result<Self, String> {
         let server = cluster.api_server.clone().or_else(api_server_from_env);
-        let server = server.ok_or("KUBERNETES_SERVICE_HOST is not set: outside a pod, give kubernetes.api_server in the host file")?;
+        let server = server.ok_or("KUBERNETES_SERVICE_HOST is not set; when running outside a pod, set \
+             kubernetes.api_server in the host file")?;
         let ca_file = server
             .starts_with("https:")
             .then(|| cluster.ca_file.clone());
@@ -129,7 +138,8 @@ impl<'a> Api<'a> {
         Slices::from_list(&body).map_err(malformed)
     }
 
-    /// `None`: the version has expired.
+    /// Sends a GET request for the slices. Returns `None` if the resource version has expired (410
+    /// Gone).
     async fn get(&self, query: &str) -> Result<Option<Response>, Finding> {
         let (mut request, file) = (
             self.client.get(format!("{}{query}", self.url)),
@@ -137,7 +147,7 @@ impl<'a> Api<'a> {
         );
         match tokio::fs::read_to_string(file).await {
             Ok(token) => request = request.bearer_auth(token.trim()),
-            // `kubectl proxy` needs none.
+            // A plain HTTP server such as `kubectl proxy` needs no token.
             Err(_) if self.url.starts_with("http:") => {}
             Err(error) => {
                 return Err(Finding::Unreachable(format!(
@@ -153,26 +163,28 @@ impl<'a> Api<'a> {
         match response.status() {
             StatusCode::OK => Ok(Some(response)),
             StatusCode::GONE => Ok(None),
-            // It says nothing about the pods: a server that has just started forbids everybody.
+            // Treat 403 as unreachable rather than as having no pods, because an API server that
+            // has just started rejects all clients.
             StatusCode::FORBIDDEN => Err(Finding::Unreachable(
-                "the API server answers 403: the agent's service account needs list and watch on endpointslices in that namespace".to_owned(),
+                "the API server responded with 403: the agent's service account needs the list \
+                 and watch permissions on endpointslices in that namespace".to_owned(),
             )),
-            status => Err(Finding::Unreachable(format!("the API server answers {status}"))),
+            status => Err(Finding::Unreachable(format!("the API server responded with {status}"))),
         }
     }
 }
 
-/// Appends the next part of a body. Returns whether there was one.
+/// Appends the next chunk of the response body to `buffer`. Returns `false` at the end of the body.
 async fn read(response: &mut Response, buffer: &mut Vec<u8>) -> Result<bool, Finding> {
     let part = response.chunk().await.map_err(fails)?;
     buffer.extend_from_slice(part.as_deref().unwrap_or_default());
     match buffer.len() <= MAX_BYTES {
         true => Ok(part.is_some()),
-        false => Err(malformed("it has more than 16 MiB")),
+        false => Err(malformed("it is larger than 16 MiB")),
     }
 }
 
-/// The API server's URL in a pod.
+/// Returns the API server's URL from the environment variables that Kubernetes sets in a pod.
 fn api_server_from_env() -> Option<String> {
     let host = env::var("KUBERNETES_SERVICE_HOST").ok()?;
     let port = env::var("KUBERNETES_SERVICE_PORT").unwrap_or_else(|_| "443".to_owned());
@@ -183,7 +195,7 @@ fn api_server_from_env() -> Option<String> {
 }
 
 fn hangs() -> Finding {
-    Finding::Unreachable("the API server does not answer in time".to_owned())
+    Finding::Unreachable("the API server did not respond in time".to_owned())
 }
 
 fn fails(error: reqwest::Error) -> Finding {
@@ -194,5 +206,5 @@ fn fails(error: reqwest::Error) -> Finding {
 }
 
 fn malformed(why: impl std::fmt::Display) -> Finding {
-    Finding::Unreachable(format!("the API server's answer cannot be read: {why}"))
+    Finding::Unreachable(format!("cannot read the API server's response: {why}"))
 }

@@ -1,7 +1,8 @@
-//! The addresses of endpoints that have names.
+//! Resolves the host names of endpoints to IP addresses.
 //!
-//! The system's resolver has them, as it also reads `/etc/hosts` and whatever else the host is set up for. It tells
-//! no TTL, so DNS is asked for that afterwards, and nobody waits for it.
+//! The system resolver is used, because it also consults `/etc/hosts` and any other source
+//! configured on the host. It does not report TTLs, so a separate DNS query fetches them afterwards
+//! in the background.
 
 use std::{
     cell::RefCell,
@@ -24,23 +25,24 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-/// Time-out for one name. The previous addresses stay in use.
+/// The timeout for resolving one name. After a timeout, the previous addresses stay in use.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Names that are resolved at a time.
+/// The maximum number of names that are resolved concurrently.
 const AT_A_TIME: usize = 16;
 
-/// A name loses its addresses once DNS has said for so long that it has none.
+/// How long DNS must keep reporting that a name does not exist before its addresses are dropped.
 const GONE_AFTER: Duration = Duration::from_secs(15);
 
 type Resolved = Result<Vec<SocketAddr>, LookupError>;
 
-/// A name whose last look-up failed.
+/// The state of a host name whose latest lookup failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Failing {
-    /// The resolver fails, which says nothing about the name.
+    /// The resolver itself failed, so the name may still be valid.
     Resolver,
-    /// Since then it has no addresses. It is looked up every second.
+    /// DNS has reported since this time that the name has no addresses. The lookup is repeated
+    /// every second.
     Missing(Instant),
     Gone,
 }
@@ -56,17 +58,17 @@ impl Failing {
     }
 }
 
-/// The state of all names.
+/// The DNS resolution state of all endpoint host names.
 #[derive(Debug, Default)]
 pub(crate) struct Names {
     /// The host file's DNS servers, which replace the system's resolver.
     servers: Vec<SocketAddr>,
-    /// Made for the first name.
+    /// The DNS client, created when the first name is resolved.
     resolver: Option<Resolver>,
     failing: BTreeMap<Endpoint, Failing>,
-    /// When the TTLs end, as far as they are known.
+    /// The time at which each name's TTL expires, where known.
     expiries: Rc<RefCell<BTreeMap<Endpoint, Instant>>>,
-    /// The task that asks for TTLs, if one runs.
+    /// The background task that queries TTLs, if one is running.
     asking: JoinSet<()>,
 }
 
@@ -84,7 +86,8 @@ impl Names {
         self.resolve(snapshot, &names).await;
     }
 
-    /// Resolves the names whose TTL has ended, that are missing, or to which a connection has failed.
+    /// Resolves the names whose TTL has expired, that DNS reported as missing, or to which a
+    /// connection has failed.
     pub(crate) async fn resolve_due(&mut self, snapshot: &Snapshot) {
         let now = Instant::now();
         let names = names(snapshot, |endpoint| {
@@ -97,7 +100,7 @@ impl Names {
         self.resolve(snapshot, &names).await;
     }
 
-    /// Resolves each name once, for all backends that have it.
+    /// Resolves each name once and applies the result to all backends that use the name.
     async fn resolve(&mut self, snapshot: &Snapshot, names: &BTreeSet<Endpoint>) {
         if names.is_empty() {
             return;
@@ -137,7 +140,8 @@ impl Names {
         self.ask_for_ttls(found);
     }
 
-    /// Records a failed look-up.
+    /// Records a failed lookup. Returns whether the name has just been declared gone, so that its
+    /// addresses must be dropped.
     fn has_just_gone(&mut self, endpoint: &Endpoint, why: &LookupError) -> bool {
         self.expiries.borrow_mut().remove(endpoint);
         let state = self.failing.entry(endpoint.clone()).or_insert_with(|| {
@@ -147,12 +151,13 @@ impl Names {
         let before = std::mem::replace(state, state.after(why, Instant::now()));
         let has_gone = *state == Failing::Gone && before != *state;
         if has_gone {
-            tracing::warn!(%endpoint, "DNS no longer has this name, dropping its addresses");
+            tracing::warn!(%endpoint, "the DNS name no longer exists, dropping its addresses");
         }
         has_gone
     }
 
-    /// While the last question is open, names keep the TTLs that they have.
+    /// Starts a background task that queries the TTLs of `names`. If the previous task is still
+    /// running, does nothing, and the names keep their current TTLs.
     fn ask_for_ttls(&mut self, names: Vec<Endpoint>) {
         while self.asking.try_join_next().is_some() {}
         let Some(resolver) = self.resolver.clone().filter(|_| self.asking.is_empty()) else {
@@ -177,7 +182,8 @@ impl Names {
     }
 }
 
-/// The endpoints with names that are due, or to which a connection failed since the last call.
+/// Returns the endpoints with a host name that must be resolved: those for which `is_due` is true,
+/// and those to which a connection has failed since the last call.
 fn names(snapshot: &Snapshot, is_due: impl Fn(&Endpoint) -> bool) -> BTreeSet<Endpoint> {
     let mut names = BTreeSet::new();
     for backend in snapshot.backends() {
@@ -191,7 +197,7 @@ fn names(snapshot: &Snapshot, is_due: impl Fn(&Endpoint) -> bool) -> BTreeSet<En
     names
 }
 
-/// The backends that have each of these names.
+/// Maps each of `names` to the backends that use it.
 fn users<'s>(
     snapshot: &'s Snapshot,
     names: &BTreeSet<Endpoint>,
@@ -210,7 +216,7 @@ fn users<'s>(
     users
 }
 
-/// By `resolver`, or without one by the system.
+/// Resolves an endpoint's host name with `resolver`, or with the system resolver if that is `None`.
 async fn lookup(endpoint: &Endpoint, resolver: Option<&Resolver>) -> Resolved {
     let (host, port) = (&endpoint.host, endpoint.port);
     let found = timeout(RESOLVE_TIMEOUT, async {

@@ -1,4 +1,4 @@
-//! Endpoints from SRV records, as Consul and Nomad serve them.
+//! Discovers endpoints from DNS SRV records, such as those that Consul and Nomad serve.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -8,17 +8,19 @@ use tokio::time::{sleep, timeout};
 
 use super::Finding;
 
-/// The records are read again after their TTL, within these bounds.
+/// The minimum time between SRV lookups. Records are refreshed after their TTL, clamped between
+/// `SOONEST` and `LATEST`.
 const SOONEST: Duration = Duration::from_secs(1);
 const LATEST: Duration = Duration::from_secs(10);
 
-/// The same after a failure.
+/// The delay before a failed SRV lookup is retried.
 const RETRY: Duration = Duration::from_secs(2);
 
-/// For the records and all their targets.
+/// The timeout for resolving the SRV records and all of their targets.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Reads the records of a name for ever, from these servers or else the system's.
+/// Polls the SRV records of `name` forever, and calls `found` with each result. Uses the system's
+/// DNS servers if `servers` is empty.
 pub(crate) async fn watch(
     name: &str,
     scheme: Scheme,
@@ -38,9 +40,9 @@ pub(crate) async fn watch(
             Ok(Err(why @ LookupError::NoSuchName(_))) => {
                 (Finding::Unusable(why.to_string()), RETRY)
             }
-            Ok(Err(why)) => (Finding::Unreachable(format!("DNS fails: {why}")), RETRY),
+            Ok(Err(why)) => (Finding::Unreachable(format!("DNS lookup failed: {why}")), RETRY),
             Err(_) => (
-                Finding::Unreachable("DNS does not answer".to_owned()),
+                Finding::Unreachable("DNS lookup timed out".to_owned()),
                 RETRY,
             ),
         };

@@ -1,4 +1,4 @@
-//! Makes connections to an endpoint, within the limits, over either protocol.
+//! Opens HTTP/1 and HTTP/2 connections to an endpoint, within the connection limits.
 
 use std::{
     cell::Cell,
@@ -48,38 +48,39 @@ use crate::{
     stream::Stream,
 };
 
-/// How long to wait for an HTTP/2 endpoint's limit of streams. After that, requests are sent
-/// without it.
+/// How long to wait for an HTTP/2 endpoint to announce its stream limit. After this time, requests
+/// are sent without knowing the limit.
 const SETTLED_AFTER: Duration = Duration::from_millis(500);
 
-/// How often it is logged that an endpoint's TLS fails.
+/// The minimum interval between log messages about an endpoint's TLS failures.
 const LOG_EVERY: Duration = Duration::from_secs(10);
 
-/// Why there is no connection.
+/// The reason why the pool could not provide a connection.
 #[derive(Debug, Clone, thiserror::Error)]
 pub(crate) enum ConnectError {
-    /// The limit of connections is reached. Not the endpoint's failure.
+    /// The agent's connection limit is reached. This is not the endpoint's fault.
     #[error("every connection is in use")]
     Limit,
     /// Connecting or TLS failed.
     #[error("{0}")]
     Dial(#[from] DialError),
-    /// It took longer than allowed.
-    #[error("it took longer than {0:?}")]
+    /// The connect timeout expired.
+    #[error("connecting timed out after {0:?}")]
     Timeout(Duration),
-    /// The other side does not speak HTTP.
+    /// The HTTP handshake with the endpoint failed.
     #[error("{0}")]
     Handshake(Rc<hyper::Error>),
-    /// A bug of ours.
+    /// The connecting task failed, which indicates a bug in the agent.
     #[error("{0}")]
     Internal(Rc<JoinError>),
 }
 
-/// An attempt to make an HTTP/2 connection, in its own task, so that it survives the request
-/// that started it.
+/// An HTTP/2 connection attempt. It runs in its own task, so that it continues if the request that
+/// started it is cancelled.
 pub(super) type Connecting = Shared<LocalBoxFuture<'static, Result<Multiplexed, ConnectError>>>;
 
-/// Counts an open connection while it lives: for the pool, the core and the address.
+/// A guard that counts an open connection towards the pool, core and address totals until it is
+/// dropped.
 #[derive(Debug)]
 pub(crate) struct Open {
     pool: Rc<Pool>,
@@ -93,16 +94,17 @@ impl Drop for Open {
     }
 }
 
-/// A connection that no longer speaks HTTP.
+/// A backend connection that was upgraded from HTTP to another protocol.
 pub(crate) struct Switched {
     pub(crate) backend: Stream,
-    /// Bytes that arrived right after the 101.
+    /// The bytes that were read together with the 101 response and belong to the new protocol.
     pub(crate) early: Bytes,
     pub(crate) open: Open,
 }
 
 impl Pool {
-    /// A new connection; for HTTP/2 any open one.
+    /// Opens a new connection. For HTTP/2, an existing connection with a free stream may be
+    /// returned instead.
     pub(crate) async fn connect(
         self: &Rc<Self>,
         protocol: Protocol,
@@ -118,11 +120,13 @@ impl Pool {
                     Alarm::default(),
                 ))
             }
-            // A connection that closes at once is made again within the time-out.
+            // If an HTTP/2 connection closes immediately, `share` reconnects until the timeout
+            // expires.
             Protocol::Http2 => {
                 let made = Cell::new(false);
                 match within(limit, self.share(limit, &made)).await {
-                    // The endpoint made connections, but other requests took all streams.
+                    // Connecting succeeded but other requests took every stream, so report a limit
+                    // rather than a timeout.
                     Err(ConnectError::Timeout(_)) if made.get() && self.has_shared() => {
                         Err(ConnectError::Limit)
                     }
@@ -132,8 +136,8 @@ impl Pool {
         }
     }
 
-    /// A connection for one request, HTTP/1.1, that may switch protocols. What it
-    /// switched to comes out of the channel, if it does.
+    /// Opens an HTTP/1.1 connection for a single upgrade request. If the backend switches
+    /// protocols, the returned channel delivers the upgraded connection.
     pub(crate) async fn connect_to_switch(
         self: &Rc<Self>,
         limit: Duration,
@@ -147,10 +151,10 @@ impl Pool {
             .map_err(handshake_failed)?;
         let (out, switched) = oneshot::channel();
         tokio::task::spawn_local(async move {
-            // If it ends without switching, its request gets the error.
+            // If the connection fails before the upgrade, the request receives the error.
             if let Ok(Parts { io, read_buf, .. }) = task.without_shutdown().await {
                 let backend = io.into_inner();
-                // The receiver is gone if it did not switch.
+                // The receiver has been dropped if the backend did not switch protocols.
                 let _ = out.send(Switched {
                     backend,
                     early: read_buf,
@@ -169,13 +173,15 @@ impl Pool {
     fn http1_builder(&self, limits: &UpstreamLimits) -> http1::Builder {
         let mut builder = http1_builder(limits);
         if Dialing::of(&self.shared).keeps_case.load(Relaxed) {
-            // Names of ours are written in title case, as usual.
+            // Headers that the agent adds have no original case, so write them in the conventional
+            // title case.
             builder.preserve_header_case(true).title_case_headers(true);
         }
         builder
     }
 
-    /// A stream of an existing or new connection. Sets `made_one` if a connection was made.
+    /// Returns a stream on an existing or new HTTP/2 connection. Sets `made_one` if a new
+    /// connection was established.
     async fn share(
         self: &Rc<Self>,
         limit: Duration,
@@ -212,7 +218,8 @@ impl Pool {
         made
     }
 
-    /// The first request that sees the end of an attempt stores the connection for the others.
+    /// Completes a shared connection attempt. The first request to see the result adds the
+    /// connection to the pool for all the others.
     fn file(
         &self,
         attempt: &Connecting,
@@ -266,7 +273,7 @@ impl Pool {
         Ok(Multiplexed::new(sender, line, &limits))
     }
 
-    /// Connects within the limits of connections.
+    /// Opens a TCP or TLS connection, if the connection limits allow it.
     async fn open(
         self: Rc<Self>,
         http2: bool,
@@ -292,7 +299,8 @@ impl Pool {
         Ok((stream, open))
     }
 
-    /// Connects to its address. Others of the same name join in while that does not answer.
+    /// Connects to the pool's address. While that address does not respond, other addresses of the
+    /// same host name are tried in parallel.
     async fn race(&self, http2: bool, limit: Duration) -> Result<Stream, ConnectError> {
         let targets = self.shared.addresses.candidates(&self.target);
         let tls = Dialing::of(&self.shared).tls.load_full();
@@ -317,7 +325,7 @@ impl Pool {
         let raced = timeout(limit, race(attempts.collect(), delay))
             .await
             .unwrap_or(Err(None));
-        // Those that lost in spite of their head start.
+        // Addresses that started before the winner and are still connecting count as unreachable.
         let lost = raced.as_ref().map_or(targets.len(), |(winner, _)| *winner);
         for nth in (0..lost).filter(|nth| under_way[*nth].get()) {
             self.count_unreachable(&targets[nth]);
@@ -332,8 +340,8 @@ impl Pool {
         self.count_failure(target);
     }
 
-    /// Counts the connection, if need be after closing an idle one or evicting a stalled
-    /// client.
+    /// Counts a new connection towards the core's limit. If the limit is reached, first tries to
+    /// close an idle connection or evict a stalled client.
     async fn count(&self) -> Result<Counted, ConnectError> {
         if let Some(counted) = self.connections.count(&self.of_backend) {
             return Ok(counted);
@@ -351,19 +359,20 @@ impl Pool {
             .evict_one(&self.search, Wanted::Connection, this)
     }
 
-    /// Logs TLS errors, but not for every connection.
+    /// Logs a TLS error, at most once per `LOG_EVERY` for each pool.
     fn log_tls_error(&self, error: &DialError) {
         let due = |logged: Instant| logged.elapsed() >= LOG_EVERY;
         if let DialError::Tls(why) = error
             && self.tls_logged.get().is_none_or(due)
         {
             self.tls_logged.set(Some(Instant::now()));
-            tracing::warn!(endpoint = %self.endpoint(), %why, "no TLS connection to an endpoint");
+            tracing::warn!(endpoint = %self.endpoint(), %why, "TLS connection to an endpoint failed");
         }
     }
 }
 
-/// [`Means::header_limits`] are exact; hyper is given room for what they allow.
+/// Creates an HTTP/1 connection builder whose buffers fit any response headers within the limits.
+/// The exact limits ([`Means::header_limits`]) are checked separately.
 pub(crate) fn http1_builder(limits: &UpstreamLimits) -> http1::Builder {
     let mut builder = http1::Builder::new();
     let header = response_buffer_bytes(limits);

@@ -1,4 +1,5 @@
-//! One request in an endpoint's load. However it ends, the endpoint's record learns of it once.
+//! Tracks each request's contribution to an endpoint's load. However the request ends, the
+//! endpoint's statistics are updated exactly once.
 
 use std::{
     cell::Cell,
@@ -15,20 +16,21 @@ use tokio::time::Instant;
 use super::{Pool, record::Caller};
 use crate::backend::stalled::Stands;
 
-/// One request in an endpoint's load. Dropped before a header came, it counts as abandoned.
+/// A guard that counts one request in an endpoint's load. If it is dropped before response headers
+/// arrive, the request counts as abandoned.
 #[derive(Debug)]
 pub(crate) struct Load {
     pool: Rc<Pool>,
-    /// How long a good header took, and when it came.
+    /// The latency of successful response headers, and the time at which they arrived.
     header: Cell<Option<(Duration, Duration)>>,
     caller: Caller,
-    /// Among the requests of its backend on this core.
+    /// The request's sequence number among this core's requests to the backend.
     number: u64,
     judged: Cell<bool>,
 }
 
 impl Pool {
-    /// Adds a request to its load.
+    /// Adds a request to the endpoint's load.
     pub(crate) fn enter(self: &Rc<Self>) -> Load {
         self.in_flight.update(|n| n + 1);
         Load {
@@ -40,7 +42,7 @@ impl Pool {
         }
     }
 
-    /// The same for a request that was judged already.
+    /// Adds a request whose outcome has already been recorded to the endpoint's load.
     pub(crate) fn occupy(self: &Rc<Self>) -> Load {
         self.in_flight.update(|n| n + 1);
         Load {
@@ -54,36 +56,38 @@ impl Pool {
 }
 
 impl Load {
-    /// Its endpoint.
+    /// Returns the endpoint that the request was sent to.
     pub(crate) fn endpoint(&self) -> &Endpoint {
         self.pool.endpoint()
     }
 
-    /// Its backend.
+    /// Returns the shared state of the request's backend.
     pub(crate) fn shared(&self) -> &Arc<SharedState> {
         &self.pool.shared
     }
 
-    /// Registers a client that may stall.
+    /// Registers a client with the pool, so that it can be evicted if it stalls.
     pub(crate) fn may_stand(&self, client: Weak<dyn Stands>) {
         self.pool.standing.add(client);
     }
 
-    /// A header below 400, or a time-out, came after this time. Until the request has ended well
-    /// it cannot make the endpoint look quicker: gRPC sends its errors with status 200.
+    /// Records that response headers with a status below 400, or a timeout, occurred after
+    /// `waited`. The sample cannot lower the endpoint's latency estimate until the request has
+    /// succeeded, because gRPC sends errors with status 200.
     pub(crate) fn observe(&self, waited: Duration, now: Instant) {
         let at = self.pool.shared.addresses.since_start(now.into_std());
         self.pool.waited_at_least(waited, at);
         self.header.set(Some((waited, at)));
     }
 
-    /// Applies the outcome of an attempt that its `permit` is about to record.
+    /// Records the outcome of an attempt for the endpoint, before `permit` records it for the
+    /// backend.
     pub(crate) fn judge_attempt(&self, class: OutcomeClass, permit: &mut Permit) {
         permit.attempted(&self.pool.target, class);
         self.judge(class);
     }
 
-    /// Applies the request's outcome.
+    /// Updates the endpoint's statistics with the request's outcome.
     pub(crate) fn judge(&self, class: OutcomeClass) {
         let pool = &self.pool;
         let ending = match class {
@@ -96,14 +100,15 @@ impl Load {
             OutcomeClass::ClientGone => return,
         };
         self.judged.set(true);
-        // A failed connection was counted for its address already.
+        // A connection failure has already been counted against its address.
         if matches!(class, OutcomeClass::Failure(kind) if kind != FailureKind::Connect) {
             pool.count_failure(&pool.target);
         }
         pool.ended(self.number, ending);
     }
 
-    /// If a good header came: learns its latency.
+    /// If successful response headers arrived, adds their latency to the endpoint's estimate and
+    /// returns `Ending::Served`.
     fn served(&self) -> Option<Ending> {
         let (waited, at) = self.header.get()?;
         self.pool.answered(waited, at);

@@ -1,7 +1,7 @@
-//! What one core learns of an endpoint from its requests, and the ejections that follow.
+//! Keeps one core's statistics about an endpoint, and ejects endpoints that perform badly.
 //!
-//! Each core counts for itself, so a good answer writes nothing that others read. An ejection
-//! holds for all cores, and the one that made it reviews it.
+//! Each core counts separately, so a successful response writes no shared memory. An ejection
+//! applies to all cores, and the core that started it checks whether it helps.
 
 use std::{
     cell::{Cell, RefCell},
@@ -24,35 +24,38 @@ use fleet_client::{addresses::TargetAddress, clock};
 
 use super::Pool;
 
-/// An endpoint's refusals keep refused requests away for this long: a standby gets no others.
+/// How long an endpoint that keeps rejecting requests is skipped when retrying rejected requests.
+/// The mark must expire, because a standby endpoint gets no other requests that could clear it.
 const REFUSALS_COUNT_FOR: Duration = Duration::from_secs(3);
 
-/// One endpoint's requests on one core.
+/// One core's statistics about the requests to one endpoint.
 #[derive(Debug, Default)]
 pub(super) struct Record {
     latency: Cell<PeakEwma>,
     misses: Cell<Misses>,
-    /// The number of the first request with an error, until a later one is answered.
+    /// The sequence number of the first request that failed. Cleared when a later request gets a
+    /// response that is not an error.
     first_error: Cell<Option<u64>>,
     resets: Cell<Resets>,
-    /// When it last refused a request.
+    /// The time at which the endpoint last rejected a request.
     refused_at: Cell<Option<Instant>>,
     comparison: RefCell<Comparison>,
-    /// Of the request that was just given this endpoint.
+    /// The client of the request that was just assigned to this endpoint by session affinity.
     next_caller: Cell<Caller>,
-    /// Callers whose refusal the comparison has counted.
+    /// A bit set of the clients whose rejections `comparison` has already counted.
     refused_callers: Cell<u64>,
 }
 
 impl Record {
-    /// Counts the request of this number. An endpoint that takes no new requests may still finish old
-    /// ones, so their answers do not show that it serves.
+    /// Records how the request with sequence number `number` ended. An endpoint that fails new
+    /// requests may still finish older ones, so successes that began before the first error do not
+    /// show that it is healthy.
     fn add(&self, number: u64, ending: Ending, all: Totals) {
         let mut comparison = self.comparison.borrow_mut();
         let first_error = self.first_error.get();
         match ending {
             Ending::Served(_) if first_error.is_some_and(|first| number < first) => {
-                // Like a 4xx, it is neither an error nor a good answer.
+                // Count the older request like a 4xx: neither an error nor a success.
                 return comparison.add(Ending::ClientError, all);
             }
             Ending::Abandoned => {}
@@ -63,50 +66,54 @@ impl Record {
         comparison.add(ending, all);
     }
 
-    /// An ejected endpoint comes back with a clean slate, or its old errors would excuse those of
-    /// the sibling that restarts next.
+    /// Clears the error statistics of an ejected endpoint. Otherwise, after its return, its old
+    /// errors would mask those of the next endpoint that restarts.
     fn forget_errors(&self) {
         self.misses.take();
         self.comparison.take();
     }
 }
 
-/// A caller that affinity keeps at one endpoint, as one of 64 bits; the default is any other.
+/// Identifies a client that session affinity keeps at one endpoint, hashed to one of 64 bits. The
+/// default value stands for any client without affinity.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Caller(Option<u8>);
 
-/// The requests of all of a backend's endpoints on one core.
+/// One core's combined statistics for all endpoints of a backend.
 #[derive(Debug, Default)]
 pub(crate) struct Siblings {
     totals: Cell<Totals>,
-    /// Requests that have begun.
+    /// The number of requests started so far, which is also the next sequence number.
     begun: Cell<u64>,
-    /// At most one for each ejected address.
+    /// The ejections whose effect is being checked, at most one per ejected address.
     reviews: RefCell<Vec<Ejected>>,
 }
 
-/// An ejection that this core made.
+/// An ejection that this core started and is monitoring.
 #[derive(Debug)]
 struct Ejected {
     target: Arc<TargetAddress>,
-    /// Tells it from a later one.
+    /// The start time of the ejection, which distinguishes it from a later ejection of the same
+    /// address.
     since: Duration,
-    /// Requests with a lower number began before it, and say nothing about its effect.
+    /// The sequence number of the first request after the ejection. Earlier requests say nothing
+    /// about the ejection's effect.
     first: u64,
-    /// Requests from that one on that have ended.
+    /// The number of requests that started after the ejection and have ended.
     ended: u64,
     review: Review,
 }
 
 impl Siblings {
-    /// The number of a request that begins.
+    /// Returns the sequence number for a new request.
     pub(super) fn begin(&self) -> u64 {
         self.begun.replace(self.begun.get() + 1)
     }
 }
 
 impl Pool {
-    /// Its cost for this core. `now` is the time since the backend's start.
+    /// Returns the endpoint's load-balancing cost on this core. `now` is the time since the backend
+    /// was created.
     pub(crate) fn cost(&self, now: Duration) -> Cost {
         let (latency, misses) = (self.record.latency.get(), self.record.misses.get());
         Cost::new(latency, misses, self.in_flight.get())
@@ -114,19 +121,21 @@ impl Pool {
             .needed(self.target.is_needed(now))
     }
 
-    /// Whether it has refused its last two requests of this core, the second a moment ago.
+    /// Returns whether the endpoint rejected its last two requests from this core, the latest
+    /// within `REFUSALS_COUNT_FOR`.
     pub(crate) fn keeps_refusing(&self) -> bool {
         let is_recent = |at| clock::elapsed(at) < REFUSALS_COUNT_FOR;
         self.record.misses.get().keeps_refusing()
             && self.record.refused_at.get().is_some_and(is_recent)
     }
 
-    /// Its broken connections on this core.
+    /// Returns this core's record of broken connections to the endpoint.
     pub(crate) fn resets(&self) -> &Cell<Resets> {
         &self.record.resets
     }
 
-    /// The request that enters next was given this endpoint by affinity.
+    /// Records that session affinity chose this endpoint for the next request, whose client has the
+    /// key `key`.
     pub(crate) fn picked_for(&self, key: ShedKey) {
         let bit = key.place(key, 0) * f64::from(u64::BITS);
         let caller = Caller(Some(bit as u8 % u64::BITS as u8));
@@ -137,8 +146,9 @@ impl Pool {
         self.record.next_caller.take()
     }
 
-    /// What a refusal of this caller says about the endpoint. Siblings never see a caller that
-    /// keeps to one endpoint, so its refusals count once: they may be for its own limit.
+    /// Classifies a rejection of a request from `caller`. For a client with session affinity, only
+    /// the first rejection counts against the endpoint. The client may be hitting its own rate
+    /// limit, and other endpoints never see that client for comparison.
     pub(super) fn refusal_of(&self, caller: Caller) -> Ending {
         let bit = caller.0.map_or(0, |bit| 1 << bit);
         let counted = match self.record.comparison.borrow().has_begun() {
@@ -160,8 +170,8 @@ impl Pool {
         self.record.latency.update(|l| l.with(waited, at));
     }
 
-    /// Counts the request of this number, which has ended, and ejects the endpoint if it is clearly
-    /// worse than its siblings.
+    /// Records how the request with sequence number `number` ended, and ejects the endpoint if it
+    /// is clearly worse than the backend's other endpoints.
     pub(super) fn ended(&self, number: u64, ending: Ending) {
         let (record, all) = (&self.record, self.siblings.totals.get());
         record.add(number, ending, all);
@@ -178,7 +188,8 @@ impl Pool {
             record.refused_at.set(Some(now));
         }
         if addresses.ejected_for(&self.target, now).is_some() {
-            // Sent before the ejection, or as a last resort.
+            // The endpoint is already ejected, so this request was sent before the ejection or as a
+            // last resort. Ignore the error.
             record.forget_errors();
             return;
         }
@@ -188,8 +199,8 @@ impl Pool {
         }
     }
 
-    /// Counts a failure of its own address or of another of the same name, and ejects that after
-    /// too many in a row.
+    /// Counts a failure of `target`, and ejects it after too many consecutive failures. `target` is
+    /// this pool's address or another address of the same host name.
     pub(super) fn count_failure(&self, target: &Arc<TargetAddress>) {
         let now = clock::instant();
         if self.shared.addresses.failed(target, now) {
@@ -227,14 +238,15 @@ impl Pool {
         let (seconds, in_a_row) = (lasts.as_secs(), reason == EjectionReason::FailuresInARow);
         let reason = reason.as_str();
         if in_a_row {
-            tracing::warn!(%backend, %endpoint, ?address, seconds, reason, "an endpoint failed too often in a row and is left out");
+            tracing::warn!(%backend, %endpoint, ?address, seconds, reason, "ejecting an endpoint after too many consecutive failures");
         } else {
             let errors = comparison.describe(self.siblings.totals.get());
-            tracing::warn!(%backend, %endpoint, ?address, seconds, reason, errors, "an endpoint has more errors than its siblings and is left out");
+            tracing::warn!(%backend, %endpoint, ?address, seconds, reason, errors, "ejecting an endpoint that has more errors than the backend's other endpoints");
         }
     }
 
-    /// Adds a request to the reviews of its siblings' ejections, and ends those that do not help.
+    /// Uses a finished request to check the ejections of the backend's other endpoints, and cancels
+    /// any ejection that does not help.
     fn review(&self, number: u64, ending: Ending) {
         let (addresses, now) = (&self.shared.addresses, clock::instant());
         let time = addresses.since_start(now);
@@ -252,7 +264,8 @@ impl Pool {
                     target.set_needed(record.until);
                 }
                 let (backend, endpoint) = (&self.shared.name, &target.endpoint);
-                tracing::info!(%backend, %endpoint, address = ?target.address, "its siblings do no better: an endpoint is used again");
+                tracing::info!(%backend, %endpoint, address = ?target.address, "cancelling an endpoint's ejection because the backend's other endpoints do \
+                     no better");
             }
             helps
         });

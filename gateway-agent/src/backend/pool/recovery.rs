@@ -1,5 +1,6 @@
-//! When packets to an endpoint arrive again, all requests that wait for a connection learn it from the
-//! first that gets one, and are sent in order.
+//! Speeds up recovery after packet loss to an endpoint. As soon as one request connects, all other
+//! requests that are waiting for a connection try again, and are then sent in order of their
+//! remaining time.
 
 use std::time::Duration;
 
@@ -8,32 +9,35 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-/// A connected request waits for its remaining time divided by this, and at most for this long.
+/// After connecting, a request waits for its remaining time divided by this number, up to
+/// `MAX_TURN`. Requests with less time left are thus sent first.
 const TURN_DIVISOR: u32 = 1000;
 const MAX_TURN: Duration = Duration::from_millis(100);
 
-/// Least time between two wake-ups of the waiting requests, which may be thousands.
+/// The minimum interval between wake-ups of the waiting requests, of which there may be thousands.
 const WAKE_EVERY: Duration = Duration::from_millis(250);
 
-/// About when a pool's latest successful attempt to connect began.
+/// Broadcasts the approximate start time of the pool's latest successful connection attempt to
+/// waiting requests.
 #[derive(Debug, Default)]
 pub(crate) struct Recovery(watch::Sender<Option<Instant>>);
 
 impl Recovery {
-    /// Whether requests wait for a connection.
+    /// Returns whether any request is waiting for a connection.
     pub(crate) fn is_awaited(&self) -> bool {
         self.0.receiver_count() > 0
     }
 
-    /// An attempt that `began` then has succeeded.
+    /// Records that a connection attempt that started at `began` has succeeded.
     pub(super) fn connected(&self, began: Instant) {
         if self.is_awaited() && self.0.borrow().is_none_or(|last| began > last + WAKE_EVERY) {
             self.0.send_replace(Some(began));
         }
     }
 
-    /// Makes an attempt, and starts it again if another succeeds first that began over `head_start`
-    /// later: its packets were lost, and the kernel would take seconds to repeat them.
+    /// Runs `connect`, and restarts it if an attempt that began more than `head_start` later
+    /// succeeds first. The earlier attempt's packets were evidently lost, and the kernel would take
+    /// seconds to retransmit them.
     pub(crate) async fn attempt<T>(&self, head_start: Duration, connect: impl AsyncFn() -> T) -> T {
         let (mut began, later) = (self.0.subscribe(), Some(Instant::now() + head_start));
         tokio::select! {
@@ -45,8 +49,8 @@ impl Recovery {
     }
 }
 
-/// Lets connected requests with less time `left` reach the backend's queue first, also those of other
-/// cores and agents.
+/// Sleeps in proportion to the time `left`, so that requests with less time left reach the
+/// backend's queue first, including those of other cores and agents.
 pub(crate) async fn wait_for_turn(left: Duration) {
     sleep((left / TURN_DIVISOR).min(MAX_TURN)).await;
 }

@@ -1,6 +1,8 @@
-//! Lets a target of SRV records prove the service's name in place of its address.
+//! Lets an endpoint discovered through SRV records present a certificate for the service's name
+//! instead of its IP address.
 //!
-//! The target's own name proves nothing: whoever forges an answer of DNS can name a host of their own (RFC 9525, 6.1.1).
+//! The SRV target's own host name is not accepted, because an attacker who forges a DNS response
+//! could name a host that they control (RFC 9525, 6.1.1).
 
 use std::sync::Arc;
 
@@ -13,7 +15,8 @@ use rustls::{
     pki_types::{CertificateDer, ServerName, UnixTime},
 };
 
-/// `shop.example` for `_https._tcp.shop.example`.
+/// Extracts the service's domain from an SRV name, for example `shop.example` from
+/// `_https._tcp.shop.example`.
 pub(super) fn service_name(srv: &str) -> Option<ServerName<'static>> {
     let labels = srv
         .trim_end_matches('.')

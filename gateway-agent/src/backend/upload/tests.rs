@@ -48,7 +48,7 @@ async fn a_byte_now_and_then_is_no_progress() {
         Err::<http::Response<String>, _>(stalled)
     });
     let trickle = async {
-        // As slow as is allowed, and then slower.
+        // Send at the slowest allowed rate at first, and then below it.
         for _ in 0..3 {
             tokio::time::sleep(IDLE - Duration::from_secs(1)).await;
             client

@@ -1,4 +1,5 @@
-//! The host file and all files that it names, read at one moment.
+//! Takes a snapshot of the host file and all the files that it refers to, so that they are compared
+//! and loaded as one consistent set.
 
 use std::{
     collections::BTreeMap,
@@ -9,14 +10,14 @@ use std::{
 use fleet_config::{HostConfig, HostOptions};
 use identity::expiry::{Expiry, check_replacement};
 
-/// Largest file that is read.
+/// The maximum size of the host file, and of each file that it refers to, in bytes.
 const MAX_FILE_BYTES: u64 = 16 << 20;
 
-/// Their bytes, or why they cannot be read.
+/// The content of each file, or the reason why it could not be read, keyed by path.
 #[derive(Default, Hash)]
 pub(super) struct Files(BTreeMap<PathBuf, Result<Vec<u8>, String>>);
 
-/// The private keys stay out.
+/// Prints only the paths, because the contents include private keys.
 impl fmt::Debug for Files {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_list().entries(self.0.keys()).finish()
@@ -24,17 +25,17 @@ impl fmt::Debug for Files {
 }
 
 impl Files {
-    /// Reads the host file and all files named by it or by the running configuration.
+    /// Reads the host file and all files that either it or the `running` configuration refers to.
     pub(super) fn read(path: &Path, running: &HostConfig) -> Self {
         let mut files = Self::default();
         files.add(path);
-        // Errors are reported by loading.
+        // Parse errors are ignored here, and reported when the host file is loaded.
         files.add_named_by(&files.config(path).unwrap_or_default());
         files.add_named_by(running);
         files
     }
 
-    /// Of the certificates that `config` names.
+    /// Returns the validity periods of the certificates that `config` refers to.
     pub(super) fn expiries(&self, config: &HostConfig) -> Vec<Expiry> {
         let mut all = Vec::new();
         for tls in config.listeners.iter().filter_map(|l| l.tls.as_ref()) {
@@ -49,7 +50,8 @@ impl Files {
         all
     }
 
-    /// Which certificates of the host file are valid now. That changes while the files do not.
+    /// Returns, for each certificate of the host file, whether it is valid now. The result can
+    /// change over time even if the files do not.
     pub(super) fn validity(&self, path: &Path) -> Vec<bool> {
         let expiries = self.expiries(&self.config(path).unwrap_or_default());
         expiries
@@ -58,8 +60,9 @@ impl Files {
             .collect()
     }
 
-    /// Goes back to the certificate `in_use`, with its key, wherever the new one is not valid now.
-    /// So one bad renewal holds up no other. Returns what is wrong with each.
+    /// Replaces each new certificate that is not currently valid, and its key, with the version
+    /// from `in_use`. One bad renewal therefore does not block the others. Returns an error message
+    /// for each rejected certificate.
     pub(super) fn keep_valid(&mut self, in_use: &Self, running: &HostConfig) -> Vec<String> {
         let (before, mut refused) = (in_use.expiries(running), Vec::new());
         for new in self.expiries(running) {
@@ -113,7 +116,8 @@ impl Files {
         self.parse(path).map(|(config, _)| config)
     }
 
-    /// The other settings of a valid host file.
+    /// Returns the host file settings that are not part of `HostConfig`, or the defaults if the
+    /// file is invalid.
     pub(super) fn options(&self, path: &Path) -> HostOptions {
         self.parse(path).unwrap_or_default().1
     }
@@ -129,7 +133,7 @@ impl Files {
 fn read(path: &Path) -> Result<Vec<u8>, String> {
     let length = fs::metadata(path).map_err(|error| error.to_string())?.len();
     if length > MAX_FILE_BYTES {
-        return Err(format!("its {length} bytes are more than {MAX_FILE_BYTES}"));
+        return Err(format!("the file is too large ({length} bytes; the limit is {MAX_FILE_BYTES})"));
     }
     fs::read(path).map_err(|error| error.to_string())
 }

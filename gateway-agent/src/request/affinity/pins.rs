@@ -1,27 +1,32 @@
-//! The second cookie of `affinity: cookie:NAME` names the endpoints that a client has used, so that added ones take no
-//! session. The first cookie never changes: splits and older agents hash it.
+//! The pin cookie, which is the second cookie set by `affinity: cookie:NAME`.
+//!
+//! It records which endpoints a client has used, so that adding an endpoint does not move existing
+//! sessions. It is separate because the first cookie must never change: traffic splits and older
+//! agents hash that one.
 
 use breaker_core::shed::ShedKey;
 use http::HeaderValue;
 
-/// Ends the second cookie's name.
+/// The suffix that is appended to the affinity cookie's name to form the pin cookie's name.
 pub(crate) const SUFFIX: &str = "-at";
 
-/// Its value before a backend has answered.
+/// The value of the pin cookie before any backend has responded.
 pub(crate) const NONE: &str = "new";
 
-/// Backends that it remembers. Several services may share the cookie.
+/// The maximum number of backends recorded in the pin cookie. Several services may share the
+/// cookie.
 const MOST: usize = 32;
 
-/// Extension of an answer: the second cookie's new `Set-Cookie`.
+/// A response extension that holds the `Set-Cookie` value for an updated pin cookie.
 #[derive(Debug, Clone)]
 pub(crate) struct NewPins(pub(crate) HeaderValue);
 
-/// `BACKEND-ENDPOINT.BACKEND-ENDPOINT`, the latest first, each as its [`tag`].
+/// The value of a pin cookie: `BACKEND-ENDPOINT` pairs separated by dots, most recent first. Each
+/// backend and endpoint is written as its [`tag`].
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Pins<'h>(pub(super) &'h str);
 
-/// So few bits do not give an address away.
+/// Hashes a backend or endpoint to 16 bits, which is too few to reveal its address to the client.
 pub(super) fn tag(key: ShedKey) -> u16 {
     (key.place(ShedKey::of(b"pin"), 0) * 65_536.0) as u16
 }

@@ -123,7 +123,8 @@ fn answers_after_each_other_are_each_about_their_own() {
         let expected = format!("reason={reason}; backend={backend}; decision=1.{revision}");
         assert_eq!(ours, expected);
     }
-    // One reason, two statuses.
+    // Both failures have the reason code `drill` but different statuses, so they must not share a
+    // cached body.
     for kind in [FailureKind::Connect, FailureKind::Http5xx] {
         let response = fault(AgentError::Drill(kind), Some(("a/x", at(1))), false);
         let status = format!("\"status\":{},", response.status().as_u16());

@@ -1,4 +1,5 @@
-//! The text of the agent's own answers: the problem's body and `x-rampmeter`.
+//! Formats the JSON problem body and the `x-rampmeter` header of the responses that the agent
+//! generates. The latest result is cached, so that rejecting requests stays cheap.
 
 use std::{borrow::Cow, cell::RefCell};
 
@@ -8,7 +9,7 @@ use http::{HeaderValue, StatusCode};
 
 use crate::request::agent_error::{Detail, Face};
 
-/// What an answer is about.
+/// The backend or service that an error response refers to.
 #[derive(Clone, Copy)]
 pub(super) enum Subject<'a> {
     Backend(&'a str),
@@ -24,7 +25,8 @@ impl<'a> Subject<'a> {
     }
 }
 
-/// An answer's text without its Retry-After.
+/// The formatted body and `x-rampmeter` header of an error response, with the inputs they were
+/// built from. `Retry-After` is not included.
 struct Words {
     status: StatusCode,
     reason: &'static str,
@@ -36,11 +38,12 @@ struct Words {
 }
 
 thread_local! {
-    /// The last answer's text, as refusals come by the thousand and alike.
+    /// The most recently formatted response, cached because rejections come in thousands and are
+    /// identical.
     static LAST: RefCell<Option<Words>> = const { RefCell::new(None) };
 }
 
-/// The body of a problem, and our field.
+/// Returns the JSON problem body and the `x-rampmeter` header value for an error response.
 pub(super) fn words(
     face: &Face,
     subject: Option<Subject<'_>>,
@@ -73,7 +76,7 @@ fn text(face: &Face, subject: Option<Subject<'_>>) -> Bytes {
         ..
     } = face;
     let title = status.canonical_reason().unwrap_or("Error");
-    // Most have no sizes, and need no text of their own.
+    // Most descriptions include no sizes, and can be borrowed without allocating.
     let detail = match detail.excess {
         None => Cow::Borrowed(detail.text),
         Some(_) => Cow::Owned(detail.to_string()),

@@ -1,4 +1,4 @@
-//! Responses made from cached answers, with `Age` and `Cache-Status` (RFC 9211).
+//! Builds responses from cache entries, with the `Age` and `Cache-Status` (RFC 9211) headers.
 
 use std::{fmt::Write, time::Duration};
 
@@ -11,7 +11,7 @@ use crate::request::{agent_error::OURS, body::Body, cacheable::Get};
 
 const CACHE_STATUS: HeaderName = HeaderName::from_static("cache-status");
 
-/// Fields that a 304 repeats from the full answer (RFC 9110 §15.4.5).
+/// The headers that a 304 response copies from the full response (RFC 9110 §15.4.5).
 const IN_304: [HeaderName; 9] = [
     header::AGE,
     header::CACHE_CONTROL,
@@ -24,31 +24,33 @@ const IN_304: [HeaderName; 9] = [
     header::VIA,
 ];
 
-/// Why a cached answer is served.
+/// The reason why a cached response is served.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Why {
-    /// It is fresh, or its client accepts it stale.
+    /// The response is fresh, or the client accepts a stale one.
     Hit,
-    /// It is stale and being revalidated.
+    /// The response is stale and is being revalidated in the background (`stale-while-revalidate`).
     Admission,
-    /// Another request has just fetched it.
+    /// A concurrent request has just fetched the response.
     Collapsed,
-    /// Its backend has just confirmed it; `stored`: the renewed one was stored.
+    /// The backend has just confirmed the response with a 304. `stored` says whether the refreshed
+    /// entry was stored.
     Validated { stored: bool },
-    /// No newer answer is available; `None`: no backend was asked.
+    /// The response is a fallback, because no newer one is available. The value is `None` if the
+    /// request was not forwarded.
     Emergency(Option<Asked>),
 }
 
-/// A request to a backend that failed.
+/// Details of a failed backend request, for the `Cache-Status` header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Asked {
-    /// Why, as RFC 9211 §2.2 has it.
+    /// The reason why the request was forwarded, as an RFC 9211 §2.2 token.
     pub(crate) why: &'static str,
-    /// The backend's status, if it answered.
+    /// The backend's status code, if it responded.
     pub(crate) status: Option<StatusCode>,
 }
 
-/// Answers a request from the cache.
+/// Builds the response to a request from a cache entry, honouring conditional and range headers.
 pub(crate) fn reply(stored: &Stored, get: &Get, why: Why) -> Response<Body> {
     let head = &stored.head;
     let age = head.age(Instant::now());
@@ -93,7 +95,7 @@ fn part(stored: &Stored, get: &Get) -> Response<Body> {
     };
     let mut headers = kept.clone();
     headers.insert(header::CONTENT_LENGTH, bytes.len().into());
-    // Digits and punctuation always make a value.
+    // This cannot fail, because the range is always a valid header value.
     if let Ok(range) = HeaderValue::try_from(range) {
         headers.insert(header::CONTENT_RANGE, range);
     }
@@ -129,7 +131,7 @@ fn status(why: Why, lifetime: Duration, age: Duration) -> String {
         Why::Collapsed => "rampmeter; fwd=miss; collapsed",
         Why::Validated { stored: true } => "rampmeter; fwd=stale; fwd-status=304; stored",
         Why::Validated { stored: false } => "rampmeter; fwd=stale; fwd-status=304",
-        // A request that was not forwarded is a hit, also with a stale answer.
+        // A request that was not forwarded counts as a hit, even if the response is stale.
         Why::Emergency(None) => "rampmeter; hit",
         Why::Emergency(Some(_)) => "rampmeter; fwd=",
     });
@@ -150,20 +152,22 @@ fn status(why: Why, lifetime: Duration, age: Duration) -> String {
     text
 }
 
-/// Writes why a request was forwarded and whether its answer was stored.
+/// Appends a `Cache-Status` header that says why the request was forwarded and whether its response
+/// was stored.
 pub(crate) fn forwarded(headers: &mut HeaderMap, why: &str, stored: bool) {
     let stored = if stored { "; stored" } else { "" };
     append(headers, &format!("rampmeter; fwd={why}{stored}"));
 }
 
 fn append(headers: &mut HeaderMap, text: &str) {
-    // Tokens and digits always make a value.
+    // This cannot fail, because the text consists only of tokens and digits.
     if let Ok(value) = HeaderValue::from_str(text) {
         headers.append(CACHE_STATUS, value);
     }
 }
 
-/// Marks a stale answer served in an outage with the reason that the refusal would have had.
+/// Sets `x-rampmeter` on a cached response that replaces a failure, using the reason code that the
+/// error response would have had.
 pub(crate) fn mark(response: &mut Response<Body>, reason: &str, stale: bool) {
     let how = if stale { "stale" } else { "kept" };
     if let Ok(value) = HeaderValue::try_from(format!("{reason}; {how}")) {

@@ -1,5 +1,5 @@
-//! Copies an answer into the cache while it streams to its client. It is stored only when
-//! complete; an answer that breaks off, or whose client leaves, is dropped.
+//! Copies a response into the cache while it streams to the client. The response is stored only
+//! when complete. The copy is discarded if the backend aborts or the client disconnects.
 
 use std::{
     pin::Pin,
@@ -19,7 +19,7 @@ use response_cache::{
 
 use crate::{backend::relay::Broken, request::body::Body};
 
-/// An answer that is being collected.
+/// A response that is being collected for the cache.
 #[derive(Debug)]
 pub(crate) struct Fill {
     kept: Arc<ServiceCache>,
@@ -27,17 +27,19 @@ pub(crate) struct Fill {
     asked: Generation,
     head: Head,
     charge: Charge,
-    /// A copy, since the original bytes would keep their whole read buffer alive, uncounted.
+    /// A copy of the body so far. Holding the original chunks would keep their whole read buffers
+    /// alive, which the cache could not account for.
     body: Charged,
-    /// Bytes of body that may still come.
+    /// The number of further body bytes allowed before the response is too large to cache.
     left: usize,
-    /// Requests that wait for it.
+    /// The handle that releases the concurrent requests waiting for this response when it is
+    /// dropped.
     leading: Option<Leading>,
 }
 
 impl Fill {
-    /// Starts to collect an answer, of length `promised` if known. `None`: too large, or no
-    /// room.
+    /// Starts collecting a response whose length, if known, is `promised`. Returns `None` if the
+    /// response is too large or the cache has no space.
     pub(crate) fn new(
         kept: &Arc<ServiceCache>,
         key: Key,
@@ -70,7 +72,7 @@ impl Fill {
         })
     }
 
-    /// Adds data; false if it becomes too large.
+    /// Appends `data` to the body. Returns `false` if the response no longer fits in the cache.
     fn add(&mut self, data: &[u8]) -> bool {
         let Some(left) = self.left.checked_sub(data.len()) else {
             return false;
@@ -89,7 +91,7 @@ impl Fill {
         true
     }
 
-    /// It is complete.
+    /// Stores the completed response in the cache.
     fn keep(mut self) {
         let Charged { bytes, charge } = &mut self.body;
         let spare = bytes.capacity() - bytes.len();
@@ -115,7 +117,7 @@ impl Fill {
     }
 }
 
-/// A body that is copied as it goes by.
+/// A response body that is copied into the cache as it streams to the client.
 #[derive(Debug)]
 pub(crate) struct Tee {
     body: Body,
@@ -123,7 +125,7 @@ pub(crate) struct Tee {
 }
 
 impl Tee {
-    /// `body`, kept by `fill` when it is complete.
+    /// Wraps `body` so that `fill` collects it and stores it when it is complete.
     pub(crate) fn body(body: Body, fill: Fill) -> Body {
         if body.is_end_stream() {
             fill.keep();
@@ -141,7 +143,7 @@ impl Tee {
         let mut fill = self.fill.take();
         match &next {
             None => {}
-            // Answers with trailers are not stored.
+            // Responses with trailers are not cached.
             Some(Ok(frame)) => {
                 let data = frame.data_ref();
                 fill = fill.filter(|_| data.is_some());
@@ -166,7 +168,8 @@ impl Tee {
 }
 
 impl Drop for Tee {
-    /// hyper stops reading once the length is complete.
+    /// Stores the response if its whole declared length was read, because hyper stops polling the
+    /// body at that point.
     fn drop(&mut self) {
         if self.body.size_hint().exact() == Some(0)
             && let Some(fill) = self.fill.take()

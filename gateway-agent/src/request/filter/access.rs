@@ -1,4 +1,5 @@
-//! `access`: address lists, then a token, then another service's word. A request must pass all.
+//! The `access` filter. It checks the client's address against the address lists, then verifies a
+//! JWT, then consults a `forward_auth` service. A request must pass every configured check.
 
 mod forward_auth;
 mod jwt;
@@ -91,12 +92,13 @@ impl Access {
     }
 }
 
-/// Whether both authenticate alike.
+/// Returns whether two `access` settings authenticate clients in the same way.
 pub(super) fn is_same_login(one: &fleet_config::Access, other: &fleet_config::Access) -> bool {
     one.jwt == other.jwt && one.forward_auth == other.forward_auth
 }
 
-/// `None`: a trusted proxy names something else than an address.
+/// Returns the client's IP address, or `None` if a trusted proxy forwarded a value that is not an
+/// address.
 fn address(client: &Client, headers: &HeaderMap) -> Option<IpAddr> {
     let text = client
         .forwards_for(headers)

@@ -1,4 +1,5 @@
-//! `affinity: cookie:NAME`: gives a client without that cookie a random one, from its first request on.
+//! Implements `affinity: cookie:NAME`. A client without the cookie is issued a random one, which
+//! already applies to its first request.
 
 use http::{HeaderMap, HeaderValue, header};
 
@@ -9,7 +10,7 @@ use crate::request::{
     headers::join_cookies,
 };
 
-/// The cookie's name.
+/// The filter that issues the affinity cookie. The value is the cookie's name.
 #[derive(Debug)]
 pub(super) struct AffinityCookie(Box<str>);
 

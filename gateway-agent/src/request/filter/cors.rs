@@ -1,5 +1,5 @@
-//! `cors`: lets pages of other origins read the agent's own answers, or all answers. Without it, browsers only report
-//! that the request failed.
+//! The `cors` filter, which lets pages from other origins read either the responses that the agent
+//! generates, or all responses. Without it, a browser tells the page only that the request failed.
 
 use std::rc::Rc;
 
@@ -11,7 +11,7 @@ use http::{
 use super::{Notes, Stop, respond::own_answer};
 use crate::request::body::Body;
 
-/// Fields of our own answers that a page may read.
+/// The headers of the agent's own responses that a cross-origin page may read.
 const EXPOSED: HeaderValue =
     HeaderValue::from_static("retry-after, x-rampmeter, ratelimit, ratelimit-policy");
 const YES: HeaderValue = HeaderValue::from_static("true");
@@ -19,7 +19,8 @@ const YES: HeaderValue = HeaderValue::from_static("true");
 #[derive(Debug)]
 pub(super) struct Cors {
     settings: fleet_config::Cors,
-    /// Set if backends have no say.
+    /// Set with `answers: all`, where the agent handles CORS for every response and overrides the
+    /// backend's CORS headers.
     all: Option<All>,
 }
 
@@ -35,15 +36,16 @@ struct All {
 enum Allowed {
     None,
     These(HeaderValue),
-    /// Written out for each request, as browsers take `*` literally where there are credentials.
+    /// Any name is allowed. The names are listed explicitly for each request, because browsers
+    /// treat `*` literally in requests with credentials.
     Any,
 }
 
-/// A request of a page that may read the answer.
+/// A cross-origin request from an allowed origin.
 #[derive(Debug)]
 pub(super) struct Reader {
     origin: HeaderValue,
-    /// Set for a preflight request, with the fields that allow what it asks for.
+    /// For a preflight request, the response headers that allow the requested method and headers.
     preflight: Option<Vec<(HeaderName, HeaderValue)>>,
 }
 
@@ -59,7 +61,8 @@ impl Cors {
         Rc::new(Self { settings, all })
     }
 
-    /// With `answers: all` it answers a preflight, which has no credentials for `access` to check.
+    /// Records an allowed origin for use in the response. With `answers: all`, also responds to
+    /// preflight requests directly, because they carry no credentials for `access` to check.
     pub(super) fn on_request(&self, request: &Parts, notes: &mut Notes) -> Result<(), Stop> {
         let headers = &request.headers;
         let Some(origin) = headers.get(header::ORIGIN) else {
@@ -85,8 +88,8 @@ impl Cors {
         }
     }
 
-    /// Lets the page read this answer. A preflight that the agent would refuse is allowed, so that the page can then
-    /// read the refusal of its actual request.
+    /// Adds the CORS headers to a response. A preflight that the agent would reject is allowed
+    /// instead, so that the page can read the rejection of its actual request.
     pub(super) fn on_response(
         &self,
         response: &mut Response<Body>,
@@ -127,11 +130,12 @@ impl Cors {
         }
     }
 
-    /// The fields that answer a preflight.
+    /// Returns the response headers for a preflight request.
     fn preflight(&self, request: &HeaderMap) -> Vec<(HeaderName, HeaderValue)> {
         let (methods, headers, max_age) = match &self.all {
             Some(all) => (&all.methods, &all.headers, all.max_age.clone()),
-            // Not cached, as the backend may answer the next one.
+            // Tell the browser not to cache this result, because the backend may handle the next
+            // preflight.
             None => (&Allowed::Any, &Allowed::Any, HeaderValue::from_static("0")),
         };
         let asked = |name| move || request.get(name).cloned();

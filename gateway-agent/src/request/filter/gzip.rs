@@ -1,5 +1,7 @@
-//! `gzip`: compresses text that the backend has not. A stream is never compressed: one of its type, or a body without
-//! a length that does not come at once.
+//! The `gzip` filter, which compresses text responses that the backend sent uncompressed.
+//!
+//! Streams are never compressed. A response counts as a stream if its content type says so, or if
+//! its body has no length and does not arrive promptly.
 
 use std::{
     io::Write,
@@ -25,37 +27,41 @@ use crate::{
     },
 };
 
-/// Smaller bodies fit into one packet anyway.
+/// The smallest body that is compressed, in bytes. A smaller one fits into a single packet anyway.
 const MIN_BYTES: u64 = 1024;
 
-/// A body without a length is no stream if it ends, or has so many bytes, within this time.
+/// A body of unknown length counts as a stream unless it ends, or reaches `AT_ONCE_BYTES`, within
+/// this time.
 const AT_ONCE: Duration = Duration::from_millis(20);
 const AT_ONCE_BYTES: usize = 256 << 10;
 
-/// Bytes that are compressed before the core's other connections have a turn.
+/// The number of bytes compressed before yielding to the core's other connections.
 const SLICE_BYTES: usize = 32 << 10;
 
-/// Most bodies that a core compresses at a time, with about 300 KiB each. Further ones stay as they are.
+/// The maximum number of bodies that a core compresses concurrently, each using about 300 KiB.
+/// Further responses are sent uncompressed.
 const MOST_AT_A_TIME: usize = 128;
 
 thread_local! {
-    /// Has one further reference for each of them.
+    /// A counter of the bodies being compressed on this core. Each one holds a clone of this `Rc`.
     static RUNNING: Rc<()> = Rc::new(());
 }
 
-/// Ends the `ETag` of an answer that we have compressed: `"1"` becomes `W/"1+gzip"`.
+/// The suffix added to the `ETag` of a response that the agent compressed: `"1"` becomes
+/// `W/"1+gzip"`.
 const MARK: &str = "+gzip\"";
 
-/// What a request means for its answer.
+/// The properties of a request that determine whether its response is compressed.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Asked {
     accepts: bool,
     is_head: bool,
-    /// It asks whether a copy that we have compressed is current.
+    /// Whether the request revalidates a copy that the agent compressed.
     has_copy: bool,
 }
 
-/// Gives the request's conditions the backend's own tags back.
+/// Records whether the client accepts gzip, and restores the backend's original entity tags in the
+/// request's conditional headers.
 pub(super) fn on_request(request: &mut Parts) -> Asked {
     restore_tags(&mut request.headers, header::IF_MATCH);
     Asked {
@@ -65,7 +71,8 @@ pub(super) fn on_request(request: &mut Parts) -> Asked {
     }
 }
 
-/// Returns whether the field had a tag of ours.
+/// Removes the gzip marker from the entity tags in the header `name`. Returns whether any tag had
+/// the marker.
 fn restore_tags(headers: &mut HeaderMap, name: HeaderName) -> bool {
     let header::Entry::Occupied(mut fields) = headers.entry(name) else {
         return false;
@@ -89,7 +96,7 @@ fn restore_tags(headers: &mut HeaderMap, name: HeaderName) -> bool {
     had_ours
 }
 
-/// A strong tag promises other bytes.
+/// Weakens and marks a strong `ETag`, because a strong tag identifies the exact uncompressed bytes.
 fn mark_tag(headers: &mut HeaderMap) {
     let strong = headers
         .get(header::ETAG)
@@ -102,7 +109,7 @@ fn mark_tag(headers: &mut HeaderMap) {
     }
 }
 
-/// Whether the client takes gzip.
+/// Returns whether the client's `Accept-Encoding` allows gzip.
 fn is_accepted(request: &Parts) -> bool {
     let weight = |wanted: &str| {
         tokens(&request.headers, header::ACCEPT_ENCODING).find_map(|token| {
@@ -122,8 +129,9 @@ fn is_accepted(request: &Parts) -> bool {
         .is_some_and(|weight| weight > 0.0)
 }
 
-/// Whether an answer's body is to be compressed. One that could be is marked for caches, whatever this client takes. A 304
-/// and the answer to HEAD get the header that a GET would have.
+/// Returns whether to compress the response body. Any compressible response gets
+/// `Vary: accept-encoding`, even if this client does not accept gzip. A 304 and a response to HEAD
+/// get the headers that a GET response would have.
 pub(super) fn prepare(response: &mut Response<Body>, asked: Asked) -> bool {
     let headers = response.headers();
     let stated = || {
@@ -164,7 +172,8 @@ pub(super) fn prepare(response: &mut Response<Body>, asked: Asked) -> bool {
     may && asked.accepts && !asked.is_head && !is_current
 }
 
-/// Compresses an answer that [`prepare`] allows, unless it turns out to be a stream or small.
+/// Compresses a response that [`prepare`] has selected, unless its body turns out to be small or a
+/// stream.
 pub(super) async fn compress(response: &mut Response<Body>) {
     let running = RUNNING.with(Rc::clone);
     if Rc::strong_count(&running) > MOST_AT_A_TIME + 1 {
@@ -236,16 +245,16 @@ fn is_text(content_type: &str) -> bool {
     !is_stream && (essence.starts_with("text/") || ends.iter().any(|end| essence.ends_with(end)))
 }
 
-/// A body that is compressed as it comes.
+/// A response body that is compressed as it streams.
 #[derive(Debug)]
 pub(crate) struct Gzip {
     body: Body,
-    /// `None`: it is finished.
+    /// The gzip encoder, or `None` once the compressed stream is finished.
     encoder: Option<GzEncoder<Vec<u8>>>,
-    /// Read, and not compressed yet.
+    /// Data that has been read from the body but not compressed yet.
     input: Bytes,
     trailers: Option<Frame<Bytes>>,
-    /// The client has all that was compressed.
+    /// Whether all input written to the encoder has been flushed to the client.
     is_flushed: bool,
     must_yield: bool,
     _running: Rc<()>,
@@ -257,13 +266,14 @@ impl Gzip {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Broken>>> {
         let data = |bytes: Vec<u8>| Poll::Ready(Some(Ok(Frame::data(bytes.into()))));
-        // Writes to memory do not fail.
+        // The encoder writes to memory, which cannot fail, so its errors are ignored.
         while let Some(encoder) = &mut self.encoder {
             if !encoder.get_ref().is_empty() && !self.is_flushed {
                 return data(std::mem::take(encoder.get_mut()));
             }
             if !self.input.is_empty() {
-                // One poll of `yield_now` wakes this task again after the core has looked at its sockets.
+                // Polling `yield_now` once reschedules this task after the runtime has polled its
+                // sockets.
                 if std::mem::take(&mut self.must_yield) && pin!(yield_now()).poll(cx).is_pending() {
                     return Poll::Pending;
                 }
@@ -273,7 +283,8 @@ impl Gzip {
             }
             match Pin::new(&mut self.body).poll_frame(cx) {
                 Poll::Pending if self.is_flushed => return Poll::Pending,
-                // The client need not wait for what the backend has sent.
+                // The backend has paused, so flush now instead of making the client wait for data
+                // that has already arrived.
                 Poll::Pending => {
                     let _ = encoder.flush();
                     self.is_flushed = true;

@@ -1,4 +1,4 @@
-//! `request_headers` and `response_headers`.
+//! The `request_headers` and `response_headers` filters, which set, add and remove headers.
 
 use std::sync::Arc;
 
@@ -16,14 +16,14 @@ pub(crate) struct Changes {
     set: Vec<(HeaderName, Value)>,
     add: Vec<(HeaderName, Value)>,
     remove: Vec<HeaderName>,
-    /// The files of its values.
+    /// The files from which header values are read.
     files: Vec<Arc<FileValue<HeaderValue>>>,
 }
 
 #[derive(Debug)]
 enum Value {
     Text(HeaderValue),
-    /// A place in [`Changes::files`].
+    /// An index into [`Changes::files`].
     File(usize),
 }
 
@@ -56,7 +56,7 @@ impl Changes {
         }
     }
 
-    /// The fields that it changes.
+    /// Returns the names of all headers that this filter sets, adds or removes.
     pub(crate) fn names(&self) -> impl Iterator<Item = &HeaderName> {
         self.set
             .iter()
@@ -65,7 +65,8 @@ impl Changes {
             .chain(&self.remove)
     }
 
-    /// Refuses a request while a value has never been read.
+    /// Returns an error, which rejects the request, if a header value file has never been read
+    /// successfully.
     #[inline]
     pub(crate) fn check_files(&self) -> Result<(), AgentError> {
         match self.files.iter().all(|file| file.is_read()) {
@@ -74,7 +75,8 @@ impl Changes {
         }
     }
 
-    /// Changes a request's header. A client cannot keep a replaced field by spelling it with `_`.
+    /// Applies the changes to the request headers. Also removes look-alikes of replaced headers, so
+    /// that a client cannot smuggle one in by writing `_` for `-`.
     pub(crate) fn on_attempt(&self, headers: &mut HeaderMap) {
         let replaced = self.set.iter().map(|(name, _)| name).chain(&self.remove);
         strip_aliases(headers, replaced);

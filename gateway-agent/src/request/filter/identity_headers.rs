@@ -1,5 +1,8 @@
-//! Removes the fields in which `access` tells backends who calls. It runs on every route of the service, also on
-//! open ones and on those that split or mirror to it, so that no client can write them.
+//! Strips client-supplied copies of the identity headers, which `access` uses to tell backends who
+//! the client is.
+//!
+//! The filter runs on every route of the service, including unauthenticated routes and routes that
+//! split or mirror to it, so that no client can forge these headers.
 
 use std::{collections::BTreeSet, rc::Rc};
 
@@ -10,7 +13,7 @@ use http::{HeaderMap, HeaderName, header};
 
 use crate::request::{field_lists::remove_connection_options, header_aliases::strip_aliases};
 
-/// The fields that `access` sets at any of these services.
+/// Returns the names of the identity headers that `access` sets for any of `services`.
 pub(crate) fn of_services<'n, 'f>(
     services: impl Iterator<Item = &'n ServiceName>,
     fleet: &'f Fleet,
@@ -19,7 +22,8 @@ pub(crate) fn of_services<'n, 'f>(
     names.map(String::as_str).collect()
 }
 
-/// Clients send their credentials in these; `access` replaces them once it has read them.
+/// Returns whether clients send their credentials in the header `name`. Such a header is not
+/// stripped up front: `access` replaces it after reading it.
 pub(crate) fn is_sent_by_clients(name: &str) -> bool {
     matches!(name, "authorization" | "cookie")
 }
@@ -36,7 +40,8 @@ impl IdentityHeaders {
         (!all.is_empty()).then(|| Rc::new(Self(names.collect())))
     }
 
-    /// The fields of the checks that the request has `passed` stay.
+    /// Removes the identity headers from a request, except those set by the `access` checks that it
+    /// has already `passed`.
     pub(super) fn remove_from(&self, headers: &mut HeaderMap, passed: Option<&Access>) {
         let is_verified = |name: &HeaderName| {
             passed.is_some_and(|access| access.identity_headers().any(|own| own == name.as_str()))
@@ -46,7 +51,8 @@ impl IdentityHeaders {
         for name in self.0.iter().filter(|name| !is_verified(name)) {
             headers.remove(name);
         }
-        // Only announced trailers reach HTTP/1.1 backends, some of which merge them into the header.
+        // Some HTTP/1.1 backends merge trailers into the headers. Removing `Trailer` prevents that,
+        // because only announced trailers are forwarded to them.
         headers.remove(header::TRAILER);
     }
 }

@@ -1,4 +1,5 @@
-//! `mirror`: other services get a copy of a share of the requests. Nobody waits for it, and its answer is dropped.
+//! The `mirror` filter, which sends a copy of a share of the requests to other services. The client
+//! does not wait for a copy, and the copy's response is discarded.
 
 use std::{rc::Rc, time::Duration};
 
@@ -18,13 +19,15 @@ use crate::{
     telemetry::request_record::RequestRecord,
 };
 
-/// A request with a larger body, or with one of unknown length, is not copied.
+/// The largest request body that is mirrored, in bytes. Requests with a body of unknown length are
+/// not mirrored either.
 const MAX_BODY_BYTES: u64 = 64 << 10;
 
-/// Most copies of one route and core in flight to one service, so that a hung one holds few connections.
+/// The maximum number of mirrored requests in flight to one service, per route and core. This
+/// limits the connections that a hung service can hold.
 const MOST_IN_FLIGHT: usize = 128;
 
-/// A copy is given up after this time, as its answer may be a stream.
+/// The timeout for a mirrored request, needed because its response may be an endless stream.
 const LONGEST: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
@@ -32,7 +35,8 @@ pub(crate) struct Mirror(Box<[Target]>);
 
 #[derive(Debug)]
 struct Target {
-    /// Has one further reference for each copy in flight.
+    /// The mirror's destination. Each mirrored request in flight holds a clone, so the reference
+    /// count also counts those requests.
     destination: Rc<Destination>,
     share: f64,
     places: Places,

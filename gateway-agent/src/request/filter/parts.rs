@@ -1,4 +1,5 @@
-//! Builds the filters of routes. What several routes have in common is built once.
+//! Builds the filters of each route. Parts that several routes have in common are built once and
+//! shared.
 
 use std::{collections::HashMap, rc::Rc, sync::Arc};
 
@@ -26,12 +27,13 @@ use crate::{
     config::external::External,
 };
 
-/// The shared parts of one configuration's filters.
+/// A builder that holds the parts shared between the filters of one configuration.
 pub(crate) struct Parts<'a> {
     external: &'a External,
     fleet: &'a Fleet,
     pools: AuthPools,
-    /// By address, as routes that inherit changes share them. The `Arc` keeps the address taken.
+    /// The header filters built so far, keyed by the address of their settings, which inheriting
+    /// routes share. Holding the `Arc` prevents that address from being reused.
     changes: HashMap<*const HeaderChanges, (Arc<HeaderChanges>, Rc<Changes>)>,
     identity_headers: HashMap<Vec<ServiceName>, Option<Rc<IdentityHeaders>>>,
 }
@@ -51,7 +53,7 @@ impl<'a> Parts<'a> {
         }
     }
 
-    /// The filters of a route.
+    /// Builds the filters of a route, or returns `None` if it has none.
     pub(crate) fn of_route(
         &mut self,
         entry: RouteEntry<'_>,
@@ -105,14 +107,15 @@ impl<'a> Parts<'a> {
         )
     }
 
-    /// The filters for a route's requests once a split or mirror has sent them to `target`.
+    /// Builds the filters that apply to a route's requests after a split or mirror has sent them to
+    /// `target`.
     pub(crate) fn of_target(&mut self, entry: RouteEntry<'_>, target: &Service) -> Option<Filters> {
         let mut filters = entry.route.filters.clone();
         filters.change_headers(&target.own_headers);
         all([], self.for_any_service(entry, &filters))
     }
 
-    /// Those that act after a service is chosen.
+    /// Builds the filters that run after the service has been chosen.
     fn for_any_service(
         &mut self,
         entry: RouteEntry<'_>,

@@ -1,4 +1,5 @@
-//! `redirect` and `https_redirect`.
+//! The `redirect` and `https_redirect` filters, which respond with an HTTP redirect instead of
+//! forwarding the request.
 
 use fleet_config::{Location, PathMatcher, Scheme, model::Route};
 use http::{HeaderValue, StatusCode, header};

@@ -1,4 +1,5 @@
-//! `request_id`: one id for the backend, the client and the access log.
+//! The `request_id` filter, which gives each request an ID that the backend, the client and the
+//! access log all see.
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 
@@ -7,7 +8,7 @@ use crate::request::{context::Context, field_lists::remove_connection_options};
 
 pub(crate) const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 
-/// Longest id of a trusted proxy that is kept.
+/// The maximum length, in bytes, of a request ID that is accepted from a trusted proxy.
 const MAX_BYTES: usize = 128;
 
 pub(super) fn on_request(context: &Context, headers: &mut HeaderMap, notes: &mut Notes) {
@@ -24,7 +25,8 @@ pub(super) fn on_request(context: &Context, headers: &mut HeaderMap, notes: &mut
     notes.more().request_id = Some(id);
 }
 
-/// A version 4 UUID, which is no secret.
+/// Returns a random version 4 UUID. It is not cryptographically secure, so it must not be used as a
+/// secret.
 pub(super) fn random_id(context: &Context) -> uuid::fmt::Hyphenated {
     let dice = &context.core.dice;
     let bits = u128::from(dice.roll()) << 64 | u128::from(dice.roll());

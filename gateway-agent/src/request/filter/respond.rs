@@ -1,4 +1,4 @@
-//! `respond`: a route's fixed answer.
+//! The `respond` filter, which returns a fixed response instead of forwarding the request.
 
 use bytes::Bytes;
 use http::{HeaderValue, Response, StatusCode, header};
@@ -11,7 +11,7 @@ use crate::request::{
 #[derive(Debug)]
 pub(super) struct Respond {
     status: StatusCode,
-    /// With its type; `None`: empty.
+    /// The response body and its content type, or `None` for an empty body.
     body: Option<(Bytes, HeaderValue)>,
 }
 
@@ -36,7 +36,7 @@ impl Respond {
     }
 }
 
-/// An empty answer of a filter, marked with its reason.
+/// Builds an empty response for a filter, with `reason` in the `x-rampmeter` header.
 pub(super) fn own_answer(status: StatusCode, reason: HeaderValue) -> BoxedResponse {
     let mut response = Box::new(Response::new(Body::Empty));
     *response.status_mut() = status;

@@ -1,4 +1,5 @@
-//! `strip_prefix`, `prefix_rewrite` and `path_rewrite`: the path that backends get.
+//! Rewrites the path that backends receive, as configured by `strip_prefix`, `prefix_rewrite` or
+//! `path_rewrite`.
 
 use std::rc::Rc;
 
@@ -14,18 +15,18 @@ use crate::{
     request::{agent_error::AgentError, field_lists::FORWARDED_PREFIX, validate::Invalid},
 };
 
-/// A route's rewriting of paths.
+/// A route's path rewriting rule.
 #[derive(Debug)]
 pub(crate) struct Rewrite {
     from: PathMatch,
     matcher: PathMatcher,
     to: String,
-    /// `to` replaces the whole path, and not the part that the route matches.
+    /// Whether `to` replaces the whole path, rather than only the prefix that the route matches.
     is_whole: bool,
 }
 
 impl Rewrite {
-    /// `None`: the route leaves paths as they are.
+    /// Builds the route's rewriting rule, or returns `None` if the route does not rewrite paths.
     pub(crate) fn new(route: &Route) -> Option<Rc<Self>> {
         let path_rewrite = route.path_rewrite.as_deref();
         Some(Rc::new(Self {
@@ -38,12 +39,13 @@ impl Rewrite {
 
     pub(super) fn on_attempt(&self, request: &mut Request<Upload>) -> Result<(), AgentError> {
         let mut target = match request.uri().path() {
-            // It stands for the server as a whole.
+            // The target `*` refers to the server as a whole, so there is no path to rewrite.
             "*" => return Ok(()),
             path if self.is_whole => self.matcher.replace(path, &self.to),
             path => self.matcher.replace_prefix(path, &self.to),
         };
-        // `/files(.*)` → `/public/$1` would make `/public/../secret` of `/files../secret`.
+        // Prevent path traversal: the rule `/files(.*)` → `/public/$1` would turn `/files../secret`
+        // into `/public/../secret`.
         if self.is_whole && paths::has_dot_segment(&target) {
             return Err(AgentError::Invalid(Invalid::Ambiguous(
                 "the rewritten path has a dot segment",
@@ -61,7 +63,8 @@ impl Rewrite {
         *request.uri_mut() = Uri::from_parts(uri).map_err(|_| AgentError::Internal)?;
         if let Some(prefix) = self.stripped() {
             let headers = request.headers_mut();
-            // A trusted proxy's prefix; others were removed.
+            // Append to any existing prefix. It can only come from a trusted proxy, because other
+            // clients' values were removed.
             let before = headers
                 .get(FORWARDED_PREFIX)
                 .and_then(|before| before.to_str().ok());
@@ -71,11 +74,11 @@ impl Rewrite {
         Ok(())
     }
 
-    /// The client's path for the backend's `path`; `None`: unchanged, or not reachable through
-    /// this route.
+    /// Maps a backend's `path` back to the path that a client would use. Returns `None` if the path
+    /// needs no change or is not reachable through this route.
     pub(crate) fn undo(&self, path: &str) -> Option<String> {
         let from = self.from.as_str();
-        // Backends that know `X-Forwarded-Prefix` have added the prefix.
+        // A backend that supports `X-Forwarded-Prefix` has already added the prefix.
         let known = from != "/" && paths::has_prefix(path, from);
         if known || self.is_whole {
             return None;
@@ -86,7 +89,7 @@ impl Rewrite {
         paths::has_prefix(path, &self.to).then(|| paths::replace_prefix(path, &self.to, from))
     }
 
-    /// The prefix that is removed, if nothing replaces it.
+    /// Returns the prefix that the route strips, if it is not replaced by another.
     fn stripped(&self) -> Option<&str> {
         match &self.from {
             PathMatch::Prefix(from) if !self.is_whole && self.to == "/" && from != "/" => {

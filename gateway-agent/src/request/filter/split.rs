@@ -1,7 +1,9 @@
-//! `split`: sends a share of a route's users to other services, and counts how both versions do.
+//! The `split` filter, which sends a share of a route's users to other services and counts the
+//! outcomes of each version.
 //!
-//! A user's place depends only on their key and the service's name, so it is the same at every agent, and a larger
-//! share keeps the users of a smaller one. A request that the target does not admit goes to the route's own service.
+//! A user's hash position depends only on the user's key and the service's name. All agents
+//! therefore choose alike, and raising a share keeps the users it already had. A request that the
+//! target does not admit goes to the route's own service.
 
 use std::{cell::Cell, pin::pin, rc::Rc, sync::Arc};
 
@@ -30,19 +32,20 @@ use crate::{
 
 type Answered = Result<BoxedResponse, Rejection>;
 
-/// Extension of an answer that the route's own service gave in place of the chosen target.
+/// A response extension that marks a response served by the route's own service because the chosen
+/// split target did not admit the request.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct FellBack;
 
-/// One route's split, at one core.
+/// One core's state for the traffic split of one route.
 #[derive(Debug)]
 pub(crate) struct Split {
     targets: Rc<[Target]>,
-    /// The field that tells users apart; without it, the service's affinity does.
+    /// The header that identifies a user. If it is absent, the service's affinity key is used.
     key: Option<HeaderName>,
-    /// Makes it independent of shedding.
+    /// The hash salt, which makes the choice of version independent of load shedding.
     salt: ShedKey,
-    /// For requests of no known user.
+    /// A source of hash positions for requests that identify no user.
     places: Places,
     usual: Cell<UsualLatency>,
 }
@@ -50,12 +53,14 @@ pub(crate) struct Split {
 #[derive(Debug)]
 struct Target {
     destination: Rc<Destination>,
-    /// It has the places from those of the target before it up to this.
+    /// The upper end of this target's range of hash positions. The range starts at the previous
+    /// target's `end`.
     end: f64,
     state: Arc<SplitState>,
 }
 
-/// Counts a request: for its target, or without one for the route's own version beside each target.
+/// Records one request's outcome for its split target. A request to the route's own service is
+/// recorded as the baseline of every target.
 struct Counter {
     all: Rc<[Target]>,
     target: Option<(usize, UserGroup)>,
@@ -133,7 +138,8 @@ impl Split {
         (!target.state.is_rolled_back()).then_some(&target.destination)
     }
 
-    /// Waits for an answer, and counts it. `target`: its place in `targets`, and who asks it.
+    /// Awaits a response and counts its outcome. `target` holds the index in `targets` and the
+    /// user's group, and is `None` for the route's own service.
     async fn watch(
         &self,
         context: &Context,
@@ -151,7 +157,7 @@ impl Split {
         counter.count(Count::Request);
         let mut answered = match in_time {
             Ok(answered) => answered,
-            // Counted now, as a request that hangs may never end.
+            // Count the request as slow right away, because a hung request may never finish.
             Err(_) => {
                 counter.count(Count::Slow);
                 answer.await
@@ -173,7 +179,8 @@ impl Split {
     }
 }
 
-/// Gets the answer to a request of a route with a split, from the version that was chosen if that admits it.
+/// Forwards a request on a route with a split. The request goes to the chosen target if that admits
+/// it, and otherwise to the route's own service.
 pub(crate) async fn run(
     context: &Context,
     asked: Box<ClientRequest>,
@@ -189,7 +196,7 @@ pub(crate) async fn run(
     let deadline = Deadline::of_request(&asked);
     let own_trip = Trip::new(&own, &asked, deadline.as_deref());
     let (gate, grpc) = (&context.core.gate, own_trip.grpc);
-    // The route's quota is for all its users.
+    // The route's quota applies to all of its users, whichever version serves them.
     gate.pay_quota(own.service(), &own_trip.info, clock::instant())?;
     let chosen = |target: &Target| Rc::ptr_eq(&target.destination, &context.destination);
     if let Some(at) = split.targets.iter().position(chosen) {
@@ -203,7 +210,8 @@ pub(crate) async fn run(
                 return split.watch(context, Some((at, user)), grpc, answer).await;
             }
             Err(denied) if is_by_breaker(&denied) => target.state.count_refusal(gate.core(), user),
-            // That says nothing of the version that runs now: after a resume its breaker still ramps up.
+            // Other rejections do not count against the target's current version. After a split is
+            // resumed, for example, its breaker is still ramping up.
             Err(_) => {}
         }
         record.routed(&own.service().name, &own.destination.route);
@@ -227,7 +235,8 @@ fn is_by_breaker(denied: &Denied) -> bool {
     matches!(denied, Denied::Refused(refusal) if matches!(refusal.reason, Open | HalfOpen | Local))
 }
 
-/// By its header. A caller's own fault or quota is no failure of either version.
+/// Returns whether the request failed, judging by the response headers. Client errors and exceeded
+/// quotas do not count against either version.
 fn has_failed(answered: &Answered, grpc: bool) -> bool {
     let response = match answered {
         Ok(response) => response,

@@ -1,4 +1,4 @@
-//! A Service's EndpointSlices, and the endpoints that follow from them.
+//! Tracks the EndpointSlices of a Kubernetes Service and derives the list of endpoints from them.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -9,7 +9,8 @@ use fleet_client::fleet::discovery::Finding;
 use fleet_config::KubernetesService;
 use serde::{Deserialize, de::IgnoredAny};
 
-/// Most slices of one Service; each has 100 pods by default.
+/// The maximum number of EndpointSlices tracked for one Service. By default, each slice holds up to
+/// 100 pods.
 const MAX_SLICES: usize = 10_000;
 
 #[derive(Debug, Default)]
@@ -18,7 +19,7 @@ pub(super) struct Slices {
     version: String,
 }
 
-/// One line of a watch.
+/// One event from a Kubernetes watch, sent as a line of JSON.
 #[derive(Debug, Deserialize)]
 #[serde(tag = "type", content = "object", rename_all = "UPPERCASE")]
 pub(super) enum Event {
@@ -35,7 +36,7 @@ struct List {
     items: Option<Vec<Slice>>,
 }
 
-/// Lists are `null` while they are empty.
+/// An EndpointSlice. The lists are optional because Kubernetes sends `null` for an empty one.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Slice {
@@ -55,12 +56,13 @@ struct Metadata {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 struct Pod {
-    /// All are the same pod's.
+    /// The pod's IP addresses. They all lead to the same pod, so only the first is used.
     addresses: Vec<String>,
     conditions: Conditions,
 }
 
-/// What is left out is as for a ready pod.
+/// A pod's readiness conditions. A missing condition has the value that it would have for a ready
+/// pod.
 #[derive(Debug, Default, Deserialize)]
 struct Conditions {
     ready: Option<bool>,
@@ -86,7 +88,7 @@ impl Slices {
         Ok(slices)
     }
 
-    /// The version to watch from.
+    /// Returns the resource version from which to resume watching.
     pub(super) fn version(&self) -> &str {
         &self.version
     }
@@ -113,9 +115,10 @@ impl Slices {
         }
     }
 
-    /// The ready pods, or if there are none, those that still serve while they terminate.
+    /// Returns the addresses of the ready pods or, if none is ready, of the terminating pods that
+    /// are still serving.
     pub(super) fn finding(&self, service: &KubernetesService) -> Finding {
-        // A Service with both families has each pod twice.
+        // A dual-stack Service lists each pod twice, so use only one address family.
         let of_family = |family: &str| {
             let slices = self.by_name.values();
             Vec::from_iter(slices.filter(|slice| slice.address_type.as_deref() == Some(family)))
@@ -127,7 +130,7 @@ impl Slices {
             .min_by_key(|all| all.iter().all(|slice| slice.pods().next().is_none()))
         else {
             return Finding::Unusable(
-                "it has no EndpointSlice: check its name and namespace".to_owned(),
+                "the Service has no EndpointSlice: check its name and namespace".to_owned(),
             );
         };
         slices.retain(|slice| slice.pods().next().is_some());
@@ -139,7 +142,7 @@ impl Slices {
             );
             let ports = Vec::from_iter(ports).join(", ");
             return Finding::Unusable(format!(
-                "kubernetes.port must name one of its pods' ports: {ports}"
+                "kubernetes.port must be one of the ports of the Service's pods: {ports}"
             ));
         }
         let addresses = |is_used: fn(&Conditions) -> bool| {
@@ -175,7 +178,8 @@ impl Slice {
         tcp.filter_map(|port| Some((port.name.as_deref().unwrap_or_default(), port.port?)))
     }
 
-    /// The port of this name or number, or without one the only port. Each slice has its own numbers.
+    /// Returns the TCP port with the `wanted` name or number or, if none is specified, the slice's
+    /// only TCP port. Port numbers can differ between slices.
     fn port(&self, wanted: Option<&str>) -> Option<u16> {
         let is_wanted = |(name, number): &(&str, u16)| {
             wanted.is_none_or(|wanted| wanted == *name || wanted.parse() == Ok(*number))

@@ -1,5 +1,6 @@
-//! `access.forward_auth`: asks another service about each request, as Traefik's ForwardAuth and nginx's
-//! `auth_request` do. 2xx admits the request, 3xx and 4xx are the client's answer, and anything else is a failure.
+//! Implements `access.forward_auth`, which asks an auth service about each request, like Traefik's
+//! ForwardAuth and nginx's `auth_request`. A 2xx response admits the request. A 3xx or 4xx response
+//! is returned to the client, and any other counts as a failure of the auth service.
 
 use std::{cell::Cell, rc::Rc, time::Duration};
 
@@ -22,15 +23,17 @@ use crate::{
     },
 };
 
-/// Least time between two warnings of one route and core.
+/// The minimum interval between failure warnings, per route and core.
 const WARN_EVERY: Duration = Duration::from_secs(10);
 
-/// Marks our question, so that it ends if its URL leads back to a route with `forward_auth`.
+/// The header that marks a request to the auth service. It breaks the loop if the auth URL leads
+/// back to a route with `forward_auth`.
 const QUESTION: HeaderName = HeaderName::from_static("x-rampmeter-forward-auth");
 
 const REASON: HeaderValue = HeaderValue::from_static("reason=forward_auth");
 
-/// Fields about the request's body or its resource, which mean nothing for the question.
+/// The headers that are not sent to the auth service, because they apply only to the original
+/// request's connection, body or resource.
 static LEFT_OUT: [HeaderName; 10] = [
     header::CONNECTION,
     header::CONTENT_LENGTH,
@@ -47,10 +50,11 @@ static LEFT_OUT: [HeaderName; 10] = [
 #[derive(Debug)]
 pub(super) struct ForwardAuth {
     settings: fleet_config::ForwardAuth,
-    /// The service, and the path and query to ask for; `None`: its URL is not valid.
+    /// The auth service's connection pool, and the path and query to request. `None` if its URL is
+    /// invalid.
     service: Option<(Rc<AuthPool>, Uri)>,
     copied: Vec<HeaderName>,
-    /// The last question that it got has failed.
+    /// Whether the latest request to the auth service failed.
     fails: Cell<bool>,
     warned: Cell<Option<Instant>>,
 }
@@ -110,7 +114,7 @@ impl ForwardAuth {
                 asked.parts.headers.append(name, value.clone());
             }
         }
-        // A session that was renewed.
+        // The auth service may have renewed the session, so forward its cookies to the client.
         keep_cookies(&reply, notes);
         Ok(())
     }
@@ -121,21 +125,22 @@ impl ForwardAuth {
             Some((pool, target)) => {
                 timeout(self.settings.timeout, pool.ask(target, question)).await
             }
-            None => Ok(failed("its url is not valid")),
+            None => Ok(failed("the auth service's URL is not valid")),
         };
         let reply = match reply {
             Ok(Err(AskError::Limit)) => return Err(AskError::Limit),
             Ok(Ok(reply)) if !(200..500).contains(&reply.status.as_u16()) => {
-                failed(&format!("it answers {}", reply.status))
+                failed(&format!("the auth service responded with {}", reply.status))
             }
             Ok(reply) => reply,
-            Err(_) => failed("it does not answer in time"),
+            Err(_) => failed("the auth service did not respond in time"),
         };
         self.fails.set(reply.is_err());
         reply
     }
 
-    /// The client's answer. `url`: the one that it asked for.
+    /// Builds the response for a client that the auth service has rejected. `url` is the URL that
+    /// the client requested.
     fn refuse(
         &self,
         mut reply: Reply,
@@ -171,7 +176,8 @@ impl ForwardAuth {
     }
 
     fn fail(&self, context: &Context, why: &AskError) -> Result<(), Stop> {
-        // Callers can use up the connections to a service that works, and must not get past it that way.
+        // Fail open only if the auth service itself is failing. Clients can exhaust the connections
+        // to a healthy one, and must not be able to bypass it that way.
         let fail_open = self.settings.fail_open && self.fails.get();
         if self
             .warned
@@ -183,7 +189,7 @@ impl ForwardAuth {
                 &context.service().name,
                 self.service.as_ref().map(|(pool, _)| pool.host()),
             );
-            tracing::warn!(%service, host, fail_open, "forward_auth fails: {why}");
+            tracing::warn!(%service, host, fail_open, "forward_auth request failed: {why}");
         }
         match fail_open {
             true => Ok(()),
@@ -192,9 +198,11 @@ impl ForwardAuth {
     }
 }
 
-/// A login on the same host gets only path and query, as oauth2-proxy ignores URLs that it was not told to trust.
+/// Returns the address to come back to after logging in. If the login page is on the same host,
+/// this is only the path and query, because oauth2-proxy ignores absolute URLs that are not on its
+/// allowlist.
 fn way_back<'u>(login: &str, url: &'u str) -> &'u str {
-    // Browsers read `//x` and `/\x` as another host.
+    // Browsers treat `//x` and `/\x` as URLs of another host, so these do not count as paths.
     let is_path = |text: &str| {
         text.strip_prefix('/')
             .is_some_and(|rest| !rest.starts_with(['/', '\\']))
@@ -205,14 +213,15 @@ fn way_back<'u>(login: &str, url: &'u str) -> &'u str {
         .unwrap_or(url)
 }
 
-/// Passes the service's cookies on to the client.
+/// Saves the auth service's cookies, to be added to the client's response.
 fn keep_cookies(reply: &Reply, notes: &mut Notes) {
     for cookie in reply.headers.get_all(header::SET_COOKIE) {
         notes.more().cookies.push(cookie.clone());
     }
 }
 
-/// The fields of the question, and the URL that the client asked for, with the path as it was routed.
+/// Returns the headers for the request to the auth service, and the URL that the client requested,
+/// with its path normalised as for routing.
 fn question(context: &Context, asked: &ClientRequest) -> Option<(HeaderMap, String)> {
     let (client, parts) = (&context.client, &asked.parts);
     let target = match parts.uri.query() {
@@ -234,7 +243,8 @@ fn question(context: &Context, asked: &ClientRequest) -> Option<(HeaderMap, Stri
         fields.remove(name);
     }
     fields.insert(FORWARDED_HOST, host);
-    // Login services believe the first address of a list, which the client may have written.
+    // Send only the verified client address. Auth services trust the first address in a list, which
+    // the client may have forged.
     let address = client
         .forwards_for(&parts.headers)
         .unwrap_or(client.address.as_bytes());

@@ -1,4 +1,5 @@
-//! `access.jwt`: checks a bearer token, and passes its claims on as fields.
+//! Implements `access.jwt`, which verifies a bearer token and forwards selected claims to the
+//! backend as headers.
 
 use std::{rc::Rc, sync::Arc, time::Duration};
 
@@ -10,7 +11,7 @@ use serde_json::Value;
 use super::seen::{self, Verified};
 use crate::{config::external::External, request::agent_error::AgentError};
 
-/// The issuer's clock may be off by so much.
+/// The allowed clock skew between the agent and the token issuer.
 const LEEWAY: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
@@ -18,7 +19,7 @@ pub(super) struct Jwt {
     settings: Rc<fleet_config::Jwt>,
     expected: Expected,
     keys: Option<Arc<Keys>>,
-    /// Each claim with its field.
+    /// The claims to forward, each with the name of the header that carries it.
     claims: Vec<(String, HeaderName)>,
 }
 
@@ -41,7 +42,8 @@ impl Jwt {
         }
     }
 
-    /// Whether the request has a token that has passed before. If so, it gets the token's claims.
+    /// Returns whether the request carries a token that was verified earlier and is still valid. If
+    /// so, adds the token's claims to the headers.
     pub(super) fn recognises(&self, headers: &mut HeaderMap) -> bool {
         let known = self.keys.as_ref().zip(authorization(headers));
         let known =
@@ -56,12 +58,14 @@ impl Jwt {
         let token = bearer(headers).ok_or(AgentError::Unauthenticated(
             "the request has not exactly one bearer token",
         ))?;
-        // Read first: keys that change meanwhile then only cost another check.
+        // Read the version before verifying. If the keys change in between, the only cost is
+        // verifying the token again later.
         let keys_version = keys.version();
         let verify = || keys.check(token, &self.expected);
         let mut verdict = verify();
         if verdict == Err(TokenFault::UnknownKey) {
-            // Issuers use a new key at once.
+            // Issuers sign with a new key immediately, so fetch the keys again before rejecting the
+            // token.
             keys.refresh().await;
             verdict = verify();
         }
@@ -94,7 +98,8 @@ impl Jwt {
     }
 }
 
-/// The only `Authorization`: a backend might read another one than we have checked.
+/// Returns the `Authorization` header if there is exactly one. With several, a backend might read a
+/// different one than the agent verified.
 fn authorization(headers: &HeaderMap) -> Option<&HeaderValue> {
     let mut values = headers.get_all(header::AUTHORIZATION).iter();
     values.next().filter(|_| values.next().is_none())
@@ -117,7 +122,8 @@ fn why(fault: &TokenFault) -> &'static str {
     }
 }
 
-/// The claim of this name, or else the one that its dots lead to: `org.id`.
+/// Returns the claim called `name`. If there is none, treats a dotted name such as `org.id` as a
+/// path into nested objects.
 fn find<'v>(claims: &'v Value, name: &str) -> Option<&'v Value> {
     let nested = || {
         name.split('.')
@@ -126,7 +132,8 @@ fn find<'v>(claims: &'v Value, name: &str) -> Option<&'v Value> {
     claims.get(name).or_else(nested)
 }
 
-/// Text as it is, a list joined by commas, anything else as JSON. `None` for what no field can hold unchanged.
+/// Converts a claim to a header value: a string as it is, an array joined by commas, and anything
+/// else as JSON. Returns `None` if a header cannot carry the value unchanged.
 fn as_field(claim: &Value) -> Option<HeaderValue> {
     let text = |value: &Value| {
         value
@@ -140,11 +147,12 @@ fn as_field(claim: &Value) -> Option<HeaderValue> {
         }
         other => text(other),
     };
-    // Backends would read `admin ` as `admin`.
+    // Drop values with surrounding whitespace, because backends would read `admin ` as `admin`.
     (text.trim_ascii() == text).then(|| HeaderValue::try_from(text).ok())?
 }
 
-/// Percent-encodes what would make an item of a list pass for others: commas, and space at its ends.
+/// Percent-encodes commas, percent signs and surrounding whitespace in a list item, so that it
+/// cannot be mistaken for different items.
 fn as_item(text: &str) -> String {
     let inner = text.len() - text.trim_ascii_start().len()..text.trim_ascii_end().len();
     let mut item = String::with_capacity(text.len());

@@ -1,13 +1,15 @@
-//! The tokens that one core has verified, so that it checks a signature once and not for each request.
+//! A per-core cache of verified JWTs, so that a token's signature is checked once rather than on
+//! every request.
 
 use std::{cell::RefCell, collections::HashMap, rc::Rc, time::UNIX_EPOCH};
 
 use http::HeaderValue;
 
-/// Memory of a core's tokens: about 7,000 usual ones. When it is full, all are verified anew.
+/// The memory limit of one core's token cache, in bytes, which fits about 7,000 typical tokens. A
+/// full cache is emptied, and tokens are then verified again.
 const MOST_BYTES: usize = 8 << 20;
 
-/// What an entry takes besides its texts.
+/// The estimated overhead of a cache entry in bytes, in addition to the token and its claim values.
 const ENTRY_BYTES: usize = 256;
 
 thread_local! {
@@ -16,23 +18,24 @@ thread_local! {
 
 #[derive(Default)]
 struct Seen {
-    /// By the value of `Authorization`.
+    /// The verified tokens, keyed by the value of the `Authorization` header.
     tokens: HashMap<Box<[u8]>, Rc<Verified>>,
     bytes: usize,
 }
 
-/// A token that has passed.
+/// A token that has passed verification.
 pub(super) struct Verified {
-    /// What it was checked by.
+    /// The JWT settings that the token was verified against.
     pub(super) settings: Rc<fleet_config::Jwt>,
     pub(super) keys_version: u64,
-    /// In Unix time.
+    /// The token's expiry, in seconds since the Unix epoch.
     pub(super) expires: u64,
-    /// One for each claim that backends get.
+    /// The header value of each claim that is forwarded to backends.
     pub(super) values: Vec<Option<HeaderValue>>,
 }
 
-/// A token that these settings and keys have passed, and that has not expired.
+/// Returns the cached token if it was verified with the same settings and keys, and has not
+/// expired.
 pub(super) fn find(
     authorization: &HeaderValue,
     settings: &Rc<fleet_config::Jwt>,

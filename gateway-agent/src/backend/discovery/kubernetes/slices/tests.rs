@@ -20,7 +20,7 @@ fn list(items: &[Value]) -> Slices {
     Slices::from_list(list.to_string().as_bytes()).unwrap()
 }
 
-/// The addresses, or why there is no list.
+/// Returns the discovered addresses as text, or the reason why there is no endpoint list.
 fn found(slices: &Slices, port: &str) -> String {
     let file = format!(
         "{{pops: {{p: {{region_order: [r]}}}}, services: {{s: {{routes: [{{path: /}}], backends: {{r: \
