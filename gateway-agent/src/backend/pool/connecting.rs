@@ -372,7 +372,7 @@ impl Pool {
 }
 
 /// Creates an HTTP/1 connection builder whose buffers fit any response headers within the limits.
-/// The exact limits ([`Means::header_limits`]) are checked separately.
+/// The exact limits (`Connections::header_limits`) are checked separately.
 pub(crate) fn http1_builder(limits: &UpstreamLimits) -> http1::Builder {
     let mut builder = http1::Builder::new();
     let header = response_buffer_bytes(limits);
