@@ -34,7 +34,7 @@ export async function measureCost(browser) {
   }
   for (const [page, cost] of Object.entries(found)) {
     for (const what in LIMITS) {
-      if (cost[what] > LIMITS[what]) throw new Error(`${page}: ${what} takes ${cost[what]} ms, at most ${LIMITS[what]} are allowed`);
+      if (cost[what] > LIMITS[what]) throw new Error(`${page}: ${what} took ${cost[what]} ms, but the limit is ${LIMITS[what]} ms`);
     }
   }
   return found;

@@ -79,8 +79,8 @@ function answer(method, { name } = {}) {
     case 'ListOutages': return { outages: [] };
     case 'ListEvents': return { nextPageToken: '', events: [
       turn('4', 20, 'CLOSED', 'OPEN', 'opened for the fleet: 214 of 240 requests failed'),
-      turn('3', 300, 'HALF_OPEN', 'CLOSED', 'closed and ramps up for the fleet'),
-      turn('2', 330, 'OPEN', 'HALF_OPEN', 'is HALF_OPEN and waits for trial requests for the fleet'),
+      turn('3', 300, 'HALF_OPEN', 'CLOSED', 'closed and is ramping up traffic for the fleet'),
+      turn('2', 330, 'OPEN', 'HALF_OPEN', 'became HALF_OPEN (trial requests only) for the fleet'),
       turn('1', 420, 'CLOSED', 'OPEN', 'opened for the fleet: 80 of 92 requests failed'),
     ] };
     case 'ExplainBackend': return {

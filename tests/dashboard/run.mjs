@@ -85,9 +85,9 @@ try {
     const { services } = await fleet.call('FleetService/ListServices');
     return services.length > 0 && services.every(({ traffic }) => traffic.succeededPerSecond > 5);
   });
-  await test('it shows a fleet that is well', async () => {
+  await test('it shows a healthy fleet', async () => {
     await page.goto(fleet.url);
-    await page.waitForSelector('h1:has-text("take traffic")', { timeout: 60_000 });
+    await page.waitForSelector('h1:has-text("backends healthy")', { timeout: 60_000 });
     await page.waitForSelector('.ribbon');
     await picture('well', '#/');
   });
@@ -101,7 +101,7 @@ try {
     assert(took < 1000, `${took} ms`);
     return `${took} ms after the decision`;
   });
-  await test('it says why', async () => {
+  await test('it explains the cause', async () => {
     await picture('broken', '#/');
     await at('#/');
     await page.click(`.card:has-text("${BACKEND}") >> text=Explain`);
@@ -120,7 +120,7 @@ try {
     const started = await fleet.call('OperatorService/StartDrill', drill);
     assert(started.drill, JSON.stringify(started));
     await picture('drill', '#/');
-    const stop = page.locator('.card:has-text("ada rehearses") button:has-text("Stop")');
+    const stop = page.locator('.card:has-text("drill by ada") button:has-text("Stop")');
     await stop.click();
     await page.fill('[name=reason]', 'seen');
     await page.fill('[name=actor]', 'ana');
@@ -146,7 +146,7 @@ try {
     await picture('by-hand', '#/by-hand');
     await picture('agents', '#/agents');
   });
-  await test('it survives a restart of the control plane, and says how old its picture is', async () => {
+  await test('it survives a restart of the control plane, and shows how old its data is', async () => {
     await at('#/');
     await page.evaluate(() => { globalThis.isSamePage = true; });
     isRestarting = true;
@@ -159,7 +159,7 @@ try {
     isRestarting = false;
     // Agents hand the override back to a control plane that lost everything.
     await page.waitForSelector(`.card:has-text("${REASON}")`, { timeout: 60_000 });
-    assert(await page.evaluate(() => globalThis.isSamePage), 'it was loaded again');
+    assert(await page.evaluate(() => globalThis.isSamePage), 'the page was reloaded');
   });
   await test('the console has no error', async () => assert.deepEqual(errors, []));
 } catch (error) {
@@ -169,7 +169,7 @@ try {
   fleet.stop();
 }
 if (!process.argv.includes('--pictures')) {
-  await test('a large fleet costs little', async () => JSON.stringify(await measureCost(browser)));
+  await test('the page stays fast with a large fleet', async () => JSON.stringify(await measureCost(browser)));
 }
 await browser.close();
 console.log(`pictures are in ${PICTURES}`);

@@ -13,8 +13,8 @@ let listed = LISTED;
 
 function standing(agent, host) {
   if (agent.lost) return { rank: isLately(agent) ? 0 : 10, word: 'LOST', shape: 'OPEN', tone: 'bad' };
-  if (agent.configError) return { rank: 1, word: 'refused the config', shape: 'PART', tone: 'warn' };
-  if (host.fileError) return { rank: 1, word: 'refused its host file', shape: 'PART', tone: 'warn' };
+  if (agent.configError) return { rank: 1, word: 'rejected the configuration', shape: 'PART', tone: 'warn' };
+  if (host.fileError) return { rank: 1, word: 'rejected its host file', shape: 'PART', tone: 'warn' };
   if (!agent.inSync) return { rank: 2, word: 'out of sync', shape: 'PART', tone: 'warn' };
   if (agent.suspectFor?.length) return { rank: 3, word: 'suspect', shape: 'HALF_OPEN', tone: 'warn' };
   return { rank: 9, word: 'in sync', shape: 'CLOSED', tone: 'good' };
@@ -33,11 +33,11 @@ const describer = remember((agent) => remember((host) => {
       cells: [agent.name, agent.pop, h('span', { class: `badge ${is.tone}` }, shape(is.shape, is.tone), is.word),
         host.name ?? '–', [agent.address, host.peerAddress && !agent.address?.includes(host.peerAddress) && `, from ${host.peerAddress}`],
         agent.version, agent.configRevision ?? '–', agent.replica, clock(agent.connectTime), [
-          agent.lost && `silent for ${span(agent.lastHeard)}`,
+          agent.lost && `last seen ${span(agent.lastHeard)} ago`,
           agent.configError,
           host.fileError,
           host.notes?.join('; '),
-          agent.suspectFor?.length > 0 && ['evidence that no other agent confirms, for ',
+          agent.suspectFor?.length > 0 && ['sees unconfirmed failures of ',
             agent.suspectFor.map((name) => h('a', { href: toBackend(name) }, name, ' '))],
           links({ agent: agent.name, pop: agent.pop })]],
     },
@@ -53,10 +53,10 @@ export function agentsPage(redraw) {
   const ill = found.filter((agent) => described(agent).is.rank < 9).length;
   return [
     h('section', { key: 'headline', class: `headline ${ill || refused.length ? 'warn' : 'good'}` },
-      h('h1', {}, ill ? `${ill} of ${count(found.length, 'agent')} need a look` : `${count(found.filter((agent) => !agent.lost).length, 'agent')}, all in sync`)),
+      h('h1', {}, ill ? `${ill} of ${count(found.length, 'agent')} need attention` : `${count(found.filter((agent) => !agent.lost).length, 'agent')}, all in sync`)),
     refused.length > 0 && h('section', { key: 'refused', class: 'panel wide' },
-      h('header', {}, h('h2', {}, 'Refused newcomers'), h('span', { class: 'faint' }, 'by this control plane, within the last hour')),
-      table('Refused newcomers', ['Name', 'Address', 'Last', 'Attempts', 'Why'], refused.map((one) => ({
+      h('header', {}, h('h2', {}, 'Rejected agents'), h('span', { class: 'faint' }, 'connection attempts that this control plane rejected in the last hour')),
+      table('Rejected agents', ['Name', 'Address', 'Last attempt', 'Attempts', 'Reason'], refused.map((one) => ({
         key: `${one.address} ${one.name}`, tone: 'warn',
         cells: [one.name || '–', one.address, `${since(one.lastTime, now())} ago`, one.attempts, one.reason],
       })))),

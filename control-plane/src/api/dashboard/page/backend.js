@@ -18,8 +18,8 @@ const FRESH = 2000;
 const GRAPH_FRESH = 10000;
 
 const HOW = {
-  timeout: 'time-out', connect: 'failed connection', reset: 'broken response',
-  http5xx: 'answer of 500 or more', grpc: 'gRPC error', abandoned: 'caller who gave up waiting',
+  timeout: 'timeout', connect: 'failed connection', reset: 'broken response',
+  http5xx: '5xx response', grpc: 'gRPC error', abandoned: 'client gave up waiting',
 };
 
 let shown = {};
@@ -28,7 +28,7 @@ export function backendPage(redraw, [service, region]) {
   const name = `${service}/${region}`;
   const backend = fleet.backends[name];
   if (shown.name !== name) shown = { name, at: 0, graphAt: 0, events: [] };
-  if (!backend) return h('section', { class: 'headline warn' }, h('h1', {}, `There is no backend ${name}`));
+  if (!backend) return h('section', { class: 'headline warn' }, h('h1', {}, `Backend ${name} does not exist`));
   refresh(backend, redraw);
   const { answer, events, graph } = shown;
   const known = new Set(events.map((event) => event.id));
@@ -44,7 +44,7 @@ export function backendPage(redraw, [service, region]) {
       outage && h('p', { class: 'why lead' }, h('span', {}, withCommands(outage.summary)), h('a', { href: `#/outages/${outage.id}` }, 'Timeline as Markdown')),
       h('p', { class: `why ${outage ? 'faint' : ''}` }, explained),
       h('dl', { class: 'story' },
-        h('div', {}, h('dt', {}, 'Hurt now'), h('dd', {}, hurt(service))),
+        h('div', {}, h('dt', {}, 'Impact'), h('dd', {}, hurt(service))),
         h('div', {}, h('dt', {}, 'Next'), h('dd', {}, next(backend)))),
       shown.error && h('p', { class: 'error', role: 'alert' }, shown.error),
       actions(backend)),
@@ -96,8 +96,8 @@ function actions(backend) {
   }, text);
   return h('footer', {}, mayChange(service) && [
     target.plan && act('approve', 'Approve the plan…'),
-    backend.override ? act('clear', 'End the override…') : [
-      act('open', 'Force open…', true), act('close', 'Let traffic in…'), act('shadow', 'Only watch…')],
+    backend.override ? act('clear', 'Clear the override…') : [
+      act('open', 'Force open…', true), act('close', 'Force closed…'), act('shadow', 'SHADOW mode…')],
     backend.drain ? act('undrain', 'End the drain…') : act('drain', 'Drain…'), target.drill ? act('stop', 'Stop the drill…') : act('drill', 'Drill…'),
   ], linksOf(backend.name));
 }
@@ -105,46 +105,46 @@ function actions(backend) {
 function how({ failures = {}, backend }) {
   const overloads = Number(backend.traffic?.outcomes?.overloads ?? 0);
   const kinds = Object.entries(HOW).map(([name, words]) => [Number(failures?.[name] ?? 0), words]);
-  kinds.push([overloads, 'answer of 503 or 429']);
+  kinds.push([overloads, 'overload response (503 or 429)']);
   const found = kinds.filter(([n]) => n > 0).sort(([a], [b]) => b - a);
   const most = found[0]?.[0];
   return h('section', { class: 'panel' },
-    h('header', {}, h('h2', {}, 'How requests fail'), h('span', { class: 'faint' }, 'last 10 s')),
+    h('header', {}, h('h2', {}, 'Failures by type'), h('span', { class: 'faint' }, 'last 10 s')),
     found.length ? h('ul', { class: 'bars' }, found.map(([n, words]) => h('li', { key: words, '--share': n / most },
-      h('b', {}, n), h('span', {}, n === 1 ? words : words.replace(/^(caller|answer|time-out|failed connection|broken response|gRPC error)/, '$1s')))))
-      : h('p', { class: 'faint' }, 'None failed.'));
+      h('b', {}, n), h('span', {}, n === 1 ? words : words.replace(/\b(client|response|timeout|connection|error)\b/, '$1s')))))
+      : h('p', { class: 'faint' }, 'No requests failed.'));
 }
 
 function state(backend, { backend: exact, policy, evidence, configRevision }) {
   const traffic = exact.traffic ?? {};
   return h('section', { class: 'panel wide state' }, h('header', {}, h('h2', {}, 'State')), facts([
-    ['in this state', since(backend.stateTime, now())],
-    ['admits', percent(backend.drain ? 0 : backend.admission)],
+    ['time in this state', since(backend.stateTime, now())],
+    ['admission', percent(backend.drain ? 0 : backend.admission)],
     ['latency', traffic.latencyP99 && `p50 ${span(traffic.latencyP50)}, p99 ${span(traffic.latencyP99)}`],
     ['in flight', traffic.inFlight],
-    ['refused', `${rate(traffic.rejectedPerSecond)}/s`],
+    ['rejected', `${rate(traffic.rejectedPerSecond)}/s`],
     ['capacity', backend.capacityPerSecond && `${rate(backend.capacityPerSecond)}/s`],
-    ['trips', backend.trips && `${backend.trips} in a row`],
+    ['trips', backend.trips && `${backend.trips} consecutive`],
     ['note', notes(backend, now()).join('; ')],
-    ['evidence', evidence && `${reasonOf(evidence.rule)}: score ${evidence.score.toFixed(1)} of ${evidence.scoreThreshold.toFixed(1)} needed`],
-    ['opens at', policy && `${percent(policy.failureRateThreshold)} failures over ${span(policy.window)}, ${count(policy.minRequestVolume, 'request')} at least`],
-    ['stays open', policy && `${span(policy.openDuration)} up to ${span(policy.maxOpenDuration)}, then ${count(policy.halfOpenSuccesses, 'trial')}, then a ramp of ${span(policy.rampDuration)}`],
+    ['evidence', evidence && `${reasonOf(evidence.rule)}: score ${evidence.score.toFixed(1)} (threshold ${evidence.scoreThreshold.toFixed(1)})`],
+    ['opens at', policy && `${percent(policy.failureRateThreshold)} failures over ${span(policy.window)}, with at least ${count(policy.minRequestVolume, 'request')}`],
+    ['stays open', policy && `for ${span(policy.openDuration)}, backing off to ${span(policy.maxOpenDuration)}; closes after ${count(policy.halfOpenSuccesses, 'successful trial')}; ramps up over ${span(policy.rampDuration)}`],
     ['decision', `${version(backend.version)}, configuration revision ${configRevision}`],
   ]));
 }
 
 function vantages({ pops, suspects, popsFailing, popsActive, popsNeeded, coverage }) {
-  const vote = (pop) => (pop.failing ? ['failing alone', 'OPEN', 'bad'] : pop.votesFailing ? ['failing', 'PART', 'warn'] : ['well', 'CLOSED', 'good']);
+  const vote = (pop) => (pop.failing ? ['failing (POP scope)', 'OPEN', 'bad'] : pop.votesFailing ? ['failing', 'PART', 'warn'] : ['healthy', 'CLOSED', 'good']);
   return h('section', { class: 'panel wide evidence' },
     h('header', {}, h('h2', {}, 'Evidence by POP'), h('span', { class: 'faint' },
-      `${popsFailing} of ${popsActive} active POPs vote failing, ${popsNeeded} needed; ${percent(coverage)} of the agents report`)),
-    pops.length > 0 && table('Evidence by POP', ['POP', 'Vote', 'Bad', 'Requests', 'Agents', 'Score', 'Left out'], pops.map((pop) => {
+      `${popsFailing} of ${popsActive} active POPs see the problem, ${popsNeeded} needed; ${percent(coverage)} of agents are reporting`)),
+    pops.length > 0 && table('Evidence by POP', ['POP', 'Vote', 'Failed or slow', 'Requests', 'Agents', 'Score', 'Excluded agent'], pops.map((pop) => {
       const [word, form, tone] = vote(pop);
       return { key: pop.pop, cells: [pop.pop, h('span', { class: `badge ${tone}` }, shape(form, tone), word), pop.bad, pop.requests, pop.agents, pop.score.toFixed(1), pop.leftOutAgent || '–'] };
     })),
     suspects.length > 0 && [
-      h('h3', {}, 'Suspects: agents whose evidence no other confirms'),
-      table('Suspects', ['Agent', 'POP', 'Bad', 'Requests', 'Score'], suspects.map((one) => (
+      h('h3', {}, 'Suspect agents, whose failures no other agent confirms'),
+      table('Suspect agents', ['Agent', 'POP', 'Failed or slow', 'Requests', 'Score'], suspects.map((one) => (
         { key: one.agent, tone: 'warn', cells: [one.agent, one.pop, one.bad, one.requests, one.score.toFixed(1)] }))),
     ]);
 }
@@ -158,10 +158,10 @@ function endpoints({ name, endpoints: all = [], endpointStatus: status = [] }) {
       const word = !one ? 'not checked' : !one.healthy ? 'unhealthy' : ill ? `unhealthy at ${one.unhealthyPops.join(', ')}` : 'healthy';
       const tone = !one ? '' : ill ? 'bad' : 'good';
       const drain = fleet.endpointDrains[`${name} ${endpoint}`];
-      const drained = [drain && `by ${drain.actor}, ends ${until(drain.expireTime, now())}: ${drain.reason} `,
+      const drained = [drain && `by ${drain.actor}, expires ${until(drain.expireTime, now())}: ${drain.reason} `,
         mayChange(name.split('/')[0]) && (drain || all.length > 1) && h('button', {
           type: 'button', onclick: () => change(drain ? 'undrainEndpoint' : 'drainEndpoint', { backend: name, endpoint }),
-        }, drain ? 'Put back…' : 'Take out…')];
+        }, drain ? 'End the drain…' : 'Drain endpoint…')];
       return { key: endpoint, cells: [endpoint, h('span', { class: `badge ${tone}` }, one && shape(ill ? 'OPEN' : 'CLOSED', tone), word), one?.error || '–', drained] };
     })));
 }
@@ -169,7 +169,7 @@ function endpoints({ name, endpoints: all = [], endpointStatus: status = [] }) {
 function history(events) {
   return h('section', { class: 'panel wide' }, h('header', {}, h('h2', {}, 'History'),
     h('a', { href: `#/events?q=${encodeURIComponent(shown.name)}` }, 'All events')),
-  events.length ? table('History', ['Time (UTC)', 'What', 'Summary'], fold(events).slice(0, 30).map(({ event, ...repeats }) => (
+  events.length ? table('History', ['Time (UTC)', 'Event', 'Summary'], fold(events).slice(0, 30).map(({ event, ...repeats }) => (
     { key: event.id, cells: [h('a', { href: `#/events/${event.id}` }, time(event.eventTime)), what(event), summaryOf({ event, ...repeats })] })))
-    : h('p', { class: 'faint' }, 'Nothing has happened to it.'));
+    : h('p', { class: 'faint' }, 'This backend has no events.'));
 }

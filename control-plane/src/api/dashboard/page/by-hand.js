@@ -16,7 +16,7 @@ export function byHand() {
   const to = (name) => h('a', { href: toBackend(name) }, name);
   return {
     Overrides: backends.filter((one) => one.override).map(({ name, override: over }) => ({
-      key: name, cells: [to(name), modeOf(over), until(over.expireTime, now()), over.actor, over.reason, end('clear', { backend: name }, 'End…')],
+      key: name, cells: [to(name), modeOf(over), until(over.expireTime, now()), over.actor, over.reason, end('clear', { backend: name }, 'Clear…')],
     })),
     Drains: backends.filter((one) => one.drain).map(({ name, drain }) => ({
       key: name, cells: [to(name), 'drained', until(drain.expireTime, now()), drain.actor, drain.reason, end('undrain', { backend: name }, 'End…')],
@@ -27,8 +27,8 @@ export function byHand() {
     Drills: services.filter(([, one]) => one.drill?.state === 'DRILL_STATE_RUNNING').map(([name, { drill }]) => ({
       key: name, cells: [to(drill.backend), drilled(drill), until(drill.endTime, now()), drill.actor, drill.reason, end('stop', { drill }, 'Stop…')],
     })),
-    'Plans that wait for approval': services.filter(([, one]) => one.proposedPlan).map(([name, { proposedPlan: plan }]) => ({
-      key: name, cells: [name, plan.summary, '–', 'control plane', `made ${clock(plan.createTime)} UTC`, end('approve', { service: name, plan }, 'Approve…')],
+    'Failover plans waiting for approval': services.filter(([, one]) => one.proposedPlan).map(([name, { proposedPlan: plan }]) => ({
+      key: name, cells: [name, plan.summary, '–', 'control plane', `created ${clock(plan.createTime)} UTC`, end('approve', { service: name, plan }, 'Approve…')],
     })),
   };
 }
@@ -40,14 +40,14 @@ export function byHandPage() {
     .filter((drill) => drill && drill.state !== 'DRILL_STATE_RUNNING');
   return [
     h('section', { key: 'headline', class: `headline ${some.length ? 'hand' : 'good'}` },
-      h('h1', {}, some.length ? 'In force by hand' : 'Nothing is in force by hand'),
+      h('h1', {}, some.length ? 'Active manual actions' : 'No active manual actions'),
       h('p', { class: 'faint' }, mayChange()
-        ? 'Overrides, drains and drills are set on the page of a backend. Each ends by itself.'
-        : 'To change something, log in with the role operator.')),
+        ? 'To set an override, drain or drill, open a backend’s page. Each one expires automatically.'
+        : 'To make changes, log in with the operator role.')),
     some.map(([title, rows]) => h('section', { key: title, class: 'panel wide' }, h('header', {}, h('h2', {}, title)),
-      table(title, ['Backend', 'What', 'Ends', 'By', 'Why', 'Change'], rows))),
-    past.length > 0 && h('section', { key: 'past', class: 'panel wide' }, h('header', {}, h('h2', {}, 'Last drills')),
-      table('Last drills', ['Ended (UTC)', 'What', 'Result', 'By', 'Report'], past.map((drill) => {
+      table(title, ['Backend', 'Action', 'Expires', 'By', 'Reason', 'Change'], rows))),
+    past.length > 0 && h('section', { key: 'past', class: 'panel wide' }, h('header', {}, h('h2', {}, 'Recent drills')),
+      table('Recent drills', ['Ended (UTC)', 'Fault', 'Result', 'By', 'Report'], past.map((drill) => {
         const hasPassed = drill.state === 'DRILL_STATE_PASSED';
         return { key: drill.id, cells: [clock(drill.endTime), drilled(drill),
           h('span', { class: `badge ${hasPassed ? 'good' : 'warn'}` }, shape(hasPassed ? 'CLOSED' : 'PART'), drill.state.replace('DRILL_STATE_', '')),

@@ -10,8 +10,8 @@ const override = (mode) => ({ backend }) => ['OverrideBackend', { name: backend,
 
 /** What becomes of a backend's requests when it gets none. */
 const elsewhere = (backend) => (fleet.services[serviceOf(backend)]?.service?.backends.length > 1
-  ? 'Other regions take what they have room for.'
-  : `${serviceOf(backend)} has no other region, so all its requests are refused.`);
+  ? 'Other regions take over up to their capacity.'
+  : `${serviceOf(backend)} has no other region, so all its requests will be rejected.`);
 
 const rollout = (verb, effect, isGrave) => ({
   title: ({ id }) => `${verb} rollout ${id}`, effect: () => effect,
@@ -22,79 +22,79 @@ const rollout = (verb, effect, isGrave) => ({
 const CHANGES = {
   open: {
     title: ({ backend }) => `Force ${backend} open`,
-    effect: ({ backend }) => `No gateway sends requests to ${backend}. ${elsewhere(backend)}`,
+    effect: ({ backend }) => `Gateways will send no requests to ${backend}. ${elsewhere(backend)}`,
     call: override('FORCED_OPEN'), lasts: true, button: 'Force open', isGrave: true,
   },
   close: {
-    title: ({ backend }) => `Let all traffic into ${backend}`,
-    effect: ({ backend }) => `Every gateway sends requests to ${backend}, however many of them fail.`,
+    title: ({ backend }) => `Force ${backend} closed`,
+    effect: ({ backend }) => `Gateways will keep sending requests to ${backend}, even if they fail.`,
     call: override('FORCED_CLOSED'), lasts: true, button: 'Force closed', isGrave: true,
   },
   shadow: {
-    title: ({ backend }) => `Only watch ${backend}`,
-    effect: ({ backend }) => `The fleet decides about ${backend} and records it, but lets every request through.`,
+    title: ({ backend }) => `Put ${backend} in SHADOW mode`,
+    effect: ({ backend }) => `The breaker of ${backend} will record its decisions, but let every request through.`,
     call: override('SHADOW'), lasts: true, button: 'Set SHADOW',
   },
   clear: {
-    title: ({ backend }) => `End the override of ${backend}`,
-    effect: () => 'The breaker decides again.',
-    call: ({ backend }) => ['ClearOverride', { name: backend }], button: 'End the override',
+    title: ({ backend }) => `Clear the override of ${backend}`,
+    effect: () => 'The breaker will return to its configured mode.',
+    call: ({ backend }) => ['ClearOverride', { name: backend }], button: 'Clear the override',
   },
   drain: {
     title: ({ backend }) => `Drain ${regionOf(backend)}`,
     effect: ({ backend }, { everything }) =>
-      `${everything ? 'All services leave' : `${serviceOf(backend)} leaves`} ${regionOf(backend)}. ${elsewhere(backend)}`,
+      `Traffic for ${everything ? 'all services' : serviceOf(backend)} will leave ${regionOf(backend)}. ${elsewhere(backend)}`,
     call: ({ backend }, { everything }) => ['DrainRegion', { region: regionOf(backend), service: everything ? '' : serviceOf(backend) }],
     lasts: true, button: 'Drain', isGrave: true,
     more: ({ backend }, fields) => check('everything', `All services in ${regionOf(backend)}`, fields),
   },
   undrain: {
     title: ({ backend }) => `End the drain of ${backend}`,
-    effect: ({ backend }) => `${serviceOf(backend)} uses ${regionOf(backend)} again.`,
+    effect: ({ backend }) => `${regionOf(backend)} will receive traffic for ${serviceOf(backend)} again.`,
     call: ({ backend }) => ['ClearDrain', { region: regionOf(backend), service: serviceOf(backend) }], button: 'End the drain',
   },
   drainEndpoint: {
-    title: ({ endpoint }) => `Take ${endpoint} out`,
-    effect: ({ backend }) => `It gets no new requests of ${backend}. Those in flight finish.`,
-    call: (target) => ['DrainEndpoint', target], service: 'EndpointService', lasts: true, button: 'Take it out',
+    title: ({ endpoint }) => `Drain endpoint ${endpoint}`,
+    effect: ({ backend }) => `The endpoint will receive no new requests for ${backend}. Requests in flight will finish.`,
+    call: (target) => ['DrainEndpoint', target], service: 'EndpointService', lasts: true, button: 'Drain',
   },
   undrainEndpoint: {
-    title: ({ endpoint }) => `Put ${endpoint} back`,
-    effect: ({ backend }) => `It gets requests of ${backend} again.`,
-    call: (target) => ['ClearEndpointDrain', target], service: 'EndpointService', button: 'Put it back',
+    title: ({ endpoint }) => `End the drain of ${endpoint}`,
+    effect: ({ backend }) => `The endpoint will receive requests for ${backend} again.`,
+    call: (target) => ['ClearEndpointDrain', target], service: 'EndpointService', button: 'End the drain',
   },
   drill: {
     title: ({ backend }) => `Rehearse a failure of ${backend}`,
-    effect: ({ backend }) => `Gateways act as if ${backend} failed, though it stays well. It ends at once if half of the callers' requests fail.`,
+    effect: ({ backend }) => `Gateways will act as if ${backend} had failed, without affecting the backend itself. The drill is aborted if half of the clients’ requests fail.`,
     call: ({ backend }, { fault = 'DEAD', lasting }) => ['StartDrill', {
       backend, fault: `DRILL_FAULT_${fault}`, duration: `${lasting}s`, ...(fault === 'DELAY' && { delay: '2s' }),
     }],
     lasts: true, times: [20, 60, 300, 900], button: 'Start the drill', isGrave: true,
-    more: (_, fields) => choice('fault', 'What happens', fields, [
-      ['DEAD', 'No connection'], ['ERROR', 'It answers 503'], ['DELAY', 'It answers 2 s late'],
+    more: (_, fields) => choice('fault', 'Fault', fields, [
+      ['DEAD', 'Connections fail'], ['ERROR', '503 responses'], ['DELAY', 'Responses delayed by 2 s'],
     ]),
   },
   stop: {
-    title: ({ drill }) => `Stop the drill at ${drill.backend}`,
-    effect: () => 'Gateways send requests there again.',
+    title: ({ drill }) => `Stop the drill of ${drill.backend}`,
+    effect: () => 'Gateways will stop injecting the fault, and send requests to the backend again.',
     call: ({ drill }) => ['StopDrill', { id: drill.id }], button: 'Stop the drill',
   },
-  pause: rollout('Pause', 'It stays in its stage, and is still taken back if it hurts callers.'),
-  resume: rollout('Resume', 'It goes on to its next stage when that is due.'),
-  promote: rollout('Promote', 'Every agent gets its file now, and nothing takes it back by itself.', true),
-  abort: rollout('Abort', 'Its agents return to the file in force.'),
+  pause: rollout('Pause', 'The rollout will stay in its current stage. It is still rolled back if it harms clients.'),
+  resume: rollout('Resume', 'The rollout will continue with its next stage when the current stage ends.'),
+  promote: rollout('Promote', 'All agents will get the new configuration now. It will not be rolled back automatically.', true),
+  abort: rollout('Abort', 'The agents in the rollout will return to the active configuration.'),
   rollBackSplit: {
-    title: ({ target }) => `Roll ${target} back`,
-    effect: ({ service }) => `All its users return to ${service}.`,
+    title: ({ target }) => `Roll back the split to ${target}`,
+    effect: ({ service, target }) => `All users of ${target} will return to ${service}.`,
     call: ({ target }) => ['RollBackSplit', { name: target }], service: 'SplitService', button: 'Roll back',
   },
   resumeSplit: {
     title: ({ target }) => `Resume the split to ${target}`,
-    effect: () => 'It gets its share again, and is judged anew.',
+    effect: ({ target }) => `${target} will receive its share of traffic again, and its evaluation will start over.`,
     call: ({ target }) => ['ResumeSplit', { name: target }], service: 'SplitService', button: 'Resume',
   },
   approve: {
-    title: ({ service }) => `Approve the plan of ${service}`,
+    title: ({ service }) => `Approve the failover plan for ${service}`,
     effect: ({ plan }) => plan.summary,
     call: ({ service, plan }) => ['ApprovePlan', { service, version: plan.version }], button: 'Approve',
   },
@@ -144,20 +144,20 @@ function show() {
     return;
   }
   const of = CHANGES[kind];
-  const ends = of.lasts && `It ends by itself at ${clock(now() + fields.lasting * 1000).slice(11, 16)} UTC.`;
+  const ends = of.lasts && `Expires at ${clock(now() + fields.lasting * 1000).slice(11, 16)} UTC.`;
   draw(box, h('form', { method: 'dialog', onsubmit: submit },
     h('h2', { id: 'change-title' }, of.title(target)),
     h('p', {}, of.effect(target, fields), ends && ` ${ends}`),
     of.more?.(target, fields),
-    field('Why', h('input', {
+    field('Reason', h('input', {
       name: 'reason', required: true, maxlength: 400, autocomplete: 'off', oninput: set('reason'),
-      placeholder: 'for whoever looks at 3 a.m.',
+      placeholder: 'Recorded in the event log',
     })),
-    of.lasts && choice('lasting', 'For', fields, (of.times ?? TIMES).map((s) => [s, inWords(s)])),
+    of.lasts && choice('lasting', 'Duration', fields, (of.times ?? TIMES).map((s) => [s, inWords(s)])),
     !link.caller.name && field('Your name', h('input', {
       name: 'actor', value: fields.actor, required: true, maxlength: 80, autocomplete: 'name', oninput: set('actor'),
     })),
-    isLast && check('breakGlass', 'Break the glass: do it all the same'),
+    isLast && check('breakGlass', 'Break glass: proceed anyway'),
     error && h('p', { class: 'error', role: 'alert' }, error),
     h('footer', {},
       h('button', { type: 'button', onclick: () => box.close() }, 'Cancel'),

@@ -7,7 +7,7 @@ import { about, facts, table, time, what } from './parts.js';
 import { clock, reasonOf, version } from './words.js';
 
 const HOUR = 3_600_000;
-const SPANS = [['', 'All kept'], ['15m', 'Last 15 minutes'], ['1h', 'Last hour'], ['6h', 'Last 6 hours'], ['24h', 'Last day'], ['at', 'From … to …']];
+const SPANS = [['', 'All stored events'], ['15m', 'Last 15 minutes'], ['1h', 'Last hour'], ['6h', 'Last 6 hours'], ['24h', 'Last day'], ['at', 'Custom range']];
 const LENGTHS = { '15m': HOUR / 4, '1h': HOUR, '6h': 6 * HOUR, '24h': 24 * HOUR };
 
 /** Events that are listed at a time. */
@@ -53,20 +53,20 @@ export function eventsPage(redraw, [id], query) {
     h('section', { key: 'events', class: 'panel wide' },
       h('header', {}, h('h1', {}, 'Events'),
         h('input', {
-          type: 'search', class: 'find', 'aria-label': 'Find events', placeholder: 'Backend, kind, person, words',
+          type: 'search', class: 'find', 'aria-label': 'Find events', placeholder: 'Backend, event type, user or text',
           value: query.get('q') ?? '', oninput: set('q'),
         }),
         h('select', { 'aria-label': 'Time span', onchange: set('in') }, SPANS.map(([value, text]) => (
           h('option', { value, selected: value === within }, text)))),
-        h('select', { 'aria-label': 'Repeats', onchange: set('each') },
-          h('option', { value: '' }, 'Fold repeats'), h('option', { value: '1', selected: query.has('each') }, 'List each')),
+        h('select', { 'aria-label': 'Repeated events', onchange: set('each') },
+          h('option', { value: '' }, 'Combine repeated events'), h('option', { value: '1', selected: query.has('each') }, 'List every event')),
         within === 'at' && [moment('from', 'From (UTC)'), moment('to', 'To (UTC)')]),
       problem && h('p', { class: 'error', role: 'alert' }, problem),
-      found.length ? table('Events', ['Time (UTC)', 'About', 'What', 'Summary', 'By'], rows.slice(0, listed).map(({ event, ...repeats }) => ({
+      found.length ? table('Events', ['Time (UTC)', 'Subject', 'Event', 'Summary', 'By'], rows.slice(0, listed).map(({ event, ...repeats }) => ({
         key: event.id, tone: event.id === id && 'chosen',
         cells: [h('a', { href: `#/events/${event.id}?${query}`, 'aria-label': `Event at ${clock(event.eventTime)}` }, time(event.eventTime)),
           about(event) || '–', what(event), summaryOf({ event, ...repeats }), event.actor],
-      }))) : h('p', { class: 'faint' }, state === 'busy' ? 'Looking…' : 'No event fits.'),
+      }))) : h('p', { class: 'faint' }, state === 'busy' ? 'Loading…' : 'No events match.'),
       rows.length > listed && h('button', { type: 'button', onclick: () => { listed += LISTED; redraw(); } }, 'Show more')),
   ];
 }
@@ -89,7 +89,7 @@ async function load(redraw) {
 
 function detail(id, event) {
   if (!event) {
-    const text = state === 'busy' || state === 'new' ? 'Looking for the event…' : 'This event is not kept any more.';
+    const text = state === 'busy' || state === 'new' ? 'Loading the event…' : 'This event is no longer stored.';
     return h('section', { key: id, class: 'panel wide' }, h('h1', {}, text));
   }
   const { evidence, plan } = event;
@@ -97,7 +97,7 @@ function detail(id, event) {
     h('header', {}, h('h1', {}, what(event)), time(event.eventTime)),
     h('p', { class: 'why' }, event.summary),
     facts([
-      ['about', about(event)],
+      ['subject', about(event)],
       ['by', event.actor && `${event.actor}${event.actorVerified ? ', verified' : ''}${event.actorAddress ? `, from ${event.actorAddress}` : ''}`],
       ['reason', event.actorReason],
       ['scope', event.subject && `POP or agent ${event.subject}`],

@@ -35,10 +35,10 @@ export function fleetPage(redraw, _, query) {
     .filter((text) => !fleet.outages[text.split(' ')[0]] || text.includes(' is slow, '));
   return [
     headline(worst, backends, owner),
-    worst.length > 0 && h('section', { key: 'worst', class: 'cards', 'aria-label': 'What is broken' },
+    worst.length > 0 && h('section', { key: 'worst', class: 'cards', 'aria-label': 'Backends that need attention' },
       worst.slice(0, DESCRIBED).map(({ backend }) => card(backend))),
     worst.length > DESCRIBED && h('p', { key: 'more', class: 'faint' },
-      `${worst.length - DESCRIBED} more are marked below.`),
+      `${worst.length - DESCRIBED} more are marked in the table below.`),
     changeCards(owner),
     problems.length > 0 && h('ul', { key: 'problems', class: 'problems', 'aria-label': 'Problems' },
       problems.map((text) => h('li', {}, shape('PART', 'warn'), h('span', {}, withCommands(text))))),
@@ -49,16 +49,16 @@ export function fleetPage(redraw, _, query) {
 function headline(worst, backends, owner) {
   const { all } = fleet;
   const open = worst.filter(({ backend, is }) => is.rank === 0 || (is.rank === 1 && fleet.outages[backend.name]));
-  let text = `All ${count(backends.length, 'backend')}${owner && ` of ${owner}`} take traffic`;
+  let text = `All ${count(backends.length, 'backend')}${owner && ` of ${owner}`} healthy`;
   let tone = 'good';
   const [region, ...more] = (all.problems ?? []).filter((one) => one.endsWith(OF_REGION));
   if (region) [text, tone] = [region.split(': ')[0], region.includes(' in a drill ') ? 'hand' : 'bad'];
   else if (!backends.length) [text, tone] = ['No backends are configured', 'warn'];
   else if (open.length === 1) [text, tone] = [`${open[0].backend.name} is OPEN`, 'bad'];
   else if (open.length) [text, tone] = [`${open.length} of ${backends.length} backends are OPEN`, 'bad'];
-  else if (worst.length === 1 && worst[0].is.word === 'drill') [text, tone] = [`A drill runs at ${worst[0].backend.name}`, 'hand'];
-  else if (worst.length === 1) [text, tone] = [`${worst[0].backend.name} needs a look`, 'warn'];
-  else if (worst.length) [text, tone] = [`${worst.length} of ${backends.length} backends need a look`, 'warn'];
+  else if (worst.length === 1 && worst[0].is.word === 'drill') [text, tone] = [`${worst[0].backend.name} is in a drill`, 'hand'];
+  else if (worst.length === 1) [text, tone] = [`${worst[0].backend.name} needs attention`, 'warn'];
+  else if (worst.length) [text, tone] = [`${worst.length} of ${backends.length} backends need attention`, 'warn'];
   else if (changeHeadline(owner)) [text, tone] = [changeHeadline(owner), 'warn'];
   const traffic = Object.entries(fleet.services).filter(([name]) => isOf(owner, name)).map(([, one]) => one.traffic ?? {});
   const unrouted = (!owner && fleet.unrouted.all?.requestsPerSecond) || 0;
@@ -66,7 +66,7 @@ function headline(worst, backends, owner) {
   const lost = sum((one) => one.failedPerSecond) + sum((one) => one.refusedPerSecond)
     + sum((one) => one.overQuotaPerSecond) + unrouted;
   const wanted = sum((one) => one.succeededPerSecond) + lost;
-  if (tone === 'good' && unrouted > wanted / 20) [text, tone] = [`${percent(unrouted / wanted)} of the requests have no route`, 'warn'];
+  if (tone === 'good' && unrouted > wanted / 20) [text, tone] = [`${percent(unrouted / wanted)} of requests match no route`, 'warn'];
   const figures = [
     ['requests/s', rate(wanted)],
     ['not served', lost ? percent(lost / wanted) : '0%', lost > 0],
@@ -88,8 +88,8 @@ function card(backend) {
   const service = serviceOf(name);
   const plan = fleet.services[service]?.proposedPlan;
   const forced = backend.override ?? backend.drain;
-  const why = drill ? `${drill.actor} rehearses that ${drilled(drill)}: ${drill.reason}`
-    : [forced && `${forced.actor}: ${forced.reason}`, outage?.summary].filter(Boolean).join('. It is ')
+  const why = drill ? `drill by ${drill.actor}, in which ${drilled(drill)}: ${drill.reason}`
+    : [forced && `${forced.actor}: ${forced.reason}`, outage?.summary].filter(Boolean).join('. The backend is ')
       || (backend.lastChange ?? '').replace(`${name} `, '');
   const act = (kind, text, style) => h('button', {
     key: kind, type: 'button', class: style, onclick: () => change(kind, { backend: name, service, plan, drill }),
@@ -99,14 +99,14 @@ function card(backend) {
     h('header', {}, badge(backend), h('h2', {}, h('a', { href: toBackend(name) }, name)),
       h('span', { class: 'faint' }, `for ${since(began, now())}`)),
     h('dl', {},
-      h('dt', {}, 'Why'), h('dd', {}, why || (backend.throttle === undefined ? 'some of its requests fail' : 'it takes less than is wanted')),
-      h('dt', {}, 'Hurt now'), h('dd', {}, hurt(service)),
-      h('dt', {}, 'Next'), h('dd', {}, plan ? `a plan waits for approval: ${plan.summary}` : next(backend))),
+      h('dt', {}, 'Cause'), h('dd', {}, why || (backend.throttle === undefined ? 'some requests to this backend are failing' : 'throttled, because demand exceeds what the backend accepts')),
+      h('dt', {}, 'Impact'), h('dd', {}, hurt(service)),
+      h('dt', {}, 'Next'), h('dd', {}, plan ? `a failover plan is waiting for approval: ${plan.summary}` : next(backend))),
     h('footer', {}, mayChange(service) && [plan && act('approve', 'Approve…', 'main'), drill && act('stop', 'Stop…', 'main')],
       h('a', { class: 'button', href: toBackend(name) }, 'Explain'),
       mayChange(service) && !drill && (forced
-        ? act(backend.override ? 'clear' : 'undrain', 'End it…')
-        : [act('close', 'Let traffic in…'), act('drain', 'Drain…')]),
+        ? act(backend.override ? 'clear' : 'undrain', backend.override ? 'Clear the override…' : 'End the drain…')
+        : [act('close', 'Force closed…'), act('drain', 'Drain…')]),
       linksOf(name)));
 }
 
@@ -120,7 +120,7 @@ function services(redraw, owner) {
     .map((one) => ({ ...one, pain: one.rank < 9 ? pain(one.name) : 0 }))
     .sort((a, b) => b.pain - a.pain || a.rank - b.rank || byName(a.name, b.name));
   return h('section', { class: 'services' },
-    h('header', {}, h('h2', {}, 'Services by region'), h('span', { class: 'faint' }, 'requests, failing, p99'),
+    h('header', {}, h('h2', {}, 'Services by region'), h('span', { class: 'faint' }, 'request rate, failure rate, p99 latency'),
       h('input', {
         type: 'search', placeholder: 'Find a service', 'aria-label': 'Find a service', class: 'find',
         oninput: (event) => { filter = event.target.value; redraw(); },
@@ -144,7 +144,7 @@ const backendsOf = (service) =>
 
 const serviceLine = remember(({ traffic = {} }) => {
   const lost = (traffic.failedPerSecond ?? 0) + (traffic.refusedPerSecond ?? 0) + (traffic.overQuotaPerSecond ?? 0);
-  return h('span', { class: `figures ${lost ? 'warn' : ''}` }, total(traffic.demand) || lost ? callers(traffic) : 'no callers');
+  return h('span', { class: `figures ${lost ? 'warn' : ''}` }, total(traffic.demand) || lost ? callers(traffic) : 'no traffic');
 });
 
 /** A drill or an outage changes a cell, though its backend stays the same. */

@@ -51,13 +51,13 @@ export function flows(owner) {
   const shed = Object.entries(fleet.services).filter(([name]) => isOf(owner, name))
     .filter(([, { traffic }]) => traffic?.refusedPerSecond > 0 || traffic?.overQuotaPerSecond > 0);
   return h('section', { class: 'flows' },
-    h('header', {}, h('h2', {}, 'From POP to region'),
-      h('span', { class: 'key' }, h('i', { class: 'home' }), 'preferred', h('i', { class: 'spilled' }), 'spilled over')),
+    h('header', {}, h('h2', {}, 'Traffic from POP to region'),
+      h('span', { class: 'key' }, h('i', { class: 'home' }), 'preferred', h('i', { class: 'spilled' }), 'failed over')),
     found.length ? drawing(found) : h('p', { class: 'faint' }, 'No requests in the last ten seconds.'),
     shed.length > 0 && h('ul', { class: 'shed' }, shed.map(([name, { traffic }]) => h('li', {},
-      h('b', {}, name), ` refuses ${rate((traffic.refusedPerSecond ?? 0) + (traffic.overQuotaPerSecond ?? 0))}/s`,
-      traffic.shedPerSecond > 0 && `, ${rate(traffic.shedPerSecond)}/s of them as no region has room`,
-      traffic.overQuotaPerSecond > 0 && `, ${rate(traffic.overQuotaPerSecond)}/s over the quota`))));
+      h('b', {}, name), ` is rejecting ${rate((traffic.refusedPerSecond ?? 0) + (traffic.overQuotaPerSecond ?? 0))}/s`,
+      traffic.shedPerSecond > 0 && `, ${rate(traffic.shedPerSecond)}/s because no region has spare capacity`,
+      traffic.overQuotaPerSecond > 0 && `, ${rate(traffic.overQuotaPerSecond)}/s because of its quota`))));
 }
 
 function drawing(found) {
@@ -82,7 +82,7 @@ function drawing(found) {
     return h('path', {
       key: `${flow.key} ${kind}`, class: `ribbon ${kind}`,
       d: `M${x} ${f(a)}C${middle} ${f(a)} ${middle} ${f(c)} ${z} ${f(c)}V${f(d)}C${middle} ${f(d)} ${middle} ${f(b)} ${x} ${f(b)}Z`,
-    }, h('title', {}, `${flow.pop} → ${flow.region}: ${rate(flow[kind])}/s${kind === 'spilled' ? ', spilled over' : ''}`));
+    }, h('title', {}, `${flow.pop} → ${flow.region}: ${rate(flow[kind])}/s${kind === 'spilled' ? ', failed over' : ''}`));
   }));
   const end = (x, textX, anchor) => ({ of, sum, y, height: tall }) => [
     h('rect', { key: `bar ${anchor} ${of}`, class: 'bar', x, y: y.toFixed(1), width: BAR, height: Math.max(tall, 2).toFixed(1), rx: 2 }),
@@ -97,7 +97,7 @@ function drawing(found) {
       ribbons, [...pops.values()].map(end(from, from - 10, 'end')),
       [...regions.values()].map(end(to - BAR, to + 10, 'start'))),
     h('p', { class: spilled ? 'warn' : 'faint' }, spilled
-      ? `${percent(spilled / sum)} of the traffic goes to another region than its POP prefers.`
-      : 'All traffic goes to the region that its POP prefers.'),
+      ? `${percent(spilled / sum)} of traffic has failed over from its POP’s preferred region.`
+      : 'All traffic goes to its POP’s preferred region.'),
   ];
 }

@@ -1,4 +1,4 @@
-// Folds repeated events by the rules of proto/fold.rs.
+// Combines repeated events into one row. The rules are the same as in proto/fold.rs.
 
 import { clock, kindOf } from './words.js';
 
@@ -10,7 +10,7 @@ import { clock, kindOf } from './words.js';
 const REPEATS_WITHIN = 360_000;
 
 /**
- * Equal for repeats; undefined for what people did, which is never folded.
+ * Returns a key that is equal for repeats of an event. Returns undefined for operators' actions, which are never combined.
  * @param {Event} event
  * @returns {string | undefined}
  */
@@ -30,7 +30,7 @@ function wordsOf(event) {
 
 /**
  * @param {Event[]} events newest first
- * @returns {Folded[]} the same order, each where its latest repeat was
+ * @returns {Folded[]} newest first, with each group at the position of its latest event
  */
 export function fold(events) {
   /** @type {Map<string, Folded>} */

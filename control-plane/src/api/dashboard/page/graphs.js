@@ -1,4 +1,4 @@
-// A backend's figures over the last hour, with transitions and changes marked.
+// Draws a backend's statistics for the last hour, and marks breaker transitions and manual changes.
 
 import { h } from './draw.js';
 import { now } from './live.js';
@@ -12,7 +12,7 @@ import { clock, duration, kindOf, percent, rate } from './words.js';
 
 const MINUTE = 60_000;
 
-/** Points are ten seconds apart. A longer gap is a time without figures. */
+/** The interval between graph points, in milliseconds. A longer gap means that no statistics were recorded. */
 const STEP = 10_000;
 
 /** @param {number} value */
@@ -21,18 +21,19 @@ const perSecond = (value) => `${rate(value)}/s`;
 /** @type {[title: string, shown: (value: number) => string, series: Series[]][]} */
 const CHARTS = [
   ['Requests', perSecond, [['requestsPerSecond', 'requests', 'sent'], ['failedPerSecond', 'failing', 'failed']]],
-  ['Moved and refused', perSecond, [['movedPerSecond', 'moved', 'moved'], ['refusedPerSecond', 'failing', 'refused']]],
+  ['Moved and rejected', perSecond, [['movedPerSecond', 'moved', 'moved'], ['refusedPerSecond', 'failing', 'rejected']]],
   ['Admission', percent, [['admission', 'admitted', 'admitted']]],
   ['Latency', (seconds) => duration(seconds * 1000), [['latencyP99Seconds', 'requests', 'p99'], ['latencyP50Seconds', 'median', 'p50']]],
 ];
 
-/** Events that people caused, which explain what breakers do. */
+/** Matches the kinds of events that operators cause. Graphs mark these events because they explain a breaker's behaviour. */
 export const BY_HAND = /OVERRIDE|DRAIN|DRILL|CONFIG_APPLIED|PLAN_APPROVED|EPOCH/;
 
 /**
- * Openings and closings, without the trials between them, and changes by people.
+ * Decides whether the graphs mark an event. They mark manual changes and a breaker's opening and closing, but not the
+ * trials in between.
  * @param {Event} event
- * @returns {string | false} the mark's tone
+ * @returns {string | false} the mark's colour class, or false for no mark
  */
 function markOf(event) {
   if (BY_HAND.test(kindOf(event))) return 'hand';
@@ -43,7 +44,7 @@ function markOf(event) {
 /**
  * @param {Point[]} points oldest first
  * @param {Event[]} events
- * @param {number} chosen the time span that the page shows; graphs show no more than they have
+ * @param {number} chosen the selected time span in milliseconds; graphs use a shorter span if they have less data
  */
 export function graphs(points, events, chosen) {
   const end = now();
@@ -65,7 +66,7 @@ export function graphs(points, events, chosen) {
     }).join('');
     const latest = series.map(([field, , name]) => `${last ? inWords(last[field]) : '–'} ${name}`);
     return h('section', { key: title, class: 'panel graph' },
-      h('header', {}, h('h2', {}, title), h('span', { class: 'faint' }, `at most ${inWords(most)}`)),
+      h('header', {}, h('h2', {}, title), h('span', { class: 'faint' }, `max ${inWords(most)}`)),
       h('svg', { class: 'chart', viewBox: '0 0 1000 100', preserveAspectRatio: 'none', role: 'img', 'aria-label': `${title}: ${latest.join(', ')}` },
         series.map(([field, style]) => h('path', { class: style, d: area(field) })),
         marks.map((event) => h('path', { key: event.id, class: `mark ${markOf(event)}`, d: `M${x(Date.parse(event.eventTime))} 0V100` },

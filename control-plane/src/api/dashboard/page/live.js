@@ -68,7 +68,7 @@ function headers(more) {
 
 async function refusal(response) {
   const error = await response.json().catch(() => ({}));
-  const message = error.message ?? `the control plane answers ${response.status}`;
+  const message = error.message ?? `the control plane responded with status ${response.status}`;
   if (response.status === 401) link.login = message;
   return Object.assign(new Error(message), { code: error.code });
 }
@@ -79,7 +79,7 @@ export async function call(method, body = {}) {
     method: 'POST',
     headers: headers({ 'content-type': 'application/json' }),
     body: JSON.stringify(body),
-  }).catch(() => { throw new Error('the control plane does not answer'); });
+  }).catch(() => { throw new Error('the control plane is not responding'); });
   if (!response.ok) throw await refusal(response);
   return response.json();
 }
@@ -140,7 +140,7 @@ async function read() {
     let text = '';
     for (;;) {
       const { value, done } = await texts.read();
-      if (done) throw new Error('the control plane ended the connection');
+      if (done) throw new Error('the control plane closed the connection');
       expect();
       text += value;
       for (let end; (end = text.indexOf('\n\n')) >= 0; text = text.slice(end + 2)) {

@@ -40,7 +40,7 @@ function show() {
   const body = PAGES[page] ?? fleetPage;
   draw(root, [top(page), notice(),
     h('main', { id: 'main', tabindex: '-1', key: `page ${page}` },
-      link.heard ? body(redraw, rest, query) : !link.login && h('p', { class: 'waiting' }, 'Asking the control plane…'))]);
+      link.heard ? body(redraw, rest, query) : !link.login && h('p', { class: 'waiting' }, 'Waiting for the control plane…'))]);
   tell();
 }
 
@@ -56,14 +56,14 @@ function top(page) {
     document.getElementById('main').focus();
   };
   const ask = () => {
-    link.login = 'Changes need an operator’s token.';
+    link.login = 'To make changes, log in with a token that has the operator role.';
     redraw();
   };
   return h('header', { class: 'top', key: 'top' },
-    h('a', { class: 'skip', href: '#main', onclick: skip }, 'To the content'),
+    h('a', { class: 'skip', href: '#main', onclick: skip }, 'Skip to content'),
     h('a', { class: 'brand', href: '#/' }, h('svg', { viewBox: '0 0 32 32', 'aria-hidden': 'true' },
       h('path', { d: 'M5 25h7c6 0 5-17 15-17' }), h('path', { d: 'M5 16h6M5 7h9' })), 'Rampmeter'),
-    h('nav', { 'aria-label': 'Pages' }, tab('', 'Fleet'), tab('regions', 'Regions'), tab('outages', 'Outages', outages, 'bad'), tab('agents', 'Agents', ill, 'warn'), tab('events', 'Events'), tab('by-hand', 'By hand', hands, 'hand')),
+    h('nav', { 'aria-label': 'Pages' }, tab('', 'Fleet'), tab('regions', 'Regions'), tab('outages', 'Outages', outages, 'bad'), tab('agents', 'Agents', ill, 'warn'), tab('events', 'Events'), tab('by-hand', 'Manual actions', hands, 'hand')),
     h('span', { class: 'right' }, links(), age(),
       !hasToken() && !name && role === 'viewer' && h('button', { type: 'button', class: 'plain', onclick: ask }, 'Log in'),
       hasToken() && h('button', { type: 'button', class: 'plain', title: role && `role ${role}`, onclick: () => logIn('') }, `Log out ${name ?? ''}`)));
@@ -80,11 +80,11 @@ function notice() {
   if (link.login) return login();
   if (link.heard && !link.isUp) {
     return h('p', { class: 'notice', role: 'alert', key: 'notice' }, shape('PART', 'warn'),
-      'The control plane does not answer. Gateways go on with its last decisions; this is the last picture, and it comes back by itself.');
+      'The control plane is not responding. Gateways keep applying its last decisions. Showing the last known state while reconnecting.');
   }
-  if (!link.heard && link.error) return h('p', { class: 'notice', role: 'alert', key: 'notice' }, shape('PART', 'warn'), `${link.error}; trying again`);
+  if (!link.heard && link.error) return h('p', { class: 'notice', role: 'alert', key: 'notice' }, shape('PART', 'warn'), `${link.error}; retrying`);
   return link.isOld && h('p', { class: 'notice', key: 'notice' }, 'The control plane has a newer version of this page.',
-    h('button', { type: 'button', onclick: () => location.reload() }, 'Load it'));
+    h('button', { type: 'button', onclick: () => location.reload() }, 'Reload'));
 }
 
 function login() {
@@ -99,10 +99,10 @@ function login() {
     h('p', { role: 'alert' }, link.login),
     isSecureContext ? [
       h('label', {}, h('span', {}, 'Token'), h('input', { name: 'token', type: 'password', required: true, autocomplete: 'off' })),
-      h('p', { class: 'faint' }, 'An admin makes one: ', h('code', {}, `rampctl token create --name YOU --role ${link.isUp ? 'operator' : 'viewer'}`),
-        '. It is kept until this tab is closed.'),
+      h('p', { class: 'faint' }, 'An admin can create a token with ', h('code', {}, `rampctl token create --name YOU --role ${link.isUp ? 'operator' : 'viewer'}`),
+        '. The browser keeps the token until you close this tab.'),
       h('button', { type: 'submit', class: 'main' }, 'Log in'),
-    ] : h('p', {}, 'A token must not travel in plain text: ', h('a', { href: location.href.replace('http:', 'https:') }, 'open this page over https')));
+    ] : h('p', {}, 'A token must not be sent unencrypted: ', h('a', { href: location.href.replace('http:', 'https:') }, 'open this page over HTTPS')));
 }
 
 /** Says aloud which backends changed their state, and shows in the tab how many are OPEN. */

@@ -1,10 +1,10 @@
-// Outages and drills, and each as Markdown for a post-mortem.
+// The Outages page. It lists outages and drills, and shows the selected one as Markdown for a post-mortem.
 
 import { h } from './draw.js';
 import { call, fleet, link } from './live.js';
 import { shape, table, time, toBackend, withCommands } from './parts.js';
 
-/** How old the list may be. */
+/** How often the list of outages is fetched again, in milliseconds. */
 const FRESH = 3000;
 
 /** @type {{id: string, at: number, isAsking?: boolean, outages?: Record<string, any>[], markdown?: string, error?: string}} */
@@ -12,7 +12,7 @@ let shown = { id: '', at: 0 };
 
 /**
  * @param {() => void} redraw
- * @param {string[]} parts of an outage's id, which has a slash
+ * @param {string[]} parts the URL's path segments, which together form an outage's ID (the ID may contain a slash)
  */
 export function outagesPage(redraw, parts) {
   const id = parts.join('/');
@@ -23,11 +23,11 @@ export function outagesPage(redraw, parts) {
   return [
     error && h('p', { key: 'error', class: 'error', role: 'alert' }, error),
     markdown && h('section', { key: id, class: 'panel wide' },
-      h('header', {}, h('h1', {}, 'For the post-mortem'), isSecureContext && h('button', { type: 'button', onclick: copy }, 'Copy as Markdown')),
+      h('header', {}, h('h1', {}, 'Post-mortem report'), isSecureContext && h('button', { type: 'button', onclick: copy }, 'Copy as Markdown')),
       h('div', { class: 'markdown' }, markdown.split('\n').map((line) => h('div', {}, line || ' ')))),
     h('section', { key: 'outages', class: 'panel wide' }, h('header', {}, h('h1', {}, 'Outages')),
-      outages?.length ? table('Outages', ['Began (UTC)', 'Backend', 'State', 'Summary'], outages.map((outage) => row(outage, id)))
-        : h('p', { class: 'faint' }, outages ? 'There was none.' : 'Looking…')),
+      outages?.length ? table('Outages', ['Started (UTC)', 'Backend', 'State', 'Summary'], outages.map((outage) => row(outage, id)))
+        : h('p', { class: 'faint' }, outages ? 'No outages have been recorded.' : 'Loading…')),
   ];
 }
 
@@ -54,7 +54,7 @@ async function refresh(redraw) {
   of.isAsking = true;
   try {
     of.outages = (await call('HistoryService/ListOutages', { pageSize: 200 })).outages;
-    // Once, so that it can be selected.
+    // Fetch the report only once, because replacing the text would clear the user's selection.
     if (of.id) of.markdown ??= (await call('HistoryService/GetOutage', { id: of.id })).markdown;
     of.error = '';
   } catch (error) {

@@ -126,17 +126,17 @@ export function next(backend) {
   const state = stateOf(backend);
   const drill = drillAt(backend.name);
   if (drill) return `the drill ends ${until(drill.endTime, now())} at the latest`;
-  if (drain) return `the drain ends ${until(drain.expireTime, now())}`;
-  if (over) return `the override ends ${until(over.expireTime, now())}`;
+  if (drain) return `the drain expires ${until(drain.expireTime, now())}`;
+  if (over) return `the override expires ${until(over.expireTime, now())}`;
   if (state === 'OPEN') return `HALF_OPEN ${until(backend.retryTime, now())}, then one trial request at a time`;
   if (state === 'HALF_OPEN') {
     const [lease] = backend.trialLeases ?? [];
     const done = backend.trialSuccesses ? `; ${backend.trialSuccesses} succeeded` : '';
-    return (lease ? `${lease.agent} sends a trial request` : 'it waits for a trial request') + done;
+    return (lease ? `${lease.agent} is sending a trial request` : 'waiting for a trial request') + done;
   }
-  if (backend.throttle !== undefined) return 'more is let through as it takes more';
-  if (backend.admission < 1) return `it ramps up, ${percent(backend.admission)} so far`;
-  return notes(backend, now()).join('; ') || 'nothing, as long as it stays so';
+  if (backend.throttle !== undefined) return 'the throttle is raised as the backend accepts more requests';
+  if (backend.admission < 1) return `traffic is ramping up, now at ${percent(backend.admission)}`;
+  return notes(backend, now()).join('; ') || 'no change is expected';
 }
 
 /** Requests a second of a service that fail or are refused. */
@@ -148,11 +148,11 @@ export function lostBy(service) {
 /** Who feels it, in a service that has this backend. */
 export function hurt(service) {
   const traffic = fleet.services[service]?.traffic;
-  if (!traffic) return 'nobody calls it';
+  if (!traffic) return 'none: the service has no traffic';
   const lost = (traffic.failedPerSecond ?? 0) + (traffic.refusedPerSecond ?? 0)
     + (traffic.overQuotaPerSecond ?? 0);
-  if (!lost && !traffic.succeededPerSecond) return `nobody: ${service} has no callers now`;
-  return lost ? h('span', { class: 'hurt bad' }, `callers of ${service}: ${callers(traffic)}`) : `nobody, ${callers(traffic)}`;
+  if (!lost && !traffic.succeededPerSecond) return `none: ${service} has no traffic`;
+  return lost ? h('span', { class: 'hurt bad' }, `clients of ${service}: ${callers(traffic)}`) : `none: ${callers(traffic)}`;
 }
 
 export const time = (at) => h('time', { datetime: at, title: new Date(at).toString() }, clock(at));

@@ -1,12 +1,20 @@
-// Regions: those that are down, and whether the fleet would survive the loss of one.
+// The Regions page. It shows the regions that are down, and predicts the effect of losing each region.
 
 import { h } from './draw.js';
 import { call, link } from './live.js';
 import { shape, table, toBackend } from './parts.js';
 import { rate } from './words.js';
 
-/** How old the figures may be. */
+/** How often the regions are fetched again, in milliseconds. */
 const FRESH = 3000;
+
+/**
+ * The labels for a service's outcome during a region outage, as in `rampctl regions`.
+ * @type {Record<string, string>}
+ */
+const OUTCOMES = {
+  FATE_SHED: 'partly shed', FATE_NEEDS_APPROVAL: 'awaiting approval', FATE_STAYS: 'not moved', FATE_NOWHERE: 'no other region',
+};
 
 /** @typedef {Record<string, any>} Message */
 
@@ -25,8 +33,8 @@ export function regionsPage(redraw, [chosen = '']) {
     error && h('p', { key: 'error', class: 'error', role: 'alert' }, error),
     !chosen && regions?.filter(({ outage }) => outage && !outage.endTime).map(({ outage }) => down(outage)),
     loss && lost(chosen, loss),
-    panel('Regions', regions ? table('Regions', ['Region', 'Would we survive its loss?', 'Last outage'], regions.map(row))
-      : h('p', { class: 'faint' }, 'Looking…')),
+    panel('Regions', regions ? table('Regions', ['Region', 'All requests served without it?', 'Last outage'], regions.map(row))
+      : h('p', { class: 'faint' }, 'Loading…')),
   ];
 }
 
@@ -37,7 +45,7 @@ export function regionsPage(redraw, [chosen = '']) {
 const panel = (title, ...kids) => h('section', { key: title, class: 'panel wide' }, h('header', {}, h('h1', {}, title)), kids);
 
 /**
- * @param {string} verdict a fate or a survival
+ * @param {string} verdict a value of the API's `Fate` or `Survival` enum
  * @param {string} text
  */
 function marked(verdict, text) {
@@ -55,12 +63,12 @@ const row = ({ name, loss, outage }) => ({
 /** @param {Message} outage */
 function down({ region, summary, services }) {
   const [title, counts] = summary.split(': ');
-  return panel(title, h('p', {}, counts), table(`Services of ${region}`, ['Service', 'Callers', 'Hurt now', 'So far'],
+  return panel(title, h('p', {}, counts), table(`Services of ${region}`, ['Service', 'Outcome', 'Affected now', 'Requests so far'],
     services.map((/** @type {Message} */ one) => ({
       key: one.service,
       cells: [h('a', { href: toBackend(`${one.service}/${region}`) }, one.service),
-        one.recovered ? marked('YES', 'back') : marked(one.fate, one.fate.slice(5).toLowerCase().replace('_', ' ').replace('nowhere', 'nowhere to go')),
-        one.hurtPerSecond ? `${rate(one.hurtPerSecond)}/s` : 'nobody', `${one.failedRequests} failed, ${one.refusedRequests} refused`],
+        one.recovered ? marked('YES', 'recovered') : marked(one.fate, OUTCOMES[one.fate] ?? 'moved'),
+        one.hurtPerSecond ? `${rate(one.hurtPerSecond)}/s` : 'none', `${one.failedRequests} failed, ${one.refusedRequests} rejected`],
     }))));
 }
 
@@ -68,7 +76,7 @@ function down({ region, summary, services }) {
  * @param {string} region
  * @param {Message} loss
  */
-const lost = (region, { now, peak, services }) => panel(`Would we survive losing ${region}?`,
+const lost = (region, { now, peak, services }) => panel(`Would all requests be served without ${region}?`,
   table(`Without ${region}`, ['Service', 'Now', 'At the last day’s peak'], [
     { key: '', tone: 'chosen', cells: ['All', marked(now.survival, now.summary), marked(peak.survival, peak.summary)] },
     ...services.map((/** @type {Message} */ one) => ({

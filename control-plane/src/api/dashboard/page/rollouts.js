@@ -1,4 +1,4 @@
-// Rollouts and splits: a new version beside the old one, on one kind of card.
+// Draws the cards for rollouts and splits. They share one layout, because both compare a new version with the old one.
 
 import { change } from './change.js';
 import { h } from './draw.js';
@@ -8,21 +8,21 @@ import { percent, since, span } from './words.js';
 
 /** @typedef {Record<string, any>} Message */
 
-const SYMPTOMS = { failed: 'failed', refused: 'refused', unrouted: 'no route', clientErrors: '4xx', slow: 'slow' };
+const SYMPTOMS = { failed: 'failed', refused: 'rejected', unrouted: 'no route', clientErrors: '4xx', slow: 'slow' };
 
-/** @param {string} owner empty for all */
+/** @param {string} owner the owner to filter by, or empty for all owners */
 const rollouts = (owner) => Object.values(fleet.rollouts).filter((one) => !owner || !one.owners || one.owners.includes(owner));
 
 /** @param {string} owner */
 const splits = (owner) => Object.values(fleet.splits).filter((one) => isOf(owner, one.service));
 
 /** @param {Message} rollout */
-const stateOf = (rollout) => rollout.state.replace('ROLLOUT_STATE_', '').replace('_', ' ').toLowerCase();
+const stateOf = (rollout) => rollout.state.replace('ROLLOUT_STATE_', '').replace('TAKEN_BACK', 'rolled back').toLowerCase();
 
 /** @param {string} owner */
 export function changeHeadline(owner) {
-  const [rollout, split] = [rollouts(owner).find((one) => stateOf(one) === 'taken back'), splits(owner).find((one) => one.rolledBack)];
-  return (rollout && `Rollout ${rollout.id} was taken back`) || (split && `${split.target} is rolled back`);
+  const [rollout, split] = [rollouts(owner).find((one) => stateOf(one) === 'rolled back'), splits(owner).find((one) => one.rolledBack)];
+  return (rollout && `Rollout ${rollout.id} was rolled back`) || (split && `${split.target} is rolled back`);
 }
 
 /** @param {string} owner */
@@ -35,13 +35,13 @@ export function changeCards(owner) {
 function inWords(counts) {
   if (!counts?.requests) return counts && 'no requests';
   const bad = Object.entries(SYMPTOMS).filter(([key]) => counts[key]).map(([key, word]) => `${percent(Math.min(1, counts[key] / counts.requests))} ${word}`);
-  return `${Math.round(counts.requests)} requests: ${bad.join(', ') || 'all well'}`;
+  return `${Math.round(counts.requests)} requests: ${bad.join(', ') || 'no problems'}`;
 }
 
 /**
  * @param {{title: string, state: string, when?: string, target: Message}} about
- * @param {[string, unknown][]} facts those without a value are left out
- * @param {Record<string, string>} buttons by the kind of change
+ * @param {[string, unknown][]} facts label and value pairs; pairs without a value are omitted
+ * @param {Record<string, string>} buttons the button labels, keyed by the kind of change
  */
 function card({ title, state, when, target }, facts, buttons) {
   const [tone, form] = state.endsWith('back') ? ['warn', 'PART'] : ['hand', 'HAND'];
@@ -59,8 +59,8 @@ function ofRollout(rollout) {
   const when = state === 'running' ? `${since(rollout.stageStartTime, now())} of ${span(rollout.stageTime)}` : `${since(rollout.updateTime, now())} ago`;
   const first = { running: { pause: 'Pause' }, paused: { resume: 'Resume' } }[state];
   return card({ title: `Rollout ${id}`, state, when, target: { id } }, [
-    ['Stage', summary.replace(`rollout ${id}`, 'It')], ['Changes', changes], ['From', source],
-    ['With it', inWords(rollout.staged)], ['Without', inWords(rollout.others)], ['Note', notes?.join('. ')],
+    ['Stage', summary.replace(`rollout ${id}`, 'The rollout')], ['Changes', changes], ['Source', source],
+    ['New config', inWords(rollout.staged)], ['Old config', inWords(rollout.others)], ['Note', notes?.join('. ')],
   ], first ? { ...first, promote: 'Promote', abort: 'Abort' } : {});
 }
 
@@ -69,7 +69,7 @@ function ofSplit(split) {
   const { service, target, rolledBack } = split;
   const share = `${percent(split.share)} of ${service}`;
   return card({ title: `Split of ${service} to ${target}`, state: rolledBack ? 'rolled back' : 'running', when: rolledBack && `${since(split.updateTime, now())} ago`, target: { service, target } }, [
-    ['Share', rolledBack ? `none, in place of ${share}` : share], ['Why', rolledBack && `${split.actor}: ${split.reason}`],
-    ['With it', inWords(split.targetOutcomes)], ['Without', inWords(split.serviceOutcomes)],
+    ['Share', rolledBack ? `none (configured: ${share})` : share], ['Reason', rolledBack && `${split.actor}: ${split.reason}`],
+    ['New version', inWords(split.targetOutcomes)], ['Old version', inWords(split.serviceOutcomes)],
   ], rolledBack ? { resumeSplit: 'Resume' } : { rollBackSplit: 'Roll back' });
 }

@@ -69,14 +69,14 @@ export const byName = new Intl.Collator('en', { numeric: true }).compare;
 export const serviceOf = (backend) => backend.split('/')[0];
 export const regionOf = (backend) => backend.split('/')[1] ?? '';
 
-/** What a drill does: `payments/us-east is dead`. */
+/** What a drill does: `payments/us-east is unreachable`. */
 export function drilled(drill) {
   const all = (drill.share ?? 1) >= 1 || !drill.share;
   const what = all ? drill.backend : `${percent(drill.share)} of ${drill.backend}`;
   const fault = {
-    DRILL_FAULT_DEAD: 'is dead',
-    DRILL_FAULT_ERROR: 'answers 503',
-    DRILL_FAULT_DELAY: `is ${span(drill.delay)} late`,
+    DRILL_FAULT_DEAD: 'is unreachable',
+    DRILL_FAULT_ERROR: 'responds with 503',
+    DRILL_FAULT_DELAY: `is delayed by ${span(drill.delay)}`,
   }[drill.fault];
   const pops = drill.pops?.length ? ` at ${drill.pops.join(', ')}` : '';
   return `${what} ${fault ?? 'fails'}${pops}`;
@@ -87,10 +87,10 @@ export function callers(traffic = {}) {
   const parts = [`${rate(traffic.succeededPerSecond)}/s served`];
   const add = (value, what) => value > 0 && parts.push(`${rate(value)}/s ${what}`);
   add(traffic.failedPerSecond, 'failed');
-  add(traffic.refusedPerSecond, 'refused');
+  add(traffic.refusedPerSecond, 'rejected');
   add(traffic.shedPerSecond, 'of them shed');
-  add(traffic.overQuotaPerSecond, 'over the quota');
-  add(traffic.shadowedPerSecond, 'would be refused but for SHADOW');
+  add(traffic.overQuotaPerSecond, 'over quota');
+  add(traffic.shadowedPerSecond, 'would be moved or rejected in ENFORCE mode');
   return parts.join(', ');
 }
 
@@ -105,15 +105,15 @@ export function notes(backend, now) {
     all.push(`${pop.pop} ${stateOf(pop)} ${percent(pop.admission)}`);
   }
   if (backend.throttle !== undefined) all.push(`throttled to ${percent(backend.throttle)}`);
-  if (backend.shedding) all.push(`sheds ${backend.shedding}`);
+  if (backend.shedding) all.push(`shedding ${backend.shedding}`);
   if (backend.agentsOpenLocally && stateOf(backend) !== 'OPEN') {
-    all.push(`refused by ${count(backend.agentsOpenLocally, 'agent')} alone`);
+    all.push(`local breaker open at ${count(backend.agentsOpenLocally, 'agent')}`);
   }
   if (traffic.queued > 0) all.push(`${traffic.queued} queued`);
   const notable = 0.05 * (traffic.demandPerSecond ?? 0);
   for (const [value, what] of [
     [traffic.retriesPerSecond, 'retries'],
-    [traffic.clientGonePerSecond, 'clients left'],
+    [traffic.clientGonePerSecond, 'abandoned by clients'],
   ]) {
     if (value > 0 && value >= notable) all.push(`${rate(value)}/s ${what}`);
   }
@@ -122,8 +122,8 @@ export function notes(backend, now) {
   const { override: over, drain } = backend;
   if (over) {
     const ends = until(over.expireTime, now);
-    all.push(`${modeOf(over)} by ${over.actor}, ends ${ends}: ${over.reason}`);
+    all.push(`${modeOf(over)} by ${over.actor}, expires ${ends}: ${over.reason}`);
   }
-  if (drain) all.push(`drained by ${drain.actor}, ends ${until(drain.expireTime, now)}: ${drain.reason}`);
+  if (drain) all.push(`drained by ${drain.actor}, expires ${until(drain.expireTime, now)}: ${drain.reason}`);
   return all;
 }
