@@ -1,13 +1,13 @@
 # syntax=docker/dockerfile:1
-# Every Rampmeter binary in one small image; docker-compose.yml picks one each.
-# `docker build --build-arg PROFILED=yes --ulimit nofile=16384 .` takes longer, and makes an
-# agent that needs less CPU: see bench/pgo.sh.
+# Builds one small image with all Rampmeter binaries. Each service in docker-compose.yml runs one of them.
+# `docker build --build-arg PROFILED=yes --ulimit nofile=16384 .` takes longer, but builds the
+# agent with profile-guided optimisation, so that it uses less CPU. See bench/pgo.sh.
 
 FROM rust:1.95-slim-bookworm AS build
 WORKDIR /src
 COPY . .
 ARG PROFILED=
-# What `--version` names: `--build-arg RAMPMETER_COMMIT=$(git rev-parse --short HEAD)`.
+# The commit that `--version` prints. Set it with `--build-arg RAMPMETER_COMMIT=$(git rev-parse --short HEAD)`.
 ARG RAMPMETER_COMMIT=
 RUN if [ -n "$PROFILED" ]; then \
         apt-get update \
@@ -25,18 +25,18 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry \
     && if [ -n "$PROFILED" ]; then bench/pgo.sh && cp target/pgo/gateway-agent /out/; fi
 
 FROM debian:bookworm-slim
-# Public authorities, for backends with https.
+# Install the public CA certificates, which are needed for HTTPS backends.
 RUN apt-get update \
     && apt-get install --yes --no-install-recommends ca-certificates \
     && rm -rf /var/lib/apt/lists/*
 RUN useradd --system --uid 10001 --home-dir /var/lib/rampmeter --create-home rampmeter \
-    # Tokens of docker-compose.yml.
+    # docker-compose.yml stores its tokens in these directories.
     && install --directory --owner=rampmeter /join /scrape
 COPY --from=build /out/ /usr/local/bin/
 USER 10001:10001
 WORKDIR /var/lib/rampmeter
-# Held decisions and configuration of an agent; see --state-dir.
+# An agent saves its last decisions and configuration here. See --state-dir.
 VOLUME /var/lib/rampmeter
-# 7700 control plane (gRPC), 7780 its HTTP port, 8080 gateway, 9901 its admin port.
+# The control plane uses ports 7700 (gRPC) and 7780 (HTTP). The agent uses 8080 (traffic) and 9901 (admin).
 EXPOSE 7700 7780 8080 9901
 CMD ["control-plane", "--help"]

@@ -1,5 +1,5 @@
-# A whole fleet on one machine: two control planes over a Redis with Sentinel,
-# agents in three POPs, and a demo service in two regions; TLS between them.
+# Runs a complete fleet on one machine: two control planes that share a Redis with Sentinel, agents
+# in three POPs, and a demo service in two regions. Agents connect to the control planes over TLS.
 #
 #   docker compose up --build
 #   curl -i localhost:8081/                                  # through POP fra1
@@ -8,12 +8,12 @@
 #   docker compose stop pay-us-east                          # break a region
 #   docker compose kill redis-a                              # break the store
 #
-# No address is trusted, so the host needs a token, also for the dashboard at https://localhost:7780:
+# No client address is trusted, so you need a token on the host, including for the dashboard at https://localhost:7780:
 #   TOKEN=$(docker compose exec -T control-plane-a rampctl token create --name me --role admin)
 #   rampctl login --control-plane https://127.0.0.1:7700 --token "$TOKEN"
-#   curl -k --oauth2-bearer "$TOKEN" https://localhost:9901/state      # what fra1's agent does, and why
+#   curl -k --oauth2-bearer "$TOKEN" https://localhost:9901/state      # show the state of fra1's agent
 #
-# A saved deploy/fleet.yaml is in force at once. Ports are published on loopback only.
+# Changes to deploy/fleet.yaml apply as soon as you save it. Ports are published on loopback only.
 
 x-rampmeter: &rampmeter
   image: rampmeter:local
@@ -37,7 +37,7 @@ x-control-plane: &control-plane
   environment: &local-admin
     RAMPMETER_LOCAL_PKI: /var/lib/rampmeter/pki
   volumes:
-    # The folder: editors save by rename, which a mounted file would not show.
+    # Mount the whole directory, because editors save by renaming, and a mounted single file would not change.
     - ./deploy:/etc/rampmeter:ro
     - authority:/var/lib/rampmeter
   depends_on: [sentinel-1, sentinel-2, sentinel-3]
@@ -64,7 +64,7 @@ x-redis: &redis
 x-sentinel: &sentinel
   <<: *redis
   # Sentinel rewrites its configuration, so it needs a file of its own.
-  # It gets an address: a name goes with its container, and slow look-ups stop every failover.
+  # Sentinel monitors Redis by IP address. A host name disappears with its container, and slow DNS lookups block failover.
   command:
     - sh
     - -c
@@ -97,7 +97,7 @@ services:
     <<: *control-plane
     ports: ["127.0.0.1:7701:7700", "127.0.0.1:7781:7780"]
 
-  # Makes a join token for each POP, and a token for Prometheus.
+  # Creates a join token for each POP, and a token for Prometheus.
   join:
     <<: *rampmeter
     restart: on-failure
@@ -140,7 +140,7 @@ services:
     command:
       - --config.file=/etc/prometheus/prometheus.yml
       - --storage.tsdb.path=/prometheus
-      # For the alerts' links to the runbook.
+      # These two flags make the alerts' runbook links work.
       - --web.console.templates=/etc/prometheus/consoles
       - --web.external-url=http://localhost:9090
     volumes: ["./deploy/prometheus:/etc/prometheus:ro", scrape:/scrape:ro]

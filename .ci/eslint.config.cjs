@@ -1,4 +1,4 @@
-// .ci/scripts installs these packages outside the sources, and names their folder in NODE_PATH.
+// .ci/scripts installs these packages outside the source tree, and sets NODE_PATH to their directory.
 const { createRequire } = require('node:module')
 
 const load = createRequire(__filename)
@@ -7,6 +7,6 @@ const { browser, node } = load('globals')
 module.exports = [
   load('@eslint/js').configs.recommended,
   { files: ['**/page/**'], languageOptions: { globals: browser } },
-  // Tests of the dashboard run in Node, and hand functions to a browser.
+  // The dashboard's tests run in Node but pass functions to a browser, so they need both sets of globals.
   { ignores: ['**/page/**'], languageOptions: { globals: { ...node, ...browser } } },
 ]

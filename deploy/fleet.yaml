@@ -1,4 +1,4 @@
-# The fleet of docker-compose.yml.
+# The fleet file for docker-compose.yml.
 pops:
   fra1: {region_order: [us-east, us-west]}
   iad1: {region_order: [us-east, us-west]}

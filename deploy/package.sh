@@ -12,7 +12,7 @@ root=$(cd "$(dirname "$0")/.." && pwd)
 programs=${1:-$root/target/dist}
 if [ -z "${1:-}" ] && [ "$root/target/release/control-plane" -nt "$programs/control-plane" ]; then
     programs=$root/target/release
-    echo "Packing target/release, which was built last. The programs of --profile dist need less CPU." >&2
+    echo "Packaging target/release, because it is the most recent build. Programs built with --profile dist use less CPU." >&2
 fi
 programs=$(realpath "$programs")
 result=${2:-$root/target/packages}

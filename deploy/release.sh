@@ -9,6 +9,6 @@ if bench/pgo.sh --check; then
     bench/pgo.sh
     export AGENT=target/pgo/gateway-agent
 else
-    echo "This release has the plain agent, which needs more CPU." >&2
+    echo "This release contains an agent built without profile-guided optimisation, which uses more CPU." >&2
 fi
 deploy/package.sh

@@ -1,4 +1,4 @@
-"""Compares a part of what users rely on with the record of each release in .ci/released. `.ci/promise` runs this."""
+"""Compares one part of the public interface with each release's record in .ci/released. Run by `.ci/promise`."""
 
 import argparse
 import sys
@@ -37,16 +37,16 @@ def broken(part: str, folder: Path, released: Surface) -> list[str]:
 def is_kept(part: str, folder: Path, release: Path) -> bool:
     released = facts.read(release / f"{part}.tsv")
     found = broken(part, folder, released)
-    for each in [*found, f"{len(released)} released, {len(found)} breaks"]:
+    for each in [*found, f"{len(released)} released items, {len(found)} breaking changes"]:
         print(f"{part} of {release.name}: {each}")
     return not found
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--record", metavar="RELEASE", help="write the record of this release instead")
+    parser.add_argument("--record", metavar="RELEASE", help="record the interface as this release instead of comparing")
     parser.add_argument("part", choices=["rust", "metrics", *READERS])
-    parser.add_argument("folder", type=Path, help="of rustdoc's JSON, the proto files, the schemas or the programs")
+    parser.add_argument("folder", type=Path, help="the directory with the rustdoc JSON, protos, schemas or programs")
     arguments = parser.parse_args()
     part, folder = arguments.part, arguments.folder.resolve()
     if arguments.record:

@@ -1,7 +1,8 @@
-"""What users rely on, as facts about named things, and what counts as a break.
+"""Represents the public interface as facts about named items, and detects breaking changes.
 
-A thing is a Rust item, a message, a flag, a key or a metric. It must stay, and so must each of its facts.
-A fact that begins with `needs` is a demand on users, so the opposite holds: it may go, and none may be added.
+An item (`thing`) is a Rust item, a protobuf message, a flag, a configuration key or a metric. Removing a released item
+or one of its facts is a breaking change. A fact that starts with `needs` is a requirement on users, so the opposite
+applies: removing it is allowed, and adding one is a breaking change.
 """
 
 from collections.abc import Iterator
@@ -44,7 +45,7 @@ def _subject(fact: str) -> str:
 
 
 def _is_looser(demand: str, promised: set[str]) -> bool:
-    """Whether the demand is a bound, `needs at most 5 items`, that allows all that a released one did."""
+    """Returns whether `demand` is a bound, such as `needs at most 5 items`, that is no stricter than a released one."""
     for bound, sign in (AT_MOST, 1), (AT_LEAST, -1):
         if demand.startswith(bound):
             number, _, unit = demand.removeprefix(bound).partition(" ")

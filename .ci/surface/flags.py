@@ -1,4 +1,4 @@
-"""Commands, flags and environment variables, from what the built programs say to `--help`."""
+"""Reads the commands, flags and environment variables from the `--help` output of the built programs."""
 
 import re
 import subprocess
@@ -8,7 +8,7 @@ from pathlib import Path
 from facts import NEEDS, Surface
 
 PROGRAMS = "control-plane", "gateway-agent", "rampctl", "rampmeter-demo"
-# Where the help of a flag or an argument begins: `  -o, --output <OUTPUT>`, `  [POP]`.
+# Matches the start of the help entry for a flag or an argument, such as `  -o, --output <OUTPUT>` or `  [POP]`.
 ENTRY = re.compile(r"^(?: {2}(?=[-<\[])| {6}(?=--))", re.MULTILINE)
 FLAG = re.compile(r"(?:(-\w), )?(--[\w-]+)( <|\[=| \[)?")
 
@@ -37,14 +37,14 @@ def subcommands(text: str) -> Iterator[str]:
 
 def of_help(command: str, text: str) -> Iterator[tuple[str, set[str]]]:
     usage, _, rest = text.partition("Usage: ")[2].partition("\n")
-    # Without what is optional, and without choices such as `<--join <TOKEN>|--config <FILE>>`.
+    # Remove the optional parts of the usage line, and choices such as `<--join <TOKEN>|--config <FILE>>`.
     usage = re.sub(r"\[[^]]*\]|<--(?:[^<>]|<[^>]*>)*>", "", usage)
     required = re.findall(r"(--[\w-]+)(?: <[^>]*>)?|<[^>]*>", usage)
     needs = {NEEDS + flag for flag in required if flag}
     yield command, needs | {f"{NEEDS}argument {place + 1}" for place in range(required.count(""))}
     place = 0
     for entry in ENTRY.split(rest.partition("\nExample")[0])[1:]:
-        # Up to the next heading.
+        # An entry ends at the next heading.
         entry = re.split(r"\n(?=\S)", entry)[0]
         facts = {f"variable: {name}" for name in re.findall(r"\[env: (\w+)", entry)}
         facts.update(f"default: {value}" for value in re.findall(r"\[default: (.*?)\](?=\s|$)", entry))

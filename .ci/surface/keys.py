@@ -1,4 +1,4 @@
-"""Keys of the fleet file and the host file, from the schemas, which fleet-config's tests hold to the readers."""
+"""Reads the fleet file's and host file's keys from the schemas. fleet-config tests that these match its parsers."""
 
 import json
 from collections import defaultdict
@@ -37,7 +37,7 @@ def _add(found: Surface, key: str, schema: Any, root: Any) -> None:
         _add(found, key, target, root)
     choices = schema.get("oneOf", []) + schema.get("anyOf", [])
     for choice in choices:
-        # A key is needed only if every choice needs it.
+        # A key is required only if every alternative requires it.
         own = choice.get("required", [])
         needed = [name for name in own if all(name in other.get("required", []) for other in choices)]
         facts.update(f"takes a choice with the key {name}" for name in own)

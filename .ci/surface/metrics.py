@@ -1,4 +1,4 @@
-"""Metrics with their types and labels, from a running control plane and an agent that joined it."""
+"""Starts a control plane and an agent, and reads their metrics with the types and labels."""
 
 import re
 import shlex
@@ -16,11 +16,11 @@ from pathlib import Path
 from facts import Surface
 
 ANY_PORT = "127.0.0.1:0"
-# Seconds. Some samples come only with the first plan, lease or probe.
+# How long to wait for all metrics, in seconds. Some appear only after the first plan, lease or health check.
 PATIENCE = 20
-# Labels whose values depend on the run. Those of all others are promised.
+# The labels whose values differ between runs. The values of all other labels are part of the public interface.
 FREE_LABELS = {"agent", "call", "endpoint", "replica", "version"}
-# It has each feature with metrics of its own.
+# A fleet file that enables every feature that has its own metrics.
 FLEET = """
 pops:
   fra1: {region_order: [east, west]}
@@ -46,7 +46,7 @@ class Backend(BaseHTTPRequestHandler):
 
 
 def surface(folder: Path, is_complete: Callable[[Surface], bool]) -> Surface:
-    """What the programs show until it is complete, or patience ends."""
+    """Collects the programs' metrics until `is_complete` returns true or the timeout expires."""
     found: Surface = defaultdict(set)
     with _fleet(folder) as (gateway, pages):
         end = time.monotonic() + PATIENCE
@@ -92,7 +92,7 @@ def _fleet(folder: Path) -> Iterator[tuple[str, dict[str, str]]]:
 
 @contextmanager
 def _running(program: Path, arguments: list[str], work: str) -> Iterator[list[str]]:
-    """Starts a program, and yields the addresses that it says it listens on."""
+    """Starts a program, and yields the listening addresses that it prints."""
     command = [str(program), *arguments, "--log", "error"]
     with subprocess.Popen(command, cwd=work, env={}, stdout=subprocess.PIPE, text=True) as process:
         try:
@@ -105,7 +105,7 @@ def _running(program: Path, arguments: list[str], work: str) -> Iterator[list[st
 
 
 def _get(address: str, path: str) -> str:
-    """The body; none while the program does not answer yet."""
+    """Returns the response body, or an empty string if the program is not accepting connections yet."""
     connection = HTTPConnection(address, timeout=PATIENCE)
     with suppress(ConnectionError):
         try:

@@ -1,7 +1,7 @@
-"""Public Rust items, from rustdoc's JSON of all crates of the workspace.
+"""Reads the public Rust items of all workspace crates from rustdoc's JSON output.
 
-An item is known by the paths that reach it, not by where it is defined. So it may move, also to another crate, and
-change its name, if `pub use` keeps the old path.
+An item is identified by its public paths, not by where it is defined. An item may therefore be renamed or moved, even
+to another crate, as long as `pub use` keeps the old path.
 """
 
 import json
@@ -15,11 +15,11 @@ from facts import NEEDS, Surface
 from rust_types import Json, Writer, tagged
 
 FORMAT = 57
-# Tests and benchmarks promise nothing.
+# Test and benchmark crates have no compatibility guarantee.
 UNPROMISED = ("bench::", "e2e::", "test_support::", "fleet_sim::", "worlds::")
-# No stable compiler lets a program name these.
+# These traits are ignored, because code cannot refer to them on stable Rust.
 UNSTABLE_TRAITS = {"Freeze", "UnsafeUnpin", "StructuralPartialEq", "TrivialClone"}
-# Names that several modules of the standard library have.
+# These names occur in several modules of the standard library, so they are written with their module.
 AMBIGUOUS = {"Error", "Result", "Ordering", "Write", "Iter", "IntoIter", "Sender", "Receiver"}
 PATH = re.compile(r"\b\w+(?:::\w+)+")
 
@@ -36,7 +36,7 @@ class Workspace:
         self._defined: dict[tuple[str, ...], Item] = {}
         for name, crate in self._crates.items():
             if crate["format_version"] != FORMAT:
-                raise SystemExit(f"rustdoc writes format {crate['format_version']}; {__file__} reads {FORMAT}")
+                raise SystemExit(f"rustdoc wrote format {crate['format_version']}, but {__file__} expects {FORMAT}")
             for id, summary in crate["paths"].items():
                 if id in crate["index"] and summary["crate_id"] == 0:
                     self._defined[summary["kind"], *summary["path"]] = Item(name, int(id))
@@ -54,7 +54,7 @@ class Workspace:
                     self._impls[owner].append(Item(name, int(id)))
 
     def record(self) -> Surface:
-        """Each item under its shortest path; its other paths refer to that."""
+        """Returns each item's facts under its shortest path. The item's other paths refer to that one."""
         return {
             path: self._facts(item) if self._names[item] == path else {f"same as: {self._names[item]}"}
             for path, item in self._items.items()
@@ -62,7 +62,7 @@ class Workspace:
         }
 
     def beside(self, released: Surface) -> tuple[Surface, Surface]:
-        """The released surface with today's names in its facts, and today's."""
+        """Returns the released interface, with the paths in its facts updated, and the current interface."""
 
         def today(path: re.Match[str]) -> str:
             return self._names[self._items[path[0]]] if path[0] in self._items else path[0]
@@ -79,7 +79,7 @@ class Workspace:
         return self._crates[item.crate]["index"][str(item.id)]
 
     def _find(self, crate: str, id: int) -> Item | None:
-        """What an id of this crate means, if it is ours. A struct's plain `type` alias means the struct."""
+        """Resolves a crate's rustdoc ID to a workspace item, if any. A plain alias of a struct gives the struct."""
         index, summary = self._crates[crate]["index"], self._crates[crate]["paths"].get(str(id))
         if str(id) in index and index[str(id)]["crate_id"] == 0:
             item: Item | None = Item(crate, id)
@@ -89,13 +89,13 @@ class Workspace:
             to = alias["type"].get("resolved_path")
             if to and not to["args"] and (target := self._find(item.crate, to["id"])):
                 struct = self._json(target)["inner"].get("struct")
-                # An alias is no constructor of a tuple, and `use` finds no variants in it.
+                # Only structs with named fields qualify: an alias cannot construct a tuple struct or import variants.
                 if struct and tagged(struct["kind"])[0] == "plain":
                     return target
         return item
 
     def _children(self, module: Item, seen: tuple[Item, ...] = ()) -> dict[tuple[str, bool], Item]:
-        """By name and whether it is a module, as a function may have a module's name."""
+        """Returns a module's items, keyed by (name, is_module) because a function and a module may share a name."""
         inner = tagged(self._json(module)["inner"])[1]
         own, globbed = {}, {}
         for id in inner.get("items", inner.get("variants")):
@@ -106,7 +106,7 @@ class Workspace:
                 if target and target not in seen:
                     globbed.update(self._children(target, (*seen, module)))
             else:
-                # Without a target it is another library's item, which its `use` stands for.
+                # An item from an external crate has no target, so the `use` declaration represents it.
                 target = target or Item(module.crate, id)
                 own[use["name"] if use else child["name"], "module" in self._json(target)["inner"]] = target
         return globbed | own
@@ -119,7 +119,7 @@ class Workspace:
                 yield from self._walk(f"{prefix}::{name}", (*modules, child))
 
     def _owner(self, crate: str, impl: Json) -> Item | None:
-        """The first of our items that an `impl` names: in its type, else in its trait."""
+        """Returns the first workspace item that an `impl` mentions, looking at its type first and then its trait."""
         found = (self._find(crate, id) for id in _ids([impl["for"], impl["trait"]]))
         return next(filter(None, found), None)
 
@@ -128,12 +128,12 @@ class Workspace:
             if (item := self._find(crate, id)) in self._names:
                 return self._names[item]
             if not (summary := self._crates[crate]["paths"].get(str(id))):
-                # A type inside a block, as macros make them, has no path.
+                # A type that is defined inside a block, for example by a macro, has no path.
                 return "_"
             path: list[str] = summary["path"]
             if path[0] in ("std", "core", "alloc"):
                 return f"{path[1]}::{path[-1]}" if path[-1] in AMBIGUOUS else path[-1]
-            # One of ours that no public path reaches.
+            # For a workspace item that has no public path, use only the name.
             return path[-1] if path[0] in self._crates else "::".join(path)
 
         return Writer(name_of)
@@ -169,7 +169,7 @@ class Workspace:
         return facts
 
     def _fields(self, item: Item, prefix: str) -> Iterator[str]:
-        """Of a struct or a variant."""
+        """Yields the facts about the fields of a struct or an enum variant."""
         write, whole = self._writer(item.crate), self._json(item)
         inner = tagged(whole["inner"])[1]
         shape, of = tagged(inner["kind"])
@@ -192,7 +192,7 @@ class Workspace:
         if not impl["trait"]:
             for member in members:
                 for fact in _member(write, f"{member['name']}{generics}{where}", member):
-                    # `Self` and the type's name are the same.
+                    # Replace the type's name with `Self`, so that both spellings compare equal.
                     yield PATH.sub(lambda path: "Self" if path[0] == subject else path[0], fact)
         elif not impl["is_negative"] and (trait := write.path(impl["trait"])) not in UNSTABLE_TRAITS:
             yield f"impl{generics} {trait}{where}"

@@ -1,4 +1,4 @@
-"""Writes the types and signatures of rustdoc's JSON much as Rust does, without the names of arguments."""
+"""Formats the types and signatures in rustdoc's JSON in Rust-like syntax, without argument names."""
 
 from collections.abc import Callable
 from typing import Any
@@ -7,7 +7,7 @@ Json = Any
 
 
 def tagged(value: Json) -> tuple[str, Json]:
-    """The variant and content of one of rustdoc's enums."""
+    """Returns the variant name and the content of an enum value in rustdoc's JSON."""
     return (value, None) if isinstance(value, str) else next(iter(value.items()))
 
 
@@ -56,7 +56,7 @@ class Writer:
         return f"{prefix}fn{self.generics(function['generics'])}{self._call(function['sig'])}"
 
     def generics(self, generics: Json) -> str:
-        """Parameters, then their bounds, wherever those were written."""
+        """Formats generic parameters followed by all their bounds, whether written inline or in a `where` clause."""
         names, bounds = [], []
         for parameter in generics["params"]:
             kind, of = tagged(parameter["kind"])

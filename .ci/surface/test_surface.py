@@ -1,4 +1,4 @@
-"""Each comparison finds real breaks, and lets harmless changes pass."""
+"""Tests that each comparison detects breaking changes and accepts compatible ones."""
 
 import json
 import os
@@ -102,7 +102,7 @@ def documented(agent: str, core: str = "") -> rust.Workspace:
 
 class Comparison(unittest.TestCase):
     def holds(self, text, breaks_of, changes):
-        """Each change replaces a part of the text, and gives these words in a break, or None for no break."""
+        """Applies each (old, new, expected) change to `text`. The report must contain `expected`; None means empty."""
         for old, new, expected in changes:
             with self.subTest(old=old, new=new):
                 self.assertIn(old, text)

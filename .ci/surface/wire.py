@@ -1,4 +1,4 @@
-"""Messages, enums and calls of proto/. Names count as well as numbers: the API is also JSON."""
+"""Reads the messages, enums and RPCs in proto/. Names matter as well as numbers, because the API also uses JSON."""
 
 import subprocess
 import sys

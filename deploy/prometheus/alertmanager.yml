@@ -1,16 +1,16 @@
-# Sends alerts about a service to its owner, and all others to the platform's team. `.ci/alerts` tests the routes.
+# Sends alerts about a service to its owner, and all other alerts to the platform team. `.ci/alerts` tests the routes.
 route:
   receiver: platform-tickets
   group_by: [alertname, owner]
   routes:
-    # One such entry for each owner.
+    # Add an entry like this for each owner.
     - matchers: [owner="payments"]
       receiver: payments-tickets
       routes:
         - {matchers: [severity="critical"], receiver: payments-pager}
     - {matchers: [severity="critical"], receiver: platform-pager}
 
-# Give each its pagerduty_configs, email_configs or the like.
+# Add pagerduty_configs, email_configs or another integration to each receiver.
 receivers:
   - name: platform-pager
   - name: platform-tickets

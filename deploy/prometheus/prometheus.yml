@@ -1,4 +1,4 @@
-# Prometheus for docker-compose.yml. For a fleet of your own, replace the targets.
+# The Prometheus configuration for docker-compose.yml. To monitor your own fleet, replace the targets.
 global:
   scrape_interval: 5s
   evaluation_interval: 5s

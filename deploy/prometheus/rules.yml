@@ -1,5 +1,5 @@
-# Recording and alert rules for one fleet. severity `critical` is for a pager, and means that callers are hurt now;
-# `warning` is for the next working day.
+# Recording and alerting rules for one fleet. Alerts with severity `critical` mean that clients are affected now, and
+# should page someone. Alerts with severity `warning` can wait until the next working day.
 # Prometheus serves the runbook itself, also while Rampmeter is down: copy consoles/ to its --web.console.templates.
 # Tested by `promtool test rules tests.yml`.
 groups:
@@ -7,20 +7,20 @@ groups:
     rules:
       - record: service:rampmeter_requests:rate2m
         expr: sum by (service) (rate(rampmeter_agent_service_requests_total{fate=~"succeeded|failed|refused|abandoned"}[2m]))
-      # What callers saw fail or refused, or gave up. A drill's failures are meant.
+      # Requests that failed, were rejected or were abandoned by clients. A drill's failures are intentional, so they are subtracted.
       - record: service:rampmeter_requests_bad:rate2m
         expr: |
           sum by (service) (rate(rampmeter_agent_service_requests_total{fate=~"failed|refused|abandoned"}[2m]))
             - sum by (service) (rate(rampmeter_agent_service_requests_total{fate="drilled"}[2m]))
       - record: service:rampmeter_requests_bad:ratio_rate2m
         expr: service:rampmeter_requests_bad:rate2m / (service:rampmeter_requests:rate2m > 0)
-      # 1 while a backend is OPEN or HALF_OPEN, or an override keeps all requests from it.
+      # The value is 1 while a backend is OPEN or HALF_OPEN, or while an override blocks all of its requests.
       - record: backend:rampmeter_out:bool
         expr: |
           max by (service, backend_name) (
             max by (service, backend_name, state) (rampmeter_control_backend_state{state="CLOSED"}) == bool 0
               or max by (service, backend_name) (rampmeter_control_backend_admission) == bool 0)
-      # What summaries begin with: how long an outage has lasted, its latest cause, and its counts.
+      # Alert summaries start with an outage's duration, latest cause and counts, which the next two rules record.
       - record: backend:rampmeter_outage:seconds
         expr: |
           topk by (backend_name) (1, max by (service, backend_name, cause) (round(time() - rampmeter_control_outage_start_seconds)))
@@ -30,7 +30,8 @@ groups:
             label_replace(rampmeter_control_outage_requests, "what", "requests $1", "fate", "(.*)")
               or label_replace(rampmeter_control_outage_failed_trials, "what", "trials failed", "", ""))
 
-      # One owner a service. It keeps the last ones while no control planes answer, as agents' alerts go on.
+      # Records one owner for each service. While no control plane responds, the last known owners are kept, because alerts
+      # on the agents' metrics still need them.
       - record: service:rampmeter_owner:info
         expr: |
           topk by (service) (1, group by (service, owner) (rampmeter_control_service_owner))
@@ -42,7 +43,8 @@ groups:
         expr: max by (region, fate) (rampmeter_control_region_outage_services)
 
       - alert: RampmeterRegionDown
-        # The value counts services whose callers are hurt. It looks back, as a change of severity begins `for` anew.
+        # The value is the number of services whose clients are affected. The expression takes the maximum over a short
+        # window, because every change of severity restarts the `for` timer.
         expr: |
           sum by (region) (max_over_time(region:rampmeter_outage:services{fate!="moved"}[45s]))
             and region:rampmeter_outage:seconds
@@ -58,7 +60,7 @@ groups:
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#region-down"
 
       - alert: RampmeterRequestsFail
-        # The second condition spares services that hardly anybody calls.
+        # The second condition excludes services with very little traffic.
         expr: service:rampmeter_requests_bad:ratio_rate2m > 0.05 and service:rampmeter_requests_bad:rate2m > 0.1
         for: 2m
         labels:
@@ -70,11 +72,11 @@ groups:
             {{ .Labels.backend_name }} has had an outage for {{ .Value | humanizeDuration }}: {{ .Labels.cause }}
             {{- range printf "backend:rampmeter_outage:count{backend_name='%s'} > 0" .Labels.backend_name | query | sortByLabel "what" -}}
             ; {{ printf "%.0f" .Value }} {{ .Labels.what }}{{ end }}. {{ end -}}
-            {{ $value | humanizePercentage }} of the requests to {{ $labels.service }} fail, are refused or are given up
+            {{ $value | humanizePercentage }} of the requests to {{ $labels.service }} fail, are rejected or are abandoned by clients
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#requests-fail"
 
       - alert: RampmeterRequestsLostTheirRoute
-        # Scanners find no route either, but they take no requests from services.
+        # Requests from scanners also match no route, so the alert additionally requires a drop in the services' traffic.
         expr: |
           max(rampmeter_control_unrouted_per_second)
             > max(avg_over_time(rampmeter_control_unrouted_per_second[10m] offset 30m)) + 0.2 * sum(service:rampmeter_requests:rate2m offset 30m)
@@ -83,12 +85,12 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: '{{ printf "%.0f" $value }} requests a second match no route and get 404, while services get fewer than half an hour ago'
+          summary: '{{ printf "%.0f" $value }} requests/s match no route and get a 404, and services receive less traffic than 30 minutes ago'
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#no-route"
 
       - alert: RampmeterNoRoomElsewhere
-        # Refusals come in bursts and a breaker may close for a moment, so both sides look back two minutes.
-        # `for` is longer, so that the refusals of one moment page nobody.
+        # Rejections come in bursts and a breaker may close briefly, so both conditions cover the last two minutes.
+        # `for` is longer than that window, so that a single burst of rejections does not page anyone.
         expr: |
           max_over_time(backend:rampmeter_out:bool[2m]) == 1
             and on (service) sum by (service) (rate(rampmeter_agent_service_requests_total{fate="refused"}[2m])) > 0.1
@@ -100,7 +102,7 @@ groups:
             {{ .Labels.backend_name }} has had an outage for {{ .Value | humanizeDuration }}: {{ .Labels.cause }}
             {{- range printf "backend:rampmeter_outage:count{backend_name='%s'} > 0" .Labels.backend_name | query | sortByLabel "what" -}}
             ; {{ printf "%.0f" .Value }} {{ .Labels.what }}{{ end }}. {{ end -}}
-            {{ $labels.backend_name }} is open, and the other regions of {{ $labels.service }} have no room for all of its requests
+            {{ $labels.backend_name }} is open, and the other regions of {{ $labels.service }} lack the capacity for all of its requests
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#no-room-elsewhere"
 
       - alert: RampmeterPlanWaits
@@ -115,7 +117,7 @@ groups:
             {{ .Labels.backend_name }} has had an outage for {{ .Value | humanizeDuration }}: {{ .Labels.cause }}
             {{- range printf "backend:rampmeter_outage:count{backend_name='%s'} > 0" .Labels.backend_name | query | sortByLabel "what" -}}
             ; {{ printf "%.0f" .Value }} {{ .Labels.what }}{{ end }}. {{ end -}}
-            Traffic of {{ $labels.service }} moves only when somebody approves the new plan
+            Traffic for {{ $labels.service }} will not fail over until an operator approves the new plan
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#plan-waits"
 
       - alert: RampmeterPlanNotApproved
@@ -123,7 +125,7 @@ groups:
         for: 15m
         labels: {severity: warning, owner: *owner}
         annotations:
-          summary: "A plan for {{ $labels.service }} has waited 15 minutes for approval"
+          summary: "A failover plan for {{ $labels.service }} has been waiting for approval for 15 minutes"
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#plan-waits"
 
       - alert: RampmeterBackendOpen
@@ -150,7 +152,7 @@ groups:
   - name: rampmeter-fleet
     rules:
       - alert: RampmeterPopWithoutAgent
-        # Only control planes know of Envoys and HAProxys.
+        # Envoy and HAProxy agents appear only in the control planes' metrics.
         expr: |
           group by (pop) (last_over_time(rampmeter_agent_info[1h])
               or (max_over_time(rampmeter_control_proxies[1h]) > 0 and on () rampmeter_control_agents))
@@ -158,7 +160,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "No agent in POP {{ $labels.pop }} answers"
+          summary: "No agent in POP {{ $labels.pop }} is responding"
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#pop-without-agent"
 
       - alert: RampmeterNothingDecides
@@ -166,7 +168,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "The control plane or its store is away: no backend is opened or closed for the fleet"
+          summary: "The control plane or its store is unreachable, so no breaker can open or close fleet-wide"
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#nothing-decides"
 
       - alert: RampmeterStoreUnreachable
@@ -174,18 +176,18 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Control plane {{ $labels.instance }} does not reach the store, though others do"
+          summary: "Control plane {{ $labels.instance }} cannot reach the store, but other replicas can"
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#nothing-decides"
 
       - alert: RampmeterProcessDown
-        # Of what answered within a day, so that job names do not matter.
+        # Matches any target that exported Rampmeter metrics in the last day, so that job names do not matter.
         expr: |
           up == 0 and on (job, instance)
             (last_over_time(rampmeter_agent_ready[1d]) or last_over_time(rampmeter_control_agents[1d]))
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The agent or control plane at {{ $labels.instance }} does not answer"
+          summary: "The agent or control plane at {{ $labels.instance }} is not responding"
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#process-down"
 
       - alert: RampmeterAgentCutOff
@@ -195,7 +197,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Agent {{ $labels.agent }} in {{ $labels.pop }} has no connection to the control plane and decides alone"
+          summary: "Agent {{ $labels.agent }} in {{ $labels.pop }} is disconnected from the control plane and relies on its local breakers"
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#agent-cut-off"
 
       - alert: RampmeterAgentFileRefused
@@ -205,7 +207,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Agent {{ $labels.agent }} in {{ $labels.pop }} refuses its newest fleet file, host file or certificate, and keeps the one before"
+          summary: "Agent {{ $labels.agent }} in {{ $labels.pop }} rejected its latest fleet file, host file or certificate, and is still using the previous one"
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#agent-file-refused"
 
       - alert: RampmeterAgentLacksSource
@@ -213,21 +215,21 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "Agent {{ $labels.agent }} in {{ $labels.pop }} cannot read a list of endpoints, keys of tokens or a file that the fleet file names"
+          summary: "Agent {{ $labels.agent }} in {{ $labels.pop }} cannot read an endpoint list, token signing keys or a file that the fleet file refers to"
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#agent-lacks-source"
 
       - alert: RampmeterSplitRolledBack
         expr: max by (service, target) (rampmeter_control_split_rolled_back) == 1
         labels: {severity: warning, owner: *owner}
         annotations:
-          summary: "{{ $labels.target }} is rolled back, and gets no users of {{ $labels.service }}"
+          summary: "The split to {{ $labels.target }} was rolled back, and receives no traffic from {{ $labels.service }}"
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#split-rolled-back"
 
       - alert: RampmeterRolloutTakenBack
         expr: max by (rollout, owner, why) (rampmeter_control_rollout_taken_back) == 1
         labels: {severity: warning, owner: '{{ or $labels.owner "none" }}'}
         annotations:
-          summary: "Rollout {{ $labels.rollout }} was taken back: {{ $labels.why }}"
+          summary: "Rollout {{ $labels.rollout }} was rolled back: {{ $labels.why }}"
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#rollout-taken-back"
 
       - alert: RampmeterDecisionsLost
@@ -243,11 +245,11 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The fleet file on control plane {{ $labels.instance }} is refused, or is not the one in force"
+          summary: "The fleet file on control plane {{ $labels.instance }} was rejected, or differs from the active configuration"
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#fleet-file-not-in-force"
 
       - alert: RampmeterCertificateNotRenewed
-        # Programs renew theirs at half of its life.
+        # Agents and control planes renew their certificates halfway through the lifetime. This fires when a quarter is left.
         expr: |
           (rampmeter_agent_certificate_expires_seconds - time()
             < 0.25 * (rampmeter_agent_certificate_expires_seconds - rampmeter_agent_certificate_issued_seconds))
@@ -260,7 +262,7 @@ groups:
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#certificate-not-renewed"
 
       - alert: RampmeterCertificateFileExpires
-        # In the last fifth of its life, and at most 30 days before its end: issuers renew earlier.
+        # Fires in the last fifth of a certificate's lifetime, and at most 30 days before expiry. Issuers normally renew earlier.
         expr: |
           (rampmeter_agent_certificate_file_expires_seconds - time() < 30 * 86400
             < 0.2 * (rampmeter_agent_certificate_file_expires_seconds - rampmeter_agent_certificate_file_issued_seconds))
@@ -269,7 +271,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The certificate in use from {{ $labels.file }} at {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
+          summary: "The certificate loaded from {{ $labels.file }} at {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#certificate-file-expires"
 
       - alert: RampmeterIdentityProviderDown
@@ -277,5 +279,5 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Control plane {{ $labels.instance }} cannot read the keys of {{ $labels.issuer }}"
+          summary: "Control plane {{ $labels.instance }} cannot fetch the signing keys of identity provider {{ $labels.issuer }}"
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#identity-provider-down"

@@ -2,15 +2,15 @@
 rule_files: [rules.yml]
 evaluation_interval: 15s
 tests:
-  - name: ordinary traffic, a drill, a short outage that another region absorbs, and a restarted agent alert nobody
+  - name: ordinary traffic, a drill, a short outage that another region absorbs, and a restarted agent raise no alert
     interval: 15s
     input_series:
-      # 100 requests a second, of which 1 % fail, and 20 more in a drill.
+      # 100 requests/s. Of these, 1 fails for real, and 20 fail because of a drill.
       - {series: 'rampmeter_agent_service_requests_total{service="pay",fate="succeeded",instance="a"}', values: "0+1185x80"}
       - {series: 'rampmeter_agent_service_requests_total{service="pay",fate="failed",instance="a"}', values: "0+315x80"}
       - {series: 'rampmeter_agent_service_requests_total{service="pay",fate="drilled",instance="a"}', values: "0+300x80"}
       - {series: 'rampmeter_agent_service_requests_total{service="pay",fate="refused",instance="a"}', values: "0x80"}
-      # Few requests, of which every second one fails.
+      # A low-traffic service, where half of the requests fail.
       - {series: 'rampmeter_agent_service_requests_total{service="rare",fate="succeeded",instance="a"}', values: "0+1x80"}
       - {series: 'rampmeter_agent_service_requests_total{service="rare",fate="failed",instance="a"}', values: "0+1x80"}
       - {series: 'rampmeter_agent_service_requests_total{service="rare",fate="refused",instance="a"}', values: "0x80"}
@@ -28,7 +28,7 @@ tests:
       - {series: 'rampmeter_agent_config_refused{job="a",instance="a"}', values: "0x80"}
       - {series: 'rampmeter_agent_host_config_refused{job="a",instance="a"}', values: "0x80"}
       - {series: 'up{job="a",instance="a"}', values: "1x30 0 0 1x48"}
-      # Something else that is monitored, and down.
+      # An unrelated target that is down.
       - {series: 'up{job="mail",instance="m"}', values: "0x80"}
     promql_expr_test:
       - expr: service:rampmeter_requests_bad:ratio_rate2m{service="pay"}
@@ -40,7 +40,7 @@ tests:
       - {expr: 'ALERTS{alertstate="firing"}', eval_time: 12m, exp_samples: []}
       - {expr: 'ALERTS{alertstate="firing"}', eval_time: 20m, exp_samples: []}
 
-  - name: requests fail, and it ends
+  - name: requests fail, and then recover
     interval: 15s
     input_series:
       - {series: 'rampmeter_agent_service_requests_total{service="pay",fate="succeeded",instance="a"}', values: "0+90x40 3600+100x40"}
@@ -54,11 +54,11 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, service: pay, owner: none}
             exp_annotations:
-              summary: 10% of the requests to pay fail, are refused or are given up
+              summary: 10% of the requests to pay fail, are rejected or are abandoned by clients
               runbook_url: /consoles/rampmeter-runbook.html#requests-fail
       - {alertname: RampmeterRequestsFail, eval_time: 14m, exp_alerts: []}
 
-  - name: callers give up
+  - name: clients give up waiting
     interval: 15s
     input_series:
       - {series: 'rampmeter_agent_service_requests_total{service="pay",fate="abandoned",instance="a"}', values: "0+150x30"}
@@ -69,22 +69,22 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, service: pay, owner: none}
             exp_annotations:
-              summary: 100% of the requests to pay fail, are refused or are given up
+              summary: 100% of the requests to pay fail, are rejected or are abandoned by clients
               runbook_url: /consoles/rampmeter-runbook.html#requests-fail
 
-  - name: a backend is open and nowhere else has room
+  - name: a backend is open and no other region has spare capacity
     interval: 15s
     input_series:
-      # It is tried once a minute, in vain.
+      # The breaker of pay/us-east allows a trial request once a minute, which fails.
       - {series: 'rampmeter_control_backend_state{service="pay",backend_name="pay/us-east",state="CLOSED",instance="c"}', values: "0x80"}
       - {series: 'rampmeter_control_backend_state{service="pay",backend_name="pay/us-east",state="OPEN",instance="c"}', values: "1 1 1 0 1 1 1 0 1 1 1 0 1x68"}
       - {series: 'rampmeter_control_backend_state{service="pay",backend_name="pay/us-west",state="CLOSED",instance="c"}', values: "1x80"}
       - {series: 'rampmeter_control_backend_state{service="search",backend_name="search/us-east",state="CLOSED",instance="c"}', values: "0x80"}
-      # Bursts of refusals for 12 minutes, with up to a minute between them; the other service's came at once.
+      # `pay` rejects requests in bursts for 12 minutes, with gaps of up to a minute. `search` has only a single burst.
       - {series: 'rampmeter_agent_service_requests_total{service="pay",fate="refused",instance="a"}', values: "0 40x4 90x2 120x4 200x1 230x4 300x3 330x4 400x4 470x2 520x4 600x4 670x40"}
       - {series: 'rampmeter_agent_service_requests_total{service="search",fate="refused",instance="a"}', values: "0 0 500x78"}
-      # Both replicas tell the outage, one a moment behind. Its cause changes.
-      - {series: 'rampmeter_control_outage_start_seconds{service="pay",backend_name="pay/us-east",cause="it is slow",instance="c"}', values: "0x4 stale"}
+      # Both replicas report the outage, and one lags slightly. The outage's cause changes.
+      - {series: 'rampmeter_control_outage_start_seconds{service="pay",backend_name="pay/us-east",cause="the backend responds slowly",instance="c"}', values: "0x4 stale"}
       - {series: 'rampmeter_control_outage_start_seconds{service="pay",backend_name="pay/us-east",cause="connections fail",instance="c"}', values: "_x5 0x75"}
       - {series: 'rampmeter_control_outage_start_seconds{service="pay",backend_name="pay/us-east",cause="connections fail",instance="d"}', values: "_x5 0x75"}
       - {series: 'rampmeter_control_outage_failed_trials{service="pay",backend_name="pay/us-east",instance="c"}', values: "3x80"}
@@ -104,7 +104,7 @@ tests:
             exp_annotations:
               summary: >-
                 pay/us-east has had an outage for 3m 0s: connections fail; 1200 requests moved; 3 trials failed.
-                pay/us-east is open, and the other regions of pay have no room for all of its requests
+                pay/us-east is open, and the other regions of pay lack the capacity for all of its requests
               runbook_url: /consoles/rampmeter-runbook.html#no-room-elsewhere
       - {alertname: RampmeterBackendOpen, eval_time: 9m, exp_alerts: []}
       - alertname: RampmeterBackendOpen
@@ -121,7 +121,7 @@ tests:
               summary: search/us-east has been open for 10 minutes
               runbook_url: /consoles/rampmeter-runbook.html#backend-open
 
-  - name: one backend stays slow, another pauses now and then
+  - name: one backend stays slow, and another is slow only occasionally
     interval: 15s
     input_series:
       - {series: 'rampmeter_control_backend_slow{service="pay",backend_name="pay/us-east",instance="c"}', values: "1 1 1 1 1 1 0 1x33"}
@@ -136,7 +136,7 @@ tests:
               summary: pay/us-east has been much slower than usual for 5 minutes
               runbook_url: /consoles/rampmeter-runbook.html#backend-slow
 
-  - name: an override keeps a closed backend out for long
+  - name: an override blocks the traffic of a closed backend for a long time
     interval: 15s
     input_series:
       - {series: 'rampmeter_control_backend_state{service="pay",backend_name="pay/us-east",state="CLOSED",instance="c"}', values: "1x60"}
@@ -151,7 +151,7 @@ tests:
               runbook_url: /consoles/rampmeter-runbook.html#backend-open
       - {alertname: RampmeterBackendOpen, eval_time: 13m, exp_alerts: []}
 
-  - name: a plan waits for approval while callers fail, and later the plan for the way back while none does
+  - name: a plan waits for approval while requests fail, and later the failback plan waits while none fail
     interval: 15s
     input_series:
       - {series: 'rampmeter_control_plan_proposed{service="pay",instance="c1"}', values: "1x20 0x19 1x80"}
@@ -165,7 +165,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, service: pay, owner: none}
             exp_annotations:
-              summary: Traffic of pay moves only when somebody approves the new plan
+              summary: Traffic for pay will not fail over until an operator approves the new plan
               runbook_url: /consoles/rampmeter-runbook.html#plan-waits
       - {alertname: RampmeterPlanWaits, eval_time: 8m, exp_alerts: []}
       - {alertname: RampmeterPlanWaits, eval_time: 14m, exp_alerts: []}
@@ -174,7 +174,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, service: pay, owner: none}
             exp_annotations:
-              summary: A plan for pay has waited 15 minutes for approval
+              summary: A failover plan for pay has been waiting for approval for 15 minutes
               runbook_url: /consoles/rampmeter-runbook.html#plan-waits
 
   - name: the only agent of a POP is gone
@@ -192,18 +192,18 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, pop: fra1}
             exp_annotations:
-              summary: No agent in POP fra1 answers
+              summary: No agent in POP fra1 is responding
               runbook_url: /consoles/rampmeter-runbook.html#pop-without-agent
       - alertname: RampmeterProcessDown
         eval_time: 9m
         exp_alerts:
           - exp_labels: {severity: warning, job: a, instance: a}
             exp_annotations:
-              summary: The agent or control plane at a does not answer
+              summary: The agent or control plane at a is not responding
               runbook_url: /consoles/rampmeter-runbook.html#process-down
       - {alertname: RampmeterNothingDecides, eval_time: 9m, exp_alerts: []}
 
-  - name: the store is away from every control plane
+  - name: no control plane can reach the store
     interval: 15s
     input_series:
       - {series: 'rampmeter_control_store_up{job="c",instance="c1"}', values: "0x40"}
@@ -215,7 +215,7 @@ tests:
         exp_alerts: &nothing_decides
           - exp_labels: {severity: warning}
             exp_annotations:
-              summary: "The control plane or its store is away: no backend is opened or closed for the fleet"
+              summary: "The control plane or its store is unreachable, so no breaker can open or close fleet-wide"
               runbook_url: /consoles/rampmeter-runbook.html#nothing-decides
       - {alertname: RampmeterStoreUnreachable, eval_time: 9m, exp_alerts: []}
 
@@ -227,10 +227,10 @@ tests:
       - {series: 'rampmeter_agent_info{agent="a",pop="fra1",job="a",instance="a"}', values: "1x40"}
     alert_rule_test:
       - {alertname: RampmeterNothingDecides, eval_time: 2m, exp_alerts: *nothing_decides}
-      # One alert is enough.
+      # RampmeterNothingDecides already covers this case, so there is no alert for each agent.
       - {alertname: RampmeterAgentCutOff, eval_time: 9m, exp_alerts: []}
 
-  - name: one control plane has lost the store, and one agent the control plane
+  - name: one control plane cannot reach the store, and one agent cannot reach the control plane
     interval: 15s
     input_series:
       - {series: 'rampmeter_control_store_up{job="c",instance="c1"}', values: "0x40"}
@@ -246,17 +246,17 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: c, instance: c1}
             exp_annotations:
-              summary: Control plane c1 does not reach the store, though others do
+              summary: Control plane c1 cannot reach the store, but other replicas can
               runbook_url: /consoles/rampmeter-runbook.html#nothing-decides
       - alertname: RampmeterAgentCutOff
         eval_time: 6m
         exp_alerts:
           - exp_labels: {severity: warning, agent: agent-a, pop: fra1, job: a, instance: a}
             exp_annotations:
-              summary: Agent agent-a in fra1 has no connection to the control plane and decides alone
+              summary: Agent agent-a in fra1 is disconnected from the control plane and relies on its local breakers
               runbook_url: /consoles/rampmeter-runbook.html#agent-cut-off
 
-  - name: files are refused
+  - name: files are rejected
     interval: 15s
     input_series:
       - {series: 'rampmeter_agent_config_refused{job="a",instance="a"}', values: "0x40"}
@@ -272,24 +272,24 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, agent: agent-a, pop: fra1, job: a, instance: a}
             exp_annotations:
-              summary: Agent agent-a in fra1 refuses its newest fleet file, host file or certificate, and keeps the one before
+              summary: Agent agent-a in fra1 rejected its latest fleet file, host file or certificate, and is still using the previous one
               runbook_url: /consoles/rampmeter-runbook.html#agent-file-refused
       - alertname: RampmeterFleetFileNotInForce
         eval_time: 6m
         exp_alerts:
           - exp_labels: {severity: warning, job: c, instance: c1}
             exp_annotations:
-              summary: The fleet file on control plane c1 is refused, or is not the one in force
+              summary: The fleet file on control plane c1 was rejected, or differs from the active configuration
               runbook_url: /consoles/rampmeter-runbook.html#fleet-file-not-in-force
           - exp_labels: {severity: warning, job: c, instance: c2}
             exp_annotations:
-              summary: The fleet file on control plane c2 is refused, or is not the one in force
+              summary: The fleet file on control plane c2 was rejected, or differs from the active configuration
               runbook_url: /consoles/rampmeter-runbook.html#fleet-file-not-in-force
 
   - name: a certificate is not renewed
     interval: 15s
     input_series:
-      # Valid for 1,000 s: a quarter is left after 750.
+      # The agent's certificate is valid for 1,000 s, so a quarter of its lifetime is left after 750 s.
       - {series: 'rampmeter_agent_certificate_issued_seconds{job="a",instance="a"}', values: "0x80"}
       - {series: 'rampmeter_agent_certificate_expires_seconds{job="a",instance="a"}', values: "1000x80"}
       - {series: 'rampmeter_control_certificate_issued_seconds{job="c",instance="c"}', values: "0x80"}
@@ -304,7 +304,7 @@ tests:
               summary: The certificate of the agent or control plane at a expires in -1m 20s
               runbook_url: /consoles/rampmeter-runbook.html#certificate-not-renewed
 
-  - name: a listener's certificate ends in ten days, an authority in a year, and a provider is down
+  - name: a listener's certificate expires in ten days, a CA in a year, and an identity provider is down
     interval: 15s
     input_series:
       - {series: 'rampmeter_agent_certificate_file_issued_seconds{instance="a",file="a.pem"}', values: "-7000000x30"}
@@ -318,17 +318,17 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, instance: a, file: a.pem}
             exp_annotations:
-              summary: The certificate in use from a.pem at a expires in 10d 0h 0m 0s
+              summary: The certificate loaded from a.pem at a expires in 10d 0h 0m 0s
               runbook_url: /consoles/rampmeter-runbook.html#certificate-file-expires
       - alertname: RampmeterIdentityProviderDown
         eval_time: 6m
         exp_alerts:
           - exp_labels: {severity: warning, instance: c, issuer: idp}
             exp_annotations:
-              summary: Control plane c cannot read the keys of idp
+              summary: Control plane c cannot fetch the signing keys of identity provider idp
               runbook_url: /consoles/rampmeter-runbook.html#identity-provider-down
 
-  - name: an API server is away, and one split of two is rolled back
+  - name: an API server is unreachable, and one of two splits is rolled back
     interval: 15s
     input_series:
       - {series: 'rampmeter_agent_info{job="a",instance="a",agent="fra1-1",pop="fra1"}', values: "1x20"}
@@ -343,14 +343,14 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: a, instance: a, agent: fra1-1, pop: fra1}
             exp_annotations:
-              summary: Agent fra1-1 in fra1 cannot read a list of endpoints, keys of tokens or a file that the fleet file names
+              summary: Agent fra1-1 in fra1 cannot read an endpoint list, token signing keys or a file that the fleet file refers to
               runbook_url: /consoles/rampmeter-runbook.html#agent-lacks-source
       - alertname: RampmeterSplitRolledBack
         eval_time: 1m
         exp_alerts:
           - exp_labels: {severity: warning, service: pay, owner: none, target: v2}
             exp_annotations:
-              summary: v2 is rolled back, and gets no users of pay
+              summary: The split to v2 was rolled back, and receives no traffic from pay
               runbook_url: /consoles/rampmeter-runbook.html#split-rolled-back
 
   - name: lost decisions alert once, unless a late agent restores them
@@ -368,7 +368,7 @@ tests:
               summary: The store has lost decisions that no replica or agent could restore
               runbook_url: /consoles/rampmeter-runbook.html#decisions-lost
 
-  - name: a region's outage is one alert, which pages if callers are hurt
+  - name: a region's outage is one alert, which pages if clients are affected
     interval: 15s
     input_series:
       - {series: 'rampmeter_control_region_outage_start_seconds{region="east",instance="c"}', values: "0x20 stale"}
@@ -393,7 +393,7 @@ tests:
               runbook_url: /consoles/rampmeter-runbook.html#region-down
       - {alertname: RampmeterRegionDown, eval_time: 6m, exp_alerts: []}
 
-  - name: a POP that loses its Envoys pages while a control plane can tell
+  - name: a POP that loses its Envoys pages, as long as a control plane reports on them
     interval: 15s
     input_series:
       - {series: 'rampmeter_control_proxies{pop="fra1",instance="c"}', values: "2x4 0x15 stale"}
@@ -406,11 +406,11 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, pop: fra1}
             exp_annotations:
-              summary: No agent in POP fra1 answers
+              summary: No agent in POP fra1 is responding
               runbook_url: /consoles/rampmeter-runbook.html#pop-without-agent
       - {alertname: RampmeterPopWithoutAgent, eval_time: 8m, exp_alerts: []}
 
-  - name: alerts carry the owner, also after all control planes have died
+  - name: alerts carry the owner, even after all control planes have stopped
     interval: 15s
     input_series:
       - {series: 'rampmeter_control_agents{instance="c"}', values: "2x8 stale"}
@@ -424,14 +424,14 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, rollout: "7", owner: payments, why: 9 of 9 requests for pay got a 4xx}
             exp_annotations:
-              summary: "Rollout 7 was taken back: 9 of 9 requests for pay got a 4xx"
+              summary: "Rollout 7 was rolled back: 9 of 9 requests for pay got a 4xx"
               runbook_url: /consoles/rampmeter-runbook.html#rollout-taken-back
     promql_expr_test:
       - expr: count by (alertname, owner) (ALERTS{alertstate="firing"})
         eval_time: 19m
         exp_samples: [{labels: '{alertname="RampmeterRequestsFail",owner="payments"}', value: 1}]
 
-  - name: a scanner alerts nobody, but requests that services have lost do
+  - name: a scanner raises no alert, but traffic that loses its route does
     interval: 1m
     input_series:
       - {series: 'rampmeter_control_unrouted_per_second{instance="c"}', values: "0x40 90x20"}
@@ -443,5 +443,5 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical}
             exp_annotations:
-              summary: 90 requests a second match no route and get 404, while services get fewer than half an hour ago
+              summary: 90 requests/s match no route and get a 404, and services receive less traffic than 30 minutes ago
               runbook_url: /consoles/rampmeter-runbook.html#no-route

@@ -1,43 +1,45 @@
-# docs/install.md has the three commands that this chart needs around it.
+# See docs/install.md for the three commands that you need to run alongside this chart.
 
-# Built by the Dockerfile of this repository.
+# The image is built from this repository's Dockerfile.
 image:
   repository: rampmeter
-  # Empty: the version of this chart.
+  # If empty, the chart's appVersion is used.
   tag: ""
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 
-# Of all pods but agents with agent.kubernetes.region. Its token is not mounted, but see controlPlane.mountServiceAccountToken.
+# The service account of all pods, except that agents get their own if agent.kubernetes.region is set. The account's
+# token is not mounted, unless you set controlPlane.mountServiceAccountToken.
 serviceAccount:
   create: true
-  # Empty: the release's name, or "default" without `create`.
+  # If empty, the release name is used, or "default" if `create` is false.
   name: ""
   annotations: {}
 
 controlPlane:
-  # false in clusters whose agents join a fleet that is decided elsewhere.
+  # Set to false if this cluster's agents connect to a control plane that runs elsewhere.
   enabled: true
   replicas: 2
-  # Where the replicas meet. docs/operations.md has the forms for Sentinel and Redis Cluster.
-  # It needs `appendonly yes` and a persistent volume: the pods have no disk that keeps revocations.
+  # The URL of the Redis that the replicas share. See docs/operations.md for Sentinel and Redis Cluster URLs.
+  # Redis needs `appendonly yes` and a persistent volume, because the pods have no disk on which to keep revocations.
   store: redis://redis:6379
-  # With a password, leave it out above and name a Secret here that has the whole address as `store`, and
-  # `sentinel-password` if sentinels have their own.
+  # If Redis needs a password, do not put it in `store` above. Instead, name a Secret here that has the full URL under the
+  # key `store`, and also the key `sentinel-password` if the sentinels have their own password.
   storeSecret: ""
-  # Secret with the fleet's authority: ca.pem and ca.key; or cert-manager's ca.crt, tls.crt and tls.key.
+  # The Secret with the fleet's CA: either ca.pem and ca.key, or cert-manager's ca.crt, tls.crt and tls.key.
   authoritySecret: rampmeter-authority
-  # For logins with service accounts' tokens: see docs/identity.md.
+  # Set to true to allow logins with Kubernetes service account tokens. See docs/identity.md.
   mountServiceAccountToken: false
-  # Where agents and people outside this cluster reach it, such as cp.example.com:7700. Empty: the Service.
+  # The address at which agents and operators outside this cluster reach the control plane, such as cp.example.com:7700.
+  # If empty, the Service's address is used.
   advertise: ""
   service:
-    # LoadBalancer for agents outside this cluster. They need a certificate or a token.
+    # Use LoadBalancer if agents outside this cluster connect. Those agents need a certificate or a token.
     type: ClusterIP
     annotations: {}
-  # In addition to the flags that this chart sets: see `control-plane --help`.
+  # Flags to add to those that this chart sets. See `control-plane --help`.
   extraArgs: []
-  # Names of Secrets whose files these flags need, such as --store-ca=/var/run/rampmeter/secrets/NAME/ca.crt.
+  # The names of Secrets to mount for extraArgs to refer to, as in --store-ca=/var/run/rampmeter/secrets/NAME/ca.crt.
   secrets: []
   resources:
     requests: {cpu: 250m, memory: 128Mi}
@@ -49,44 +51,45 @@ controlPlane:
 
 agent:
   enabled: true
-  # DaemonSet: one on each node. Deployment: as many as `replicas`; null leaves them to a HorizontalPodAutoscaler.
-  # StatefulSet: the same with a volume each, so that a replaced pod serves even while the control plane is away.
+  # DaemonSet runs one agent on each node. Deployment runs `replicas` agents; set `replicas` to null to let a
+  # HorizontalPodAutoscaler choose the number. StatefulSet is like Deployment, but gives each agent a volume, so that a
+  # replaced pod can serve even while the control plane is unreachable.
   kind: Deployment
-  # Of those volumes. Empty: the cluster's default.
+  # The storage class of the StatefulSet's volumes. If empty, the cluster's default is used.
   storageClassName: ""
   replicas: 2
-  # Secret with what `rampctl join create` prints, as `join`. It decides the POP.
+  # The Secret that has the output of `rampctl join create` under the key `join`. The join token determines the POP.
   joinSecret: rampmeter-join
-  # In place of that, with an authority of your own: a volume that gives each pod its certificate, such as cert-manager's
-  # CSI driver. `controlPlane` is https://HOST:PORT then; empty: the one of this release.
+  # If you run your own CA, use this instead of joinSecret: a volume that gives each pod its certificate, such as
+  # cert-manager's CSI driver. Then set `controlPlane` to https://HOST:PORT, or leave it empty for this release's own.
   pkiVolume: {}
   controlPlane: ""
   service:
     type: LoadBalancer
-    # Of the first listener. The others have the port of their address.
+    # The Service port of the first listener. Other listeners are exposed on the port in their address.
     port: 80
     annotations: {}
-  # For backends with `kubernetes:` in the fleet file: docs/discovery.md. With a region, agents get a service account of
-  # their own that may list and watch EndpointSlices, and nothing else.
+  # Endpoint discovery for backends that have `kubernetes:` in the fleet file; see docs/discovery.md. If `region` is set,
+  # agents get their own service account, which may only list and watch EndpointSlices.
   kubernetes:
-    # The region of the fleet file that this cluster is.
+    # The name that the fleet file uses for this cluster's region.
     region: ""
-    # Those of the Services. Empty: the release's.
+    # The namespaces of the backends' Services. If empty, the release's namespace is used.
     namespaces: []
-  # The host file: listeners with TLS, limits, access log. docs/keys.md has every key.
+  # The agents' host file, which configures listeners, TLS, limits and the access log. docs/keys.md lists every key.
   host:
     listeners: [{address: "0.0.0.0:8080"}]
-    # Load balancers go on sending until their health checks have failed: set drain_delay to their interval times the
-    # failures that they wait for.
+    # Load balancers keep sending requests until their health checks fail. Set drain_delay to the health check interval
+    # multiplied by the failure threshold.
     limits: {drain_delay: 30s, drain_timeout: 30s}
-  # More than both of those together.
+  # This must be longer than drain_delay plus drain_timeout.
   terminationGracePeriodSeconds: 75
-  # Names of Secrets whose files the host file or the fleet file names: /var/run/rampmeter/secrets/NAME/tls.crt.
+  # The names of Secrets to mount for the host file or fleet file to refer to, as in /var/run/rampmeter/secrets/NAME/tls.crt.
   secrets: []
-  # In addition to the flags that this chart sets: see `gateway-agent --help`.
+  # Flags to add to those that this chart sets. See `gateway-agent --help`.
   extraArgs: []
-  # No memory limit, as the kernel would kill an agent that keeps its own limits. One that always fits is 128Mi plus 5Mi
-  # for each of host.limits.max_connections.
+  # There is no default memory limit, because the kernel could kill an agent that is still within its own limits. A limit
+  # that is always sufficient is 128Mi plus 5Mi for each connection allowed by host.limits.max_connections.
   resources:
     requests: {cpu: 500m, memory: 512Mi}
   nodeSelector: {}
@@ -96,12 +99,15 @@ agent:
 
 # Adds the annotations by which many Prometheus servers find pods.
 prometheusAnnotations: true
-# false: Prometheus needs https and a token (docs/identity.md). true: every pod may read /metrics in plain text.
+# If false, Prometheus needs HTTPS and a token (see docs/identity.md). If true, any pod can read /metrics over plain HTTP.
 publicMetrics: false
 
-# The fleet file, such as the one in docs/install.md; docs/keys.md has every key. It is in force a minute after
-# `helm upgrade` at the latest. Empty: `rampctl apply` puts one into force. Helm sorts the services by name, which then
-# decides between routes that tie. A `helm rollback` that replaces the pods does not bring an earlier file back: use
-# `rampctl apply --revision`. Give it `rollout: {stage_time: 30s}`: a change then takes a minute longer, and is taken back
-# if it hurts callers (docs/rollouts.md). `rampctl rollout` tells, as Helm does not wait for that.
+# The fleet file. docs/install.md has an example, and docs/keys.md lists every key. A change becomes active within a
+# minute of `helm upgrade`. If this is empty, use `rampctl apply` to configure the fleet.
+#
+# Helm sorts the services by name, so that order decides between routes that match equally well. A `helm rollback` that
+# replaces the pods does not restore an earlier fleet file; use `rampctl apply --revision` for that.
+#
+# We recommend adding `rollout: {stage_time: 30s}`. A change then takes a minute longer, and is rolled back if it harms
+# clients (see docs/rollouts.md). Helm does not wait for the rollout, so check the result with `rampctl rollout`.
 fleet: {}

@@ -4,5 +4,5 @@ datasources:
     type: prometheus
     url: http://prometheus:9090
     isDefault: true
-    # That of prometheus.yml.
+    # This must match scrape_interval in prometheus.yml.
     jsonData: {timeInterval: 5s}

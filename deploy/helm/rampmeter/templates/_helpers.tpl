@@ -23,7 +23,7 @@ securityContext:
 {{- with .Values.imagePullSecrets }}
 imagePullSecrets: {{- toYaml . | nindent 2 }}
 {{- end }}
-# Their variables would look like settings: RAMPMETER_….
+# Service links would add RAMPMETER_… environment variables, which look like Rampmeter settings.
 enableServiceLinks: false
 securityContext:
   runAsNonRoot: true
@@ -31,7 +31,7 @@ securityContext:
   runAsGroup: 10001
   fsGroup: 10001
   seccompProfile: {type: RuntimeDefault}
-  # Listeners may have ports such as 443.
+  # Allow listeners to bind privileged ports, such as 443.
   sysctls: [{name: net.ipv4.ip_unprivileged_port_start, value: "0"}]
 {{- end }}
 
@@ -39,12 +39,12 @@ securityContext:
 {{ (.Values.serviceAccount).name | default (empty (.Values.serviceAccount).create | ternary "default" .Release.Name) }}
 {{- end }}
 
-{{- /* A Service's name has at most 63 characters. */}}
+{{- /* The release name is truncated because a Service's name is limited to 63 characters. */}}
 {{- define "rampmeter.controlPlane" -}}
 {{ .Release.Name | trunc 49 | trimSuffix "-" }}-control-plane
 {{- end }}
 
-{{- /* Arguments: the root, the component's values, the port of its metrics. */}}
+{{- /* Renders a pod's annotations. Arguments: the root context, the component's values, and its metrics port. */}}
 {{- define "rampmeter.annotations" -}}
 {{- $root := index . 0 }}
 {{- $all := (index . 1).podAnnotations | default dict | deepCopy }}
@@ -55,7 +55,7 @@ securityContext:
 {{- toYaml $all }}
 {{- end }}
 
-{{- /* Arguments: the root, the component's values, its name. */}}
+{{- /* Renders a pod's scheduling constraints. Arguments: the root context, the component's values, and its name. */}}
 {{- define "rampmeter.placement" -}}
 {{ with pick (index . 1) "nodeSelector" "tolerations" "affinity" }}{{ toYaml . }}{{ end }}
 topologySpreadConstraints:

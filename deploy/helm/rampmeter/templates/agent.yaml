@@ -11,7 +11,7 @@
 {{- $ports = regexFind "[0-9]+$" .address | append $ports }}
 {{- end }}
 {{- $ports = uniq $ports | default (list "8080") }}
-{{- /* A listener keeps its own port. */}}
+{{- /* If a listener already uses service.port, the first listener is exposed on its own port instead. */}}
 {{- $first := has (toString $values.service.port) $ports | ternary (first $ports) $values.service.port }}
 apiVersion: v1
 kind: ConfigMap
@@ -33,7 +33,7 @@ metadata:
 spec:
   type: {{ $values.service.type }}
   {{- if ne $values.service.type "ClusterIP" }}
-  # Agents see the clients' own addresses.
+  # Preserve the clients' source addresses for the agents.
   externalTrafficPolicy: Local
   {{- end }}
   selector:
@@ -118,13 +118,13 @@ spec:
             {{- end }}
           {{- if not $values.pkiVolume }}
           env:
-            # `rampctl agents` then has the names of the pods.
+            # Use the pod's name as the agent ID, so that `rampctl agents` shows pod names.
             - name: RAMPMETER_ID
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
           {{- end }}
           ports:
             - {name: admin, containerPort: 9901}
-            # Changed addresses of listeners need new pods, which a change here brings.
+            # Changing a listener's address requires a restart. Listing the ports here makes Kubernetes replace the pods.
             {{- range $at, $port := $ports }}
             - {name: clients-{{ $at }}, containerPort: {{ $port }}}
             {{- end }}
@@ -133,8 +133,8 @@ spec:
           readinessProbe:
             httpGet: {path: /readyz, port: admin}
             periodSeconds: 2
-            # An agent that drains says that it is not ready. Its node must still pass on what load balancers send
-            # there until they notice, which is limits.drain_delay.
+            # A draining agent reports that it is not ready. The high threshold keeps its node forwarding requests to it
+            # until the load balancers notice, which takes up to limits.drain_delay.
             failureThreshold: 300
           resources: {{- toYaml $values.resources | nindent 12 }}
           volumeMounts:

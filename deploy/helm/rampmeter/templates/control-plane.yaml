@@ -26,7 +26,7 @@ spec:
     {{- include "rampmeter.selector" . | nindent 4 }}
     app.kubernetes.io/component: control-plane
   ports:
-    # A mesh takes a port that is called grpc for plain text.
+    # The port is not named grpc, because a service mesh would then assume that it is unencrypted.
     - {name: tls, appProtocol: tls, port: 7700, targetPort: 7700}
 ---
 apiVersion: policy/v1
@@ -84,7 +84,7 @@ spec:
             - {{ . | quote }}
             {{- end }}
           env:
-            # For `kubectl exec … -- rampctl`.
+            # This lets `kubectl exec … -- rampctl` work without a login.
             - {name: RAMPMETER_LOCAL_PKI, value: /var/run/rampmeter/authority}
             - name: RAMPMETER_STORE
               {{- if $values.storeSecret }}

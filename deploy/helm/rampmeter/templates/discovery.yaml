@@ -1,6 +1,6 @@
 {{- if and .Values.agent.enabled (.Values.agent.kubernetes).region }}
 {{- $name := printf "%s-agent" .Release.Name }}
-# Only agents get these rights, and only in the namespaces that are named.
+# Only agents get these permissions, and only in the configured namespaces.
 apiVersion: v1
 kind: ServiceAccount
 metadata:

@@ -1,4 +1,4 @@
-# What is about this host; docs/gateway.md describes it, docs/keys.md has every key.
+# The settings that are specific to this host. docs/gateway.md describes them, and docs/keys.md lists every key.
 # `rampctl validate` checks this file.
 listeners:
   - address: 0.0.0.0:8080

@@ -1,4 +1,4 @@
-# POPs, services and their regions; docs/keys.md has every key. In force as soon as it is saved.
+# The fleet file defines POPs, services and their regions. docs/keys.md lists every key. Changes apply when you save it.
 # `rampctl validate` checks this file.
 pops:
   fra1: {region_order: [us-east, us-west]}
