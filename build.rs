@@ -1,5 +1,5 @@
-//! Compiles `proto/` to Rust without an installed `protoc`, and keeps the
-//! descriptor set for reflection. Nothing else.
+//! Compiles the `.proto` files in `proto/` to Rust, and writes their descriptor set for gRPC
+//! reflection. It uses `protox`, so that building needs no installed `protoc`.
 
 use std::{env, error::Error, fs, path::Path};
 
@@ -15,7 +15,7 @@ const FILES: [&str; 7] = [
     "rampmeter/store/v1/store.proto",
 ];
 
-/// Files that are newer than the last release: all their types are `#[non_exhaustive]`.
+/// The `.proto` files added since the last release. All their types are marked `#[non_exhaustive]`.
 const NEW_FILES: [&str; 13] = [
     "rampmeter/v1/config_service.proto",
     "rampmeter/v1/rollout_service.proto",
@@ -32,7 +32,8 @@ const NEW_FILES: [&str; 13] = [
     "rampmeter/v1/shadow_service.proto",
 ];
 
-/// Types of other files that may gain fields or variants without breaking the code that uses them.
+/// The types in `FILES` that are marked `#[non_exhaustive]`, so that they can gain fields or
+/// variants without breaking the code that uses them.
 const NON_EXHAUSTIVE: [&str; 29] = [
     ".rampmeter.store.v1.OutageRecord",
     ".rampmeter.store.v1.FailedTrials",
@@ -65,8 +66,9 @@ const NON_EXHAUSTIVE: [&str; 29] = [
     ".rampmeter.store.v1.EndpointsRegister",
 ];
 
-/// Fields that released messages gained, as (message, field). They are on the wire and in reflection,
-/// but not in the message's Rust struct, whose literals they would break: a new type has them.
+/// The fields that were added to released messages, as (message, field). They exist on the wire and
+/// in reflection, but are left out of the generated structs, where they would break struct
+/// literals. `AgentMessage` and `PlaneMessage` have these fields instead.
 const NOT_IN_RUST: [(&str, &str); 11] = [
     ("ConnectResponse", "stage"),
     ("ConnectRequest", "diversions"),

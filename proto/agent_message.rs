@@ -1,4 +1,5 @@
-//! `ConnectRequest` and `ConnectResponse` with all their fields.
+//! Complete versions of `ConnectRequest` and `ConnectResponse`. The generated structs are released
+//! and cannot gain fields without breaking users, so these types add the newer fields.
 
 use tonic::{
     Request, Status, Streaming,
@@ -10,66 +11,71 @@ use tonic_prost::ProstCodec;
 
 use crate::v1;
 
-/// An agent's message: on the wire a `ConnectRequest`. The released struct [`v1::ConnectRequest`]
-/// cannot gain fields, so this one has them.
+/// A message from an agent to the control plane, encoded as a `ConnectRequest`. It includes the
+/// fields that the released struct [`v1::ConnectRequest`] cannot gain.
 #[derive(Clone, PartialEq, prost::Message)]
 #[non_exhaustive]
 pub struct AgentMessage {
-    /// As in [`v1::ConnectRequest`].
+    /// The main content, as in [`v1::ConnectRequest`].
     #[prost(oneof = "v1::connect_request::Message", tags = "1, 2, 3, 4, 5, 6")]
     pub message: Option<v1::connect_request::Message>,
-    /// Requests that the agent moved or refused apart from the plan.
+    /// The requests that the agent moved or rejected outside the failover plan.
     #[prost(message, optional, tag = "7")]
     pub diversions: Option<v1::DiversionsReport>,
-    /// Beside a report: one for each of its backends, in their order.
+    /// The waiting times that accompany a report, with one entry for each of the report's backends,
+    /// in the same order.
     #[prost(message, repeated, tag = "8")]
     pub waits: Vec<v1::WaitsReport>,
-    /// What the agent uses of things that the fleet shares.
+    /// The agent's use of limits and other resources that the fleet shares.
     #[prost(message, optional, tag = "9")]
     pub usage: Option<v1::UsageReport>,
-    /// The agent's machine.
+    /// Information about the agent's machine.
     #[prost(message, optional, tag = "10")]
     pub host: Option<v1::HostReport>,
-    /// Beside a hello the digest of the agent's backup; later all of it.
+    /// The agent's backup. Only the digest is sent with `Hello`; the whole backup is sent on
+    /// request.
     #[prost(message, optional, boxed, tag = "11")]
     pub backup: Option<Box<v1::Backup>>,
 }
 
-/// A control plane's message: on the wire a `ConnectResponse`, likewise.
+/// A message from the control plane to an agent, encoded as a `ConnectResponse`. It includes the
+/// fields that the released struct cannot gain.
 #[derive(Clone, PartialEq, prost::Message)]
 #[non_exhaustive]
 pub struct PlaneMessage {
-    /// As in [`v1::ConnectResponse`].
+    /// The main content, as in [`v1::ConnectResponse`].
     #[prost(
         oneof = "v1::connect_response::Message",
         tags = "1, 2, 3, 4, 5, 6, 7, 8, 9"
     )]
     pub message: Option<v1::connect_response::Message>,
-    /// The agent's part of things that the fleet shares.
+    /// The agent's shares of limits that the whole fleet shares.
     #[prost(message, optional, tag = "10")]
     pub allowances: Option<v1::Allowances>,
-    /// Endpoints that operators have taken out of traffic.
+    /// The endpoints that operators have drained.
     #[prost(message, optional, tag = "11")]
     pub drained_endpoints: Option<v1::DrainedEndpoints>,
-    /// Splits whose targets get no requests.
+    /// The traffic splits that are rolled back, whose targets get no requests.
     #[prost(message, optional, tag = "12")]
     pub rolled_back_splits: Option<v1::RolledBackSplits>,
-    /// What the agent keeps for a store that loses its data.
+    /// A backup for the agent to keep, in case the control plane's store loses its data.
     #[prost(message, optional, boxed, tag = "13")]
     pub backup: Option<Box<v1::Backup>>,
-    /// Asks for that.
+    /// A request that the agent send its whole backup.
     #[prost(message, optional, tag = "14")]
     pub backup_request: Option<v1::BackupRequest>,
-    /// The agent's part in a rollout.
+    /// The agent's role in a running rollout.
     #[prost(message, optional, boxed, tag = "15")]
     pub stage: Option<Box<v1::Stage>>,
 }
 
 impl AgentMessage {
-    /// Calls `AgentService/Connect` with these messages. An answer may have `most_bytes`.
+    /// Calls `AgentService/Connect`, sending `messages` on the stream. Each response may have at
+    /// most `most_bytes` bytes.
     ///
     /// # Errors
-    /// The connection fails, or the control plane refuses the call.
+    ///
+    /// Fails if the connection fails or the control plane rejects the call.
     pub async fn connect(
         channel: Channel,
         messages: impl Stream<Item = Self> + Send + 'static,
@@ -116,7 +122,7 @@ mod tests {
         let request = messages.find(|m| m.name() == "ConnectRequest").unwrap();
         assert_eq!(request.field.len(), 11);
         for field in &request.field {
-            // An empty message in this field.
+            // Encode a message in which only this field is present, with a length of zero.
             let bytes = [(field.number() as u8) << 3 | 2, 0];
             let read = AgentMessage::decode(&bytes[..]).unwrap();
             assert_eq!(read.encode_to_vec(), bytes, "{}", field.name());

@@ -1,5 +1,5 @@
-//! Wire ⇄ domain, in one place. Towards the wire conversions cannot fail; from
-//! the wire every range is checked here, so that nothing behind it checks again.
+//! Converts between protobuf messages and domain types. Conversions to protobuf cannot fail.
+//! Conversions from protobuf check every range here, so that later code need not check again.
 
 pub mod backend;
 mod backpressure;
@@ -15,26 +15,26 @@ use std::time::Duration;
 
 use breaker_core::{Timestamp, ids::NameError};
 
-/// Why a message was refused.
+/// The reason why a protobuf message is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum WireError {
     /// A required field is not set.
     #[error("{field} must be set")]
     Missing {
-        /// The field.
+        /// The name of the missing field.
         field: &'static str,
     },
-    /// A name that cannot be one.
+    /// A field contains an invalid name.
     #[error(transparent)]
     Name(#[from] NameError),
-    /// A value outside its range.
-    #[error("{field} is {value}: allowed is {allowed}")]
+    /// A value is outside its allowed range.
+    #[error("{field} is {value}, but must be {allowed}")]
     Range {
-        /// The field.
+        /// The name of the invalid field.
         field: &'static str,
-        /// As given.
+        /// The value that the field had.
         value: String,
-        /// What is allowed.
+        /// A description of the allowed values.
         allowed: String,
     },
 }
@@ -49,7 +49,8 @@ impl WireError {
     }
 }
 
-/// Whether a stream that ends with this code was refused, so that a retry will not help.
+/// Returns whether a stream that closes with this status code was rejected, so that retrying will
+/// not help.
 pub fn is_refusal(code: tonic::Code) -> bool {
     use tonic::Code;
     matches!(
@@ -64,7 +65,7 @@ pub fn is_refusal(code: tonic::Code) -> bool {
     )
 }
 
-/// To the wire.
+/// Converts a duration to its protobuf form.
 pub fn duration(value: Duration) -> prost_types::Duration {
     prost_types::Duration {
         seconds: i64::try_from(value.as_secs()).unwrap_or(i64::MAX),
@@ -72,7 +73,7 @@ pub fn duration(value: Duration) -> prost_types::Duration {
     }
 }
 
-/// From the wire: set, not negative, and at most `max`.
+/// Converts a protobuf duration, checking that it is set, not negative, and at most `max`.
 pub fn duration_up_to(
     field: &'static str,
     value: Option<&prost_types::Duration>,
@@ -83,7 +84,7 @@ pub fn duration_up_to(
     parsed.ok_or_else(|| WireError::range(field, value, format!("0 s to {} s", max.as_secs_f64())))
 }
 
-/// To the wire: store-clock milliseconds are Unix time.
+/// Converts a timestamp to its protobuf form. Milliseconds on the store's clock are Unix time.
 pub fn timestamp(value: Timestamp) -> prost_types::Timestamp {
     prost_types::Timestamp {
         seconds: (value.as_millis() / 1000) as i64,
@@ -91,7 +92,7 @@ pub fn timestamp(value: Timestamp) -> prost_types::Timestamp {
     }
 }
 
-/// From the wire; `None` before 1970.
+/// Converts a protobuf timestamp. Returns `None` for times before 1970.
 pub fn from_timestamp(value: &prost_types::Timestamp) -> Option<Timestamp> {
     let seconds = u64::try_from(value.seconds).ok()?;
     let millis = u64::try_from(value.nanos).ok()? / 1_000_000;

@@ -1,4 +1,6 @@
-//! The few fields of Envoy's v3 API that load reports and runtime layers need. Decoding skips all others.
+//! The few fields of Envoy's v3 API that load reports and runtime layers need. They are defined by
+//! hand because the generated crates build the whole API, and would decode the 61 KB `node` field
+//! of every report. Decoding skips all other fields.
 
 #![allow(
     missing_docs,
@@ -9,23 +11,23 @@ use bytes::Bytes;
 use prost::Message;
 use prost_types::{Any, Duration, Struct};
 
-/// The path of the call for load reports.
+/// The gRPC path of Envoy's load reporting service (LRS).
 pub const STREAM_LOAD_STATS: &str =
     "/envoy.service.load_stats.v3.LoadReportingService/StreamLoadStats";
 
-/// The path of the call for runtime layers.
+/// The gRPC path of Envoy's runtime discovery service (RTDS).
 pub const STREAM_RUNTIME: &str = "/envoy.service.runtime.v3.RuntimeDiscoveryService/StreamRuntime";
 
-/// The type of a [`Runtime`].
+/// The protobuf type URL of [`Runtime`].
 pub const RUNTIME_TYPE: &str = "type.googleapis.com/envoy.service.runtime.v3.Runtime";
 
-/// The type of a [`Resource`].
+/// The protobuf type URL of [`Resource`].
 pub const RESOURCE_TYPE: &str = "type.googleapis.com/envoy.service.discovery.v3.Resource";
 
 #[derive(Clone, PartialEq, Message)]
 #[non_exhaustive]
 pub struct LoadStatsRequest {
-    /// A [`Node`], left undecoded: every report repeats its 61 KB.
+    /// An encoded [`Node`]. It is not decoded here, because every report repeats its 61 KB.
     #[prost(bytes = "bytes", tag = "1")]
     pub node: Bytes,
     #[prost(message, repeated, tag = "2")]
@@ -149,7 +151,7 @@ pub struct SocketAddress {
 #[derive(Clone, PartialEq, Message)]
 #[non_exhaustive]
 pub struct DiscoveryRequest {
-    /// A [`Node`], left undecoded.
+    /// An encoded [`Node`], which is decoded only when needed.
     #[prost(bytes = "bytes", tag = "2")]
     pub node: Bytes,
     #[prost(string, repeated, tag = "3")]
@@ -158,7 +160,7 @@ pub struct DiscoveryRequest {
     pub error_detail: Option<ErrorDetail>,
 }
 
-/// Of a `google.rpc.Status`.
+/// The `message` field of a `google.rpc.Status`.
 #[derive(Clone, PartialEq, Message)]
 #[non_exhaustive]
 pub struct ErrorDetail {

@@ -1,13 +1,15 @@
-//! Folds repeated events, so that an outage of an hour fits on a screen.
+//! Collapses repeated events into single entries, so that an hour-long outage fits on a screen.
 
 use std::collections::HashMap;
 
 use crate::v1::{Event, EventKind, FoldedEvent};
 
-/// An event repeats an earlier one within so many seconds: more than the longest default open period.
+/// The maximum number of seconds between two events for the second to count as a repeat. It is
+/// longer than the longest default open period.
 const REPEATS_WITHIN: i64 = 360;
 
-/// Folds `events`, which are oldest first. Each result stands where its latest repeat was.
+/// Collapses repeats in `events`, which must be sorted oldest first. Each entry takes the position
+/// of its latest repeat.
 pub fn fold(events: impl IntoIterator<Item = Event>) -> Vec<FoldedEvent> {
     let mut folded: Vec<Option<FoldedEvent>> = Vec::new();
     let mut places = HashMap::new();
@@ -31,8 +33,8 @@ fn seconds(event: &Event) -> i64 {
     event.event_time.map_or(0, |at| at.seconds)
 }
 
-/// Equal for repeats: they differ only in figures, or in the agent that ran a trial. `None` for what
-/// people did, which is never folded.
+/// Returns a key that is equal for events that differ only in their numbers, or in the agent that
+/// sent a trial request. Returns `None` for operators' actions, which are never collapsed.
 fn key(event: &Event) -> Option<String> {
     use EventKind as Kind;
     let words = match event.kind() {
@@ -43,7 +45,7 @@ fn key(event: &Event) -> Option<String> {
             format!("{} {} {}", event.from_state, event.to_state, event.subject)
         }
         Kind::RampFinished => event.subject.clone(),
-        // The summary begins with the endpoint.
+        // The first word of these events' summaries is the endpoint.
         Kind::EndpointHealthy | Kind::EndpointUnhealthy => {
             event.summary.split(' ').next()?.to_owned()
         }

@@ -1,4 +1,4 @@
-//! Messages as canonical JSON, the way grpcurl prints them.
+//! Serialises protobuf messages as canonical JSON, in the same form as grpcurl.
 
 use std::sync::LazyLock;
 
@@ -10,25 +10,28 @@ use crate::DESCRIPTOR_SET;
 static POOL: LazyLock<DescriptorPool> =
     LazyLock::new(|| DescriptorPool::decode(DESCRIPTOR_SET).unwrap_or_default());
 
-/// Every message and service of the API.
+/// Returns the descriptors of every message and service in the API.
 pub fn pool() -> &'static DescriptorPool {
     &POOL
 }
 
-/// The message that is called `name`, such as `rampmeter.v1.Backend`, from its encoded form.
+/// Decodes `bytes` as the message type `name`, such as `rampmeter.v1.Backend`.
 ///
 /// # Errors
-/// There is no such message, or the bytes are of another one.
+///
+/// Fails if there is no such message type, or if the bytes are not a valid message of that type.
 pub fn decode(name: &str, bytes: &[u8]) -> Result<DynamicMessage, String> {
     let descriptor = POOL.get_message_by_name(name);
     let descriptor = descriptor.ok_or_else(|| format!("{name} is not in the descriptor set"))?;
     DynamicMessage::decode(descriptor, bytes).map_err(|error| error.to_string())
 }
 
-/// Writes a message with every field, so that a script finds `admission` also when it is 0.
+/// Serialises a message including fields with default values, so that scripts find `admission` even
+/// when it is 0.
 ///
 /// # Errors
-/// Those of the serializer.
+///
+/// Returns any error from the serializer.
 pub fn write<S: Serializer>(message: &DynamicMessage, to: S) -> Result<S::Ok, S::Error> {
     let options = SerializeOptions::new().skip_default_fields(false);
     message.serialize_with_options(to, &options)

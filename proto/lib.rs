@@ -1,13 +1,13 @@
-//! The wire: generated types and services, and the descriptor set for
-//! reflection.
+//! Rampmeter's gRPC API: the types and services generated from `proto/`, conversions to domain
+//! types, and the descriptor set for reflection.
 
-/// `rampmeter.v1`: the API for agents, operators and readers.
+/// The package `rampmeter.v1`, which is the API for agents and operators.
 #[allow(clippy::all, missing_docs, unreachable_pub)]
 pub mod v1 {
     tonic::include_proto!("rampmeter.v1");
 }
 
-/// `rampmeter.store.v1`: the records that replicas keep in their store.
+/// The package `rampmeter.store.v1`, which defines the records that replicas keep in their store.
 #[allow(clippy::all, missing_docs, unreachable_pub)]
 pub mod store {
     tonic::include_proto!("rampmeter.store.v1");
@@ -23,5 +23,5 @@ pub mod json;
 pub use agent_message::{AgentMessage, PlaneMessage};
 pub use fold::fold;
 
-/// Encoded `FileDescriptorSet` of everything here.
+/// The encoded `FileDescriptorSet` of all of Rampmeter's `.proto` files.
 pub const DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/rampmeter.bin"));

@@ -1,4 +1,4 @@
-//! `access`: who may use a service or a route.
+//! Parses the `access` setting, which restricts the clients that may use a service or a route.
 
 use std::{net::IpAddr, path::PathBuf, time::Duration};
 
@@ -14,70 +14,73 @@ use crate::{
     values::{self, address_range, boolean, duration, file, is_word},
 };
 
-/// Most ranges of a list: a request is compared with each.
+/// The maximum number of address ranges in a list. It is limited because every request is compared
+/// with each range.
 const MAX_RANGES: usize = 1000;
 
-/// Most claims that become fields.
+/// The maximum number of entries in `claims_to_headers`.
 const MAX_CLAIMS: usize = 100;
 
-/// The checks that a request must pass, all of them.
+/// The access checks of a service or route. A request must pass all of them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Access {
-    /// Only clients in these ranges; empty: all.
+    /// The address ranges whose clients are allowed. Empty means all addresses.
     pub allow: Vec<AddressRange>,
-    /// But none in these.
+    /// The address ranges whose clients are rejected, even if `allow` includes them.
     pub deny: Vec<AddressRange>,
-    /// A bearer token.
+    /// The requirement for a JSON Web Token, sent as a bearer token.
     pub jwt: Option<Jwt>,
-    /// The word of another service.
+    /// The external service that must approve each request.
     pub forward_auth: Option<ForwardAuth>,
 }
 
-/// A service that is asked about each request.
+/// The settings of `forward_auth`, an external service that approves or rejects each request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ForwardAuth {
-    /// It gets a GET with the request's fields.
+    /// The URL that receives a GET request with the original request's headers.
     pub url: String,
-    /// Fields of its answer that backends get.
+    /// The headers to copy from the auth service's response into the request to the backend.
     pub copy_headers: Vec<String>,
-    /// Where a browser is sent after a 401.
+    /// The URL to which a browser is redirected if the auth service returns 401.
     pub login_url: Option<String>,
-    /// For its whole answer.
+    /// The timeout for the auth service's complete response.
     pub timeout: Duration,
-    /// Requests pass while it fails.
+    /// Whether requests are admitted while the auth service is failing.
     pub fail_open: bool,
-    /// Authorities to trust beside the host's.
+    /// A file with CA certificates to trust in addition to the host's.
     pub ca_file: Option<PathBuf>,
 }
 
-/// The JSON Web Tokens that count.
+/// The settings that determine which JSON Web Tokens are accepted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Jwt {
-    /// Their `iss`.
+    /// The required value of a token's `iss` claim.
     pub issuer: String,
-    /// Among their `aud`.
+    /// The value that a token's `aud` claim must contain.
     pub audience: String,
-    /// Further issuers that sign with the same keys.
+    /// Additional accepted issuers, which sign with the same keys.
     pub other_issuers: Vec<String>,
-    /// Further audiences; a token needs one of all.
+    /// Additional accepted audiences. A token needs only one of the accepted audiences.
     pub other_audiences: Vec<String>,
-    /// The claim that has the audience; `None`: `aud`.
+    /// The claim that contains the audience. `None` means `aud`.
     pub audience_claim: Option<String>,
     /// The file with the issuer's public keys.
     pub jwks_file: Option<PathBuf>,
-    /// Or their URL. Without both, the issuer is asked by OpenID Connect.
+    /// The URL of the issuer's public keys. If neither this nor `jwks_file` is set, the keys are
+    /// found by OpenID Connect discovery.
     pub jwks_url: Option<String>,
-    /// Authorities to trust beside the host's.
+    /// A file with CA certificates to trust in addition to the host's.
     pub ca_file: Option<PathBuf>,
-    /// Claims, each with the field in which backends get it.
+    /// Pairs of a claim and the header in which backends receive its value.
     pub claims_to_headers: Vec<(String, String)>,
 }
 
 impl Access {
-    /// Whether the lists admit a client. One whose address is not known passes no list.
+    /// Returns whether the `allow` and `deny` lists admit a client. A client with an unknown
+    /// address is rejected if either list is set.
     pub fn admits(&self, client: Option<IpAddr>) -> bool {
         let Some(client) = client else {
             return self.allow.is_empty() && self.deny.is_empty();
@@ -86,7 +89,7 @@ impl Access {
         (self.allow.is_empty() || is_in(&self.allow)) && !is_in(&self.deny)
     }
 
-    /// The fields in which it tells backends who calls.
+    /// Returns the headers in which these checks pass the client's identity to backends.
     pub fn identity_headers(&self) -> impl Iterator<Item = &String> {
         let claims = self.jwt.iter().flat_map(|jwt| &jwt.claims_to_headers);
         let copied = self.forward_auth.iter().flat_map(|auth| &auth.copy_headers);
@@ -136,8 +139,8 @@ impl Access {
     }
 }
 
-/// Reads the checks on top of the inherited ones, so that adding one never removes another. `none` removes
-/// one, or all.
+/// Parses `access` on top of the inherited checks, so that adding one check never removes another.
+/// The value `none` removes one check, or all of them.
 pub(crate) fn read(at: &At<'_>, inherited: Option<&Access>) -> Option<Access> {
     if is_none(at.value) {
         return Some(Access::default());
@@ -155,7 +158,7 @@ pub(crate) fn read(at: &At<'_>, inherited: Option<&Access>) -> Option<Access> {
     ];
     fields.finish();
     if !written.contains(&true) {
-        at.error("it has no check: give allow, deny, jwt or forward_auth, or write access: none");
+        at.error("no check is configured: give allow, deny, jwt or forward_auth, or write access: none");
     }
     Some(access)
 }
@@ -241,7 +244,7 @@ fn jwt(at: &At<'_>) -> Option<Jwt> {
     })
 }
 
-/// A value, or the first and the others of a list.
+/// Parses a single value or a non-empty list. Returns the first value and the remaining ones.
 fn one_or_more(
     at: &At<'_>,
     item: impl Fn(&At<'_>) -> Option<String>,
@@ -265,19 +268,21 @@ fn claims(at: &At<'_>) -> Option<Vec<(String, String)>> {
     Some(claims)
 }
 
-/// Whoever can change keys on their way can make tokens.
+/// Parses the URL of token verification keys. It must use TLS or be local, because anyone who can
+/// replace the keys in transit can forge tokens.
 fn url_of_keys(at: &At<'_>) -> Option<String> {
     let url = http_url(at)?;
     match is_private(&url) {
         true => Some(url),
         false => at.refuse(
-            "a URL to read keys from",
+            "a secure URL for signing keys",
             "use https://, or jwks_file; http:// is for localhost only",
         ),
     }
 }
 
-/// Whether others cannot read or change what is sent to a URL: it has TLS, or is on this machine.
+/// Returns whether traffic to a URL is safe from being read or modified, because it uses TLS or
+/// stays on this machine.
 pub(crate) fn is_private(url: &str) -> bool {
     let is_local = |host: &str| {
         let address = host.trim_matches(['[', ']']).parse::<IpAddr>();

@@ -1,4 +1,4 @@
-//! Reading a service's backends.
+//! Parses a service's backends and their endpoints.
 
 use std::{
     collections::{BTreeMap, HashSet},
@@ -16,11 +16,12 @@ use crate::{
     values::positive_number,
 };
 
-/// Most endpoints of a backend: an agent keeps a pool for each.
+/// The maximum number of endpoints of a backend. It is limited because an agent keeps a connection
+/// pool for each.
 const MAX_ENDPOINTS: usize = 1000;
 
-/// The backends with their places in the file; `None` for one with errors, which still takes its
-/// region.
+/// Parses the backends, and returns each with its location in the file. An invalid backend is
+/// returned as `None`, so that later checks still see its region.
 pub(crate) fn read<'a>(
     at: &At<'a>,
     service: &ServiceName,
@@ -97,7 +98,7 @@ fn endpoint(at: &At<'_>) -> Option<Endpoint> {
     };
     let authority = rest.strip_suffix('/').unwrap_or(rest).to_ascii_lowercase();
     if let Some((_, path)) = rest.trim_end_matches('/').split_once('/') {
-        let shape = format_args!("use http://HOST:PORT, and path: /{path} beside endpoints");
+        let shape = format_args!("use http://HOST:PORT, and set path: /{path} on the backend");
         return at.refuse("an endpoint", shape);
     }
     let Some((host, port)) = host_and_port(&authority, default_port) else {

@@ -1,4 +1,5 @@
-//! `cors:` of a service: pages that may read the gateway's own answers, or all answers.
+//! Parses a service's `cors` setting, which lets web pages from other origins read either the
+//! gateway's own responses or all responses.
 
 use std::time::Duration;
 
@@ -11,37 +12,37 @@ use crate::{
     values::{boolean, duration, header_name, list, one_of},
 };
 
-/// The keys with which the gateway answers for all of CORS, unless `answers` is `own`.
+/// The keys that make the gateway handle CORS for all responses, unless `answers` is set to `own`.
 pub(crate) const KEYS_OF_ALL: [&str; 5] =
     ["answers", "methods", "headers", "expose_headers", "max_age"];
 
-/// Pages of other origins that may read the gateway's own answers.
+/// The web origins that may read responses which the gateway generates itself.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Cors {
-    /// Such as `https://app.example.com`, in lower case, sorted; `*`: all; `https://*.example.com`: all below
-    /// that name.
+    /// The allowed origins, such as `https://app.example.com`, in lower case and sorted. `*` allows
+    /// all origins, and `https://*.example.com` allows all subdomains.
     pub origins: Vec<String>,
-    /// Also for requests with cookies or a login.
+    /// Whether cross-origin requests may include cookies or other credentials.
     pub credentials: bool,
 }
 
-/// With `answers: all`: the gateway answers preflights, and writes the fields of backends' answers. `*` in a list
-/// stands for all.
+/// The settings for `answers: all`, with which the gateway responds to preflight requests and adds
+/// CORS headers to backends' responses. `*` in a list allows everything.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct CorsOptions {
-    /// Methods beyond GET, HEAD and POST.
+    /// The allowed methods in addition to GET, HEAD and POST.
     pub methods: Vec<String>,
-    /// Fields that pages may send.
+    /// The request headers that web pages may send.
     pub headers: Vec<String>,
-    /// Fields that pages may read.
+    /// The response headers that web pages may read.
     pub expose_headers: Vec<String>,
-    /// How long browsers keep a preflight's answer.
+    /// The time for which browsers may cache a preflight response.
     pub max_age: Duration,
 }
 
 impl Cors {
-    /// Whether pages of this origin are allowed.
+    /// Returns whether web pages from `origin` are allowed.
     pub fn allows(&self, origin: &str) -> bool {
         self.origins
             .iter()
@@ -119,15 +120,16 @@ pub(crate) fn read(
     *options = CorsOptions::read(fields, options.take());
     if cors.credentials && cors.origins.iter().any(|origin| origin == "*") {
         fields.at.error(
-            "credentials: true lets every page of the web act with its reader's login if origins has \
-             \"*\": name the origins, or leave out credentials",
+            "credentials: true with the origin \"*\" lets any website send requests with its \
+             visitors' credentials: name the origins, or leave out credentials",
         );
     }
     match cors.origins.is_empty() {
         false => *out = Some(cors),
         true if written => {}
         true => fields.at.error(
-            "origins is missing: give those of the pages, for example origins: [https://app.example.com]",
+            "origins is missing: list the origins of the allowed web pages, for example origins: \
+             [https://app.example.com]",
         ),
     }
 }

@@ -1,4 +1,5 @@
-//! Changes from one fleet to another, one line each.
+//! Describes the differences between two configurations, one line per change. It compares parsed
+//! settings rather than text, so that reformatting a file is not a change.
 
 mod sections;
 mod service;
@@ -10,8 +11,9 @@ use breaker_core::ids::ServiceName;
 use crate::{model::Fleet, secrets, units::show_duration};
 
 impl Fleet {
-    /// What `new` adds (`+`), removes (`-`) and changes (`~`), by key: `~ services.pay.breaker.open_duration: 30s → 2s`.
-    /// Empty if they mean the same, however they are written. Secrets are hidden.
+    /// Returns one line for each key that `new` adds (`+`), removes (`-`) or changes (`~`), such as
+    /// `~ services.pay.breaker.open_duration: 30s → 2s`. The result is empty if both configurations
+    /// mean the same, however they are written. Secrets are hidden.
     pub(crate) fn diff(&self, new: &Self) -> Vec<String> {
         let mut lines = Vec::new();
         compare("", &fleet(self), &fleet(new), &mut lines);
@@ -20,7 +22,8 @@ impl Fleet {
         lines
     }
 
-    /// What `new` changes, one line each. A default that several services inherit is one line.
+    /// Returns one line for each change that `new` makes. A changed default that several services
+    /// inherit is reported as a single line.
     pub fn changes_to(&self, new: &Self) -> Vec<String> {
         let (mut lines, mut of_defaults, mut folded) = (self.diff(new), Vec::new(), Vec::new());
         let [was, is] = [self, new]
@@ -39,7 +42,8 @@ impl Fleet {
                 name.is_some_and(|name| new.services.contains_key(name))
             };
             let count = lines.iter().filter(|line| is_inherited(line)).count();
-            // These are cut to the total.
+            // These timeouts are capped at `timeouts.total`, so they change along with it and need
+            // no line of their own.
             let follows_total = was != is
                 && ["timeouts.connect:", "timeouts.response_headers:"]
                     .iter()
@@ -53,7 +57,7 @@ impl Fleet {
         [folded, lines].concat()
     }
 
-    /// The services that `new` adds, removes or changes.
+    /// Returns the services that `new` adds, removes or changes.
     pub fn changed_services<'f>(&'f self, new: &'f Self) -> BTreeSet<&'f ServiceName> {
         let names = self.services.keys().chain(new.services.keys());
         names
@@ -61,8 +65,9 @@ impl Fleet {
             .collect()
     }
 
-    /// The services whose backends `new` may get other requests to, or treat in another way. A service can get the requests
-    /// of any route that goes.
+    /// Returns the services whose backends may get different requests, or be treated differently,
+    /// under `new`. Removing a route affects all services, because any of them could receive its
+    /// requests.
     pub fn affected_services<'f>(&'f self, new: &'f Self) -> BTreeSet<&'f ServiceName> {
         let keys = BTreeSet::from_iter(new.routes().map(|entry| entry.route.key()));
         if self.pops != new.pops
@@ -80,7 +85,8 @@ impl Fleet {
             .collect()
     }
 
-    /// Every setting that has a value, defaults too: `services.pay.breaker.open_duration`, `30s`.
+    /// Returns every setting that has a value, including defaults, as pairs such as
+    /// (`services.pay.breaker.open_duration`, `30s`).
     pub fn settings(&self) -> Vec<(String, String)> {
         let mut all = self.clone();
         for service in all.services.values_mut() {
@@ -90,7 +96,7 @@ impl Fleet {
     }
 }
 
-/// By key, each with its value.
+/// Flattens a tree of settings into (key, value) pairs, sorted by key.
 pub(crate) fn list_settings(shown: &Shown) -> Vec<(String, String)> {
     let mut all = Vec::new();
     add_settings("", shown, &mut all);
@@ -116,19 +122,20 @@ fn join(path: &str, key: &str) -> String {
     }
 }
 
-/// A setting as shown.
+/// A setting, or a tree of settings, formatted for display and comparison.
 #[derive(PartialEq)]
 pub(crate) enum Shown {
     Leaf(String),
-    /// Set by the file, which changes its effect even where the value is the default.
+    /// A value that the file sets explicitly, for settings where that changes the behaviour even if
+    /// the value equals the default.
     Fixed(String),
-    /// Compared, and never printed.
+    /// A secret value, which is compared but never printed.
     Secret(String),
     Branch(BTreeMap<String, Shown>),
 }
 
 impl Shown {
-    /// A branch with more entries.
+    /// Adds entries to a branch.
     fn with(mut self, more: impl IntoIterator<Item = (&'static str, Self)>) -> Self {
         if let Self::Branch(parts) = &mut self {
             parts.extend(more.into_iter().map(|(key, shown)| (key.to_owned(), shown)));
@@ -136,7 +143,7 @@ impl Shown {
         self
     }
 
-    /// The same with one that may have no value.
+    /// Adds one entry to a branch, if the entry has a value.
     fn and(self, key: &'static str, shown: Option<Self>) -> Self {
         self.with(shown.map(|shown| (key, shown)))
     }
@@ -199,7 +206,8 @@ fn line(sign: char, path: &str, shown: &Shown) -> String {
 }
 
 pub(crate) fn branch<K: ToString>(entries: impl IntoIterator<Item = (K, Shown)>) -> Shown {
-    // `collect` would compile a sort for each caller.
+    // Insert in a loop, because `collect` would compile a separate sort for each instantiation of
+    // this function.
     let mut branch = BTreeMap::new();
     for (key, shown) in entries {
         branch.insert(key.to_string(), shown);
@@ -207,7 +215,7 @@ pub(crate) fn branch<K: ToString>(entries: impl IntoIterator<Item = (K, Shown)>)
     Shown::Branch(branch)
 }
 
-/// A branch of the entries that have a value.
+/// Builds a branch from the entries that have a value.
 pub(crate) fn given<const N: usize>(entries: [(&str, Option<Shown>); N]) -> Shown {
     branch(
         entries
@@ -258,7 +266,8 @@ fn fleet(fleet: &Fleet) -> BTreeMap<String, Shown> {
     parts.map(|(key, shown)| (key.to_owned(), shown)).collect()
 }
 
-/// The line for services that changed places, where that can decide a tie of their routes.
+/// Returns a diff line if services were reordered in a way that can change which of their routes
+/// wins a tie.
 fn changed_order(old: &Fleet, new: &Fleet) -> Option<String> {
     let [old, new] = [(old, new), (new, old)].map(|(own, other)| {
         let other = BTreeSet::from_iter(&other.route_order);

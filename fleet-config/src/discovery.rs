@@ -1,4 +1,5 @@
-//! Where a backend's endpoints come from besides the fleet file, and what Envoys call it.
+//! Parses a backend's service discovery settings (Kubernetes or DNS SRV records), and the names of
+//! its Envoy clusters.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -18,22 +19,23 @@ fn envoy_weights(at: &At<'_>) -> Option<BTreeMap<String, u32>> {
         .map(|(name, at)| Some((name.to_owned(), count(0..=1_000_000)(&at)?)));
     let weights: BTreeMap<_, _> = weights.collect::<Option<_>>()?;
     if !weights.is_empty() && weights.values().all(|weight| *weight == 0) {
-        at.error("all weights are 0: give one cluster more");
+        at.error("all weights are 0: give at least one cluster a weight above 0");
     }
     Some(weights)
 }
 
-/// A Service of Kubernetes.
+/// A Kubernetes Service from which a backend's endpoints are discovered.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct KubernetesService {
-    /// Its namespace.
+    /// The namespace of the Service.
     pub namespace: String,
-    /// Its name.
+    /// The name of the Service.
     pub name: String,
-    /// The name of a port, or its number at the pods; `None`: the only one.
+    /// The name of a Service port, or a port number on the pods. `None` selects the Service's only
+    /// port.
     pub port: Option<String>,
-    /// How to speak to its pods.
+    /// The scheme (HTTP or HTTPS) used to connect to the pods.
     pub scheme: Scheme,
 }
 
@@ -46,7 +48,8 @@ impl fmt::Display for KubernetesService {
 const SCHEMES: [(&str, Scheme); 2] = [("http", Scheme::Http), ("https", Scheme::Https)];
 
 impl Backend {
-    /// Call it once its endpoints are read.
+    /// Parses the discovery settings. The backend's `endpoints` must already be parsed, because
+    /// their schemes are checked here.
     pub(crate) fn read_discovery(&mut self, fields: &mut Fields<'_>) {
         self.capacity_rps_per_endpoint =
             fields.optional("capacity_rps_per_endpoint", positive_number(1e9));
@@ -62,7 +65,8 @@ impl Backend {
         if fields.read("scheme", &mut self.srv_scheme, one_of(&SCHEMES)) && self.srv.is_none() {
             fields
                 .at
-                .error("scheme is for the targets of srv: endpoints and kubernetes have their own");
+                .error("scheme applies only to the targets of srv: endpoints and kubernetes set \
+                     their own scheme");
         }
         fields.read("envoy_weights", &mut self.envoy_weights, envoy_weights);
         fields.read("envoy_clusters", &mut self.envoy_clusters, |at| {
@@ -76,7 +80,7 @@ impl Backend {
         let best = self.endpoints.iter().map(|one| one.scheme).max();
         if scheme.unwrap_or(self.srv_scheme) == Scheme::Https && best == Some(Scheme::Http) {
             at.error(
-                "discovered endpoints speak TLS, but `endpoints` do not: give one with https://",
+                "discovered endpoints use TLS, but none in `endpoints` does: add one with https://",
             );
         }
     }
@@ -125,7 +129,7 @@ fn kubernetes(at: &At<'_>) -> Option<KubernetesService> {
                 Some((namespace.to_owned(), name.to_owned()))
             }
             _ => at.refuse(
-                "a Service",
+                "a Kubernetes Service",
                 "use NAMESPACE/NAME in lower case, for example shop/payments",
             ),
         }
@@ -134,7 +138,7 @@ fn kubernetes(at: &At<'_>) -> Option<KubernetesService> {
         Value::Text(name) if is_label(name) => Some(name.clone()),
         Value::Text(_) => at.refuse(
             "a port",
-            "use its name in the Service, or its number at the pods",
+            "use the port's name in the Service, or its number on the pods",
         ),
         _ => count(1..=65_535)(at).map(|number| number.to_string()),
     });

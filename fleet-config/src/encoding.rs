@@ -1,11 +1,13 @@
-//! A file's bytes as text, however its editor saved them.
+//! Decodes a configuration file's bytes as text, whichever common encoding the editor used.
 
-/// The text of a file in UTF-8, or in UTF-16 as PowerShell's `>` writes it.
+/// Decodes a file as UTF-8, or as UTF-16, which PowerShell's `>` operator writes.
 ///
 /// # Errors
-/// It is neither; the message says what to do.
+///
+/// Fails if the file is in neither encoding. The message says how to fix it.
 pub fn decode(bytes: Vec<u8>) -> Result<String, String> {
-    // Every file begins with ASCII or a byte-order mark (YAML 1.2, §5.2).
+    // A YAML file starts with an ASCII character or a byte-order mark, so its first bytes identify
+    // the encoding (YAML 1.2, §5.2).
     match bytes[..] {
         [0xFF, 0xFE, 0, 0, ..] | [0, 0, 0xFE, 0xFF, ..] => {
             Err("the file is UTF-32: save it as UTF-8".to_owned())
@@ -34,6 +36,6 @@ fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, String> {
     let text = String::from_utf16(&pairs.iter().copied().map(unit).collect::<Vec<_>>());
     match text {
         Ok(text) if rest.is_empty() => Ok(text),
-        _ => Err("the file begins as UTF-16 and does not go on so: save it as UTF-8".to_owned()),
+        _ => Err("the file starts as UTF-16, but is not valid UTF-16: save it as UTF-8".to_owned()),
     }
 }

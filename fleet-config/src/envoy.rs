@@ -1,19 +1,22 @@
-//! The lines that make an Envoy report and obey.
+//! Generates the bootstrap configuration that makes an Envoy send load reports to the control plane
+//! and apply its decisions.
 
 use std::fmt;
 
-/// The lines to add to an Envoy's bootstrap, as YAML. They end within `static_resources.clusters`.
+/// The YAML lines to add to an Envoy's bootstrap configuration. They end inside
+/// `static_resources.clusters`, so that more clusters can follow.
 #[derive(Clone)]
 pub struct EnvoyBootstrap {
     pop: String,
     host: String,
     port: u16,
-    /// The join token, and the file with the fleet's authorities.
+    /// The join token and the path of the fleet's CA certificates, if TLS is used.
     tls: Option<(String, String)>,
 }
 
 impl EnvoyBootstrap {
-    /// For an Envoy at this POP, and a control plane that takes plain text from it.
+    /// Creates the configuration for an Envoy in `pop` that connects to the control plane without
+    /// TLS.
     pub fn new(pop: &str, host: &str, port: u16) -> Self {
         Self {
             pop: pop.to_owned(),
@@ -23,7 +26,7 @@ impl EnvoyBootstrap {
         }
     }
 
-    /// The same over TLS, with a join token and the file that has the fleet's authorities.
+    /// Enables TLS, using a join token and the path of the file with the fleet's CA certificates.
     #[must_use]
     pub fn with_tls(self, token: String, authorities: String) -> Self {
         Self {
@@ -33,7 +36,7 @@ impl EnvoyBootstrap {
     }
 }
 
-/// The join token is a secret.
+/// Omits the join token, which is a secret.
 impl fmt::Debug for EnvoyBootstrap {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("EnvoyBootstrap")
@@ -44,7 +47,7 @@ impl fmt::Debug for EnvoyBootstrap {
     }
 }
 
-/// As a string of YAML.
+/// Quotes text as a YAML string.
 fn quoted(text: &str) -> String {
     serde_json::Value::from(text).to_string()
 }
@@ -94,7 +97,8 @@ static_resources:
         let Some((_, authorities)) = &self.tls else {
             return Ok(());
         };
-        // Agents have certificates of the same authority, so the name must be checked.
+        // Agents have certificates from the same CA, so Envoy must also verify the control plane's
+        // name.
         let kind = if self.host.parse::<std::net::IpAddr>().is_ok() {
             "IP_ADDRESS"
         } else {

@@ -1,4 +1,4 @@
-//! Errors in a fleet file, all reported at once.
+//! Collects the errors in a configuration file, so that all of them can be reported at once.
 
 use std::{cell::RefCell, fmt};
 
@@ -6,34 +6,34 @@ use breaker_core::text::escape;
 
 use crate::spelling::{Respelled, Span};
 
-/// Most errors that are kept. A file of another kind given by mistake can have one on every line;
-/// more would not be read.
+/// The maximum number of errors kept. If the wrong kind of file is given, every line can be an
+/// error, and nobody would read more.
 const MAX_ERRORS: usize = 1000;
 
-/// Everything that is wrong with a file; it displays one error a line.
+/// All errors found in a configuration. `Display` prints one error per line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConfigErrors {
     source: String,
     errors: Vec<ConfigError>,
-    /// The file of each error, if there are several.
+    /// The file name of each error, if the configuration has several files.
     files: Vec<String>,
     left_out: usize,
 }
 
-/// One error.
+/// One error in a configuration file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConfigError {
-    /// Line in the file, from 1; 0 if it is about the file as a whole.
+    /// The line number, starting at 1, or 0 if the error is about the whole file.
     pub line: u64,
-    /// The key, `services.payments.breaker.open_duration`; empty if it is not
-    /// about one.
+    /// The path of the key, such as `services.payments.breaker.open_duration`. Empty if the error
+    /// is not about one key.
     pub key: String,
-    /// The error, and what is allowed.
+    /// A description of what is wrong and what is allowed.
     pub message: String,
 }
 
 impl ConfigErrors {
-    /// One error about the file as a whole, or about its syntax.
+    /// Creates a single error about a whole file or its syntax.
     pub(crate) fn single(source: &str, line: u64, message: String) -> Self {
         Self {
             source: source.to_owned(),
@@ -47,17 +47,17 @@ impl ConfigErrors {
         }
     }
 
-    /// One error about a file as a whole.
+    /// Creates a single error about the whole file `source`.
     pub fn of(source: &str, message: String) -> Self {
         Self::single(source, 0, message)
     }
 
-    /// The errors by line; at least one.
+    /// Returns the errors, sorted by line. There is always at least one.
     pub fn errors(&self) -> &[ConfigError] {
         &self.errors
     }
 
-    /// The same, each with the name of its file.
+    /// Returns the errors, each with the name of its file.
     pub fn with_files(&self) -> impl Iterator<Item = (&str, &ConfigError)> {
         let files = self.files.iter().chain(std::iter::repeat(&self.source));
         files.map(String::as_str).zip(&self.errors)
@@ -88,17 +88,17 @@ impl fmt::Display for ConfigErrors {
     }
 }
 
-/// Collects while a file is read.
+/// Collects errors, warnings and normalised spellings while a file is parsed.
 #[derive(Debug)]
 pub(crate) struct Report<'t> {
     source: String,
-    /// The file.
+    /// The text of the file being parsed.
     pub(crate) text: &'t str,
-    /// Unknown keys are warnings.
+    /// Whether unknown keys are warnings instead of errors.
     pub(crate) lenient: bool,
-    /// Other files have the rest of the fleet.
+    /// Whether the text is only part of the configuration, with the rest in other files.
     pub(crate) is_partial: bool,
-    /// If `text` is several files: the lines before each, and its name.
+    /// The line offset and name of each file, if `text` is a concatenation of several files.
     pub(crate) files: Vec<(u64, String)>,
     errors: RefCell<Vec<ConfigError>>,
     left_out: RefCell<usize>,
@@ -134,7 +134,7 @@ impl<'t> Report<'t> {
         });
     }
 
-    /// `line 7`, or `pay.yaml:7` if there are several files.
+    /// Formats a line number as `line 7`, or as `pay.yaml:7` if there are several files.
     pub(crate) fn line(&self, line: u64) -> String {
         locate(&self.files, line).map_or_else(
             || format!("line {line}"),
@@ -142,7 +142,7 @@ impl<'t> Report<'t> {
         )
     }
 
-    /// How many errors there are so far.
+    /// Returns the number of errors so far.
     pub(crate) fn count(&self) -> usize {
         self.errors.borrow().len() + *self.left_out.borrow()
     }
@@ -154,14 +154,14 @@ impl<'t> Report<'t> {
         }
     }
 
-    /// Sets the spelling for older readers of the value there.
+    /// Records a replacement for the value at `at`, in the spelling that older versions can parse.
     pub(crate) fn respell(&self, at: Span, value: String) {
         if at != Span::default() {
             self.respelled.borrow_mut().insert(at, value);
         }
     }
 
-    /// The warnings and the values to respell, or the errors if there were any.
+    /// Returns the warnings and the values to respell, or the errors if there were any.
     pub(crate) fn finish(self) -> Result<(Vec<String>, Respelled), ConfigErrors> {
         let mut errors = self.errors.into_inner();
         if !errors.is_empty() {
@@ -183,7 +183,8 @@ impl<'t> Report<'t> {
     }
 }
 
-/// The file that has this line of [several](Report::files), and the line in it.
+/// Maps a line number in [concatenated files](Report::files) to a file name and a line in that
+/// file.
 pub(crate) fn locate(files: &[(u64, String)], line: u64) -> Option<(&str, u64)> {
     let (before, name) = files.iter().rfind(|(before, _)| *before < line)?;
     Some((name, line - before))

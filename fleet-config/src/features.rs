@@ -1,10 +1,11 @@
-//! What agents of each version know, and what a service `requires` of them.
+//! Tracks which features each agent version supports, and which features a service `requires`.
 //!
-//! Agents only warn of unknown keys, so an older one would serve a service without a newer
-//! restriction. It gets a file in which that service keeps its routes, and answers 503.
+//! Agents only warn about unknown keys, so an older agent would serve a service while ignoring a
+//! newer restriction. To prevent that, older agents get a modified file in which such a service
+//! keeps its routes but returns 503.
 //!
-//! A key that changes who is served, or whose value older agents cannot read, gets a feature here at a new level.
-//! A service with that key requires the feature without saying so.
+//! When you add a key that changes who is served, or whose value older agents cannot parse, add a
+//! feature for it here at a new level. A service that uses the key requires the feature implicitly.
 
 mod older;
 
@@ -16,13 +17,14 @@ use crate::{
     values::{is_word, list},
 };
 
-/// The level of this version. An agent knows all features up to its level; e8bd73a has level 0.
+/// The feature level of this version. An agent supports all features up to its level. Version
+/// e8bd73a has level 0.
 pub const LEVEL: usize = 6;
 
-/// The level that has filters, splits and discovery.
+/// The feature level that added filters, splits and service discovery.
 const EDGE_LEVEL: usize = 4;
 
-/// Each feature with its level.
+/// Each feature, with the level that added it.
 const FEATURES: [(&str, usize); 23] = [
     ("access", EDGE_LEVEL),
     ("cookie_affinity", EDGE_LEVEL),
@@ -49,49 +51,51 @@ const FEATURES: [(&str, usize); 23] = [
     ("wait_for_endpoint", 1),
 ];
 
-/// Agents with this feature obey `rampctl endpoint drain`.
+/// The feature that lets agents apply `rampctl endpoint drain`.
 pub const ENDPOINT_DRAIN: &str = "endpoint_drain";
 
-/// Agents with this feature split and mirror requests, and obey rollbacks.
+/// The feature that lets agents split and mirror requests, and apply split rollbacks.
 pub const SPLIT: &str = "split";
 
-/// Gateways with this feature take part in the stages of a rollout.
+/// The feature that lets gateways take part in the stages of a rollout.
 pub const ROLLOUT: &str = "rollout";
 
-/// Several issuers or audiences, and `audience_claim`.
+/// The feature that allows several JWT issuers or audiences, and `audience_claim`.
 const JWT_LISTS: &str = "jwt_lists";
 
-/// Stands between an agent's version and its level. Control planes of all versions pass a version on.
+/// The separator between an agent's version and its feature level. The level is part of the version
+/// string because control planes of all versions pass that string on.
 const IN_VERSION: &str = "+features.";
 
-/// The features of this version.
+/// Returns the names of the features that this version supports.
 pub fn known() -> Vec<&'static str> {
     FEATURES.map(|(name, _)| name).to_vec()
 }
 
-/// A program's version with its level: `0.1.0+features.4`.
+/// Appends the feature level to a program's version, as in `0.1.0+features.4`.
 pub fn version_with_level(version: &str) -> String {
     format!("{version}{IN_VERSION}{LEVEL}")
 }
 
-/// The level that such a version names.
+/// Returns the feature level in a version string, or 0 if it has none.
 pub fn level_of(version: &str) -> usize {
     let level = version.split_once(IN_VERSION);
     level.and_then(|(_, level)| level.parse().ok()).unwrap_or(0)
 }
 
-/// Whether agents of this level lack a feature. Those newer than this version check that themselves.
+/// Returns whether agents at `level` lack a feature. Agents newer than this version are assumed to
+/// support unknown features, and check that themselves.
 pub fn lacks(level: usize, feature: &str) -> bool {
     let known = FEATURES.iter().find(|(name, _)| *name == feature);
     level < known.map_or(LEVEL + 1, |(_, since)| *since)
 }
 
-/// The error for a valid file whose `requires` the running fleet cannot keep.
+/// Builds the error for a valid file whose `requires` the running fleet cannot satisfy.
 pub fn refusal(why: String) -> ConfigErrors {
     ConfigErrors::single("requires", 0, why)
 }
 
-/// Reads `requires`.
+/// Parses a service's `requires` list.
 pub(crate) fn read(at: &At<'_>) -> Option<Vec<String>> {
     list(at, |item: &At<'_>| {
         let feature = item.text()?;
@@ -102,7 +106,8 @@ pub(crate) fn read(at: &At<'_>) -> Option<Vec<String>> {
     })
 }
 
-/// The features that a service needs by its keys, and by those that it inherits.
+/// Returns the features that a service requires implicitly, because of keys that it sets or
+/// inherits.
 pub(crate) fn implied<'v>(
     service: &'v Value,
     defaults: Option<&'v Value>,

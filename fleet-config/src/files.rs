@@ -1,4 +1,6 @@
-//! A fleet from several files, or from a team's files and the file in force. Control planes store and send one file.
+//! Assembles a configuration from several files, or from a team's files and the active
+//! configuration. The result is a single file, because that is what control planes store and send
+//! to agents.
 
 mod folder;
 
@@ -14,21 +16,21 @@ use crate::{
     tree::{self, Entry, Node, Value},
 };
 
-/// Names the file in force in messages.
-const IN_FORCE: &str = "the file in force";
+/// The file name that messages use for the active configuration.
+const IN_FORCE: &str = "the active configuration";
 
-/// One file as it was typed.
+/// One unparsed configuration file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct File {
-    /// For messages.
+    /// The file's name, used in messages.
     pub name: String,
-    /// YAML or JSON.
+    /// The file's contents, in YAML or JSON.
     pub text: String,
 }
 
 impl File {
-    /// A file of this name.
+    /// Creates a file from its name and contents.
     pub fn new(name: impl Into<String>, text: impl Into<String>) -> Self {
         Self {
             name: name.into(),
@@ -37,21 +39,22 @@ impl File {
     }
 }
 
-/// Files whose syntax is right.
+/// A set of configuration files that have valid syntax, but are not validated yet.
 #[derive(Debug, Clone, Default)]
 pub struct Files {
-    /// All of them, one after the other. Lines and spans are those in here.
+    /// The concatenated text of all files. Line numbers and spans in `roots` refer to this text.
     text: String,
-    /// The lines before each, and its name.
+    /// The line offset and name of each file.
     starts: Vec<(u64, String)>,
     roots: Vec<Node>,
 }
 
 impl Files {
-    /// Reads their syntax.
+    /// Parses the syntax of the files.
     ///
     /// # Errors
-    /// The first that is no YAML.
+    ///
+    /// Returns the error of the first file that is not valid YAML.
     pub fn parse(files: &[File]) -> Result<Self, ConfigErrors> {
         let (mut all, mut lines) = (Self::default(), 0);
         for file in files {
@@ -62,7 +65,8 @@ impl Files {
         Ok(all)
     }
 
-    /// `lines`: more than all files so far have.
+    /// Parses one file and appends its text. `lines` is its line offset, which must exceed the line
+    /// numbers of all earlier files.
     fn add(&mut self, name: &str, text: &str, lines: u64) -> Result<Node, ConfigErrors> {
         let text = plain_spaces(text);
         let mut root = tree::read(&text, name)?;
@@ -72,7 +76,8 @@ impl Files {
         Ok(root)
     }
 
-    /// Their owners, if they are teams' files: without `pops`, and with an owner for every service.
+    /// Returns the files' owners if all files are team files, which have no `pops` and an owner for
+    /// every service.
     pub fn teams(&self) -> Option<BTreeSet<String>> {
         let is_team = |root: &Node| {
             root.value.get("pops").is_none()
@@ -95,7 +100,8 @@ impl Files {
             .collect()
     }
 
-    /// Those under `owners` that have no file here. Their services stay as they are.
+    /// Returns the owners that are listed under `owners` but have no services in these files. Their
+    /// active services are kept unchanged.
     fn absent_owners(&self) -> BTreeSet<String> {
         let listed = self
             .roots
@@ -105,23 +111,26 @@ impl Files {
         &listed.map(|entry| entry.key.clone()).collect() - &self.owners()
     }
 
-    /// Whether the file in force has a part of what they mean.
+    /// Returns whether the files are incomplete, and must be merged with the active configuration.
     pub fn are_partial(&self) -> bool {
         self.teams().is_some() || !self.absent_owners().is_empty()
     }
 
-    /// Checks them as far as that is possible without the file in force.
+    /// Validates the files as far as possible without the active configuration.
     ///
     /// # Errors
-    /// Everything that is wrong with them, at once.
+    ///
+    /// Returns all errors in the files at once.
     pub fn check(self) -> Result<Fleet, ConfigErrors> {
         self.read(None, self.are_partial()).map(|(fleet, _)| fleet)
     }
 
-    /// The fleet that they make of the file in force, and its one file in the spelling that every version reads.
+    /// Merges the files with the active configuration (`in_force`). Returns the resulting fleet,
+    /// and its text as a single file that every version can parse.
     ///
     /// # Errors
-    /// Everything that is wrong with it, at once.
+    ///
+    /// Returns all errors in the result at once.
     pub fn assemble(mut self, in_force: Option<&str>) -> Result<(Fleet, String), ConfigErrors> {
         let in_force = in_force.filter(|_| self.are_partial());
         let live = in_force
@@ -157,7 +166,7 @@ impl Files {
             return Ok((checked, String::new()));
         }
         let text = rewrite::write(&root.value).unwrap_or_default();
-        let (fleet, text) = fleet::read(&text, "the files together", false)?;
+        let (fleet, text) = fleet::read(&text, "the combined files", false)?;
         Ok((
             Fleet {
                 warnings: checked.warnings,
@@ -167,7 +176,8 @@ impl Files {
         ))
     }
 
-    /// A team's `defaults` would hold for all services.
+    /// Rejects fleet-wide keys in team files. A team's `defaults`, for example, would apply to all
+    /// services.
     fn check_team_keys(&self, report: &Report<'_>) {
         let are_teams = self.teams().is_some();
         let of_teams = self.roots.iter().filter(|root| {
@@ -175,12 +185,14 @@ impl Files {
         });
         for entry in of_teams.flat_map(|root| root.value.entries()) {
             if ["defaults", "rollout", "owners"].contains(&entry.key.as_str()) {
-                report.error(entry.line, &entry.key, "holds for the whole fleet, so a team's file cannot have it: share settings with a YAML anchor".to_owned());
+                report.error(entry.line, &entry.key, "applies to the whole fleet, so a team's file cannot set it: share settings \
+                     with a YAML anchor".to_owned());
             }
         }
     }
 
-    /// Services that stay keep their places, as those decide ties.
+    /// Merges the submitted parts with those of the active configuration. Existing services keep
+    /// their positions, because the order decides ties between routes.
     fn with_live(&self, mut own: Parts, live: Parts) -> Parts {
         let (teams, absent) = (self.teams(), self.absent_owners());
         let names = BTreeSet::from_iter(own.services.iter().map(|entry| entry.key.clone()));
@@ -212,7 +224,7 @@ impl Files {
         own
     }
 
-    /// Puts its file before each warning, and leaves out those about the file in force.
+    /// Prefixes each warning with its file name, and drops warnings about the active configuration.
     fn with_places(&self, warnings: Vec<String>, root: &Node) -> Vec<String> {
         let placed = warnings.into_iter().filter_map(|warning| {
             let (rest, entries) = warning
@@ -234,7 +246,8 @@ impl Files {
     }
 }
 
-/// The services of files, each with its owner, and their other sections.
+/// The contents of one or more files, separated into services (each with its owner) and the other
+/// top-level sections.
 #[derive(Default)]
 struct Parts {
     sections: Vec<Entry>,
@@ -256,7 +269,7 @@ impl Parts {
                 report.error(
                     node.line,
                     key,
-                    "is not a mapping: use keys with values, one a line".to_owned(),
+                    "is not a mapping: use keys with values, one per line".to_owned(),
                 );
             }
         }
@@ -324,7 +337,7 @@ fn owner(of: &Value) -> Option<&str> {
     }
 }
 
-/// Moves a tree behind other files.
+/// Offsets a tree's line numbers and spans, for a file that is appended to other files.
 fn shift(node: &mut Node, lines: u64, bytes: u32) {
     let shifted = |line: u64, span: Span| {
         (

@@ -1,5 +1,5 @@
-//! What an agent does with requests and answers besides passing them on: the keys that `defaults`, a service and a
-//! route can all have.
+//! Parses filters, which are the things that an agent does to requests and responses besides
+//! forwarding them. Filters can be set in `defaults`, on a service or on a route.
 
 use std::{path::PathBuf, sync::Arc};
 
@@ -12,27 +12,27 @@ use crate::{
     values::boolean,
 };
 
-/// The filters of a service or a route, inherited ones included.
+/// The filters of a service or a route, including inherited ones.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Filters {
-    /// Where requests over plain HTTP are sent.
+    /// The redirect to HTTPS for requests that arrive over plain HTTP.
     pub https_redirect: Option<Redirect>,
-    /// Each request gets an `X-Request-Id`.
+    /// Whether each request gets an `X-Request-Id` header.
     pub request_id: bool,
-    /// Who may call; `None`: everybody.
+    /// The access checks for clients. `None` admits everyone.
     pub access: Option<Arc<Access>>,
-    /// Changes for backends.
+    /// The changes to request headers, applied before forwarding to the backend.
     pub request_headers: Arc<HeaderChanges>,
-    /// Changes for clients.
+    /// The changes to response headers, applied before responding to the client.
     pub response_headers: Arc<HeaderChanges>,
-    /// Text is compressed.
+    /// Whether text responses are compressed with gzip.
     pub gzip: bool,
 }
 
 impl Filters {
-    /// Reads the filters among `fields` on top of `self`. Returns the changes of request and response headers that
-    /// are written here.
+    /// Parses the filter keys in `fields` on top of `self`. Returns the request and response header
+    /// changes that `fields` itself contains, without inherited ones.
     pub(crate) fn read(&mut self, fields: &mut Fields<'_>) -> [HeaderChanges; 2] {
         fields.read(
             "https_redirect",
@@ -51,7 +51,8 @@ impl Filters {
         own
     }
 
-    /// Adds changes of request and response headers, which win over those that it has.
+    /// Adds request and response header changes, which take precedence over existing changes to the
+    /// same headers.
     pub fn change_headers(&mut self, over: &[HeaderChanges; 2]) {
         let all = [&mut self.request_headers, &mut self.response_headers];
         for (changes, over) in all.into_iter().zip(over) {
@@ -61,13 +62,13 @@ impl Filters {
         }
     }
 
-    /// The files with values of header fields.
+    /// Returns the files from which header values are read.
     pub fn value_files(&self) -> impl Iterator<Item = &PathBuf> {
         let requests = self.request_headers.files();
         requests.chain(self.response_headers.files())
     }
 
-    /// Those that differ from the inherited ones, by key.
+    /// Formats the filters that differ from the `inherited` ones, with their keys.
     pub(crate) fn show(&self, inherited: &Self) -> Vec<(&'static str, Shown)> {
         let pairs = self.each().into_iter().zip(inherited.each());
         let own = pairs.filter(|(own, inherited)| own != inherited);
@@ -75,7 +76,7 @@ impl Filters {
     }
 
     fn each(&self) -> [(&'static str, Shown); 6] {
-        // Every field by name, so that a new one cannot be forgotten here.
+        // Destructure every field, so that the compiler reports a new field that is not shown.
         let Self {
             https_redirect,
             request_id,

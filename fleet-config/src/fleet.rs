@@ -1,4 +1,4 @@
-//! Reading the whole file.
+//! Parses the top-level sections of a fleet file, and runs the checks that span several sections.
 
 use std::{borrow::Cow, collections::BTreeMap};
 
@@ -22,23 +22,27 @@ use crate::{
     split, ties, tree,
 };
 
-/// Most services and POPs; more would exceed one agent's memory and one `/metrics` page.
+/// The maximum numbers of services and POPs. More would not fit into one agent's memory or one
+/// `/metrics` page.
 const MAX_SERVICES: usize = 10_000;
 const MAX_POPS: usize = 1_000;
-/// Most regions in one POP's order.
+/// The maximum number of regions in one POP's `region_order`.
 const MAX_REGIONS: usize = 100;
 
 impl Fleet {
-    /// Reads a file that a control plane has accepted. Unknown keys are warnings, as that one may be newer.
+    /// Parses a file that a control plane has already accepted. Unknown keys are only warnings,
+    /// because the control plane may be newer than this program.
     ///
     /// # Errors
-    /// Everything else that is wrong with it, at once.
+    ///
+    /// Returns all other errors in the file at once.
     pub fn parse_lenient(text: &str, source: &str) -> Result<Self, ConfigErrors> {
         read(text, source, true).map(|(fleet, _)| fleet)
     }
 }
 
-/// Also returns the text in the spelling that every version reads.
+/// Parses and validates a fleet file. Also returns its text, normalised to the spelling that every
+/// version can parse.
 pub(crate) fn read<'t>(
     text: &'t str,
     source: &str,
@@ -61,13 +65,13 @@ pub(crate) fn read_tree(
     Ok((Fleet { warnings, ..fleet }, respelled))
 }
 
-/// `None` after an error.
+/// Parses the top-level sections. Returns `None` if the file is not a mapping.
 fn sections(root: &At<'_>) -> Option<Fleet> {
     let mut fields = root.fields()?;
     fields.skip_extensions();
     let [pops, defaults, services] = ["pops", "defaults", "services"].map(|key| fields.get(key));
     let rollout = fields.optional("rollout", rollout::read);
-    // A bare `rollout:` asks for stages, too.
+    // An empty `rollout:` key also enables staged rollouts, with the default settings.
     let rollout = rollout.or(root.value.get("rollout").map(|_| Default::default()));
     let owners = fields.optional("owners", owners::read).unwrap_or_default();
     let owner = fields.optional("owner", owners::name);
@@ -124,7 +128,8 @@ fn sections(root: &At<'_>) -> Option<Fleet> {
         owners,
         warnings: Vec::new(),
     };
-    // A route with an error is missing, and may be the one that ends a redirect.
+    // Skip these checks after an error. Invalid routes have been dropped, and one of them might be
+    // the route that ends a chain of redirects.
     if root.report.count() == 0 {
         redirect::loops::check(&fleet, &places);
         guard::warnings::check(&fleet, &places);
@@ -132,7 +137,7 @@ fn sections(root: &At<'_>) -> Option<Fleet> {
     Some(fleet)
 }
 
-/// What services inherit.
+/// The settings that services inherit.
 struct Defaults<'a> {
     settings: Settings,
     written: Option<&'a tree::Value>,
@@ -145,19 +150,20 @@ fn read_defaults(at: &At<'_>) -> Settings {
     };
     let settings = Settings::default().read(&mut fields);
     if settings.has_quota_by_address() {
-        at.error("a quota with key: client_address belongs to a service: older agents would refuse the whole file");
+        at.error("a quota with key: client_address must be set on a service: in defaults, it would \
+             make older agents reject the whole file");
     }
     for key in ["routes", "backends"] {
         fields.forbid(
             key,
-            "belongs to a service: services that shared it could not be told apart",
+            "must be set on each service: services that shared this key could not be told apart",
         );
     }
     fields.finish();
     settings
 }
 
-/// The POPs with their places in the file.
+/// The POPs, each with its location in the file.
 pub(crate) type Pops<'a> = BTreeMap<PopId, (At<'a>, Pop)>;
 
 fn read_pops<'a>(at: &At<'a>) -> Pops<'a> {
@@ -219,19 +225,19 @@ fn region_order(at: &At<'_>) -> Option<Vec<RegionName>> {
     Some(regions)
 }
 
-/// A service, and the places of its parts in the file.
+/// A parsed service, with the locations of its parts in the file.
 pub(crate) struct ServiceRead<'a> {
     pub(crate) at: At<'a>,
-    /// How many services come before it.
+    /// The service's position in the file, starting at 0.
     pub(crate) place: usize,
     pub(crate) routes: Vec<(At<'a>, Route)>,
     pub(crate) backends: Backends<'a>,
-    /// Without its routes and backends.
+    /// The service's settings, without its routes and backends.
     pub(crate) settings: Service,
 }
 
 impl ServiceRead<'_> {
-    /// Whether a route is left out for its errors.
+    /// Returns whether any of the service's routes was dropped because it is invalid.
     pub(crate) fn has_wrong_route(&self) -> bool {
         let written = self.at.value.get("routes");
         written.is_some_and(|routes| routes.items().len() > self.routes.len())
@@ -278,7 +284,8 @@ fn service<'a>(
     defaults: &Defaults<'_>,
 ) -> Option<ServiceRead<'a>> {
     let mut fields = at.fields()?;
-    // `split::check` reports a service without routes.
+    // `routes` is optional here, because split targets need none. `split::check` reports other
+    // services without routes.
     let routes = fields.get("routes");
     if let Some(at) = routes.as_ref().filter(|at| at.is_empty()) {
         at.error("is empty: give at least one route, for example [{path_prefix: /}]");
@@ -318,8 +325,9 @@ fn service<'a>(
     })
 }
 
-/// Upgrades are HTTP/1.1's, also at a backend that gets all else over HTTP/2. With TLS it picks
-/// the protocol; in plain text it may support only one of the two.
+/// Warns if a service combines `upgrades` with plain-text HTTP/2. Upgrades always use HTTP/1.1.
+/// With TLS the backend negotiates the protocol, but in plain text it may support only one of the
+/// two.
 fn warn_of_upgrades(at: &At<'_>, backends: &Backends<'_>, settings: &Service) {
     let plain = |backend: &Backend| backend.endpoints.iter().any(|e| e.scheme == Scheme::Http);
     let mut regions = backends.iter();
@@ -328,14 +336,14 @@ fn warn_of_upgrades(at: &At<'_>, backends: &Backends<'_>, settings: &Service) {
     if let Some((region, _)) = plain.filter(|_| both) {
         at.report.warn(format!(
             "{}.upgrades reach backends over HTTP/1.1 although protocol is http2: if an http \
-             endpoint in {region} speaks nothing but HTTP/2, clients that ask for {} get 502",
+             endpoint in {region} supports only HTTP/2, clients that request {} get 502",
             at.path,
             settings.upgrades.join(" or ")
         ));
     }
 }
 
-/// A list or mapping that must have something in it.
+/// Returns the list or mapping under `key`, reporting an error if it is missing or empty.
 fn required<'a>(fields: &mut Fields<'a>, key: &'static str, least: &str) -> Option<At<'a>> {
     let at = fields.get(key);
     match &at {

@@ -1,8 +1,10 @@
-//! Guards: routes with `access`, and those that `respond` with an error.
+//! Defines access rules (guards), which are routes that have `access` or that `respond` with an
+//! error.
 //!
-//! A guard holds for the paths that its backends get. The router refuses a request that a spelling or a rewrite takes
-//! there without the guard's checks. What the file itself opens, by a route that names such a path or that wins over the
-//! guard, is served, and gets a warning.
+//! An access rule protects the paths that its backends receive. The router rejects a request that
+//! would reach such a path without the rule's checks, through an alternative spelling or a rewrite.
+//! If the file itself exposes the path, with a route that names it or that wins over the rule, the
+//! request is served and validation gives a warning.
 
 pub(crate) mod reach;
 #[cfg(test)]
@@ -13,11 +15,11 @@ use std::sync::Arc;
 
 use crate::{access::Access, model::Route};
 
-/// How a route keeps callers out.
+/// The way in which a route restricts access.
 #[derive(Debug, PartialEq)]
 pub(crate) enum Guard {
     Access(Arc<Access>),
-    /// It responds with an error to all.
+    /// The route responds to every request with an error.
     Blocked,
 }
 
@@ -29,7 +31,7 @@ impl Guard {
         }
     }
 
-    /// Its key in the file.
+    /// Returns the fleet file key that creates this access rule.
     pub(crate) fn key(&self) -> &'static str {
         match self {
             Self::Access(_) => "access",
@@ -37,7 +39,8 @@ impl Guard {
         }
     }
 
-    /// Whether a request that has passed `met` has passed all checks of this guard.
+    /// Returns whether a request that has passed the access rule `met` has thereby passed all
+    /// checks of this rule.
     pub(crate) fn is_part_of(&self, met: Option<&Self>) -> bool {
         match (self, met) {
             (_, Some(Self::Blocked)) => true,

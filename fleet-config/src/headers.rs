@@ -1,4 +1,4 @@
-//! `request_headers` and `response_headers`: fields to set, add and remove.
+//! Parses `request_headers` and `response_headers`, which set, add and remove headers.
 
 use std::{collections::BTreeSet, path::PathBuf};
 
@@ -10,13 +10,14 @@ use crate::{
     values::{self, file, header_name},
 };
 
-/// Longest value.
+/// The maximum length of a header value, in bytes.
 const MAX_VALUE_BYTES: usize = 16 << 10;
 
-/// Most fields under `set`, and under `add`.
+/// The maximum number of headers under each of `set` and `add`.
 const MAX_FIELDS: usize = 100;
 
-/// Fields that frame a message or belong to one connection.
+/// The headers that control message framing or apply to a single connection. A fleet file may not
+/// change them.
 const FRAMING: [&str; 9] = [
     "connection",
     "content-length",
@@ -29,35 +30,35 @@ const FRAMING: [&str; 9] = [
     "upgrade",
 ];
 
-/// Changes of a header. Names are in lower case, and each has one change.
+/// The changes to a message's headers. Names are in lower case, and each name appears only once.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub struct HeaderChanges {
-    /// Each replaces all fields of its name.
+    /// The headers to set, replacing any existing values.
     pub set: Vec<(String, FieldValue)>,
-    /// Each goes behind the fields of its name.
+    /// The headers to append after any existing values.
     pub add: Vec<(String, FieldValue)>,
-    /// Names to remove.
+    /// The names of the headers to remove.
     pub remove: Vec<String>,
 }
 
-/// The value of a field that is set or added.
+/// The value of a header that is set or added.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum FieldValue {
-    /// This text.
+    /// A literal value from the fleet file.
     Text(String),
-    /// The one line of this file on each agent's host.
+    /// A value read from a one-line file on each agent's host.
     File(PathBuf),
 }
 
 impl HeaderChanges {
-    /// Whether it changes nothing.
+    /// Returns whether there are no changes.
     pub fn is_empty(&self) -> bool {
         self.names().next().is_none()
     }
 
-    /// These changes and those of `over`, which win where both have a name.
+    /// Merges these changes with `over`, which takes precedence where both change the same header.
     #[must_use]
     pub fn with(&self, over: &Self) -> Self {
         let is_kept = |name: &String| !over.names().any(|other| other == name);
@@ -73,7 +74,7 @@ impl HeaderChanges {
         }
     }
 
-    /// The files that its values are in.
+    /// Returns the files from which header values are read.
     pub fn files(&self) -> impl Iterator<Item = &PathBuf> {
         let values = self.set.iter().chain(&self.add);
         values.filter_map(|(_, value)| match value {
@@ -87,7 +88,7 @@ impl HeaderChanges {
         written.chain(&self.remove)
     }
 
-    /// `are_secret`: its texts are hidden.
+    /// Formats the changes for display, hiding literal values if `are_secret` is set.
     pub(crate) fn show(&self, are_secret: bool) -> Shown {
         let fields = |fields: &[(String, FieldValue)]| {
             branch(fields.iter().map(|(name, value)| match value {
@@ -102,10 +103,12 @@ impl HeaderChanges {
     }
 }
 
-/// The value that a file has: its one line, without spaces around it. The error does not repeat the file's text.
+/// Reads a header value from a one-line file, trimming surrounding whitespace. Errors never include
+/// the file's contents, which may be secret.
 ///
 /// # Errors
-/// The file cannot be read, or its text is no value of a header field.
+///
+/// Fails if the file cannot be read, or does not contain a valid header value.
 pub fn read_value(path: &std::path::Path) -> Result<String, String> {
     let failed = |why: &dyn std::fmt::Display| format!("{} {why}", path.display());
     let unreadable = |error: std::io::Error| failed(&format_args!("cannot be read: {error}"));
@@ -132,23 +135,24 @@ pub(crate) fn read(at: &At<'_>) -> Option<HeaderChanges> {
     let mut seen = BTreeSet::new();
     if let Some(name) = changes.names().find(|name| !seen.insert(*name)) {
         at.error(format_args!(
-            "{name} is given twice: a field is set, added or removed, and case does not matter in names"
+            "{name} is given twice: a header can only be set, added or removed once, and case \
+             does not matter in names"
         ));
     }
     Some(changes)
 }
 
-/// The name of a field that a fleet file may write or remove.
+/// Parses the name of a header that a fleet file is allowed to set, add or remove.
 pub(crate) fn changeable_name(at: &At<'_>) -> Option<String> {
     changeable(at, header_name(at)?)
 }
 
 fn changeable(at: &At<'_>, name: String) -> Option<String> {
     match name.as_str() {
-        "host" => at.error("host has a key of its own: use host_header"),
+        "host" => at.error("host cannot be changed here: use host_header"),
         name if FRAMING.contains(&name) => {
             at.error(format_args!(
-                "{name} is the gateway's to write: leave it out"
+                "{name} is managed by the gateway: leave it out"
             ));
         }
         _ => return Some(name),
@@ -160,7 +164,7 @@ fn with_values(at: &At<'_>) -> Option<Vec<(String, FieldValue)>> {
     let entries = Vec::from_iter(at.fields()?.named());
     if entries.len() > MAX_FIELDS {
         at.error(format_args!(
-            "{} fields: use {MAX_FIELDS} at most",
+            "{} headers: use {MAX_FIELDS} at most",
             entries.len()
         ));
         return None;
@@ -184,16 +188,16 @@ fn value(at: &At<'_>) -> Option<FieldValue> {
         .map(FieldValue::Text)
 }
 
-/// A field's value that the file has itself.
+/// Parses a header value that is written directly in the fleet file.
 pub(crate) fn text_value(at: &At<'_>) -> Option<String> {
     let text = at.text().filter(|text| !at.is_hidden(text))?;
     let allowed = match text {
-        _ if text.contains(['\r', '\n']) => "it has a line break; write it on one line",
+        _ if text.contains(['\r', '\n']) => "remove the line break",
         _ if text.len() > MAX_VALUE_BYTES => "use 16 KiB at most",
-        _ if !is_value(text) => "use printable ASCII without outer spaces",
+        _ if !is_value(text) => "use printable ASCII without leading or trailing spaces",
         _ => return Some(text.to_owned()),
     };
-    at.refuse("a header field's value", allowed)
+    at.refuse("a header value", allowed)
 }
 
 fn is_value(text: &str) -> bool {

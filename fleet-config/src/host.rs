@@ -1,5 +1,5 @@
-//! An agent's own file, with the settings of its host and not of the fleet: listeners,
-//! certificates, limits, access log and traces.
+//! Parses an agent's host file, which configures listeners, certificates, limits, the access log
+//! and tracing. These settings differ between hosts, so they are not in the fleet file.
 
 mod limits;
 mod options;
@@ -21,28 +21,29 @@ use crate::{
 pub use limits::{HostLimits, UpstreamLimits};
 pub use options::{Cluster, HostOptions};
 
-/// Everything about a host.
+/// The settings in an agent's host file.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct HostConfig {
-    /// Addresses to listen on; empty: those of the command line.
+    /// The addresses to listen on. If empty, the addresses from the command line are used.
     pub listeners: Vec<Listener>,
-    /// Limits on clients.
+    /// The limits on connections and requests from clients.
     pub limits: HostLimits,
-    /// Limits on backends.
+    /// The limits on connections to backends and on their responses.
     pub upstream: UpstreamLimits,
     /// Proxies whose `Forwarded` and `X-Forwarded-*` are trusted.
     pub trusted_proxies: Vec<AddressRange>,
-    /// One line for each request; `None`: none.
+    /// The settings of the access log, or `None` if it is off.
     pub access_log: Option<AccessLog>,
-    /// Spans of requests; `None`: none are made, and contexts pass through.
+    /// The settings of request tracing. If `None`, no spans are created and trace contexts are
+    /// forwarded unchanged.
     pub tracing: Option<Tracing>,
-    /// Memory for kept answers, all services together, in bytes.
+    /// The memory limit of the response cache for all services together, in bytes.
     pub cache_bytes: CacheBytes,
-    /// Settings without effect, or with an unexpected one.
+    /// Warnings about settings that have no effect, or an unexpected one.
     pub warnings: Vec<String>,
 }
 
-/// Memory for kept answers, in bytes.
+/// The memory limit of the response cache, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CacheBytes(pub u64);
 
@@ -57,49 +58,50 @@ impl Default for CacheBytes {
 pub struct Listener {
     /// The address and port.
     pub address: SocketAddr,
-    /// Connections begin with a PROXY protocol v2 header.
+    /// Whether connections start with a PROXY protocol v2 header.
     pub proxy_protocol: bool,
-    /// TLS; `None`: plain text.
+    /// The TLS settings, or `None` for plain text.
     pub tls: Option<ListenerTls>,
-    /// The scheme between clients and the proxy in front of it; `None`: that of its connections.
+    /// The scheme that clients use to reach the proxy in front of this listener. If `None`, the
+    /// scheme of the listener's own connections is used.
     pub forwarded_proto: Option<Scheme>,
 }
 
-/// TLS of a listener.
+/// The TLS settings of a listener.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ListenerTls {
-    /// One or more; the name that a client asks for (SNI) picks one, and the first
-    /// is for everyone else.
+    /// One or more server certificates. The client's SNI name selects one, and the first is the
+    /// default.
     pub certificates: Vec<KeyPair>,
-    /// Whether clients show a certificate.
+    /// Whether clients are asked for a certificate.
     pub client_auth: ClientAuth,
-    /// PEM file of the authorities of client certificates.
+    /// The PEM file with the CAs that client certificates are verified against.
     pub client_ca_file: Option<PathBuf>,
 }
 
-/// Whether clients show a certificate.
+/// Whether a listener asks clients for a certificate.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum ClientAuth {
-    /// They are not asked.
+    /// Clients are not asked for a certificate.
     #[default]
     None,
-    /// They may; one that is shown must be valid.
+    /// Clients may present a certificate, which must then be valid.
     Optional,
-    /// They must.
+    /// Clients must present a valid certificate.
     Required,
 }
 
-/// Addresses that share their first bits.
+/// A range of IP addresses in CIDR notation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AddressRange {
-    /// The first of them.
+    /// The base address of the range.
     pub address: std::net::IpAddr,
-    /// How many bits they share.
+    /// The prefix length in bits.
     pub prefix: u8,
 }
 
 impl AddressRange {
-    /// Reads `ADDRESS/BITS`, or one address.
+    /// Parses `ADDRESS/BITS`, or a single address.
     pub fn parse(text: &str) -> Option<Self> {
         let (address, prefix) = text
             .split_once('/')
@@ -110,7 +112,7 @@ impl AddressRange {
         (prefix <= bits).then_some(Self { address, prefix })
     }
 
-    /// Whether it has an address. IPv4 addresses mapped into IPv6 count as IPv4.
+    /// Returns whether the range contains `address`. IPv4-mapped IPv6 addresses count as IPv4.
     pub fn contains(&self, address: std::net::IpAddr) -> bool {
         use std::net::IpAddr::{V4, V6};
         match (self.address, address.to_canonical()) {
@@ -133,46 +135,49 @@ impl AddressRange {
     }
 }
 
-/// The log of requests.
+/// The settings of the access log, which has one line per request.
 #[derive(Debug, Clone, PartialEq)]
 pub struct AccessLog {
-    /// The file that lines are appended to; `None`: standard output.
+    /// The file that lines are appended to, or `None` for standard output.
     pub file: Option<PathBuf>,
-    /// Share of requests that are logged, 0 to 1; failed ones always are.
+    /// The share of requests that are logged, from 0 to 1. Failed requests are always logged.
     pub sample: f64,
 }
 
-/// Export of spans of requests.
+/// The settings for exporting request traces.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Tracing {
-    /// The collector, OTLP over gRPC: `http://HOST:PORT`.
+    /// The URL of the collector, which receives OTLP over gRPC, as `http://HOST:PORT`.
     pub otlp_endpoint: String,
-    /// Share of requests without a context of their own that are traced, 0 to 1.
+    /// The share of requests without an incoming trace context that are traced, from 0 to 1.
     pub sample: f64,
-    /// `service.name` of the resource.
+    /// The value of the OpenTelemetry resource attribute `service.name`.
     pub service_name: String,
 }
 
 impl HostConfig {
-    /// Reads a host file, YAML or JSON. `source` names it in messages.
+    /// Parses a host file in YAML or JSON. `source` is the file name used in messages.
     ///
     /// # Errors
-    /// Everything that is wrong with it, at once.
+    ///
+    /// Returns all errors in the file at once.
     pub fn parse(text: &str, source: &str) -> Result<Self, ConfigErrors> {
         Self::parse_with_options(text, source).map(|(config, _)| config)
     }
 
-    /// As [`parse`](Self::parse), with the settings that it has no field for.
+    /// Parses a host file like [`parse`](Self::parse), and also returns the settings that
+    /// `HostConfig` has no fields for.
     ///
     /// # Errors
-    /// Everything that is wrong with it, at once.
+    ///
+    /// Returns all errors in the file at once.
     pub fn parse_with_options(
         text: &str,
         source: &str,
     ) -> Result<(Self, HostOptions), ConfigErrors> {
         if text.trim().is_empty() {
-            let why = "the file is empty, as after a write that failed: write {} for a host \
-                       without settings of its own";
+            let why = "the file is empty, which may mean that writing it failed: write {} for a host \
+                 that needs no settings";
             return Err(ConfigErrors::single(source, 0, why.to_owned()));
         }
         let text = plain_spaces(text);
@@ -233,7 +238,7 @@ fn listeners(at: &At<'_>) -> Vec<Listener> {
     read
 }
 
-/// A socket for each core and listener.
+/// The maximum number of listeners. It is limited because each listener needs one socket per core.
 const MAX_LISTENERS: usize = 100;
 
 fn listener(at: &At<'_>) -> Option<Listener> {
@@ -289,7 +294,7 @@ fn listener_tls(fields: &mut Fields<'_>) -> ListenerTls {
         ),
         (ClientAuth::Optional | ClientAuth::Required, None) => fields
             .at
-            .error("client_ca_file is missing: without authorities no client certificate is valid"),
+            .error("client_ca_file is missing: client certificates cannot be verified without a CA"),
         _ => {}
     }
     ListenerTls {

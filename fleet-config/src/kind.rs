@@ -1,43 +1,46 @@
-//! The kinds of agents, and what each can do.
+//! Defines the kinds of agents and their capabilities.
 //!
-//! An agent names its kind in its version, which control planes and `rampctl` of all versions pass on and show.
+//! An agent includes its kind in its version string, because control planes and `rampctl` of all
+//! versions pass that string on and display it.
 
 use crate::features;
 
-/// What an agent is.
+/// The kind of software that acts as an agent.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum Kind {
-    /// `gateway-agent`.
+    /// Rampmeter's own proxy, `gateway-agent`.
     #[default]
     Gateway,
-    /// A Rust service with `rampmeter-tower`.
+    /// A Rust service that uses `rampmeter-tower`.
     Tower,
-    /// An Envoy.
+    /// An Envoy proxy.
     Envoy,
-    /// An HAProxy.
+    /// An HAProxy instance.
     HaProxy,
 }
 
-/// What agents of one kind can do besides reporting outcomes and sending trials.
+/// What agents of one kind can do, in addition to reporting outcomes and sending trial requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Capabilities {
-    /// It reads the fleet file, and so keeps to quotas and limits, and obeys drills and drains of endpoints.
+    /// Whether the agent reads the fleet file, and can therefore enforce quotas and limits, run
+    /// drills and drain endpoints.
     pub reads_fleet_file: bool,
-    /// It makes health checks.
+    /// Whether the agent runs health checks.
     pub probes: bool,
-    /// It reports at once when it is asked.
+    /// Whether the agent reports immediately when the control plane asks it to.
     pub reports_on_request: bool,
-    /// It can refuse requests, and ends that by itself when the control plane is lost.
+    /// Whether the agent can reject requests, and stops doing so by itself if it loses the control
+    /// plane.
     pub refuses: bool,
 }
 
 impl Kind {
-    /// All of them.
+    /// All kinds of agents.
     pub const ALL: &[Self] = &[Self::Gateway, Self::Tower, Self::Envoy, Self::HaProxy];
 
-    /// The kind that an agent's version names.
+    /// Returns the kind named in an agent's version string. The default is `Gateway`.
     pub fn of(version: &str) -> Self {
         let word = version.split('/').next();
         Self::ALL
@@ -47,7 +50,7 @@ impl Kind {
             .unwrap_or_default()
     }
 
-    /// Its word in versions, metrics and tables.
+    /// Returns the kind's name as used in version strings, metrics and tables.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Gateway => "gateway",
@@ -57,7 +60,8 @@ impl Kind {
         }
     }
 
-    /// The version that an agent of this kind announces: `0.1.0+features.4`, `envoy/1.40.0`. Its software's may be empty.
+    /// Returns the version string that an agent of this kind announces, such as `0.1.0+features.4`
+    /// or `envoy/1.40.0`. `of_software` may be empty.
     pub fn version(self, of_software: &str) -> String {
         match self {
             Self::Gateway => features::version_with_level(of_software),
@@ -67,7 +71,7 @@ impl Kind {
         }
     }
 
-    /// What it can do.
+    /// Returns the capabilities of this kind of agent.
     pub const fn can(self) -> Capabilities {
         let is_ours = matches!(self, Self::Gateway | Self::Tower);
         Capabilities {

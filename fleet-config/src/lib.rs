@@ -1,12 +1,11 @@
-//! The fleet file, and the file of an agent's host: read as typed, then validated
-//! once.
+//! Parses and validates the fleet file and an agent's host file.
 //!
-//! A [`model::Fleet`] has valid settings only: every reference resolves, every number is in its
-//! range, and nothing downstream checks again. An invalid file is refused whole, with every
-//! mistake named at once, because an operator who fixes one error per attempt makes the outage
-//! longer.
+//! A [`model::Fleet`] contains only valid settings: every reference resolves and every number is in
+//! range, so later code need not check again. An invalid file is rejected as a whole, with all
+//! errors reported at once, because fixing one error per attempt would prolong an outage.
 //!
-//! [`FleetConfig`] and [`FleetOptions`] are its released views.
+//! [`FleetConfig`] and [`FleetOptions`] are views of that model, kept for compatibility with
+//! released versions.
 
 mod access;
 mod backends;

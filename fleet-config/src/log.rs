@@ -1,27 +1,28 @@
-//! The log filter of `--log`.
+//! Validates the log filter given with `--log`.
 
 const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
 
-/// Reads `info`, or `warn,gateway_agent=debug`: a level for all, and others for modules. Without
-/// one for all it is `warn`, so that a filter for one module does not turn off errors of the
-/// others.
+/// Validates a log filter such as `info` or `warn,gateway_agent=debug`, which has a default level
+/// and optional levels for modules. A missing default level becomes `warn`, so that a filter for
+/// one module does not hide the errors of others.
 ///
 /// # Errors
-/// In a sentence: a word that is no level would be taken for a module's name, of which
-/// there is none, and nothing would be logged.
+///
+/// Fails if a level is unknown or a module name contains `-`. Otherwise a misspelled level would be
+/// taken for a module name, and nothing would be logged.
 pub fn log_filter(text: &str) -> Result<String, String> {
     let is_level = |word: &str| LEVELS.contains(&word.to_ascii_lowercase().as_str());
     let mut for_all = false;
     for part in text.split(',').map(str::trim) {
         match part.rsplit_once('=') {
             None if is_level(part) => for_all = true,
-            None => return Err(format!("{part:?} is no level: {}", LEVELS.join(", "))),
+            None => return Err(format!("{part:?} is not a log level: use {}", LEVELS.join(", "))),
             Some((_, level)) if !is_level(level) => {
-                return Err(format!("{level:?} is no level: {}", LEVELS.join(", ")));
+                return Err(format!("{level:?} is not a log level: use {}", LEVELS.join(", ")));
             }
             Some((module, _)) if module.contains('-') => {
                 let name = module.replace('-', "_");
-                return Err(format!("{module:?} is no module: write {name}"));
+                return Err(format!("{module:?} is not a module name: write {name}"));
             }
             Some(_) => {}
         }
@@ -47,9 +48,9 @@ mod tests {
     #[test]
     fn a_filter_that_would_log_nothing_is_refused() {
         for (text, expected) in [
-            ("verbose", "\"verbose\" is no level"),
-            ("", "\"\" is no level"),
-            ("warn,gateway_agent=loud", "\"loud\" is no level"),
+            ("verbose", "\"verbose\" is not a log level"),
+            ("", "\"\" is not a log level"),
+            ("warn,gateway_agent=loud", "\"loud\" is not a log level"),
             ("gateway-agent=debug", "write gateway_agent"),
         ] {
             let error = log_filter(text).expect_err(text);

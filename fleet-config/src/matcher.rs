@@ -1,4 +1,4 @@
-//! A route's condition on the path, compiled, and the replacement of what it matches.
+//! Compiles a route's path condition, matches paths against it, and rewrites the matched part.
 
 use regex_lite::{Regex, RegexBuilder};
 
@@ -9,22 +9,23 @@ use crate::{
     tree::Value,
 };
 
-/// Longest regular expression, and its largest compiled size. Matching takes at most the time of that size times
-/// the path's length.
+/// The maximum length of a regular expression, and its maximum compiled size. Matching takes time
+/// proportional to at most the compiled size times the path's length.
 const MAX_REGEX_BYTES: usize = 1024;
 const MAX_COMPILED_BYTES: usize = 64 << 10;
 
-/// Matches normalised paths.
+/// A compiled path condition, which matches normalised paths.
 #[derive(Debug, Clone)]
 pub struct PathMatcher {
     path: PathMatch,
     regex: Option<Regex>,
-    /// Of the expression. Looking for them is much quicker than matching.
+    /// The literal substrings that every match of the regular expression contains. Checking for
+    /// them first is much faster than running the expression.
     literals: pattern::Literals,
 }
 
 impl PathMatcher {
-    /// Compiles a condition.
+    /// Compiles a path condition.
     pub fn of(path: &PathMatch) -> Self {
         Self {
             path: path.clone(),
@@ -33,7 +34,7 @@ impl PathMatcher {
         }
     }
 
-    /// What all paths that it matches begin with.
+    /// Returns the prefix that all matching paths share.
     pub(crate) fn start(&self) -> &str {
         match &self.path {
             PathMatch::Regex(_) => &self.literals.start,
@@ -42,7 +43,8 @@ impl PathMatcher {
         .trim_end_matches('/')
     }
 
-    /// For paths in lower case without a trailing slash: it ignores those differences.
+    /// Compiles a matcher that ignores case and trailing slashes. It expects paths in lower case
+    /// and without a trailing slash.
     pub(crate) fn loose(path: &PathMatch) -> Self {
         let regex = path.regex().and_then(|regex| {
             let mut builder = RegexBuilder::new(&format!("^(?:{regex})$"));
@@ -64,7 +66,7 @@ impl PathMatcher {
         }
     }
 
-    /// Likewise for the paths that a route's `path_rewrite` gives.
+    /// Compiles a loose matcher for the paths that a route's `path_rewrite` template can produce.
     pub(crate) fn loose_template(route: &Route, template: &str) -> Self {
         let mut parts = template.split('$');
         let mut regex = regex_lite::escape(&paths::decode(parts.next().unwrap_or_default()));
@@ -73,7 +75,8 @@ impl PathMatcher {
                 .regex()
                 .and_then(|regex| pattern::group(regex, number));
             let mut group = group.unwrap_or_else(|| ".*".to_owned());
-            // Two slashes count as one: the group may begin with one, or be empty before one.
+            // Repeated slashes count as one, so allow for a group that starts with a slash, or that
+            // is empty between two slashes.
             if regex.ends_with('/') && group.trim_start_matches("(?:").starts_with('/') {
                 regex.push('?');
             } else if regex.ends_with('/')
@@ -88,7 +91,7 @@ impl PathMatcher {
         Self::loose(&PathMatch::Regex(regex))
     }
 
-    /// Whether it matches a path without repeated slashes.
+    /// Returns whether `path` matches. The path must not contain repeated slashes.
     #[inline]
     pub fn matches(&self, path: &str) -> bool {
         match &self.path {
@@ -100,7 +103,8 @@ impl PathMatcher {
         }
     }
 
-    /// The expression, if the path has its literals.
+    /// Returns the regular expression, unless the path lacks one of its literal substrings and so
+    /// cannot match.
     fn regex_for(&self, path: &str) -> Option<&Regex> {
         let (regex, rest) = (
             self.regex.as_ref()?,
@@ -120,7 +124,8 @@ impl PathMatcher {
                 .is_some_and(|regex| regex.is_match(&format!("{path}/")))
     }
 
-    /// The path that `template` gives, with the groups of a regular expression for `$1` to `$9`.
+    /// Builds a path from `template`, replacing `$1` to `$9` with the regular expression's capture
+    /// groups.
     pub fn replace(&self, path: &str, template: &str) -> String {
         let merged = paths::merged(path);
         let groups = self
@@ -133,11 +138,13 @@ impl PathMatcher {
             let group = groups.as_ref().and_then(|groups| groups.get(number));
             out.extend([group.map_or("", |group| group.as_str()), rest]);
         }
-        // `//host` names another host if a backend returns it in a redirect.
+        // Collapse leading slashes, because `//host` would point to another host if a backend used
+        // the path in a redirect.
         format!("/{}", out.trim_start_matches('/'))
     }
 
-    /// The path with its matching part replaced. Repeated slashes behind that part stay.
+    /// Replaces the matched part of `path` with `to`. Repeated slashes after that part are
+    /// preserved.
     pub fn replace_prefix(&self, path: &str, to: &str) -> String {
         match &self.path {
             PathMatch::Prefix(prefix) if self.matches(path) => {
@@ -154,16 +161,17 @@ fn whole(regex: &str) -> Result<Regex, regex_lite::Error> {
     builder.size_limit(MAX_COMPILED_BYTES).build()
 }
 
-/// The digit at the start of what follows a `$`, and the rest.
+/// Splits the text after a `$` into the group number (1 to 9) and the rest.
 fn group_number(part: &str) -> Option<(usize, &str)> {
     let (digit, rest) = part.split_at_checked(1)?;
     Some((digit.parse().ok().filter(|number| *number > 0)?, rest))
 }
 
-/// Reads `path_regex`.
+/// Parses and validates a route's `path_regex`.
 pub(crate) fn regex(at: &At<'_>) -> Option<String> {
     let text = at.text()?;
-    // By itself first: `a)|(b` is valid between parentheses.
+    // Compile the expression on its own first, because an invalid one such as `a)|(b` becomes valid
+    // when wrapped in parentheses.
     let compiled = Regex::new(text).and_then(|_| whole(text));
     let error = compiled.err().map(|error| error.to_string());
     if text.len() > MAX_REGEX_BYTES || error.as_ref().is_some_and(|why| why.contains("size limit"))
@@ -177,7 +185,7 @@ pub(crate) fn regex(at: &At<'_>) -> Option<String> {
     }
 }
 
-/// Reads a whole path that replaces a route's.
+/// Parses a template that replaces a request's whole path.
 pub(crate) fn template(at: &At<'_>, route: &Route) -> Option<String> {
     let is_allowed = |byte: u8| byte.is_ascii_graphic() && !b"?#\\\"<>`{}".contains(&byte);
     let text = match at.value {
@@ -185,7 +193,7 @@ pub(crate) fn template(at: &At<'_>, route: &Route) -> Option<String> {
         _ => {
             return at.refuse(
                 "a path",
-                "start with a slash; no query or space; $1 to $9 for groups",
+                "start with a slash, use no query or spaces, and write $1 to $9 for capture groups",
             );
         }
     };

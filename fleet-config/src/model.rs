@@ -1,5 +1,6 @@
-//! The fleet as validated. Each key of the file is a field of what it is written in: the fleet, a service, a route or a
-//! backend. A new key is also shown in `diff.rs`, and described in docs/fleet.schema.json.
+//! The validated configuration. Each key of the fleet file is a field of the fleet, a service, a
+//! route or a backend. When you add a key, also show it in `diff.rs` and describe it in
+//! `docs/fleet.schema.json`.
 
 mod backend;
 mod route;
@@ -20,27 +21,27 @@ pub use self::{
 use crate::filters::Filters;
 pub use crate::{owners::Owner, rollout::Rollout};
 
-/// Everything that a fleet file says.
+/// The validated contents of a fleet file.
 #[derive(Debug, Clone, Default, PartialEq)]
 #[non_exhaustive]
 pub struct Fleet {
-    /// Edge locations.
+    /// The POPs (edge locations), by name.
     pub pops: BTreeMap<PopId, Pop>,
-    /// Services, with what they inherit.
+    /// The services by name, with inherited settings already applied.
     pub services: BTreeMap<ServiceName, Service>,
-    /// The services whose routes can tie, in the file's order. The first wins.
+    /// The services whose routes can tie, in file order. The earliest service wins a tie.
     pub route_order: Vec<ServiceName>,
-    /// What services inherit.
+    /// The settings that services inherit.
     pub defaults: Service,
-    /// How a change goes out; `None`: to all agents at once.
+    /// The settings for staged rollouts. If `None`, changes reach all agents at once.
     pub rollout: Option<Rollout>,
-    /// Owners who apply their own files.
+    /// The owners (teams) that apply their own files, by name.
     pub owners: BTreeMap<String, Owner>,
     /// Warnings about accepted settings, one sentence each.
     pub warnings: Vec<String>,
 }
 
-/// One edge location.
+/// A POP (point of presence), which is one edge location.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pop {
     /// Regions in the order this POP prefers them, without repetition.
@@ -48,24 +49,24 @@ pub struct Pop {
 }
 
 impl Fleet {
-    /// A service by its name; the defaults for an unknown one.
+    /// Returns the service called `name`, or the defaults if there is no such service.
     pub fn service(&self, name: &str) -> &Service {
         self.services.get(name).unwrap_or(&self.defaults)
     }
 
-    /// Every backend, by service, then by region.
+    /// Returns every backend, sorted by service and then by region.
     pub fn backends(&self) -> impl Iterator<Item = &Backend> {
         self.services
             .values()
             .flat_map(|service| service.backends.values())
     }
 
-    /// One backend.
+    /// Returns the backend called `name`, if there is one.
     pub fn backend(&self, name: &BackendName) -> Option<&Backend> {
         self.service(name.service()).backends.get(name.region())
     }
 
-    /// A service's backends in the order that a POP prefers them.
+    /// Returns a service's backends in the order in which a POP prefers them.
     pub fn region_order<'a>(
         &'a self,
         pop: &str,
@@ -81,7 +82,7 @@ impl Fleet {
         regions.filter_map(|region| service.backends.get(region))
     }
 
-    /// All routes, in the order that decides ties.
+    /// Returns all routes, in the order that decides ties between them.
     pub fn routes(&self) -> impl Iterator<Item = RouteEntry<'_>> {
         let places: HashMap<_, _> = self.route_order.iter().zip(0_usize..).collect();
         let mut services = Vec::from_iter(&self.services);
@@ -104,12 +105,12 @@ impl Fleet {
             })
     }
 
-    /// The filters of all services and routes.
+    /// Returns the filters of all services and routes.
     pub fn filters(&self) -> impl Iterator<Item = &Filters> {
         self.services.values().flat_map(Service::all_filters)
     }
 
-    /// The files with values of header fields that each agent's host must have.
+    /// Returns the files with header values, which must exist on each agent's host.
     pub fn value_files(&self) -> BTreeSet<&PathBuf> {
         self.services
             .values()
@@ -117,7 +118,8 @@ impl Fleet {
             .collect()
     }
 
-    /// Each service with a target of its splits, and the largest share that a route sends there.
+    /// Returns each (service, split target) pair, with the largest share that any route sends to
+    /// that target.
     pub fn splits(&self) -> BTreeMap<(ServiceName, ServiceName), f64> {
         let mut splits = BTreeMap::new();
         for (name, service) in &self.services {

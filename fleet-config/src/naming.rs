@@ -1,4 +1,4 @@
-//! The host name and the path in requests to backends.
+//! Parses the settings that determine the host name and path of requests to backends.
 
 use std::ops::RangeInclusive;
 
@@ -11,20 +11,20 @@ use crate::{
     values::{boolean, items, path},
 };
 
-/// The `Host` that backends get.
+/// The `Host` header that backends receive.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum HostHeader {
-    /// The client's.
+    /// The `Host` that the client sent.
     #[default]
     Client,
-    /// The endpoint's own, as the fleet file writes it.
+    /// The endpoint's own host, as written in the fleet file.
     Endpoint,
-    /// This one, in lower case; with a port if it was written with one.
+    /// A fixed name in lower case, including a port if it was written with one.
     Name(String),
 }
 
 impl HostHeader {
-    /// The name without a port, if it is a fixed one.
+    /// Returns the fixed host name without its port, if there is one.
     pub(crate) fn name(&self) -> Option<&str> {
         match self {
             Self::Name(name) => Some(host_and_port(name).map_or(name, |(host, _)| host)),
@@ -43,7 +43,7 @@ impl std::fmt::Display for HostHeader {
     }
 }
 
-/// `client`, `endpoint`, or a name.
+/// Parses `host_header`, which is `client`, `endpoint` or a host name.
 pub(crate) fn host_header(at: &At<'_>) -> Option<HostHeader> {
     match at.text()? {
         "client" => Some(HostHeader::Client),
@@ -52,7 +52,7 @@ pub(crate) fn host_header(at: &At<'_>) -> Option<HostHeader> {
     }
 }
 
-/// A host as in a `Host` field, in lower case.
+/// Parses a host with an optional port, as in a `Host` header, and converts it to lower case.
 pub(crate) fn host_with_port(at: &At<'_>) -> Option<String> {
     let text = at.text()?.to_ascii_lowercase();
     let valid = host_and_port(&text)
@@ -66,7 +66,8 @@ pub(crate) fn host_with_port(at: &At<'_>) -> Option<String> {
     }
 }
 
-/// A route's replacement of the path's prefix: `strip_prefix: true` is `prefix_rewrite: /`.
+/// Parses a route's `prefix_rewrite` or `strip_prefix`. `strip_prefix: true` is the same as
+/// `prefix_rewrite: /`.
 pub(crate) fn prefix_rewrite(fields: &mut Fields<'_>, out: &mut Option<String>) {
     let mut strips = false;
     let strip = fields.read("strip_prefix", &mut strips, boolean);
@@ -81,13 +82,13 @@ pub(crate) fn prefix_rewrite(fields: &mut Fields<'_>, out: &mut Option<String>) 
     *out = out.take().map(without_slash);
 }
 
-/// The path in front of every path that a backend is asked for; `/` is none.
+/// Parses a backend's `path`, the prefix for all of its requests. `/` means no prefix.
 pub(crate) fn path_in_front(at: &At<'_>) -> Option<Option<String>> {
     let path = without_slash(path(at)?);
     Some((path != "/").then_some(path))
 }
 
-/// `/a/` as `/a`, and `/` as it is.
+/// Removes a trailing slash, unless the path is just `/`.
 pub(crate) fn without_slash(path: String) -> String {
     match path.strip_suffix('/') {
         None | Some("") => path,
@@ -95,7 +96,7 @@ pub(crate) fn without_slash(path: String) -> String {
     }
 }
 
-/// Statuses: `200`, `200-299`, or a list of these.
+/// Parses a status such as `200`, a range such as `200-299`, or a list of these.
 pub(crate) fn statuses(at: &At<'_>) -> Option<Vec<RangeInclusive<u16>>> {
     match at.value {
         Value::List(list) if list.is_empty() => {
@@ -129,8 +130,9 @@ fn status_range(at: &At<'_>) -> Option<RangeInclusive<u16>> {
     }
 }
 
-/// Warns if no `Host` is configured and clients use another name than a TLS endpoint's. A backend
-/// that is hosted by name then answers 404, which counts as served.
+/// Warns if `host_header` is unset and clients use a different host name than a TLS endpoint's. A
+/// backend with name-based virtual hosting would then return 404, which the breaker counts as
+/// success.
 pub(crate) fn warn_of_names(
     at: &At<'_>,
     routes: &[(At<'_>, Route)],
@@ -157,21 +159,21 @@ pub(crate) fn warn_of_names(
     let mut silent = silent.filter(|backend| backend.host_header.is_none());
     if let Some(endpoint) = silent.find_map(|backend| backend.endpoints.iter().find(other)) {
         at.report.warn(format!(
-            "{}.host_header is not set, so {endpoint} gets the Host of the client: a hosted service \
-             that is known by its own name answers 404 to that. Set it to endpoint, to a name, or \
-             to client if this is meant",
+            "{}.host_header is not set, so {endpoint} gets the client's Host header, to which a \
+             hosted service that expects its own name returns 404. Set host_header to endpoint, \
+             to a name, or to client if this is intended",
             at.path
         ));
     }
 }
 
 impl Endpoint {
-    /// Its host without a final dot, which is for resolvers only.
+    /// Returns the endpoint's host without a trailing dot, which only DNS resolvers need.
     pub fn name(&self) -> &str {
         self.host.strip_suffix('.').unwrap_or(&self.host)
     }
 
-    /// Host and port as in a `Host` field: without the port that its scheme has anyway.
+    /// Returns the host and port as written in a `Host` header, omitting the scheme's default port.
     pub fn authority(&self) -> String {
         let default = match self.scheme {
             Scheme::Http => 80,

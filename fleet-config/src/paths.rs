@@ -1,24 +1,25 @@
-//! Normalises paths, so that routing and backends see the same one.
+//! Normalises request paths, so that routing and backends see the same path.
 //!
-//! RFC 3986 §6.2.2: decodes escapes of unreserved characters, writes others in upper case, and
-//! resolves dot segments. Encoded slashes stay encoded. Repeated slashes may be data
-//! (`/fetch/https://a/b`), so backends get them, but routes treat them as one, as many backends
-//! do.
+//! Following RFC 3986 §6.2.2, it decodes escaped unreserved characters, converts other escapes to
+//! upper case, and resolves dot segments. Encoded slashes stay encoded. Repeated slashes may be
+//! data (`/fetch/https://a/b`), so they are forwarded, but routing treats them as one, as many
+//! backends do.
 //!
-//! A route may pass paths unchanged, for signed URLs. It is still found by the normal form, and
-//! the unchanged path must not match another route.
+//! A route may forward paths unchanged, which signed URLs need. The route is still selected by the
+//! normalised path, and the unchanged path must not match a different route.
 
 use std::borrow::Cow;
 
-/// An invalid escape or an encoded NUL.
+/// The error for a path with an invalid percent-escape or an encoded NUL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct BadEscape;
 
-/// The normal form of `path`, which starts with a slash. `*` is left alone.
+/// Returns the normalised form of `path`, which must start with a slash or be `*`.
 ///
 /// # Errors
-/// A `%` is not followed by two hex digits, or by `00`.
+///
+/// Fails if a `%` is not followed by two hex digits, or is followed by `00`.
 #[inline]
 pub fn normalise(path: &str) -> Result<Cow<'_, str>, BadEscape> {
     if is_normal(path) {
@@ -31,15 +32,17 @@ pub fn normalise(path: &str) -> Result<Cow<'_, str>, BadEscape> {
     }))
 }
 
-/// The path for routing if dot segments were ordinary names.
+/// Returns the path that routing would use if dot segments were not resolved.
 ///
 /// # Errors
-/// As [`normalise`].
+///
+/// Fails in the same cases as [`normalise`].
 pub fn unresolved(path: &str) -> Result<String, BadEscape> {
     Ok(merged(&decode_unreserved(path)?).into_owned())
 }
 
-/// A normal path as routes see it: slashes in a row count as one.
+/// Collapses repeated slashes in a normalised path, giving the form that routes are matched
+/// against.
 #[inline]
 pub fn merged(path: &str) -> Cow<'_, str> {
     match path.as_bytes().windows(2).any(|pair| pair == b"//") {
@@ -48,15 +51,17 @@ pub fn merged(path: &str) -> Cow<'_, str> {
     }
 }
 
-/// Whether it has a segment `.` or `..`.
+/// Returns whether the path has a `.` or `..` segment.
 pub fn has_dot_segment(path: &str) -> bool {
     path.split('/').any(|segment| matches!(segment, "." | ".."))
 }
 
-/// Whether `holds` for any way in which servers read a path. Each reading is [folded](fold).
+/// Returns whether `holds` is true for any of the ways in which a server might interpret `path`.
+/// Each interpretation is [folded](fold) first.
 ///
-/// Servers differ in whether they decode `%2F` and `%5C`, decode twice, take `\` for `/`, cut `;parameters` before
-/// or after decoding, resolve dot segments, and ignore case, a trailing slash, or trailing dots and spaces.
+/// Servers differ in whether they decode `%2F` and `%5C`, decode twice, treat `\` as `/`, strip
+/// `;parameters` before or after decoding, and resolve dot segments. Some also ignore case, a
+/// trailing slash, or trailing dots and spaces.
 pub(crate) fn any_reading(path: &str, holds: impl Fn(&str) -> bool) -> bool {
     if is_plain(path) {
         return holds(&merged(path));
@@ -74,7 +79,7 @@ pub(crate) fn any_reading(path: &str, holds: impl Fn(&str) -> bool) -> bool {
     readings.iter().any(|path| holds(&fold(path)))
 }
 
-/// Whether a path starts with these whole segments.
+/// Returns whether `path` starts with the whole segments of `prefix`.
 #[inline]
 pub fn has_prefix(path: &str, prefix: &str) -> bool {
     prefix == "/"
@@ -83,26 +88,27 @@ pub fn has_prefix(path: &str, prefix: &str) -> bool {
             .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
-/// A path that has this prefix, with `to` in its place.
+/// Replaces `prefix` at the start of `path` with `to`.
 pub fn replace_prefix(path: &str, prefix: &str, to: &str) -> String {
     let rest = path
         .strip_prefix(prefix.trim_end_matches('/'))
         .unwrap_or(path);
-    // Avoids `//host`, which names another host if a backend returns it in a redirect.
+    // Avoid producing `//host`, which would point to another host if a backend used the path in a
+    // redirect.
     match to {
         "/" => format!("/{}", rest.trim_start_matches('/')),
         to => format!("{to}{rest}"),
     }
 }
 
-/// Whether all servers read it alike, but for repeated slashes.
+/// Returns whether all servers interpret the path in the same way, except for repeated slashes.
 pub(crate) fn is_plain(path: &str) -> bool {
     let is_plain = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'/' | b'-' | b'_');
     path.bytes().all(is_plain) && !path.ends_with('/')
 }
 
-/// A path without the differences that some servers ignore: escapes, case, repeated and trailing slashes, and dots and
-/// spaces at the end of a name.
+/// Reduces a path to a canonical (folded) form without the differences that some servers ignore:
+/// escapes, case, repeated and trailing slashes, and dots and spaces at the end of a segment.
 pub(crate) fn fold(path: &str) -> String {
     let mut out = String::new();
     for segment in decode(path)
@@ -123,7 +129,7 @@ fn without_parameters(path: &str) -> String {
     Vec::from_iter(names).join("/")
 }
 
-/// Decodes every escape, and writes `/` for `\`.
+/// Decodes every percent-escape, and replaces `\` with `/`.
 pub(crate) fn decode(path: &str) -> String {
     percent_encoding::percent_decode_str(path)
         .decode_utf8_lossy()
@@ -140,7 +146,8 @@ fn merge_slashes(path: &str) -> String {
     out
 }
 
-/// A quick check that is true for nearly all paths that need no change.
+/// Quickly checks that a path is already normalised. It returns true for nearly all such paths, and
+/// never for others.
 #[inline]
 fn is_normal(path: &str) -> bool {
     let mut previous = 0;
@@ -178,7 +185,7 @@ fn is_unreserved(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_' | b'~')
 }
 
-/// RFC 3986 §5.2.4. An empty segment is one as any other.
+/// Removes dot segments as in RFC 3986 §5.2.4. An empty segment is treated like any other.
 fn resolve_dots(path: &str) -> String {
     let mut out = String::with_capacity(path.len());
     let mut directory = false;
@@ -262,7 +269,7 @@ mod tests {
         }
     }
 
-    /// What RFC 3986 §5.2.4 says, on whole segments, without shortcuts.
+    /// A straightforward reference implementation of RFC 3986 §5.2.4, working on whole segments.
     fn naive(path: &str) -> String {
         let mut kept: Vec<&str> = Vec::new();
         let mut segments = path.split('/').skip(1).peekable();

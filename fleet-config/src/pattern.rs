@@ -1,12 +1,14 @@
-//! Looks into a `path_regex`: examples of what it matches, and its groups.
+//! Analyses a `path_regex` to find example paths, required literal text and capture groups. The
+//! router and the validation warnings use the results.
 
 use regex_lite::Regex;
 use regex_syntax::ast::{Ast, RepetitionKind, RepetitionRange, parse::Parser};
 
-/// Most examples of one expression.
+/// The maximum number of example paths generated for one regular expression.
 const MAX_EXAMPLES: usize = 8;
 
-/// Short paths that it matches; none if it can match no path. Anchors are ignored.
+/// Returns short example paths that `regex` matches, ignoring anchors. The result is empty if it
+/// cannot match any path.
 pub(crate) fn examples(regex: &str) -> Vec<String> {
     let Ok(ast) = Parser::new().parse(regex) else {
         return vec!["/".to_owned()];
@@ -16,7 +18,7 @@ pub(crate) fn examples(regex: &str) -> Vec<String> {
     paths
 }
 
-/// Continues the starts of paths with what this part of `regex` matches.
+/// Extends each partial path in `starts` with text that this `part` of `regex` matches.
 fn extend(regex: &str, part: &Ast, starts: Vec<String>) -> Vec<String> {
     let mut paths = match part {
         Ast::Empty(_) | Ast::Flags(_) | Ast::Assertion(_) => starts,
@@ -51,7 +53,8 @@ fn extend(regex: &str, part: &Ast, starts: Vec<String>) -> Vec<String> {
     paths
 }
 
-/// Each start with the first two of these characters that a path can have there.
+/// Extends each partial path with the first two of `chars` that are valid at that position in a
+/// path.
 fn append(starts: &[String], chars: impl Iterator<Item = char> + Clone) -> Vec<String> {
     let longer = starts.iter().flat_map(|start| {
         let fits = |char: &char| match start.is_empty() {
@@ -76,14 +79,14 @@ fn least(kind: &RepetitionKind) -> u32 {
     }
 }
 
-/// Texts that every match of an expression has.
+/// The literal substrings that every match of a regular expression contains.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Literals {
-    /// At its start.
+    /// The literal text that every match starts with.
     pub(crate) start: String,
-    /// The longest, anywhere.
+    /// The longest literal substring, at any position.
     pub(crate) longest: String,
-    /// Those after the start.
+    /// The literal substrings that follow `start`.
     pub(crate) later: Vec<String>,
 }
 
@@ -106,7 +109,8 @@ pub(crate) fn literals(regex: &str) -> Literals {
     }
 }
 
-/// Returns false at the first flag, which may change what the rest matches.
+/// Appends the literal substrings of `part` to `runs`. Stops and returns false at the first flag,
+/// such as `(?i)`, because it may change what the rest matches.
 fn add_runs(part: &Ast, runs: &mut Vec<String>) -> bool {
     match part {
         Ast::Flags(_) => return false,
@@ -124,7 +128,7 @@ fn add_runs(part: &Ast, runs: &mut Vec<String>) -> bool {
     true
 }
 
-/// An expression for what `$number` can stand for.
+/// Returns a regular expression for the text that capture group `number` can match.
 pub(crate) fn group(regex: &str, number: usize) -> Option<String> {
     find_group(regex, &Parser::new().parse(regex).ok()?, number)
 }

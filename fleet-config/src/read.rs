@@ -1,5 +1,5 @@
-//! Reading the tree key by key, so that every mistake is reported and not only
-//! the first.
+//! Helpers for reading the parsed YAML tree key by key. Errors are recorded instead of returned, so
+//! that all of them are reported and not only the first.
 
 use std::{collections::HashSet, fmt};
 
@@ -12,12 +12,12 @@ use crate::{
     tree::{Entry, Node, Value},
 };
 
-/// A value at a place in the file.
+/// A value together with its location in the file.
 #[derive(Clone)]
 pub(crate) struct At<'a> {
-    /// `services.payments.breaker`.
+    /// The path of the value's key, such as `services.payments.breaker`.
     pub(crate) path: String,
-    /// Where the value is; the key's line for a mapping or list.
+    /// The line of the value. For a mapping or list, this is the line of its key.
     pub(crate) line: u64,
     pub(crate) value: &'a Value,
     pub(crate) report: &'a Report<'a>,
@@ -35,18 +35,20 @@ impl<'a> At<'a> {
         }
     }
 
-    /// For messages about another place: `services.pay.routes[0] (line 7)`.
+    /// Formats this location for use in a message about another key, such as
+    /// `services.pay.routes[0] (line 7)`.
     pub(crate) fn place(&self) -> String {
         format!("{} ({})", self.path, self.report.line(self.line))
     }
 
-    /// Reports an error here.
+    /// Reports an error at this location.
     pub(crate) fn error(&self, message: impl fmt::Display) {
         self.report
             .error(self.line, &self.path, message.to_string());
     }
 
-    /// Reports that the value is not `what`; `allowed` describes valid ones.
+    /// Reports that the value is not `what`, and returns `None`. `allowed` describes the valid
+    /// values.
     pub(crate) fn refuse<T>(
         &self,
         what: impl fmt::Display,
@@ -54,7 +56,7 @@ impl<'a> At<'a> {
     ) -> Option<T> {
         let hint = match self.value {
             Value::Text(text) if looks_like_number(text) && text.starts_with('0') => {
-                ", without a zero in front"
+                ", without a leading zero"
             }
             Value::Text(text) if looks_like_number(text) && text.contains('_') => ", without _",
             _ => "",
@@ -70,14 +72,15 @@ impl<'a> At<'a> {
         None
     }
 
-    /// The value for messages: numbers as they were typed.
+    /// Formats the value for a message. Numbers appear as they were typed, and secrets are not
+    /// shown.
     pub(crate) fn shown(&self) -> String {
         let typed = self.span.of(self.report.text).trim();
         match self.value {
             Value::Text(_) | Value::Integer(_) | Value::Float(_)
                 if secrets::is_secret_at(&self.path) =>
             {
-                "it".to_owned()
+                "the value".to_owned()
             }
             Value::Text(text) if typed == text && looks_like_number(text) => typed.to_owned(),
             Value::Integer(_) | Value::Float(_) if looks_like_number(typed) => typed.to_owned(),
@@ -85,29 +88,30 @@ impl<'a> At<'a> {
         }
     }
 
-    /// Sets the spelling of this value for older readers.
+    /// Records a replacement for this value, in the spelling that older versions can parse.
     pub(crate) fn respell(&self, value: impl fmt::Display) {
         self.report.respell(self.span, value.to_string());
     }
 
-    /// Warns about the value here.
+    /// Reports a warning about this value.
     pub(crate) fn warn(&self, message: impl fmt::Display) {
         self.report.warn(format!("{}: {message}", self.path));
     }
 
-    /// The mapping here; nothing at all counts as an empty one.
+    /// Returns this value as a mapping, or reports an error. A null value counts as an empty
+    /// mapping.
     pub(crate) fn fields(&self) -> Option<Fields<'a>> {
         match self.value {
             Value::Map(entries) => Some(Fields::new(self.clone(), entries)),
             Value::Null => Some(Fields::new(self.clone(), &[])),
-            _ => self.refuse("a mapping", "use keys with values, one a line"),
+            _ => self.refuse("a mapping", "use keys with values, one per line"),
         }
     }
 
-    /// The list here.
+    /// Returns the items of this list, or reports an error if the value is not a list.
     pub(crate) fn items(&self) -> Option<Vec<At<'a>>> {
         let Value::List(items) = self.value else {
-            return self.refuse("a list", "use [..., ...], or one item a line after a dash");
+            return self.refuse("a list", "use [..., ...], or one item per line after a dash");
         };
         let item = |(index, node): (usize, &'a Node)| At {
             path: format!("{}[{index}]", self.path),
@@ -119,7 +123,7 @@ impl<'a> At<'a> {
         Some(items.iter().enumerate().map(item).collect())
     }
 
-    /// Nothing is in the list or mapping here.
+    /// Returns whether this value is an empty list or mapping.
     pub(crate) fn is_empty(&self) -> bool {
         match self.value {
             Value::List(items) => items.is_empty(),
@@ -128,7 +132,8 @@ impl<'a> At<'a> {
         }
     }
 
-    /// Reports a secret that a viewer's copy of the file lacks, and returns whether `text` is one.
+    /// Returns whether `text` is the placeholder that replaces secrets in a viewer's copy of the
+    /// file, and reports an error if so.
     pub(crate) fn is_hidden(&self, text: &str) -> bool {
         let is_hidden = text.starts_with(secrets::HIDDEN) && !self.report.lenient;
         if is_hidden {
@@ -137,7 +142,7 @@ impl<'a> At<'a> {
         is_hidden
     }
 
-    /// The text here.
+    /// Returns this value as a string, or reports an error.
     pub(crate) fn text(&self) -> Option<&'a str> {
         match self.value {
             Value::Text(text) => {
@@ -152,12 +157,14 @@ impl<'a> At<'a> {
     }
 }
 
-/// A note on a character that looks like another, for an error about `text`; or nothing.
+/// Returns a note to append to an error if `text` contains an invisible or lookalike character, or
+/// else an empty string.
 pub(crate) fn misleading_note(text: &str) -> String {
     let is_unseen = |c: &char| !matches!(c, '\r' | '\n');
     misleading(text).filter(is_unseen).map_or_else(String::new, |c| {
         let code = u32::from(c);
-        format!("; it has the character U+{code:04X}, which looks like another or like none: type it anew")
+        format!("; the text contains the character U+{code:04X}, which is invisible or looks like \
+             another character: retype it")
     })
 }
 
@@ -167,7 +174,8 @@ fn looks_like_number(text: &str) -> bool {
     text.len() <= 40 && digit.is_some_and(u8::is_ascii_digit) && text.bytes().all(part)
 }
 
-/// The keys of a mapping that are still to be read.
+/// A mapping that is being parsed. It tracks which keys were requested, so that the others can be
+/// reported as unknown.
 pub(crate) struct Fields<'a> {
     pub(crate) at: At<'a>,
     entries: Vec<&'a Entry>,
@@ -194,7 +202,7 @@ impl<'a> Fields<'a> {
         }
     }
 
-    /// The value of a key that this version knows.
+    /// Returns the value of `key` unless it is absent or null, and marks the key as known.
     pub(crate) fn get(&mut self, key: &'static str) -> Option<At<'a>> {
         self.known.push(key);
         let entry = self.entries.iter().find(|entry| entry.key == key)?;
@@ -202,8 +210,8 @@ impl<'a> Fields<'a> {
         given.then(|| child(&self.at, entry))
     }
 
-    /// Reads a key into `into`, which keeps its value if the key is absent or
-    /// wrong. Whether the key was there.
+    /// Parses the value of `key` into `into`, which is left unchanged if the key is absent or
+    /// invalid. Returns whether the key was present.
     pub(crate) fn read<T>(
         &mut self,
         key: &'static str,
@@ -219,7 +227,7 @@ impl<'a> Fields<'a> {
         true
     }
 
-    /// The value of a key; `None` if it is absent or wrong.
+    /// Parses the value of `key`. Returns `None` if it is absent or invalid.
     pub(crate) fn optional<T>(
         &mut self,
         key: &'static str,
@@ -228,7 +236,7 @@ impl<'a> Fields<'a> {
         parse(&self.get(key)?)
     }
 
-    /// The same, with an error if it is absent.
+    /// Parses the value of `key`, and reports an error with `example` if it is absent.
     pub(crate) fn required<T>(
         &mut self,
         key: &'static str,
@@ -244,16 +252,17 @@ impl<'a> Fields<'a> {
         parse(&at?)
     }
 
-    /// Sets the spelling of a key for older readers.
+    /// Records that `key` must be renamed to `older` for older versions. Reports an error if the
+    /// mapping has both.
     pub(crate) fn respell_key(&self, key: &str, older: &str) {
         let entry = self.entries.iter().find(|entry| entry.key == key);
         let has_older = self.entries.iter().any(|entry| entry.key == older);
         match entry {
             Some(entry) if has_older => {
                 child(&self.at, entry)
-                    .error(format_args!("{older} is its older name: give only {key}"));
+                    .error(format_args!("{older} is the older name of this key: give only {key}"));
             }
-            // In quotes, as the file may be JSON.
+            // Keep the quotes, because the file may be JSON.
             Some(entry) if entry.span.of(self.at.report.text).starts_with('"') => {
                 self.at.report.respell(entry.span, format!("{older:?}"));
             }
@@ -262,7 +271,7 @@ impl<'a> Fields<'a> {
         }
     }
 
-    /// Refuses a key that is known elsewhere.
+    /// Reports an error if `key` is present. Used for keys that are valid only in another section.
     pub(crate) fn forbid(&mut self, key: &str, why: &str) {
         let Some(index) = self.entries.iter().position(|entry| entry.key == key) else {
             return;
@@ -272,7 +281,7 @@ impl<'a> Fields<'a> {
         at.report.error(entry.line, &at.path, why.to_owned());
     }
 
-    /// Every key with its value, where the keys are names.
+    /// Returns every key with its value, for mappings whose keys are user-chosen names.
     pub(crate) fn named(self) -> impl Iterator<Item = (&'a str, At<'a>)> {
         let Self { at, entries, .. } = self;
         entries
@@ -280,12 +289,12 @@ impl<'a> Fields<'a> {
             .map(move |entry| (entry.key.as_str(), child(&at, entry)))
     }
 
-    /// Skips the keys that begin with `x-`: they hold anchors for reuse.
+    /// Skips the keys that start with `x-`, which exist only to define YAML anchors.
     pub(crate) fn skip_extensions(&mut self) {
         self.entries.retain(|entry| !entry.key.starts_with("x-"));
     }
 
-    /// Reports the keys that no reader has used.
+    /// Reports every key that was not requested as unknown.
     pub(crate) fn finish(self) {
         for entry in &self.entries {
             if !self.known.contains(&entry.key.as_str()) {
@@ -305,7 +314,8 @@ impl<'a> Fields<'a> {
                 format!("unknown key: write \"{start}: \", with a space after the colon")
             }
             _ if is_digits && entry.node.value == Value::Null => {
-                "unknown key: a comma ends a value here: write 0.5, and 1000 without one".to_owned()
+                "unknown key: a comma ends a value here, so write numbers without commas, such \
+                 as 0.5 or 1000".to_owned()
             }
             Some(known) => format!("unknown key: did you mean {known:?}?"),
             None => format!("unknown key: allowed are {}", self.known.join(", ")),
@@ -318,7 +328,8 @@ impl<'a> Fields<'a> {
 }
 
 fn child<'a>(parent: &At<'a>, entry: &'a Entry) -> At<'a> {
-    // Without a space after its colon, a secret is a part of its key.
+    // If the space after a colon is missing, YAML makes the value part of the key. Cut it off if it
+    // may be a secret.
     let key = match entry.key.split_once([':', ' ']) {
         Some((name, _)) if secrets::is_secret_at(&format!("{}.{name}", parent.path)) => name,
         _ => &entry.key,
@@ -341,9 +352,10 @@ fn child<'a>(parent: &At<'a>, entry: &'a Entry) -> At<'a> {
     }
 }
 
-/// The known key that `key` was probably meant to be.
+/// Returns the known key that `key` is most likely a misspelling of.
 fn nearest<'k>(key: &str, known: &[&'k str]) -> Option<&'k str> {
-    // openDuration, OPEN-DURATION.
+    // First look for a key that differs only in case or punctuation, such as `openDuration` or
+    // `OPEN-DURATION`.
     let letters = |key: &str| {
         let letters = key.chars().filter(char::is_ascii_alphanumeric);
         letters.collect::<String>().to_ascii_lowercase()
@@ -351,13 +363,14 @@ fn nearest<'k>(key: &str, known: &[&'k str]) -> Option<&'k str> {
     if let Some(same) = known.iter().find(|known| letters(known) == letters(key)) {
         return Some(same);
     }
-    // A third of the letters may be wrong; a key of a novel's length is none.
+    // Allow a third of the letters to be wrong, but at most four, so that a very long key matches
+    // nothing.
     let limit = (key.len() / 3).clamp(1, 4);
     let close = |known: &&'k str| Some((distance(key, known, limit)?, *known));
     known.iter().filter_map(close).min().map(|(_, known)| known)
 }
 
-/// Levenshtein distance, if it is at most `limit`.
+/// Returns the Levenshtein distance between `a` and `b`, if it is at most `limit`.
 fn distance(a: &str, b: &str, limit: usize) -> Option<usize> {
     if a.len().abs_diff(b.len()) > limit {
         return None;

@@ -1,5 +1,5 @@
-//! `redirect` and `https_redirect`, and the URL that they lead to. The rules are those of Gateway API's
-//! `RequestRedirect`.
+//! Parses `redirect` and `https_redirect`, and computes their target URLs. The rules follow the
+//! Kubernetes Gateway API's `RequestRedirect` filter.
 
 pub(crate) mod loops;
 
@@ -18,19 +18,22 @@ use crate::{
 
 const STATUSES: [u32; 5] = [301, 302, 303, 307, 308];
 
-/// The parts of a request's URL that a redirect replaces. The query stays.
+/// A redirect, described by the parts of the request's URL that it replaces. The query is always
+/// kept.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Redirect {
-    /// One of 301, 302, 303, 307 and 308.
+    /// The response status: 301, 302, 303, 307 or 308.
     pub status: u16,
     pub(crate) scheme: Option<Scheme>,
     pub(crate) host: Option<String>,
-    /// `None`: that of `scheme`, and without one the request's.
+    /// The target port. If `None`, it is the default port of `scheme`, or the request's port if
+    /// `scheme` is also unset.
     pub(crate) port: Option<u16>,
-    /// The whole path, with `$1` for a group of `path_regex`.
+    /// A template for the whole target path, in which `$1` stands for a capture group of
+    /// `path_regex`.
     pub(crate) path: Option<String>,
-    /// The part of the path that the route matches.
+    /// The replacement for the part of the path that the route matches.
     pub(crate) path_prefix: Option<String>,
 }
 
@@ -39,13 +42,13 @@ pub struct Redirect {
 pub struct Location {
     scheme: Scheme,
     host: String,
-    /// `None`: the scheme's default.
+    /// The port, or `None` for the scheme's default port.
     port: Option<u16>,
     path: String,
 }
 
 impl Location {
-    /// That of a request. `path` is normalised.
+    /// Creates the location of a request. `path` must be normalised.
     pub fn new(scheme: Scheme, authority: &str, path: &str) -> Self {
         let without_port = (authority.trim_end_matches(':'), None);
         let (host, port) = host_and_port(authority).unwrap_or(without_port);
@@ -69,8 +72,9 @@ impl fmt::Display for Location {
 }
 
 impl Redirect {
-    /// Where a request that `matcher` matches is sent. `None`: it is served, as the redirect is only for another
-    /// scheme, host or port, and the request has those.
+    /// Returns the redirect target for a request that `matcher` matches. Returns `None` if the
+    /// redirect changes only the scheme, host or port and the request already has those, in which
+    /// case the request is served normally.
     pub fn target(&self, from: &Location, matcher: &PathMatcher) -> Option<Location> {
         let scheme = self.scheme.unwrap_or(from.scheme);
         let port = self.port.or(from.port.filter(|_| self.scheme.is_none()));
@@ -108,7 +112,7 @@ fn unless_default(port: Option<u16>, scheme: Scheme) -> Option<u16> {
     port.filter(|port| !matches!((scheme, port), (Scheme::Http, 80) | (Scheme::Https, 443)))
 }
 
-/// Reads a route's `redirect`.
+/// Parses a route's `redirect`.
 pub(crate) fn read(at: &At<'_>, route: &Route) -> Option<Redirect> {
     let mut fields = at.fields()?;
     let schemes = [("http", Scheme::Http), ("https", Scheme::Https)];
@@ -121,12 +125,13 @@ pub(crate) fn read(at: &At<'_>, route: &Route) -> Option<Redirect> {
     };
     fields.finish();
     if redirect.path_prefix.is_some() && (redirect.path.is_some() || route.regex().is_some()) {
-        at.error("path_prefix replaces the route's own path_prefix: leave it out, and use path");
+        at.error("path_prefix replaces the prefix that the route matches, so it cannot be used with \
+             path or path_regex: use only path");
     }
     Some(redirect)
 }
 
-/// Reads `https_redirect`: `true`, `false`, or a port and a status.
+/// Parses `https_redirect`, which is `true`, `false`, or a mapping with a port and a status.
 pub(crate) fn to_https(at: &At<'_>) -> Option<Option<Redirect>> {
     let mut redirect = Redirect {
         status: 308,
@@ -147,7 +152,7 @@ fn port_and_status(fields: &mut Fields<'_>, default_status: u16) -> Redirect {
     let port = fields.optional("port", count(1..=65_535));
     let status = fields.optional("status", |at| match count(100..=599)(at)? {
         status if STATUSES.contains(&status) => Some(status as u16),
-        _ => at.refuse("a redirect's status", "use 301, 302, 303, 307 or 308"),
+        _ => at.refuse("a redirect status", "use 301, 302, 303, 307 or 308"),
     });
     Redirect {
         status: status.unwrap_or(default_status),

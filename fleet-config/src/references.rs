@@ -1,4 +1,5 @@
-//! Checks across the whole file: whether its parts fit together.
+//! Checks that the parts of a fleet file fit together: routes must not be ambiguous, and POPs and
+//! backends must agree on regions.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -10,11 +11,11 @@ use crate::{
     read::At,
 };
 
-/// Most combinations of a route with a host and a method: each is looked up here,
-/// and an entry in every agent's router.
+/// The maximum number of (route, host, method) combinations. Each one is looked up here, and
+/// becomes an entry in every agent's router.
 const MAX_MATCHES: usize = 200_000;
 
-/// No two routes may match the same request equally well.
+/// Reports routes whose conditions duplicate another route's, so that a request could match either.
 pub(crate) fn check_routes(services: &Services<'_>) {
     let mut seen: HashMap<_, (&At<'_>, &ServiceName)> = HashMap::new();
     for (name, service) in services {
@@ -46,7 +47,7 @@ pub(crate) fn check_routes(services: &Services<'_>) {
     }
 }
 
-/// One key for each request shape the route matches.
+/// Returns one key for each combination of host and method that the route matches.
 fn match_keys(route: &Route) -> impl Iterator<Item = impl Eq + std::hash::Hash + use<'_>> {
     let hosts = or_any(&route.hosts);
     hosts.into_iter().flat_map(move |host| {
@@ -64,7 +65,8 @@ pub(crate) fn or_any<T>(list: &[T]) -> Vec<Option<&T>> {
     }
 }
 
-/// Every order leads to a backend, and every backend is in an order.
+/// Checks that every POP's `region_order` includes a region with a backend, and that every
+/// backend's region is listed by a POP.
 pub(crate) fn check_regions(pops: &Pops<'_>, services: &Services<'_>) {
     let served: BTreeSet<_> = services.values().flat_map(|s| s.backends.keys()).collect();
     let listed: BTreeSet<_> = pops
@@ -72,7 +74,8 @@ pub(crate) fn check_regions(pops: &Pops<'_>, services: &Services<'_>) {
         .flat_map(|(_, pop)| &pop.region_order)
         .collect();
     if served.is_empty() || listed.is_empty() {
-        // The missing part is reported already; more errors would only repeat it.
+        // The missing POPs or backends have already been reported, and more errors would only
+        // repeat that.
         return;
     }
     for (at, pop) in pops.values() {
@@ -90,7 +93,8 @@ pub(crate) fn check_regions(pops: &Pops<'_>, services: &Services<'_>) {
     warn_of_gaps(pops, services);
 }
 
-/// A region without services may get some soon; an order of only such regions is a mistake.
+/// Warns if a region order includes a region without backends, which may get some soon. Reports an
+/// error if all of its regions lack backends.
 fn check_order(at: &At<'_>, order: &[RegionName], served: &BTreeSet<&RegionName>) {
     let without: Vec<_> = order
         .iter()
@@ -132,8 +136,8 @@ fn warn_of_gaps(pops: &Pops<'_>, services: &Services<'_>) {
             count => format!(" and {} more POPs", count - 1),
         };
         service.at.report.warn(format!(
-            "{} has no backend in a region that POP {first}{more} lists: requests for it there \
-             are refused",
+            "{} has no backend in a region that POP {first}{more} lists: requests for the \
+             service are rejected there",
             service.at.path
         ));
     }

@@ -1,4 +1,5 @@
-//! Released types and functions, as views of the [model](crate::model). Nothing else in this crate uses them.
+//! Types and functions from released versions, kept for compatibility as views of the
+//! [model](crate::model). Nothing else in this crate uses them.
 
 mod config;
 mod options;
@@ -15,19 +16,22 @@ pub use self::{
 use crate::{ConfigErrors, PathMatcher, Router, fleet, model::Fleet};
 
 impl FleetConfig {
-    /// Reads a fleet file, YAML or JSON. `source` names it in messages.
+    /// Parses a fleet file in YAML or JSON. `source` is the file name used in messages.
     ///
     /// # Errors
-    /// Everything that is wrong with it, at once.
+    ///
+    /// Returns all errors in the file at once.
     pub fn parse(text: &str, source: &str) -> Result<Self, ConfigErrors> {
         FleetFile::parse(text, source).map(|file| file.config)
     }
 
-    /// Like [`parse`](Self::parse), with the text in the spelling that agents and
-    /// control planes of every version read: `"20"` as `20`, `1m30s` as `90s`.
+    /// Parses a fleet file like [`parse`](Self::parse), and also returns its text in the spelling
+    /// that agents and control planes of every version can parse. For example, `"20"` becomes `20`
+    /// and `1m30s` becomes `90s`.
     ///
     /// # Errors
-    /// Everything that is wrong with it, at once.
+    ///
+    /// Returns all errors in the file at once.
     pub fn parse_respelled<'t>(
         text: &'t str,
         source: &str,
@@ -35,11 +39,12 @@ impl FleetConfig {
         FleetFile::parse_respelled(text, source).map(|(file, text)| (file.config, text))
     }
 
-    /// Like [`parse`](Self::parse), but unknown keys are warnings: an agent must
-    /// survive a file that a newer control plane has accepted.
+    /// Parses a fleet file like [`parse`](Self::parse), but treats unknown keys as warnings. An
+    /// agent needs this to use a file that a newer control plane has accepted.
     ///
     /// # Errors
-    /// Everything else that is wrong with it, at once.
+    ///
+    /// Returns all other errors in the file at once.
     pub fn parse_lenient(text: &str, source: &str) -> Result<(Self, Vec<String>), ConfigErrors> {
         let config = FleetFile::parse_lenient(text, source)?.config;
         let warnings = config.warnings.clone();
@@ -48,18 +53,20 @@ impl FleetConfig {
 }
 
 impl FleetFile {
-    /// As [`FleetConfig::parse`].
+    /// Parses a fleet file like [`FleetConfig::parse`], including the newer options.
     ///
     /// # Errors
-    /// Everything that is wrong with it, at once.
+    ///
+    /// Returns all errors in the file at once.
     pub fn parse(text: &str, source: &str) -> Result<Self, ConfigErrors> {
         read(text, source, false).map(|(file, _)| file)
     }
 
-    /// As [`FleetConfig::parse_respelled`].
+    /// Parses a fleet file like [`FleetConfig::parse_respelled`], including the newer options.
     ///
     /// # Errors
-    /// Everything that is wrong with it, at once.
+    ///
+    /// Returns all errors in the file at once.
     pub fn parse_respelled<'t>(
         text: &'t str,
         source: &str,
@@ -67,10 +74,12 @@ impl FleetFile {
         read(text, source, false)
     }
 
-    /// As [`FleetConfig::parse_lenient`]; the warnings are in `config`.
+    /// Parses a fleet file like [`FleetConfig::parse_lenient`]. The warnings are in
+    /// `config.warnings`.
     ///
     /// # Errors
-    /// Everything but unknown keys that is wrong with it, at once.
+    ///
+    /// Returns all errors in the file at once, except for unknown keys.
     pub fn parse_lenient(text: &str, source: &str) -> Result<Self, ConfigErrors> {
         read(text, source, true).map(|(file, _)| file)
     }
@@ -84,7 +93,7 @@ fn read<'t>(
     fleet::read(text, source, lenient).map(|(fleet, text)| (Arc::new(fleet).into(), text))
 }
 
-/// One route with its service.
+/// A route together with its service and their options.
 #[derive(Debug, Clone, Copy)]
 #[non_exhaustive]
 pub struct RouteEntry<'f> {
@@ -97,7 +106,7 @@ pub struct RouteEntry<'f> {
 }
 
 impl<'f> RouteEntry<'f> {
-    /// All routes of a fleet, in the order that decides ties.
+    /// Returns all routes of a fleet, in the order that decides ties between them.
     pub fn all(config: &'f FleetConfig, options: &'f FleetOptions) -> impl Iterator<Item = Self> {
         let places: HashMap<_, _> = options.route_order().iter().zip(0_usize..).collect();
         let mut services = Vec::from_iter(&config.services);
@@ -116,7 +125,8 @@ impl<'f> RouteEntry<'f> {
         })
     }
 
-    /// The services that get its requests: its own, and the targets of its split and its mirror.
+    /// Returns the services that receive the route's requests: its own service, and its split and
+    /// mirror targets.
     pub fn services(self) -> impl Iterator<Item = &'f ServiceName> {
         let targets = self.options.split.iter().chain(&self.options.mirror);
         [self.name].into_iter().chain(targets.map(|(name, _)| name))
@@ -124,7 +134,7 @@ impl<'f> RouteEntry<'f> {
 }
 
 impl<T> Router<T> {
-    /// As [`of`](Self::of), for views.
+    /// Builds a router like [`of`](Self::of), but from the released configuration types.
     pub fn new<'f>(
         config: &'f FleetConfig,
         options: &'f FleetOptions,
@@ -136,21 +146,21 @@ impl<T> Router<T> {
 }
 
 impl PathMatcher {
-    /// As [`of`](Self::of), for a view.
+    /// Compiles a matcher like [`of`](Self::of), but from the released `Route` type.
     pub fn new(route: &Route) -> Self {
         Self::of(&route.path.to_model())
     }
 }
 
-/// What `new` adds to (`+`), removes from (`-`) and changes in (`~`) `old`, by key:
-/// `~ services.pay.breaker.open_duration: 30s → 2s`. Empty if they mean the same,
-/// however they are written. Secrets are hidden.
+/// Returns one line for each key that `new` adds (`+`), removes (`-`) or changes (`~`) relative to
+/// `old`, such as `~ services.pay.breaker.open_duration: 30s → 2s`. The result is empty if both
+/// mean the same, however they are written. Secrets are hidden.
 pub fn diff(old: &FleetConfig, new: &FleetConfig) -> Vec<String> {
     let none = FleetOptions::default();
     diff_with_options((old, &none), (new, &none))
 }
 
-/// As [`diff`], with the changes of options.
+/// Compares two configurations like [`diff`], including the settings in their options.
 pub fn diff_with_options(
     old: (&FleetConfig, &FleetOptions),
     new: (&FleetConfig, &FleetOptions),
@@ -158,18 +168,20 @@ pub fn diff_with_options(
     Fleet::of_views(old.0, old.1).diff(&Fleet::of_views(new.0, new.1))
 }
 
-/// Every setting that has a value, defaults too: `services.pay.breaker.open_duration`, `30s`.
-/// What is off or not limited has none, such as `throttle` or `capacity_rps`.
+/// Returns every setting that has a value, including defaults, as pairs such as
+/// (`services.pay.breaker.open_duration`, `30s`). Settings that are off or unlimited, such as an
+/// unset `throttle` or `capacity_rps`, are omitted.
 pub fn settings(config: &FleetConfig) -> Vec<(String, String)> {
     settings_with_options(config.clone().into())
 }
 
-/// As [`settings`], with the options.
+/// Lists settings like [`settings`], including those in the file's options.
 pub fn settings_with_options(file: FleetFile) -> Vec<(String, String)> {
     Fleet::of_views(&file.config, &file.options).settings()
 }
 
-/// See [`model::Route::settings`](crate::model::Route::settings).
+/// Lists the settings that apply to a route's requests. See
+/// [`model::Route::settings`](crate::model::Route::settings).
 pub fn route_settings(options: &RouteOptions) -> Vec<(String, String)> {
     options.clone().into_model().settings()
 }

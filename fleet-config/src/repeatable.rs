@@ -1,4 +1,4 @@
-//! `repeatable`: which requests of a route may reach backends twice.
+//! Parses `repeatable`, which says which of a route's requests may be sent to backends twice.
 
 use crate::{
     read::At,
@@ -8,19 +8,19 @@ use crate::{
 
 const WITH_KEY: &str = "idempotency_key";
 
-/// Which requests are sent again although a backend may have acted on them.
+/// Which requests may be retried even though a backend may already have processed them.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Repeatable {
-    /// The route does not say: those with an idempotent method (RFC 9110 §9.2.2), and calls that end with one of
-    /// `retry.grpc_codes`.
+    /// The default. Requests with an idempotent method (RFC 9110 §9.2.2) may be retried, as may
+    /// gRPC calls that fail with one of `retry.grpc_codes`.
     #[default]
     ByMethod,
-    /// All.
+    /// All requests may be retried.
     Always,
-    /// Reads, and writes that have an `Idempotency-Key`.
+    /// Reads may be retried, as may writes that have an `Idempotency-Key` header.
     WithIdempotencyKey,
-    /// None.
+    /// No request may be retried once a backend may have processed it.
     Never,
 }
 
@@ -40,7 +40,7 @@ impl Repeatable {
         }
     }
 
-    /// As the file has it.
+    /// Returns the value as written in a fleet file, or `None` for the default.
     pub(crate) fn written(self) -> Option<&'static str> {
         match self {
             Self::ByMethod => None,

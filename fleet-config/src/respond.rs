@@ -1,4 +1,4 @@
-//! `respond`: a route's fixed answer.
+//! Parses `respond`, which makes a route return a fixed response.
 
 use crate::{
     diff::{Shown, branch, leaf},
@@ -8,18 +8,18 @@ use crate::{
     values::count,
 };
 
-/// Largest body.
+/// The maximum size of a fixed response's body, in bytes.
 const MAX_BODY_BYTES: usize = 64 << 10;
 
-/// An answer that needs no backend.
+/// A fixed response, which the gateway returns without contacting a backend.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Respond {
-    /// 200 to 599.
+    /// The HTTP status, from 200 to 599.
     pub status: u16,
-    /// May be empty.
+    /// The response body, which may be empty.
     pub body: String,
-    /// Of the body.
+    /// The value of the `Content-Type` header.
     pub content_type: String,
 }
 
@@ -50,7 +50,7 @@ pub(crate) fn read(at: &At<'_>) -> Option<Respond> {
         ));
     }
     if matches!(status, 204 | 205 | 304) && !body.is_empty() {
-        at.error(format_args!("status {status} has no body: leave body out"));
+        at.error(format_args!("a response with status {status} cannot have a body: leave body out"));
     }
     Some(Respond {
         status,

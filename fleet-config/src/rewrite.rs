@@ -1,4 +1,5 @@
-//! Changes a file as a tree, and writes it again. The order of keys stays; comments and anchors go.
+//! Edits a fleet file as a YAML tree and serialises it again. The order of keys is preserved, but
+//! comments and anchors are lost.
 
 use serde::{Serialize, Serializer};
 
@@ -7,7 +8,8 @@ use crate::{
     tree::{self, Entry, Node, Value},
 };
 
-/// The fleet file `text` with these services of `other` added. `None`: one of them is not there.
+/// Copies the services `names` from the fleet file `other` into the fleet file `text`. Returns
+/// `None` if one of them is missing.
 pub fn with_services_of(text: &str, other: &str, names: &[&str]) -> Option<String> {
     let (mut file, other) = (read(text)?, read(other)?);
     for name in names {
@@ -17,7 +19,7 @@ pub fn with_services_of(text: &str, other: &str, names: &[&str]) -> Option<Strin
     write(&file)
 }
 
-/// Without the keys that only hold anchors.
+/// Parses a file into a tree, dropping the `x-` keys that only define anchors.
 pub(crate) fn read(text: &str) -> Option<Value> {
     let mut file = tree::read(&plain_spaces(text), "").ok()?.value;
     if let Value::Map(entries) = &mut file {
@@ -31,7 +33,7 @@ pub(crate) fn write(file: &Value) -> Option<String> {
 }
 
 impl Value {
-    /// None unless it is a mapping.
+    /// Returns the entries of a mapping, or an empty slice for any other value.
     pub(crate) fn entries(&self) -> &[Entry] {
         match self {
             Self::Map(entries) => entries,
@@ -46,7 +48,7 @@ impl Value {
         }
     }
 
-    /// None unless it is a list.
+    /// Returns the items of a list, or an empty slice for any other value.
     pub(crate) fn items(&self) -> &[Node] {
         match self {
             Self::List(items) => items,
@@ -65,7 +67,7 @@ impl Value {
         }
     }
 
-    /// The texts of a list.
+    /// Returns the items of a list that are strings.
     pub(crate) fn texts(&self) -> impl Iterator<Item = &str> {
         self.items().iter().filter_map(|item| match &item.value {
             Self::Text(text) => Some(text.as_str()),

@@ -1,4 +1,4 @@
-//! `rollout`: how a change goes out.
+//! Parses the `rollout` section, which makes configuration changes reach agents in stages.
 
 use std::time::Duration;
 
@@ -14,9 +14,9 @@ use crate::{
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Rollout {
-    /// How long each stage is watched.
+    /// The time for which each stage is observed before the next one starts.
     pub stage_time: Duration,
-    /// Requests for the changed services that the last stage must have served.
+    /// The minimum number of requests to the changed services that the last stage must have served.
     pub min_requests: u32,
 }
 

@@ -1,8 +1,14 @@
-//! Finds the most specific route for a request. Agents, `rampctl route` and the check for redirect loops use it.
+//! Finds the most specific route for a request. Agents, `rampctl route` and the redirect loop check
+//! all use this router, so that they agree.
 //!
-//! An exact host beats a wildcard, a longer wildcard a shorter one, and any of them a route for every host. Then an
-//! exact path beats a regular expression, that a prefix, and a longer prefix a shorter one. Then more header fields
-//! beat fewer, a method beats none, and more query parameters beat fewer. Then the first in the file wins.
+//! Routes are ranked by these criteria, in order:
+//!
+//! 1. Host: an exact host, then wildcards from longest to shortest, then routes for every host.
+//! 2. Path: an exact path, then a regular expression, then prefixes from longest to shortest.
+//! 3. More header conditions beat fewer.
+//! 4. A method condition beats none.
+//! 5. More query conditions beat fewer.
+//! 6. The route that comes first in the file wins.
 
 mod index;
 
@@ -19,7 +25,7 @@ use crate::{
     paths,
 };
 
-/// What routes look at besides the path.
+/// The parts of a request, other than its path, that routes can match on.
 #[derive(Clone, Copy)]
 pub struct RouteRequest<'a> {
     host: &'a str,
@@ -29,7 +35,8 @@ pub struct RouteRequest<'a> {
 }
 
 impl<'a> RouteRequest<'a> {
-    /// `host` is in lower case and without port. `has_header` tells whether a field of a name has a value.
+    /// Creates the request. `host` must be in lower case and without a port.
+    /// `has_header(name, value)` must return whether the request has that header with that value.
     #[inline]
     pub fn new(
         host: &'a str,
@@ -46,34 +53,37 @@ impl<'a> RouteRequest<'a> {
     }
 }
 
-/// The query may have secrets.
+/// Omits the query, which may contain secrets.
 impl fmt::Debug for RouteRequest<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {}", self.method, self.host)
     }
 }
 
-/// All routes of a fleet, each with a target. For one thread.
+/// A lookup structure for all routes of a fleet, which maps each route to a target `T`. It cannot
+/// be shared between threads.
 #[derive(Debug)]
 pub struct Router<T> {
     exact: HashMap<Box<str>, Rules<T>>,
-    /// Longest suffix first.
+    /// The routes for wildcard hosts, longest suffix first.
     suffixes: Vec<(Box<str>, Rules<T>)>,
     any: Rules<T>,
-    /// Some route keeps callers out.
+    /// Whether any route has an access rule.
     has_guards: bool,
-    /// And some backend gets another path than its client sent.
+    /// Whether there are access rules, and some backend also receives a different path than the
+    /// client sent.
     has_rewrites: bool,
 }
 
-/// The routes of one host.
+/// The routes for one host pattern.
 #[derive(Debug)]
 struct Rules<T> {
-    /// The most specific first.
+    /// All routes for this host pattern, most specific first.
     all: Vec<Rc<Rule<T>>>,
     by_path: Index,
     by_loose_path: Index,
-    /// Those that keep callers out: by their loose paths, and all under no path.
+    /// Indexes of the routes with access rules. `guards_by_path` is keyed by their loosely matched
+    /// paths, and `guards` lists all of them under the empty path.
     guards_by_path: Index,
     guards: Index,
 }
@@ -112,13 +122,15 @@ impl<T> Rules<T> {
 #[derive(Debug)]
 struct Rule<T> {
     path: PathMatcher,
-    /// Only in a router with guards.
+    /// A matcher that ignores case and trailing slashes. Set only if the router has access rules.
     loose_path: Option<PathMatcher>,
-    /// `None`: every request with its path.
+    /// The route, kept for its method, header and query conditions. `None` if it has no such
+    /// conditions.
     conditions: Option<Box<Route>>,
     specificity: [usize; 5],
     guard: Option<Guard>,
-    /// Only in a router with guards, and with rewrites.
+    /// The backend paths that the route can reach. Set only if the router has both access rules and
+    /// rewrites.
     reach: Option<Box<Reach>>,
     target: T,
 }
@@ -136,7 +148,7 @@ impl<T> Default for Router<T> {
 }
 
 impl<T> Router<T> {
-    /// The routes of a fleet for which there is a target.
+    /// Builds a router from the routes of `fleet` for which `target` returns a value.
     pub fn of<'f>(fleet: &'f Fleet, mut target: impl FnMut(RouteEntry<'f>) -> Option<T>) -> Self {
         let has_guards = fleet.routes().any(|entry| Guard::of(entry.route).is_some());
         let mut router = Self {
@@ -198,15 +210,17 @@ impl<T> Router<T> {
         }
     }
 
-    /// The target of the most specific route. `path` is normalised, without query and repeated slashes.
+    /// Returns the target of the most specific matching route. `path` must be normalised, without a
+    /// query or repeated slashes.
     #[inline]
     pub fn route(&self, request: &RouteRequest<'_>, path: &str) -> Option<&T> {
         let rule = self.find_exactly(request, path)?;
         Some(&rule.target)
     }
 
-    /// Whether some server would read `path`, before or after its rewrite, as that of a route whose `access` or block
-    /// the request does not meet. `sent`: the path as it is passed on without a rewrite.
+    /// Returns whether the request could bypass an access rule. That is the case if some server
+    /// might interpret `path`, before or after rewriting, as the path of a route with checks that
+    /// the request has not passed. `sent` is the path that would be forwarded without a rewrite.
     #[inline]
     pub fn evades_guard(&self, request: &RouteRequest<'_>, path: &str, sent: &str) -> bool {
         if !self.has_guards {
@@ -238,7 +252,8 @@ impl<T> Router<T> {
             || reach.is_some_and(|reach| self.evades_at_backend(request, reach, met, sent))
     }
 
-    /// The same for the path that each backend gets, and the guards of that backend.
+    /// Returns whether the path that a backend receives, after rewriting, could bypass one of that
+    /// backend's access rules.
     fn evades_at_backend(
         &self,
         request: &RouteRequest<'_>,
@@ -260,7 +275,8 @@ impl<T> Router<T> {
         })
     }
 
-    /// Whether `rule` guards this path of a server against the requests of another route, which come `from` its area.
+    /// Returns whether `rule` protects this server `path` against requests that arrive through
+    /// another route, whose reachable paths are `from`.
     fn guards(
         &self,
         request: &RouteRequest<'_>,
@@ -268,7 +284,8 @@ impl<T> Router<T> {
         from: Area<'_>,
         path: &str,
     ) -> bool {
-        // A more specific route may open a part of it, such as `/admin/login`.
+        // A more specific route may deliberately expose part of the protected area, such as
+        // `/admin/login`.
         let wins = |area: Area<'_>| {
             let winner = area
                 .root
@@ -290,7 +307,7 @@ impl<T> Router<T> {
             })
     }
 
-    /// The route of a folded path.
+    /// Finds the route for a folded path, ignoring case and trailing slashes.
     fn find_loosely(&self, request: &RouteRequest<'_>, path: &str) -> Option<&Rule<T>> {
         self.find(
             request,
@@ -356,7 +373,7 @@ impl<T> Rule<T> {
     }
 }
 
-/// Whether any backend gets another path than its client sent.
+/// Returns whether any backend receives a different path than the client sent.
 fn has_rewrites(fleet: &Fleet) -> bool {
     let rewrites = |entry: RouteEntry<'_>| {
         entry.route.prefix_rewrite.is_some() || entry.route.path_rewrite.is_some()
@@ -364,7 +381,8 @@ fn has_rewrites(fleet: &Fleet) -> bool {
     fleet.routes().any(rewrites) || fleet.backends().any(|backend| backend.path.is_some())
 }
 
-/// Of a repeated query parameter, the first counts.
+/// Returns whether a request meets a route's method, header and query conditions. If a query
+/// parameter is repeated, only its first value counts.
 fn meets_conditions(request: &RouteRequest<'_>, route: &Route) -> bool {
     let has_parameter = |(name, value): &(String, String)| {
         let mut parameters = form_urlencoded::parse(request.query.as_bytes());

@@ -1,4 +1,4 @@
-//! Reading a service's routes.
+//! Parses a service's routes.
 
 use std::net::IpAddr;
 
@@ -17,12 +17,13 @@ use crate::{
     values::{boolean, bytes, header_name, is_token, one_of, path},
 };
 
-/// Most routes of a service, and most hosts, methods or header fields of a
-/// route: more is a generator gone wrong.
+/// The maximum number of routes of a service, and of hosts, methods or headers of a route. More
+/// would indicate a bug in a configuration generator.
 const MAX_ROUTES: usize = 1000;
 const MAX_CONDITIONS: usize = 100;
 
-/// The routes with their places in the file, for messages about pairs of them.
+/// Parses the routes, and returns each with its location in the file, for later messages about
+/// conflicts between routes.
 pub(crate) fn read<'a>(at: &At<'a>, service: &Service) -> Vec<(At<'a>, Route)> {
     let items = at.items().unwrap_or_default();
     if items.len() > MAX_ROUTES {
@@ -36,7 +37,8 @@ pub(crate) fn read<'a>(at: &At<'a>, service: &Service) -> Vec<(At<'a>, Route)> {
     items.into_iter().filter_map(read).collect()
 }
 
-/// `None` for a route with errors, as its matches are not known.
+/// Parses one route. Returns `None` if it has errors, because it is then unknown which requests it
+/// matches.
 fn route(at: &At<'_>, service: &Service) -> Option<Route> {
     let errors = at.report.count();
     let mut fields = at.fields()?;
@@ -72,7 +74,7 @@ fn route(at: &At<'_>, service: &Service) -> Option<Route> {
     (at.report.count() == errors).then_some(route)
 }
 
-/// A route with only these conditions.
+/// Parses only the host and path conditions of a route.
 pub(crate) fn hosts_and_path(fields: &mut Fields<'_>) -> Route {
     let mut route = Route {
         normalize_path: true,
@@ -83,21 +85,22 @@ pub(crate) fn hosts_and_path(fields: &mut Fields<'_>) -> Route {
     route
 }
 
-/// Refuses keys that contradict each other.
+/// Reports an error if a route has keys that contradict each other.
 fn check_combination(at: &At<'_>, route: &Route) {
     let (by_prefix, whole) = (route.prefix_rewrite.is_some(), route.path_rewrite.is_some());
     let forwards = by_prefix || whole || !route.split.is_empty() || !route.mirror.is_empty();
     let ends = [route.redirect.is_some(), route.respond.is_some(), forwards];
     at.error(match () {
         () if !route.normalize_path && (by_prefix || whole) => {
-            "normalize_path: false passes the path as it came, so no part of it can be replaced: \
-             leave out strip_prefix, prefix_rewrite and path_rewrite, or this"
+            "normalize_path: false forwards the path unchanged, so it cannot be rewritten: \
+             remove either normalize_path or strip_prefix, prefix_rewrite and path_rewrite"
         }
         () if by_prefix && (whole || route.regex().is_some()) => {
             "strip_prefix and prefix_rewrite replace a prefix, path_rewrite the whole path: use only path_rewrite"
         }
         () if ends.iter().filter(|is_given| **is_given).count() > 1 => {
-            "a route has redirect, or respond, or sends requests on with a rewrite, split or mirror: use one of them"
+            "a route can redirect, respond, or forward requests with a rewrite, split or mirror: \
+             use only one of the three"
         }
         () => return,
     });
@@ -113,7 +116,7 @@ fn path_match(fields: &mut Fields<'_>, out: &mut PathMatch) {
     fields.at.error(match (exact, prefix, regex) {
         (true, true, _) => "path and path_prefix are both given: use one of them",
         (true, _, true) | (_, true, true) => {
-            "path_regex is given beside path or path_prefix: use one of them"
+            "path_regex is given together with path or path_prefix: use one of them"
         }
         (false, false, false) => {
             "path_prefix is missing: use path_prefix or path, for example path_prefix: /"
@@ -122,7 +125,7 @@ fn path_match(fields: &mut Fields<'_>, out: &mut PathMatch) {
     });
 }
 
-/// Conditions on query parameters, whose names keep their case.
+/// Parses a route's conditions on query parameters. Their names are case-sensitive.
 fn query(at: &At<'_>) -> Option<Vec<(String, String)>> {
     let parameter = |(name, at): &(&str, At<'_>)| {
         let value = at.text().filter(|text| !at.is_hidden(text))?;
@@ -143,7 +146,8 @@ fn conditions<'a>(at: &At<'a>) -> Option<Vec<(&'a str, At<'a>)>> {
     Some(entries)
 }
 
-/// `/pay/` and `/pay` match the same.
+/// Builds a prefix condition without a trailing slash, so that `/pay/` and `/pay` match the same
+/// paths.
 fn prefix(path: String) -> PathMatch {
     match path.strip_suffix('/') {
         None | Some("") => PathMatch::Prefix(path),
@@ -151,7 +155,7 @@ fn prefix(path: String) -> PathMatch {
     }
 }
 
-/// A sorted list without repetition.
+/// Parses a non-empty list and sorts it, reporting duplicates as errors.
 fn distinct<T: Ord>(
     at: &At<'_>,
     what: &str,
@@ -179,7 +183,7 @@ fn distinct<T: Ord>(
 
 fn host(at: &At<'_>) -> Option<HostPattern> {
     let host = at.text()?.to_ascii_lowercase();
-    // Requests are compared without it, too.
+    // Remove a trailing dot, because it is also removed from requests' hosts before matching.
     let host = host.strip_suffix('.').unwrap_or(&host);
     let below = host.strip_prefix("*.");
     let valid = match below {
@@ -196,7 +200,7 @@ fn host(at: &At<'_>) -> Option<HostPattern> {
     }
 }
 
-/// The two parts of an authority. A colon inside brackets belongs to an IPv6 address.
+/// Splits a URL authority into host and port. A colon inside brackets is part of an IPv6 address.
 pub(crate) fn host_and_port(authority: &str) -> Option<(&str, Option<u16>)> {
     match authority.rsplit_once(':') {
         Some((host, port)) if !port.ends_with(']') => Some((host, Some(port.parse().ok()?))),
@@ -204,8 +208,8 @@ pub(crate) fn host_and_port(authority: &str) -> Option<(&str, Option<u16>)> {
     }
 }
 
-/// A DNS name, also with the final dot that saves resolvers their search list, or an
-/// address; an IPv6 address in brackets, as in a `Host` field.
+/// Returns whether `host` is a DNS name, an IPv4 address or an IPv6 address in brackets. A DNS name
+/// may have a trailing dot, which makes resolvers skip their search list.
 pub(crate) fn is_host(host: &str) -> bool {
     match host
         .strip_prefix('[')
@@ -219,8 +223,8 @@ pub(crate) fn is_host(host: &str) -> bool {
     }
 }
 
-/// Labels of letters, digits, '-' and '_' (which RFC 1123 lacks and container
-/// networks use).
+/// Returns whether `name` is a DNS name or an IPv4 address. Labels may contain `_`, which RFC 1123
+/// does not allow but container networks use.
 fn is_dns_name(name: &str) -> bool {
     let label = |label: &str| {
         let allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
@@ -265,7 +269,7 @@ fn header((name, value): &(&str, At<'_>)) -> Option<(String, String)> {
     field_name(name, value).zip(text_value(value))
 }
 
-/// The name of a header field that is the key of `value`.
+/// Validates `name`, the mapping key of `value`, as a header name.
 pub(crate) fn field_name(name: &str, value: &At<'_>) -> Option<String> {
     header_name(&At {
         value: &Value::Text(name.to_owned()),

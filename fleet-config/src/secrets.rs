@@ -1,7 +1,7 @@
-//! Keeps the secrets of a fleet file out of diffs, errors and viewers' answers.
+//! Keeps a fleet file's secrets out of diffs, error messages and API responses to viewers.
 //!
-//! Secrets are the values of `health_check.headers` and `request_headers`, and those of a route's `headers` and
-//! `query` whose names suggest one.
+//! All values of `health_check.headers` and `request_headers` count as secrets. So do the values in
+//! a route's `headers` and `query` conditions whose names suggest a secret.
 
 use std::{
     cmp::Reverse,
@@ -14,13 +14,13 @@ use crate::{
     tree::{self, Entry, Value},
 };
 
-/// Stands in place of a secret.
+/// The placeholder that is shown instead of a secret.
 pub(crate) const HIDDEN: &str = "<hidden>";
 
-/// The key whose values are all secrets.
+/// The key of health check headers, whose values are all treated as secrets.
 pub const PROBE_HEADERS: &str = "health_check.headers";
 
-/// Parts of the names of header fields that have secrets.
+/// Substrings of header and query parameter names that suggest a secret value.
 const SECRET_NAMES: [&str; 9] = [
     "auth",
     "cookie",
@@ -38,12 +38,14 @@ fn is_secret_name(name: &str) -> bool {
     SECRET_NAMES.iter().any(|part| name.contains(part))
 }
 
-/// The value of a route's header field, unless it is a secret.
+/// Returns the value of a route condition for display, or a placeholder if `name` suggests a
+/// secret.
 pub fn shown<'v>(name: &str, value: &'v str) -> &'v str {
     if is_secret_name(name) { HIDDEN } else { value }
 }
 
-/// Whether the value of a key such as `defaults.health_check.headers.cookie` is a secret.
+/// Returns whether the value at a key path, such as `defaults.health_check.headers.cookie`, is a
+/// secret.
 pub(crate) fn is_secret_at(path: &str) -> bool {
     let of_route = path
         .split_once("].headers.")
@@ -55,14 +57,16 @@ pub(crate) fn is_secret_at(path: &str) -> bool {
         || of_route.is_some_and(|(_, name)| is_secret_name(name))
 }
 
-/// A URL without its user and password; `None` if the text has none.
+/// Hides the user name and password in a URL. Returns `None` if `text` is not a URL with
+/// credentials.
 pub(crate) fn hide_in_url(text: &str) -> Option<String> {
     let (scheme, rest) = text.split_once("://")?;
     let (_, host) = rest.rsplit_once('@')?;
     Some(format!("{scheme}://{HIDDEN}@{host}"))
 }
 
-/// A fleet file without its secrets. One that has any loses its comments and anchors, too.
+/// Returns a fleet file with its secrets hidden. A file that has secrets also loses its comments
+/// and anchors.
 pub fn hide_in_file(text: &str) -> String {
     let hide = || {
         let mut file = rewrite::read(text)?;
@@ -76,7 +80,8 @@ pub fn hide_in_file(text: &str) -> String {
     hide().unwrap_or_default()
 }
 
-/// Whether an `x-` key has a secret, which may be left from a header that is gone.
+/// Returns whether an `x-` key may contain a secret, for example an anchor left over from a removed
+/// header.
 fn has_anchored_secret(text: &str) -> bool {
     fn has_secret(entry: &Entry) -> bool {
         let value = &entry.node.value;
@@ -95,7 +100,8 @@ fn has_anchored_secret(text: &str) -> bool {
         })
 }
 
-/// Numbers the secrets, as routes may differ in nothing else.
+/// Replaces the secrets below `path` with placeholders. The placeholders are numbered, because two
+/// routes may differ only in a secret.
 fn hide_below(path: &str, value: &mut Value, hidden: &mut HashMap<String, usize>) {
     match value {
         Value::Map(entries) => {
@@ -120,9 +126,9 @@ fn hide_below(path: &str, value: &mut Value, hidden: &mut HashMap<String, usize>
     }
 }
 
-/// Hides the secrets of two fleets in the lines of their diff.
+/// Hides the secrets of both configurations in the lines of their diff.
 pub(crate) fn hide_in_diff(lines: &mut [String], fleets: [&Fleet; 2]) {
-    // The longest first: one secret may begin with another.
+    // Replace the longest secrets first, because one secret may be a prefix of another.
     let mut secrets = BTreeSet::new();
     let mut add = |name: String, value: &str| {
         secrets.insert((
@@ -158,7 +164,8 @@ pub(crate) fn hide_in_diff(lines: &mut [String], fleets: [&Fleet; 2]) {
     }
 }
 
-/// Cuts a summary of changes where e8bd73a has stored the headers of a health check.
+/// Truncates a stored change summary at any health check headers, which version e8bd73a stored
+/// without hiding their values.
 pub fn hide_in_summary(summary: &mut String) {
     let key = format!("{PROBE_HEADERS}: [");
     if let Some(at) = summary.find(&key).filter(|_| !summary.contains(HIDDEN)) {

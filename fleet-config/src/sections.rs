@@ -1,5 +1,5 @@
-//! Reading a service's settings. Each section starts from `defaults:`, and that from the built-in
-//! defaults, so keys merge one by one.
+//! Parses a service's settings. Each section starts from the values in `defaults`, which in turn
+//! start from the built-in defaults, so settings are inherited key by key.
 
 use std::time::Duration;
 
@@ -43,21 +43,21 @@ pub(crate) const PROTOCOLS: [(&str, UpstreamProtocol); 2] = [
     ("http2", UpstreamProtocol::Http2),
 ];
 
-/// The default queue with `limits.fleet_concurrency`: its length and its longest wait.
+/// The default queue length and queue timeout when `limits.fleet_concurrency` is set.
 const FLEET_QUEUE_LENGTH: u32 = 100;
 const FLEET_QUEUE_TIMEOUT: Duration = secs(2);
 
-/// Stands for a time-out of none.
+/// A timeout so long that it represents no limit.
 pub(crate) const UNLIMITED: Duration = secs(30 * 24 * 3600);
 
-/// The default of `load_report.full_at` for a utilisation.
+/// The default of `load_report.full_at` for utilisation metrics.
 const FULL_AT: f64 = 0.9;
 
-/// Everything about a service but its routes and backends.
+/// A service's settings, except for its routes and backends.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Settings {
     pub(crate) service: Service,
-    /// Its breaker as written.
+    /// The breaker settings as written in the file, before dependent defaults are applied.
     pub(crate) thresholds: Thresholds,
 }
 
@@ -71,7 +71,7 @@ impl Settings {
         key.is_some_and(RequestKey::is_client_address)
     }
 
-    /// Reads the settings among `fields` on top of `self`.
+    /// Parses the settings in `fields` on top of those in `self`.
     pub(crate) fn read(mut self, fields: &mut Fields<'_>) -> Self {
         section(fields, "timeouts", |f| {
             timeouts(f, &mut self.service);
@@ -174,8 +174,9 @@ fn timeouts(fields: &mut Fields<'_>, service: &mut Service) {
     });
 }
 
-/// A route's `timeouts`. Its `total` replaces the service's limits on the wait for a header too, or a longer one
-/// would have no effect. `0s` is no limit, as in Gateway API.
+/// Parses a route's `timeouts`. Setting `total` also replaces the service's timeouts for response
+/// headers, which would otherwise make a longer `total` ineffective. `0s` means no limit, as in the
+/// Kubernetes Gateway API.
 pub(crate) fn route_timeouts(at: &At<'_>, service: Timeouts) -> Option<Timeouts> {
     let (mut fields, mut out) = (at.fields()?, service);
     let limit = |at: &At<'_>| duration(ms(0)..=secs(24 * 3600))(at);
@@ -197,8 +198,9 @@ pub(crate) fn route_timeouts(at: &At<'_>, service: Timeouts) -> Option<Timeouts>
     Some(out)
 }
 
-/// A time-out that was written must not exceed the total; one that was not is
-/// cut to it, so that `timeouts: {total: 500ms}` is enough. Whether it was.
+/// Parses a timeout that must not exceed `total`, and returns whether the key was present. An
+/// inherited value is capped at `total` instead of being an error, so that
+/// `timeouts: {total: 500ms}` works on its own.
 fn part_of_total(
     fields: &mut Fields<'_>,
     key: &'static str,
@@ -220,7 +222,7 @@ fn within_total(at: &At<'_>, part: Duration, total: Duration) -> Option<Duration
         return Some(part);
     }
     at.error(format_args!(
-        "{} is longer than timeouts.total ({}), so it would never run out",
+        "{} is longer than timeouts.total ({}), so it would never expire",
         show_duration(part),
         show_duration(total)
     ));
@@ -249,7 +251,8 @@ fn limits(fields: &mut Fields<'_>, service: &mut Service) {
         &mut out.max_connections,
         count(1..=60_000),
     );
-    // The free slot may be at another agent.
+    // With a fleet-wide limit, a free concurrency slot may be at another agent, so requests need a
+    // queue to wait for it.
     if for_fleet.is_some() && !service.fixed_max_queue {
         out.max_queue = FLEET_QUEUE_LENGTH;
     }
@@ -337,14 +340,14 @@ fn quota(fields: &mut Fields<'_>, out: &mut Option<Quota>) {
     fields.read("key", &mut key, |at| quota_key(at).map(Some));
     match rate {
         Some(rate) => {
-            // Without a burst: the requests of one second.
+            // The default burst is one second's worth of requests.
             let burst = burst.unwrap_or(rate.ceil() as u32);
             *out = Some(Quota { rate, burst, key });
         }
         None if written => {}
         None => fields
             .at
-            .error("rate is missing: give the requests a second, for example rate: 500"),
+            .error("rate is missing: give the requests per second, for example rate: 500"),
     }
 }
 
@@ -355,12 +358,13 @@ fn priority(fields: &mut Fields<'_>, out: &mut PriorityRule) {
         request_key(at).map(Some)
     });
     match (&out.header, &out.shed_key) {
-        // All callers of one priority would count as one caller.
+        // If the priority header were also the shed key, all clients of one priority would count as
+        // a single client.
         (Some(name), Some(RequestKey::Header(key_name))) if name == key_name && (header || key) => {
             fields.at.error(format_args!(
-                "shed_key is the field that names the priority ({name}), so all requests of one \
-                 priority would be let in or shed together: use one that tells callers apart, for \
-                 example header:x-user-id"
+                "shed_key is the header that sets the priority ({name}), so all requests of one \
+                 priority would be admitted or shed together: use a header that identifies the \
+                 client, for example header:x-user-id"
             ));
         }
         _ => {}
@@ -404,7 +408,7 @@ fn health_check(fields: &mut Fields<'_>, out: &mut HealthCheck) {
     let grpc = matches!(out.probe, Probe::Grpc { .. });
     fields.read("expected_status", &mut out.expected_status, |at| {
         if grpc {
-            at.error("belongs to protocol http: a gRPC server says SERVING, or is unhealthy");
+            at.error("applies only to protocol http: a gRPC server is healthy if it reports SERVING");
             return None;
         }
         statuses(at)
@@ -427,7 +431,8 @@ fn health_check(fields: &mut Fields<'_>, out: &mut HealthCheck) {
     fields.read("probers_per_pop", &mut out.probers_per_pop, count(1..=100));
 }
 
-/// Fields of a probe, except those that say how it is sent.
+/// Parses the extra headers of a health check, rejecting `host` and the headers that control how it
+/// is sent.
 fn probe_headers(at: &At<'_>) -> Option<Vec<(String, String)>> {
     const OURS: [&str; 9] = [
         "connection",
@@ -445,18 +450,18 @@ fn probe_headers(at: &At<'_>) -> Option<Vec<(String, String)>> {
     match fields.iter().find(|(name, _)| wrong(name)) {
         None => Some(fields),
         Some((name, _)) if name == "host" => {
-            at.error("host has a key of its own: use health_check.host");
+            at.error("host cannot be set here: use health_check.host");
             None
         }
         Some((name, _)) => {
-            at.error(format_args!("{name} is not for you to say: leave it out"));
+            at.error(format_args!("{name} is managed by the gateway: leave it out"));
             None
         }
     }
 }
 
-/// The probe's protocol and target. A key of the other protocol is an error; one from `defaults:`
-/// is dropped with its protocol.
+/// Parses a health check's protocol and target. A key for the other protocol is an error, unless it
+/// is inherited from `defaults`, in which case it is dropped.
 fn probe(fields: &mut Fields<'_>, out: &mut Probe) {
     let grpc = matches!(out, Probe::Grpc { .. });
     let protocols = [("http", false), ("grpc", true)];
@@ -464,7 +469,8 @@ fn probe(fields: &mut Fields<'_>, out: &mut Probe) {
     fields.read("protocol", &mut now_grpc, one_of(&protocols));
     let refuse = |at: &At<'_>, its, ours| {
         at.error(format_args!(
-            "belongs to protocol {its}, but the protocol is {ours}: change it or leave this out"
+            "applies only to protocol {its}, but the protocol is {ours}: change the protocol or \
+             remove this key"
         ));
         None
     };
@@ -496,7 +502,7 @@ fn no_longer_than_interval(at: &At<'_>, timeout: Duration, interval: Duration) -
         return Some(timeout);
     }
     at.error(format_args!(
-        "{} is longer than health_check.interval ({}): probes would overlap",
+        "{} is longer than health_check.interval ({}): health checks would overlap",
         show_duration(timeout),
         show_duration(interval)
     ));

@@ -1,4 +1,4 @@
-//! A service's settings as validated, with their defaults. Breaker settings are
+//! The types and defaults of a service's validated settings. Breaker settings are in
 //! `breaker_core::BreakerPolicy`.
 
 use std::{ops::RangeInclusive, path::PathBuf, time::Duration};
@@ -7,30 +7,32 @@ pub use breaker_core::endpoints::ejection::Ejection;
 pub use breaker_core::{Priority, steering::FailoverMode};
 use breaker_core::{probing::RiseFall, steering::SteeringSettings};
 
-/// How long to wait for a backend. Each is at most the total.
+/// The timeouts for requests to a backend. Each is at most `total`, except for the default
+/// `call_headers`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timeouts {
-    /// For a connection. 1 ms to 5 min.
+    /// The timeout for establishing a connection, from 1 ms to 5 min.
     pub connect: Duration,
-    /// For the response's header, from when the request was sent. 1 ms to 1 h. Long
-    /// polls, which are mostly silent for up to a minute, end before it.
+    /// The time from sending a request until its response headers must arrive, from 1 ms to 1 h.
+    /// The default is long enough for long polls, which usually respond within a minute.
     pub response_headers: Duration,
-    /// The same for a gRPC call: its server may send the header with the first message, and a
-    /// subscription may send nothing for minutes. Equals `response_headers` where a file sets
-    /// that, and is never longer than a `total` that it sets.
+    /// The timeout for the response headers of a gRPC call. Its default is longer, because a server
+    /// may send the headers with its first message, and a subscription may be silent for minutes.
+    /// It equals `response_headers` if the file sets that, and never exceeds an explicitly set
+    /// `total`.
     pub call_headers: Duration,
-    /// For one attempt up to its response's header, connecting included; a retry
-    /// begins anew. 1 ms to 1 h; `None`: what is left of the total.
+    /// The timeout for one attempt, from connecting until the response headers arrive, from 1 ms to
+    /// 1 h. It restarts for each retry. If `None`, an attempt may use the rest of `total`.
     pub per_try: Option<Duration>,
-    /// For the whole exchange, all attempts together. 1 ms to 1 h.
+    /// The timeout for the whole request, including all attempts, from 1 ms to 1 h.
     pub total: Duration,
-    /// `total` also ends a response's body that is still coming: a file that sets it
-    /// means that. Else a body may take as long as it moves.
+    /// Whether `total` also cuts off a response body that is still arriving. True if the file sets
+    /// `total` explicitly; otherwise a body may continue for as long as it makes progress.
     pub total_ends_bodies: bool,
 }
 
 impl Timeouts {
-    /// The remaining time-outs once `spent` of the total is gone.
+    /// Returns the timeouts that remain after `spent` of the total has elapsed.
     #[must_use]
     pub fn within(&self, spent: Duration) -> Self {
         let total = self.total.saturating_sub(spent);
@@ -44,7 +46,7 @@ impl Timeouts {
         }
     }
 
-    /// Those of a gRPC call.
+    /// Returns the timeouts that apply to a gRPC call.
     #[must_use]
     pub fn of_call(self) -> Self {
         Self {
@@ -55,9 +57,9 @@ impl Timeouts {
     }
 }
 
-/// A minute, which is as long as most long polls last, and some time for the way. Not
-/// more, because a trial's lease lives for the total: a lost one is granted again only
-/// after that.
+/// The default for the total and response header timeouts: one minute, which covers most long
+/// polls, plus a margin for the network. It is no longer because a trial lease lasts for the total
+/// timeout, and a lost lease is granted again only after that.
 const PATIENCE: Duration = Duration::from_secs(65);
 
 impl Default for Timeouts {
@@ -76,14 +78,14 @@ impl Default for Timeouts {
 /// Limits on what one agent sends to one backend at a time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
-    /// Requests in flight, 1 to 1,000,000.
+    /// The maximum number of requests in flight, from 1 to 1,000,000.
     pub max_concurrency: u32,
-    /// Requests waiting for their turn, 0 to 100,000.
+    /// The maximum number of requests queued for a concurrency slot, from 0 to 100,000.
     pub max_queue: u32,
-    /// Longest wait in the queue, 1 ms to 60 s.
+    /// The maximum time that a request waits in the queue, from 1 ms to 60 s.
     pub queue_timeout: Duration,
-    /// Connections to each endpoint, 1 to 60,000: more would exhaust the ephemeral
-    /// ports towards it.
+    /// The maximum number of connections to each endpoint, from 1 to 60,000. More would exhaust the
+    /// ephemeral ports.
     pub max_connections: u32,
 }
 
@@ -98,36 +100,39 @@ impl Default for Limits {
     }
 }
 
-/// The part of a request that identifies its caller.
+/// The part of a request that identifies its client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RequestKey {
-    /// The value of this header field, name in lower case.
+    /// The value of this header, whose name is in lower case.
     Header(String),
 }
 
 impl RequestKey {
-    /// No header field has this name.
+    /// The pseudo-header name that represents the client's address. No real header can have this
+    /// name.
     const CLIENT_ADDRESS: &str = ":client_address";
 
-    /// The client's address, also behind trusted proxies.
+    /// Returns the key that identifies a client by its address, including behind trusted proxies.
     pub fn client_address() -> Self {
         Self::Header(Self::CLIENT_ADDRESS.to_owned())
     }
 
-    /// Whether it is [`client_address`](Self::client_address), and so no header field.
+    /// Returns whether this key is [`client_address`](Self::client_address) rather than a real
+    /// header.
     pub fn is_client_address(&self) -> bool {
         matches!(self, Self::Header(name) if name == Self::CLIENT_ADDRESS)
     }
 }
 
-/// How a request gets its priority.
+/// The settings that determine a request's priority and shed key.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PriorityRule {
-    /// The header field that names one, in lower case.
+    /// The header that carries a request's priority, in lower case.
     pub header: Option<String>,
-    /// Without such a field.
+    /// The priority of requests that do not have the priority header.
     pub default: Priority,
-    /// Requests with the same key are admitted or shed together.
+    /// The part of a request that identifies its client. Requests with the same key are admitted or
+    /// shed together.
     pub shed_key: Option<RequestKey>,
 }
 
@@ -137,42 +142,44 @@ pub enum UpstreamProtocol {
     /// HTTP/1.1.
     #[default]
     Http1,
-    /// HTTP/2: by ALPN where there is TLS, else with prior knowledge.
+    /// HTTP/2, negotiated by ALPN over TLS, or with prior knowledge over plain text.
     Http2,
 }
 
-/// How TLS to `https://` endpoints is verified. Paths are of the agents' hosts.
+/// The TLS settings for `https://` endpoints. File paths refer to each agent's host.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct UpstreamTls {
-    /// The name that certificates must have, and that is sent as SNI; `None`: the
-    /// endpoint's host.
+    /// The name that is sent as SNI and that the endpoint's certificate must have. If `None`, the
+    /// endpoint's host is used.
     pub server_name: Option<String>,
-    /// PEM file of the authorities that are trusted; `None`: the host's own.
+    /// The PEM file with the trusted CAs. If `None`, the host's trust store is used.
     pub ca_file: Option<PathBuf>,
-    /// Our own certificate, for endpoints that ask for one.
+    /// The client certificate, for endpoints that require one.
     pub client: Option<KeyPair>,
 }
 
 /// A certificate chain and its key, both PEM files.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct KeyPair {
-    /// The chain, leaf first.
+    /// The PEM file with the certificate chain, leaf first.
     pub cert_file: PathBuf,
-    /// The private key: PKCS #8, PKCS #1 or SEC 1.
+    /// The PEM file with the private key, in PKCS #8, PKCS #1 or SEC 1 format.
     pub key_file: PathBuf,
 }
 
-/// Retries of failed requests.
+/// The settings for retrying failed requests.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Retry {
-    /// Retries of one request, 0 to 10.
+    /// The maximum number of retries of one request, from 0 to 10.
     pub max_retries: u32,
-    /// Retries as a percentage of requests, 0 to 100.
+    /// The maximum number of retries as a percentage of all requests, from 0 to 100.
     pub budget_percent: f64,
-    /// First wait, doubled each time, full jitter. 1 ms to 10 s.
+    /// The backoff before the first retry, from 1 ms to 10 s. It doubles with each retry, and has
+    /// full jitter.
     pub base_backoff: Duration,
-    /// gRPC status codes after which a call is made again, sorted: its server
-    /// promises that it did nothing. Empty: only calls that were never sent are.
+    /// The gRPC status codes after which a call is retried, sorted. They should be codes with which
+    /// the server guarantees that it did nothing. If empty, only calls that were never sent are
+    /// retried.
     pub grpc_codes: Vec<u8>,
 }
 
@@ -187,26 +194,29 @@ impl Default for Retry {
     }
 }
 
-/// A quota: `quota:` in a file, or `throttle:` by its older name.
+/// A fleet-wide rate limit, configured as `quota` or under its older name `throttle`.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Quota {
-    /// Requests a second over the fleet, above 0.
+    /// The allowed requests per second across the fleet, above 0.
     pub rate: f64,
-    /// Requests at once, 1 and up.
+    /// The number of requests allowed in a burst, at least 1.
     pub burst: u32,
-    /// Requests with the same key share a bucket; `None`: one for all.
+    /// The part of a request that selects its token bucket. If `None`, all requests share one
+    /// bucket.
     pub key: Option<RequestKey>,
 }
 
-/// Answers kept: for an emergency, and while fresh if wanted.
+/// The settings of the response cache, which serves stale responses when a backend fails, and
+/// optionally fresh ones at any time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Fallback {
-    /// Answers that are fresh under RFC 9111 are served without asking the
-    /// backend; otherwise answers are kept for emergencies only.
+    /// Whether responses that are fresh under RFC 9111 are served without contacting the backend.
+    /// Otherwise cached responses are used only when the backend fails.
     pub serve_fresh: bool,
-    /// How stale, 1 s to 7 days.
+    /// How stale a cached response may be and still be served when the backend fails, from 1 s to 7
+    /// days.
     pub stale_if_error: Duration,
-    /// Largest answer kept, in bytes.
+    /// The maximum size of a cached response, in bytes.
     pub max_entry_bytes: u64,
 }
 
@@ -220,14 +230,16 @@ impl Default for Fallback {
     }
 }
 
-/// How traffic moves between regions.
+/// The settings for moving traffic between regions.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Failover {
-    /// Whether plans take effect by themselves or need approval.
+    /// Whether failover plans take effect automatically or need an operator's approval.
     pub mode: FailoverMode,
-    /// Share of a region's capacity to fill, (0, 1].
+    /// The share of a region's capacity that failover traffic may fill it to: above 0 and at most
+    /// 1.
     pub target_utilization: f64,
-    /// Percentage of the demand that moves back each second, (0, 100].
+    /// The percentage of the demand that moves back to a recovered region each second: above 0 and
+    /// at most 100.
     pub failback_percent_per_second: f64,
 }
 
@@ -252,17 +264,17 @@ impl From<Failover> for SteeringSettings {
     }
 }
 
-/// The request of a probe.
+/// The request that a health check sends.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Probe {
-    /// `GET` of this path, over the service's protocol.
+    /// An HTTP `GET` request, sent with the service's protocol.
     Http {
-        /// With a slash in front, without query.
+        /// The path to request, with a leading slash and without a query.
         path: String,
     },
-    /// `grpc.health.v1.Health/Check`; healthy: `SERVING`.
+    /// A call to `grpc.health.v1.Health/Check`. The endpoint is healthy if it returns `SERVING`.
     Grpc {
-        /// The service asked for; empty: the server as a whole.
+        /// The gRPC service to check. Empty checks the server as a whole.
         service: String,
     },
 }
@@ -275,32 +287,33 @@ impl Default for Probe {
     }
 }
 
-/// Active health checks.
+/// The settings for active health checks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HealthCheck {
     /// The request to send.
     pub probe: Probe,
-    /// `Host`, or `:authority`; `None`: a fixed name if the backend's requests have one,
-    /// else the endpoint's own.
+    /// The `Host` or `:authority` of health checks. If `None`, it is the backend's fixed
+    /// `host_header` name if there is one, or else the endpoint's own host.
     pub host: Option<String>,
-    /// More header fields, name in lower case; sorted.
+    /// Additional request headers, sorted, with names in lower case.
     pub headers: Vec<(String, String)>,
-    /// Statuses that are healthy; at least one range. Of gRPC, it is `SERVING`.
+    /// The HTTP statuses that count as healthy, as at least one range. gRPC health checks require
+    /// `SERVING` instead.
     pub expected_status: Vec<RangeInclusive<u16>>,
-    /// How often, 100 ms to 1 h.
+    /// The time between health checks, from 100 ms to 1 h.
     pub interval: Duration,
-    /// How long to wait, at most the interval.
+    /// The timeout of each health check, at most `interval`.
     pub timeout: Duration,
-    /// Successes in a row that make an endpoint healthy, 1 to 100.
+    /// The number of consecutive successes that make an endpoint healthy, from 1 to 100.
     pub rise: u32,
-    /// Failures in a row that make it unhealthy, 1 to 100.
+    /// The number of consecutive failures that make an endpoint unhealthy, from 1 to 100.
     pub fall: u32,
-    /// Agents of each POP that probe, 1 to 100.
+    /// The number of agents in each POP that run the health checks, from 1 to 100.
     pub probers_per_pop: u32,
 }
 
 impl HealthCheck {
-    /// Numbers of probes that change an endpoint's health.
+    /// Returns the numbers of consecutive results that change an endpoint's health.
     pub const fn rise_fall(&self) -> RiseFall {
         RiseFall {
             rise: self.rise,
@@ -308,8 +321,9 @@ impl HealthCheck {
         }
     }
 
-    /// Results older than this are ignored: two probes are missing, and the third is late.
-    /// Reports of them go up once a second, and may be late.
+    /// Returns the age after which a health check result is ignored. By then two checks have been
+    /// missed and a third is overdue. The extra two seconds allow for reports, which are sent once
+    /// per second and may be late.
     pub fn fresh_for(&self) -> Duration {
         self.interval * 3 + self.timeout + Duration::from_secs(2)
     }

@@ -1,4 +1,4 @@
-//! Warns of valid values that mean something else than their writer probably thinks.
+//! Warns about values that are valid, but probably do not mean what their author intended.
 
 use std::collections::HashMap;
 
@@ -11,17 +11,19 @@ use crate::{
     read::At,
 };
 
-/// `${TOKEN}`. The text may be a secret, so the warning leaves it out.
+/// Warns about text such as `${TOKEN}`, because variables are not substituted. The warning omits
+/// the text, which may be a secret.
 pub(crate) fn variable(at: &At<'_>, text: &str) {
     if text
         .split_once("${")
         .is_some_and(|(_, rest)| rest.contains('}'))
     {
-        at.warn("${…} is taken as it is written, as variables are not replaced: fill it in first, for example with envsubst");
+        at.warn("${…} is used literally, because variables are not substituted: fill it in first, \
+             for example with envsubst");
     }
 }
 
-/// `1.200` for 1,200.
+/// Warns about a number such as `1.200`, where the dot was probably meant as a thousands separator.
 pub(crate) fn thousands(at: &At<'_>, number: f64) {
     let typed = at.shown();
     let Some((before, after)) = typed.trim_matches('"').split_once('.') else {
@@ -38,7 +40,8 @@ pub(crate) fn thousands(at: &At<'_>, number: f64) {
     }
 }
 
-/// `/users/{id}` and `/users/:id`.
+/// Warns about path segments such as `{id}` or `:id`, which look like parameters but are matched
+/// literally.
 pub(crate) fn path_parameter(at: &At<'_>, path: &str) {
     let is_parameter = |part: &&str| {
         let in_braces = part.contains('{') && part.contains('}') && !part.contains("${");
@@ -53,7 +56,8 @@ pub(crate) fn path_parameter(at: &At<'_>, path: &str) {
     }
 }
 
-/// Conditions of a route on header fields.
+/// Warns about route header conditions that do not work as expected: `*` as a wildcard, and
+/// `x-forwarded-proto`.
 pub(crate) fn conditions(at: &At<'_>, fields: &[(String, String)]) {
     for (name, value) in fields {
         if value == "*" {
@@ -69,14 +73,16 @@ pub(crate) fn conditions(at: &At<'_>, fields: &[(String, String)]) {
     }
 }
 
-/// `\.php$` and `^/admin/`, which nginx would search for in a path.
+/// Warns about regular expressions such as `\.php$` or `^/admin/`. nginx would search for them
+/// within a path, but here they must match the whole path.
 pub(crate) fn path_regex(at: &At<'_>, route: &Route) {
     let Some(regex) = route.regex() else { return };
     let guard = Guard::of(route);
     let Some(path) = pattern::examples(regex).pop() else {
-        let effect = guard.map(|guard| format!(", so its {} guards nothing", guard.key()));
+        let effect = guard.map(|guard| format!(", so the route's {} protects nothing", guard.key()));
         return at.warn(format_args!(
-            "path_regex can never match{}: it must match the whole path, from its first slash and without the query; .* stands for any start",
+            "path_regex can never match{}: it must match the whole path, starting at the first \
+             slash and without the query; start it with .* to allow any prefix",
             effect.unwrap_or_default()
         ));
     };
@@ -86,13 +92,15 @@ pub(crate) fn path_regex(at: &At<'_>, route: &Route) {
         guard.filter(|_| is_like_prefix && !PathMatcher::of(&route.path).matches(&below))
     {
         at.warn(format_args!(
-            "path_regex must match the whole path, so its {} does not guard {below}: use path_prefix, or end it with .* (or with $ if that is meant)",
+            "path_regex must match the whole path, so the route's {} does not protect {below}: \
+             use path_prefix, or end the expression with .* (or with $ if this is intended)",
             guard.key()
         ));
     }
 }
 
-/// `/.*`, which wins over every prefix of its hosts.
+/// Warns about a catch-all regular expression such as `/.*`, which wins over every `path_prefix`
+/// route for the same hosts.
 pub(crate) fn catch_all_regexes(services: &Services<'_>) {
     let routes = || services.values().flat_map(|service| &service.routes);
     let matches_all = |route: &Route| {
@@ -118,11 +126,12 @@ pub(crate) fn catch_all_regexes(services: &Services<'_>) {
     }
 }
 
-/// One server as the standby of itself.
+/// Warns if two regions of a service share an endpoint, because failover would then lead to the
+/// same server.
 pub(crate) fn shared_endpoints(backends: &Backends<'_>) {
     let mut regions = HashMap::new();
     for (region, (at, backend)) in backends {
-        // The endpoints of a discovered backend are only its fallback.
+        // Skip backends that use discovery, because their listed endpoints are only a fallback.
         let Some(backend) = backend.as_ref().filter(|backend| !backend.is_discovered()) else {
             continue;
         };
@@ -148,7 +157,8 @@ pub(crate) fn shared_endpoints(backends: &Backends<'_>) {
     }
 }
 
-/// What a service's settings cannot do for the targets of SRV records.
+/// Warns if a service has health checks and SRV discovery, because SRV targets are not health
+/// checked.
 pub(crate) fn srv_targets(services: &Services<'_>) {
     for read in services.values() {
         for (at, backend) in read.backends.values() {
@@ -156,26 +166,27 @@ pub(crate) fn srv_targets(services: &Services<'_>) {
                 .as_ref()
                 .is_some_and(|backend| backend.srv.is_some());
             if has_srv && read.settings.health_check.is_some() {
-                at.warn("health_check covers only its endpoints, not the targets of srv: let the registry check those");
+                at.warn("health_check covers only the listed endpoints, not the targets of srv: let \
+                     the service registry check those");
             }
         }
     }
 }
 
-/// `http://HOST:443`.
+/// Warns if an endpoint's scheme contradicts its port, as in `http://HOST:443`.
 pub(crate) fn port(at: &At<'_>, scheme: Scheme, port: u16) {
     match (scheme, port) {
         (Scheme::Http, 443) => {
             at.warn("http:// sends plain text to port 443, which is for TLS: use https://");
         }
         (Scheme::Https, 80) => {
-            at.warn("https:// speaks TLS to port 80, which is for plain text: use http://");
+            at.warn("https:// uses TLS on port 80, which is for plain text: use http://");
         }
         _ => {}
     }
 }
 
-/// `0.2` for 20 %.
+/// Warns about a percentage below 1, such as `0.2`, which was probably meant as 20 %.
 pub(crate) fn percent(at: &At<'_>, percent: f64) {
     if percent < 1.0 {
         at.warn(format_args!(
@@ -185,14 +196,17 @@ pub(crate) fn percent(at: &At<'_>, percent: f64) {
     }
 }
 
-/// `90` for 0.9. A utilisation may be a little above 1.
+/// Warns about a utilisation such as `90`, which was probably meant as 0.9. Values slightly above 1
+/// are legitimate.
 pub(crate) fn utilisation(at: &At<'_>, metric: &str, full_at: f64) {
     if full_at >= 5.0 && !metric.starts_with("named_metrics.") {
         at.warn(format_args!("{metric} is 1 for a full backend, so it never reaches {full_at}: write {} for {full_at} %", full_at / 100.0));
     }
 }
 
-/// `$remote_addr` of nginx, `%[src]` of HAProxy, `%REQ(host)%` of Envoy. The text may be a secret.
+/// Warns about header values that look like another proxy's variables, such as nginx's
+/// `$remote_addr`, HAProxy's `%[src]` or Envoy's `%REQ(host)%`. The warning omits the value, which
+/// may be a secret.
 pub(crate) fn proxy_variable(at: &At<'_>, value: &str) {
     let is_name = |name: &str| {
         name.len() > 2
@@ -204,6 +218,7 @@ pub(crate) fn proxy_variable(at: &At<'_>, value: &str) {
         || value.starts_with("%[")
         || (value.len() > 4 && value.starts_with('%') && value.ends_with('%'))
     {
-        at.warn("the value is sent as it is written, as there are no variables: backends get X-Forwarded-For, -Host and -Proto without a setting");
+        at.warn("the value is sent literally, because there are no variables: backends get \
+             X-Forwarded-For, -Host and -Proto automatically");
     }
 }

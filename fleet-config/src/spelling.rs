@@ -1,9 +1,10 @@
-//! One spelling of a file for all readers. Agents of the first release take `20` for a number,
-//! and neither `"20"` nor `2e1`; so the file that is sent to them has `20` in all cases.
+//! Normalises how values are written, so that every version can parse the file. For example, agents
+//! of the first release accept `20` as a number, but not `"20"` or `2e1`, so the file sent to
+//! agents always has `20`.
 
 use std::{borrow::Cow, collections::BTreeMap};
 
-/// Where a value is in the file's text, in bytes; nowhere if it is empty.
+/// The byte range of a value in the file's text. An empty span means that the location is unknown.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Span {
     pub(crate) start: u32,
@@ -11,17 +12,17 @@ pub(crate) struct Span {
 }
 
 impl Span {
-    /// The text at this place.
+    /// Returns the part of `text` that the span covers.
     pub(crate) fn of(self, text: &str) -> &str {
         text.get(self.start as usize..self.end as usize)
             .unwrap_or_default()
     }
 }
 
-/// Values to be spelled otherwise.
+/// The replacement text for each value whose spelling must be normalised.
 pub(crate) type Respelled = BTreeMap<Span, String>;
 
-/// The text with these values in their new spelling.
+/// Applies the replacements in `values` to `text`.
 pub(crate) fn respell(text: Cow<'_, str>, values: Respelled) -> Cow<'_, str> {
     if values.is_empty() {
         return text;
@@ -37,9 +38,9 @@ pub(crate) fn respell(text: Cow<'_, str>, values: Respelled) -> Cow<'_, str> {
     Cow::Owned(out)
 }
 
-/// The text with plain spaces where YAML wants them, for example after a colon.
-/// Web pages and word processors put no-break spaces there, which look the same.
-/// Those between words stay.
+/// Replaces Unicode spaces with ASCII spaces where YAML syntax needs them, for example after a
+/// colon. Text copied from web pages and word processors often has no-break spaces there. Spaces
+/// between words are left unchanged.
 pub(crate) fn plain_spaces(text: &str) -> Cow<'_, str> {
     if !text.contains(is_odd_space) {
         return Cow::Borrowed(text);
@@ -64,12 +65,12 @@ pub(crate) fn plain_spaces(text: &str) -> Cow<'_, str> {
     Cow::Owned(out)
 }
 
-/// Looks like a space and is none to YAML.
+/// Returns whether `c` looks like a space, but is not whitespace in YAML.
 fn is_odd_space(c: char) -> bool {
     !c.is_ascii() && c.is_whitespace() && !matches!(c, '\u{85}' | '\u{2028}' | '\u{2029}')
 }
 
-/// A character that is invisible, or that looks like one of YAML's.
+/// Returns the first character in `text` that is invisible or looks like YAML punctuation.
 pub(crate) fn misleading(text: &str) -> Option<char> {
     let zero_width = |c: char| {
         matches!(

@@ -1,4 +1,4 @@
-//! `split` and `mirror`: shares of a route's requests for other services.
+//! Parses `split` and `mirror`, which send or copy a share of a route's requests to other services.
 
 use breaker_core::ids::ServiceName;
 
@@ -11,13 +11,13 @@ use crate::{
     values::share,
 };
 
-/// Most services of one split or mirror.
+/// The maximum number of target services of one split or mirror.
 const MAX_TARGETS: usize = 16;
 
-/// Services by name, each with its share of requests.
+/// The target services of a split or mirror, sorted by name, each with its share of requests.
 pub type Shares = Vec<(ServiceName, f64)>;
 
-/// Reads `mirror`.
+/// Parses a mapping from target services to shares, as used by `mirror` and `split`.
 pub(crate) fn shares(at: &At<'_>) -> Option<Shares> {
     let entries = Vec::from_iter(at.fields()?.named());
     if !(1..=MAX_TARGETS).contains(&entries.len()) {
@@ -35,7 +35,7 @@ pub(crate) fn shares(at: &At<'_>) -> Option<Shares> {
     Some(shares)
 }
 
-/// Reads `split`.
+/// Parses `split`, checking that its shares add up to at most 100 %.
 pub(crate) fn read(at: &At<'_>) -> Option<Shares> {
     let shares = shares(at)?;
     let sum: f64 = shares.iter().map(|(_, share)| share).sum();
@@ -55,7 +55,8 @@ pub(crate) fn show(shares: &Shares) -> Option<Shown> {
     (!shares.is_empty()).then(|| branch(each))
 }
 
-/// Every target is another service whose `access` is not bypassed, and every service gets requests somehow.
+/// Checks that every split or mirror target is another service whose `access` is not bypassed, and
+/// that every service either has routes or is a target.
 pub(crate) fn check(services: &Services<'_>) {
     let mut targets = std::collections::BTreeSet::new();
     for (name, service) in services {
@@ -69,7 +70,8 @@ pub(crate) fn check(services: &Services<'_>) {
             let settings = &service.settings;
             let knows_users = settings.priority.shed_key.is_some() || settings.affinity.is_some();
             if !route.split.is_empty() && !knows_users {
-                at.warn("split draws each request anew, as the service does not say who a user is: set priority.shed_key or affinity to keep users on one version");
+                at.warn("split assigns each request at random, because the service does not identify \
+                     users: set priority.shed_key or affinity to keep users on one version");
             }
         }
     }
@@ -101,10 +103,10 @@ fn check_target(
     let access_of = |name| &services[name].settings.filters.access;
     match services.get(target) {
         None if at.report.is_partial => {}
-        // The target may need a newer agent.
-        None if at.report.lenient => at.warn(format_args!("{key} leaves out {target}")),
+        // The target may have been removed from this agent's file because it needs a newer agent.
+        None if at.report.lenient => at.warn(format_args!("{key} ignores the target {target}, which is not available to this agent")),
         None => at.error(format_args!(
-            "{key} names {target}, which is no service of this file"
+            "{key} names {target}, which is not a service in this file"
         )),
         Some(_) if target == name => {
             at.error(format_args!(
@@ -115,7 +117,7 @@ fn check_target(
             if ![&None, access_of(name), &route.filters.access].contains(&access_of(target)) =>
         {
             at.error(format_args!(
-                "{key} would bypass the access of {target}: give both services the same"
+                "{key} would bypass the access of {target}: give both services the same access"
             ));
         }
         Some(_) => {}

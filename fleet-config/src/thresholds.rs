@@ -1,4 +1,4 @@
-//! Reading `breaker:` into the core's policy.
+//! Parses the `breaker` section into a `breaker_core::BreakerPolicy`.
 
 use std::time::Duration;
 
@@ -11,25 +11,28 @@ use crate::{
     values::{boolean, count, duration, is_word, number, positive_share, share, word},
 };
 
-/// How long a trial lease outlives the service's total time-out: the result
-/// still has to be reported.
+/// The time by which a trial lease outlasts the service's total timeout, so that the trial's result
+/// can still be reported.
 const TRIAL_GRACE: Duration = Duration::from_secs(1);
 
-/// Share of overloads among what a throttle lets through, rounded up.
+/// The share of overload responses that the throttle causes deliberately to test for spare
+/// capacity, rounded up.
 const PROBED: f64 = 0.1;
 
-/// Breaker settings as far as they are known before the whole service is.
+/// The breaker settings as parsed, before the values that depend on other service settings are
+/// derived.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Thresholds {
     policy: BreakerPolicy,
-    /// As written: these hold also where no other region can serve.
+    /// The values that the file sets explicitly. They also apply while no other region can serve.
     alone: Written,
-    /// As written. Overload is metered and not broken; where the meter is off, the
-    /// threshold is the one for failures, unless the file says otherwise.
+    /// The `overload_rate_threshold`, if the file sets it. The default is high while the throttle
+    /// handles overload, and equals `failure_rate_threshold` if the throttle is off.
     overload: Option<f64>,
 }
 
-/// Settings that a file has; `None`: they are left to us.
+/// The breaker settings whose defaults change while no other region can serve. `None` means that
+/// the file does not set the value.
 #[derive(Debug, Clone, Copy, Default)]
 struct Written {
     failure_rate_threshold: Option<f64>,
@@ -58,7 +61,7 @@ impl Written {
 }
 
 impl Thresholds {
-    /// The policy of a service that may take `total` to answer.
+    /// Builds the breaker policy for a service whose total timeout is `total`.
     pub(crate) fn policy(&self, total: Duration) -> BreakerPolicy {
         let unmetered = match self.policy.overload_throttle {
             true => self.policy.overload_rate_threshold,
@@ -132,7 +135,7 @@ fn mode(at: &At<'_>) -> Option<Mode> {
         .any(|word| is_word(text, word))
     {
         return at.refuse(
-            "a setting but an operator's decision",
+            "a mode that the fleet file can set",
             "use `rampctl override`, which asks for a reason and an expiry; here use ENFORCE, \
              SHADOW, DISABLED",
         );
@@ -160,8 +163,8 @@ fn open_durations(fields: &mut Fields<'_>, policy: &mut BreakerPolicy, alone: &m
     }
     if (first || max) && policy.open_duration > policy.max_open_duration {
         fields.at.error(format_args!(
-            "open_duration ({}) is longer than max_open_duration ({}): raise the maximum or lower \
-             the first",
+            "open_duration ({}) is longer than max_open_duration ({}): raise max_open_duration \
+             or lower open_duration",
             show_duration(policy.open_duration),
             show_duration(policy.max_open_duration)
         ));
@@ -188,7 +191,8 @@ fn slow_calls(fields: &mut Fields<'_>, policy: &mut BreakerPolicy) {
     }
 }
 
-/// 0 for never; factors below 1.5 would measure noise.
+/// Parses `slow_call_factor`, where 0 turns it off. Factors below 1.5 are rejected because they
+/// would only measure noise.
 fn slow_factor(at: &At<'_>) -> Option<f64> {
     let allowed = "use 1.5 to 1000, or 0 for never";
     let Some(factor) = number(at) else {
@@ -201,19 +205,21 @@ fn slow_factor(at: &At<'_>) -> Option<f64> {
     None
 }
 
-/// The throttle lets a tenth more through than a backend takes, to find out when
-/// it takes more. A breaker that opens at so few overloads would open on its own
-/// meter. Refused where a file asks for both; a file older than the throttle may
-/// only not know of it.
+/// Checks that `overload_rate_threshold` is above the overload rate that the throttle itself
+/// causes. The throttle admits a tenth more than the backend accepts, to detect spare capacity, and
+/// a lower threshold would make the breaker open on that.
+///
+/// This is an error if the file enables the throttle explicitly. Otherwise it is a warning, because
+/// the file may predate the throttle.
 fn check_overload(fields: &Fields<'_>, asked_for: bool, read: &Thresholds) {
     let low = read.overload.filter(|threshold| *threshold <= PROBED);
     let Some(threshold) = low.filter(|_| read.policy.overload_throttle) else {
         return;
     };
     let message = format!(
-        "overload_rate_threshold ({}) is not above the {} of overloads that the throttle provokes \
-         to find out what the backend takes, so the breaker would open on them: raise it, or set \
-         overload_throttle: false",
+        "overload_rate_threshold ({}) is not above the {} of overload responses that the \
+         throttle causes to test the backend's capacity, so the breaker would open on them: \
+         raise the threshold, or set overload_throttle: false",
         show_share(threshold),
         show_share(PROBED)
     );
@@ -226,7 +232,8 @@ fn check_overload(fields: &Fields<'_>, asked_for: bool, read: &Thresholds) {
     }
 }
 
-/// A call that a time-out ends can never be slow.
+/// Checks that `slow_call_duration` is below the total timeout. Otherwise calls would time out
+/// before they could count as slow.
 pub(crate) fn check_slow_call(service: &Fields<'_>, settings: &Settings) {
     let total = settings.service.timeouts.total;
     match settings.thresholds.policy.slow_call_duration {

@@ -1,4 +1,5 @@
-//! Routes that are equally specific, and that one request can match: the first in the file wins.
+//! Finds ties, which are equally specific routes that can match the same request. The route that
+//! comes first in the file wins a tie.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -11,15 +12,16 @@ use crate::{
     references::or_any,
 };
 
-/// Most comparisons of one route with earlier ones, so that a large file is read quickly.
+/// The maximum number of earlier routes that one route is compared with. The limit keeps validation
+/// of large files fast.
 const MAX_COMPARED: usize = 100;
 
-/// Earlier routes of one host, path and rank, by the names of their header fields. Those with the
-/// same names differ in a value.
+/// The earlier routes with the same host, path and specificity, grouped by the names of their
+/// header and query conditions. Routes with the same names differ in a value, so they cannot tie.
 type Rivals<'a> = BTreeMap<Vec<&'a str>, Vec<&'a (At<'a>, Route)>>;
 
-/// The services whose routes can tie, in the file's order. Only routes with `headers`, `query` or
-/// `path_regex` can: two others that match alike are an error.
+/// Returns the services whose routes can tie, in file order. Only routes with `headers`, `query` or
+/// `path_regex` can tie; for other routes, equal conditions are an error.
 pub(crate) fn order(services: &Services<'_>) -> Vec<ServiceName> {
     let can_tie = |service: &ServiceRead<'_>| {
         service.routes.iter().any(|(_, route)| {
@@ -31,7 +33,7 @@ pub(crate) fn order(services: &Services<'_>) -> Vec<ServiceName> {
     order.into_iter().map(|(name, _)| name.clone()).collect()
 }
 
-/// Warns of each route that loses a tie.
+/// Warns about each route that loses a tie.
 pub(crate) fn warn(services: &Services<'_>, order: &[ServiceName]) {
     let mut earlier: HashMap<_, Rivals<'_>> = HashMap::new();
     for placed @ (at, route) in order.iter().flat_map(|name| &services[name].routes) {
@@ -78,7 +80,7 @@ fn overlap(one: &Route, other: &Route) -> bool {
         && !contradict(&one.query, &other.query)
 }
 
-/// Whether two lists of conditions want different values for one name.
+/// Returns whether two lists of conditions require different values for the same name.
 pub(crate) fn contradict(one: &[(String, String)], other: &[(String, String)]) -> bool {
     one.iter()
         .any(|(name, value)| other.iter().any(|(n, v)| n == name && v != value))

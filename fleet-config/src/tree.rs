@@ -1,7 +1,7 @@
-//! YAML as written, with the line of every key and value.
+//! Parses YAML into a generic tree that records the line of every key and value.
 //!
-//! The file is read into this tree first, and not straight into types, because
-//! a typed reader stops at the first mistake.
+//! The file is not deserialised directly into typed structs, because that would stop at the first
+//! error.
 
 use std::fmt;
 
@@ -12,17 +12,19 @@ use serde_saphyr::{
 
 use crate::{error::ConfigErrors, read::misleading_note, secrets, spelling::Span};
 
-/// Largest file, in bytes, so that it fits into one gRPC message to an agent.
+/// The maximum size of a fleet file in bytes, chosen so that it fits into one gRPC message to an
+/// agent.
 pub const MAX_FILE_BYTES: usize = 4 << 20;
-/// Most keys and values: 10,000 services with 40 each, and some.
+/// The maximum number of keys and values in a file. It allows 10,000 services with 40 each, plus a
+/// margin.
 const MAX_NODES: usize = 500_000;
-/// Deepest nesting; the deepest setting is at 8.
+/// The maximum nesting depth. The deepest real setting is at depth 8.
 const MAX_DEPTH: usize = 32;
-/// Most parser events that aliases may stand for, so that a small file cannot
-/// unfold into a huge one.
+/// The maximum number of parser events that YAML aliases may expand to, so that a small file cannot
+/// expand into a huge one.
 const MAX_ALIAS_EVENTS: usize = 200_000;
 
-/// A value and where it is.
+/// A YAML value with its location in the file.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Node {
     pub(crate) line: u64,
@@ -30,7 +32,7 @@ pub(crate) struct Node {
     pub(crate) value: Value,
 }
 
-/// A value.
+/// A YAML value.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Value {
     Null,
@@ -39,22 +41,22 @@ pub(crate) enum Value {
     Float(f64),
     Text(String),
     List(Vec<Node>),
-    /// As written: keys may repeat.
+    /// The entries of a mapping in file order, including duplicate keys.
     Map(Vec<Entry>),
 }
 
-/// A key with its value.
+/// One key of a mapping, with its value.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Entry {
     pub(crate) key: String,
-    /// Of the key.
+    /// The line of the key.
     pub(crate) line: u64,
     pub(crate) span: Span,
     pub(crate) node: Node,
 }
 
 impl fmt::Display for Value {
-    /// For messages: short, and on one line.
+    /// Formats the value for error messages, shortened and on one line.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Null => f.write_str("nothing"),
@@ -75,7 +77,7 @@ impl fmt::Display for Value {
     }
 }
 
-/// Reads a file's only document.
+/// Parses a file, which must contain a single YAML document.
 pub(crate) fn read(text: &str, source: &str) -> Result<Node, ConfigErrors> {
     if text.len() > MAX_FILE_BYTES {
         let message = format!(
@@ -89,14 +91,15 @@ pub(crate) fn read(text: &str, source: &str) -> Result<Node, ConfigErrors> {
             max_nodes: MAX_NODES,
             max_depth: MAX_DEPTH,
             max_recorded_anchor_events: MAX_ALIAS_EVENTS,
-            // One anchor used by every service is what anchors are for; the
-            // limit on events is the one that protects.
+            // It is normal for every service to use the same anchor, so do not limit the ratio. The
+            // limit on events is what protects against alias expansion.
             enforce_alias_anchor_ratio: false,
         },
         alias_limits: serde_saphyr::alias_limits! {
             max_total_replayed_events: MAX_ALIAS_EVENTS,
         },
-        // Repeated keys are reported together with every other mistake.
+        // Let duplicate keys through, so that they are reported later together with all other
+        // errors.
         duplicate_keys: DuplicateKeyPolicy::PassThrough,
         non_finite_float_policy: NonFiniteFloatPolicy::PassThrough,
         strict_booleans: true,
@@ -115,8 +118,8 @@ fn syntax_error(error: &serde_saphyr::Error, file: &str, source: &str) -> Config
         Error::Budget { .. }
         | Error::AliasReplayLimitExceeded { .. }
         | Error::AliasReplayStackDepthExceeded { .. } => format!(
-            "the file is too large once its aliases are unfolded: at most {MAX_NODES} values, \
-             {MAX_DEPTH} levels deep, {MAX_ALIAS_EVENTS} of them through aliases"
+            "the file is too large once its aliases are expanded: the limits are {MAX_NODES} \
+             values, {MAX_DEPTH} levels of nesting, and {MAX_ALIAS_EVENTS} values through aliases"
         ),
         _ => error.render_with_formatter(&UserMessageFormatter),
     };

@@ -1,9 +1,9 @@
-//! Durations, sizes and shares as people write them.
+//! Parses and formats durations, sizes and shares in the notation of the fleet file.
 
 use std::time::Duration;
 
-/// Reads a duration as the fleet file spells it: `30s`, `1.5m`, `250ms`, `2h`,
-/// `1m30s`, in whole milliseconds.
+/// Parses a duration such as `30s`, `1.5m`, `250ms`, `2h` or `1m30s`, rounded to whole
+/// milliseconds.
 pub fn duration(text: &str) -> Option<Duration> {
     let mut rest = text;
     let mut total = 0.0;
@@ -20,7 +20,7 @@ pub fn duration(text: &str) -> Option<Duration> {
             "h" => 3_600_000.0,
             _ => return None,
         };
-        // Largest first: 30s1m is probably a typing error.
+        // Units must go from largest to smallest, because `30s1m` is probably a typo.
         if millis >= above {
             return None;
         }
@@ -28,17 +28,18 @@ pub fn duration(text: &str) -> Option<Duration> {
         total += plain_number(number.trim_end())? * millis;
         rest = after.trim_start();
     }
-    // A century is beyond any setting's range, and far from overflow.
+    // Cap the result at about a century, which exceeds every setting's range and is far from
+    // overflowing.
     (above.is_finite() && total < 3.2e12).then(|| Duration::from_millis(total.round() as u64))
 }
 
-/// Whether a duration has several parts, as in `1m30s`.
+/// Returns whether a duration has several units, as in `1m30s`.
 pub(crate) fn has_parts(text: &str) -> bool {
     let unit_ends = |pair: &[u8]| pair[0].is_ascii_alphabetic() && !pair[1].is_ascii_alphabetic();
     text.trim().as_bytes().windows(2).any(unit_ends)
 }
 
-/// `64KiB`, `1MiB`, `512B`, in bytes.
+/// Parses a size such as `64KiB`, `1MiB` or `512B` into bytes.
 pub(crate) fn bytes(text: &str) -> Option<u64> {
     let unit_at = text.find(|c: char| c.is_ascii_alphabetic())?;
     let (number, unit) = text.split_at(unit_at);
@@ -53,25 +54,26 @@ pub(crate) fn bytes(text: &str) -> Option<u64> {
     (bytes < 1e15).then_some(bytes.round() as u64)
 }
 
-/// `50%` as 0.5.
+/// Parses a percentage into a fraction, so that `50%` becomes 0.5.
 pub(crate) fn percentage(text: &str) -> Option<f64> {
     Some(plain_number(text.strip_suffix('%')?.trim_end())? / 100.0)
 }
 
-/// Reads a share as the fleet file spells it, `50%` or `0.5`: 0 to 1.
+/// Parses a share such as `50%` or `0.5` into a value from 0 to 1.
 pub fn share(text: &str) -> Option<f64> {
     let share = percentage(text).or_else(|| plain_number(text))?;
     (share <= 1.0).then_some(share)
 }
 
-/// Digits with at most one point: no sign, exponent, `inf` or `nan`.
+/// Parses digits with at most one decimal point. Signs, exponents, `inf` and `nan` are rejected.
 fn plain_number(text: &str) -> Option<f64> {
     let plain = text.starts_with(|c: char| c.is_ascii_digit())
         && text.chars().all(|c| c.is_ascii_digit() || c == '.');
     plain.then(|| text.parse().ok()).flatten()
 }
 
-/// A number such as `20`, `0.5` or `1e+06`. `010` is none: some read it as eight.
+/// Parses a number such as `20`, `0.5` or `1e+06`. A leading zero, as in `010`, is rejected because
+/// some parsers read it as octal.
 pub(crate) fn number(text: &str) -> Option<f64> {
     let (digits, exponent) = text.split_once(['e', 'E']).unwrap_or((text, "0"));
     let zero_in_front = digits.len() > 1 && digits.starts_with('0') && !digits.starts_with("0.");
@@ -80,7 +82,7 @@ pub(crate) fn number(text: &str) -> Option<f64> {
     plain.then(|| text.parse().ok()).flatten()
 }
 
-/// The shortest exact spelling.
+/// Formats a duration in the largest unit that represents it exactly.
 pub fn show_duration(duration: Duration) -> String {
     match duration.as_millis() {
         0 => "0s".to_owned(),
@@ -91,7 +93,7 @@ pub fn show_duration(duration: Duration) -> String {
     }
 }
 
-/// The shortest exact spelling.
+/// Formats a size in the largest unit that represents it exactly.
 pub(crate) fn show_bytes(bytes: u64) -> String {
     match bytes {
         0 => "0B".to_owned(),
@@ -102,7 +104,7 @@ pub(crate) fn show_bytes(bytes: u64) -> String {
     }
 }
 
-/// As a percentage.
+/// Formats a share as a percentage.
 pub(crate) fn show_share(share: f64) -> String {
     let percent = (share * 1e6).round() / 1e4;
     format!("{percent}%")

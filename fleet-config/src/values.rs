@@ -1,5 +1,5 @@
-//! Values with their ranges. Each function returns a reader for one range, to be
-//! passed to `Fields::read`; the reader reports what is wrong and gives `None`.
+//! Parsers for individual values, for use with `Fields::read`. Functions that take a range return a
+//! parser for that range. On invalid input, a parser reports the error and returns `None`.
 
 use std::{net::SocketAddr, ops::RangeInclusive, path::PathBuf, time::Duration};
 
@@ -13,7 +13,7 @@ use crate::{
     units::{self, show_bytes, show_duration, show_share},
 };
 
-/// A duration.
+/// Returns a parser for a duration within `range`.
 pub(crate) fn duration(range: RangeInclusive<Duration>) -> impl Fn(&At<'_>) -> Option<Duration> {
     move |at| {
         let parsed = match at.value {
@@ -43,7 +43,7 @@ pub(crate) fn duration(range: RangeInclusive<Duration>) -> impl Fn(&At<'_>) -> O
     }
 }
 
-/// A share above 0, at most 1.
+/// Parses a share that is above 0 and at most 1.
 pub(crate) fn positive_share(at: &At<'_>) -> Option<f64> {
     let share = share(at)?;
     if share > 0.0 {
@@ -56,14 +56,14 @@ pub(crate) fn positive_share(at: &At<'_>) -> Option<f64> {
     None
 }
 
-/// A share, 0 to 1.
+/// Parses a share from 0 to 1, written as a number or a percentage.
 pub(crate) fn share(at: &At<'_>) -> Option<f64> {
     let parsed = match at.value {
         Value::Text(text) if text.contains('%') => units::percentage(text.trim()),
         _ => number(at).filter(|number| (0.0..=1.0).contains(number)),
     };
     if at.shown() == "1" {
-        at.warn("1 is all, 100%: write 100%, or 1% for one in a hundred");
+        at.warn("1 means 100%: write 100%, or 1% for one in a hundred");
     }
     let Some(share) = parsed else {
         return at.refuse(
@@ -81,7 +81,7 @@ pub(crate) fn share(at: &At<'_>) -> Option<f64> {
     None
 }
 
-/// A whole number.
+/// Returns a parser for a whole number within `range`.
 pub(crate) fn count(range: RangeInclusive<u32>) -> impl Fn(&At<'_>) -> Option<u32> {
     move |at| {
         let (min, max) = (range.start(), range.end());
@@ -99,7 +99,7 @@ pub(crate) fn count(range: RangeInclusive<u32>) -> impl Fn(&At<'_>) -> Option<u3
     }
 }
 
-/// A number, also in quotation marks, as templates write them.
+/// Parses a number. Quoted numbers are accepted, because templates often produce them.
 pub(crate) fn number(at: &At<'_>) -> Option<f64> {
     match at.value {
         Value::Integer(number) => Some(*number as f64),
@@ -117,8 +117,8 @@ pub(crate) fn number(at: &At<'_>) -> Option<f64> {
     }
 }
 
-/// A number without a fraction, also as `20.0` and `1e+06`, as spreadsheets and Helm
-/// write them.
+/// Parses a whole number. Forms such as `20.0` and `1e+06` are accepted, because spreadsheets and
+/// Helm produce them.
 fn whole(at: &At<'_>) -> Option<i128> {
     if let Value::Integer(number) = at.value {
         return Some(*number);
@@ -128,7 +128,7 @@ fn whole(at: &At<'_>) -> Option<i128> {
     Some(whole)
 }
 
-/// A number above 0, at most `max`.
+/// Returns a parser for a number that is above 0 and at most `max`.
 pub(crate) fn positive_number(max: f64) -> impl Fn(&At<'_>) -> Option<f64> {
     move |at| {
         let Some(number) = number(at) else {
@@ -144,7 +144,7 @@ pub(crate) fn positive_number(max: f64) -> impl Fn(&At<'_>) -> Option<f64> {
     }
 }
 
-/// A size in bytes.
+/// Returns a parser for a size in bytes within `range`.
 pub(crate) fn bytes(range: RangeInclusive<u64>) -> impl Fn(&At<'_>) -> Option<u64> {
     move |at| {
         let parsed = match at.value {
@@ -169,7 +169,7 @@ pub(crate) fn bytes(range: RangeInclusive<u64>) -> impl Fn(&At<'_>) -> Option<u6
     }
 }
 
-/// One of some words.
+/// Returns a parser that accepts one of the keywords in `words`.
 pub(crate) fn one_of<T: Copy>(words: &[(&'static str, T)]) -> impl Fn(&At<'_>) -> Option<T> {
     move |at| {
         let found = word(at, at.text()?, words);
@@ -185,13 +185,15 @@ pub(crate) fn one_of<T: Copy>(words: &[(&'static str, T)]) -> impl Fn(&At<'_>) -
     }
 }
 
-/// Whether a text is this word, ignoring case and with `-` for `_`, as in `Forced-Open`.
+/// Returns whether `text` equals the keyword `word`, ignoring case and accepting `-` for `_`, as in
+/// `Forced-Open`.
 pub(crate) fn is_word(text: &str, word: &str) -> bool {
     let same = |(a, b): (u8, u8)| a.eq_ignore_ascii_case(&b) || (a, b) == (b'-', b'_');
     text.len() == word.len() && text.bytes().zip(word.bytes()).all(same)
 }
 
-/// The value of one of these words.
+/// Looks up `text` among the keywords in `words`, and records its canonical spelling for older
+/// versions.
 pub(crate) fn word<T: Copy>(at: &At<'_>, text: &str, words: &[(&'static str, T)]) -> Option<T> {
     let (word, value) = words.iter().find(|(word, _)| is_word(text, word))?;
     if *word != text {
@@ -200,7 +202,7 @@ pub(crate) fn word<T: Copy>(at: &At<'_>, text: &str, words: &[(&'static str, T)]
     Some(*value)
 }
 
-/// `true` or `false`.
+/// Parses a boolean, also accepting `yes`, `no`, `on` and `off`.
 pub(crate) fn boolean(at: &At<'_>) -> Option<bool> {
     match at.value {
         Value::Bool(value) => return Some(*value),
@@ -221,16 +223,16 @@ pub(crate) fn boolean(at: &At<'_>) -> Option<bool> {
     at.refuse("true or false", "use true or false")
 }
 
-/// The name of a header field, made lower case.
+/// Parses a header name and converts it to lower case.
 pub(crate) fn header_name(at: &At<'_>) -> Option<String> {
     let text = at.text()?;
     if is_token(text) {
         return Some(text.to_ascii_lowercase());
     }
-    at.refuse("a header field's name", "use letters, digits and '-'")
+    at.refuse("a header name", "use letters, digits and '-'")
 }
 
-/// `header:NAME`.
+/// Parses a request key of the form `header:NAME`.
 pub(crate) fn request_key(at: &At<'_>) -> Option<RequestKey> {
     let name = at
         .text()?
@@ -242,7 +244,7 @@ pub(crate) fn request_key(at: &At<'_>) -> Option<RequestKey> {
     }
 }
 
-/// A quota's key: `client_address` or `header:NAME`.
+/// Parses a quota's key, which is `client_address` or `header:NAME`.
 pub(crate) fn quota_key(at: &At<'_>) -> Option<RequestKey> {
     match at.text()? {
         "client_address" => Some(RequestKey::client_address()),
@@ -254,7 +256,7 @@ pub(crate) fn quota_key(at: &At<'_>) -> Option<RequestKey> {
     }
 }
 
-/// A metric of ORCA's load reports.
+/// Parses the name of a metric in ORCA load reports.
 pub(crate) fn load_metric(at: &At<'_>) -> Option<String> {
     let text = at.text()?;
     let is_known = match text.split_once('.') {
@@ -275,7 +277,7 @@ pub(crate) fn load_metric(at: &At<'_>) -> Option<String> {
     }
 }
 
-/// `client_address`, `header:NAME` or `cookie:NAME`.
+/// Parses `affinity`, which is `client_address`, `header:NAME` or `cookie:NAME`.
 pub(crate) fn affinity(at: &At<'_>) -> Option<Affinity> {
     match at.text()? {
         "client_address" => Some(Affinity::ClientAddress),
@@ -287,14 +289,14 @@ pub(crate) fn affinity(at: &At<'_>) -> Option<Affinity> {
             Some(name) => Some(Affinity::Cookie(name.to_owned())),
             None => at.refuse(
                 "an affinity",
-                "use client_address, cookie:NAME of a cookie that the gateway sets, or header:NAME of a field \
-                 that callers send from their first request on",
+                "use client_address, cookie:NAME for a cookie that the gateway sets, or \
+                 header:NAME for a header that clients send from their first request on",
             ),
         },
     }
 }
 
-/// The full name of a gRPC service.
+/// Parses the fully qualified name of a gRPC service.
 pub(crate) fn grpc_service(at: &At<'_>) -> Option<String> {
     let text = at.text()?;
     let word = |part: &str| {
@@ -312,10 +314,10 @@ pub(crate) fn grpc_service(at: &At<'_>) -> Option<String> {
     )
 }
 
-/// Longest name of a gRPC service.
+/// The maximum length of a gRPC service name, in bytes.
 const MAX_GRPC_SERVICE_BYTES: usize = 200;
 
-/// Several of something; every one that is wrong is reported.
+/// Parses each item of a list, reporting every invalid item rather than only the first.
 pub(crate) fn items<T>(at: &At<'_>, item: impl Fn(&At<'_>) -> Option<T>) -> Option<Vec<T>> {
     let items = at.items()?;
     if items.len() > MAX_LIST {
@@ -329,7 +331,7 @@ pub(crate) fn items<T>(at: &At<'_>, item: impl Fn(&At<'_>) -> Option<T>) -> Opti
     read.into_iter().collect()
 }
 
-/// Several of something, sorted and without repetition.
+/// Parses each item of a list, then sorts the items and removes duplicates.
 pub(crate) fn list<T: Ord>(at: &At<'_>, item: impl Fn(&At<'_>) -> Option<T>) -> Option<Vec<T>> {
     let mut read = items(at, item)?;
     read.sort_unstable();
@@ -337,23 +339,23 @@ pub(crate) fn list<T: Ord>(at: &At<'_>, item: impl Fn(&At<'_>) -> Option<T>) -> 
     Some(read)
 }
 
-/// Longest list.
+/// The maximum number of items in a list.
 const MAX_LIST: usize = 100;
 
-/// A protocol's name in `Upgrade`, made lower case.
+/// Parses a protocol name for the `Upgrade` header, and converts it to lower case.
 pub(crate) fn token(at: &At<'_>) -> Option<String> {
     let text = at.text()?;
     if text.eq_ignore_ascii_case("h2c") {
-        at.error("\"h2c\" would carry requests past every route and limit: leave it out");
+        at.error("\"h2c\" would let requests bypass every route and limit: leave it out");
         return None;
     }
     if is_token(text) {
         return Some(text.to_ascii_lowercase());
     }
-    at.refuse("a protocol's name", "use a word such as websocket")
+    at.refuse("a protocol name", "use a word such as websocket")
 }
 
-/// A gRPC status code by its name; not `OK`.
+/// Parses the name of a gRPC status other than `OK` into its numeric code.
 pub(crate) fn grpc_code(at: &At<'_>) -> Option<u8> {
     let text = at.text()?;
     let found = GRPC_CODES.iter().position(|name| is_word(text, name));
@@ -372,7 +374,7 @@ pub(crate) fn grpc_code(at: &At<'_>) -> Option<u8> {
     }
 }
 
-/// From 1 on.
+/// The names of the gRPC status codes, starting with code 1.
 pub(crate) const GRPC_CODES: [&str; 16] = [
     "CANCELLED",
     "UNKNOWN",
@@ -392,7 +394,7 @@ pub(crate) const GRPC_CODES: [&str; 16] = [
     "UNAUTHENTICATED",
 ];
 
-/// A file's path.
+/// Parses a file path.
 pub(crate) fn file(at: &At<'_>) -> Option<PathBuf> {
     let text = at.text()?;
     match text.is_empty() || text.contains('\0') {
@@ -401,7 +403,7 @@ pub(crate) fn file(at: &At<'_>) -> Option<PathBuf> {
     }
 }
 
-/// An address and port to listen on.
+/// Parses an IP address and port to listen on.
 pub(crate) fn address(at: &At<'_>) -> Option<SocketAddr> {
     match at.text()?.parse() {
         Ok(address) => Some(address),
@@ -409,7 +411,7 @@ pub(crate) fn address(at: &At<'_>) -> Option<SocketAddr> {
     }
 }
 
-/// Addresses in CIDR notation, or one address.
+/// Parses an address range in CIDR notation, or a single address.
 pub(crate) fn address_range(at: &At<'_>) -> Option<AddressRange> {
     match AddressRange::parse(at.text()?) {
         Some(range) => Some(range),
@@ -420,7 +422,7 @@ pub(crate) fn address_range(at: &At<'_>) -> Option<AddressRange> {
     }
 }
 
-/// `http://HOST:PORT`.
+/// Parses a trace collector's URL, which must have the form `http://HOST:PORT`.
 pub(crate) fn url(at: &At<'_>) -> Option<String> {
     let text = at.text()?;
     match text.strip_prefix("http://") {
@@ -429,12 +431,12 @@ pub(crate) fn url(at: &At<'_>) -> Option<String> {
         }
         _ => at.refuse(
             "a collector's URL",
-            "use http://HOST:PORT; TLS is for a collector on this host to add",
+            "use http://HOST:PORT; for TLS, export through a collector on this host",
         ),
     }
 }
 
-/// A DNS name or an address, as certificates have it.
+/// Parses a TLS server name, which is a DNS name or an IP address.
 pub(crate) fn server_name(at: &At<'_>) -> Option<String> {
     let text = at.text()?.to_ascii_lowercase();
     match is_host(&text) {
@@ -443,15 +445,15 @@ pub(crate) fn server_name(at: &At<'_>) -> Option<String> {
     }
 }
 
-/// A `token` of RFC 9110, of sane length.
+/// Returns whether `text` is a `token` as defined by RFC 9110, with at most 100 characters.
 pub(crate) fn is_token(text: &str) -> bool {
     let special = b"!#$%&'*+-.^_`|~";
     let allowed = |byte: u8| byte.is_ascii_alphanumeric() || special.contains(&byte);
     (1..=100).contains(&text.len()) && text.bytes().all(allowed)
 }
 
-/// A path to ask for or to match: printable ASCII from a slash on, without query,
-/// fragment, dot segments or empty segments, as routing sees paths.
+/// Parses a path to request or to match. It must be printable ASCII starting with a slash, without
+/// a query, fragment, dot segments or empty segments, because routing sees paths in that form.
 pub(crate) fn path(at: &At<'_>) -> Option<String> {
     let text = at.text()?;
     let printable = text.bytes().all(|byte| byte.is_ascii_graphic());
@@ -474,5 +476,5 @@ pub(crate) fn path(at: &At<'_>) -> Option<String> {
     )
 }
 
-/// Longest path in a route: longer ones make a route table unreadable.
+/// The maximum length of a path in a route. Longer paths would make route tables unreadable.
 const MAX_PATH_BYTES: usize = 1024;

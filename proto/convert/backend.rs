@@ -1,11 +1,11 @@
-//! A backend as readers see it.
+//! Builds the `Backend` message that the read-only API returns.
 
 use breaker_core::{BackendName, Breaker, BreakerPolicy, Circuit, Timestamp, TrialLease, explain};
 
 use super::{duration, timestamp};
 use crate::v1;
 
-/// A backend without traffic and endpoints, which the caller adds.
+/// Builds a `Backend` message from a breaker. The calling code adds the traffic and the endpoints.
 pub fn backend(
     name: &BackendName,
     breaker: &Breaker,
@@ -47,7 +47,7 @@ pub fn backend(
     }
 }
 
-/// Since when a circuit is in its state.
+/// Returns the time at which a circuit entered its current state.
 pub fn since(circuit: &Circuit) -> Timestamp {
     let (Circuit::Closed { since, .. }
     | Circuit::Open { since, .. }

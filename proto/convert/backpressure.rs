@@ -1,10 +1,11 @@
-//! Learned limits. Numbers from the wire are made finite and not negative.
+//! Converts the messages for learned concurrency limits. Received numbers are clamped to be finite
+//! and not negative.
 
 use breaker_core::backpressure::{Demand, Grant, Memory, Sample, Step, speed};
 
 use crate::v1;
 
-/// More than any count, rate or time.
+/// The upper bound for received numbers, which is above any realistic count, rate or time.
 const MOST: f64 = 1e7;
 
 fn number(wire: impl Into<f64>) -> f64 {
@@ -117,7 +118,7 @@ impl From<Grant> for v1::LimitGrant {
 }
 
 impl v1::LimitGrant {
-    /// `None`: the limit has ended.
+    /// Converts this message to a grant. Returns `None` if the limit has been lifted.
     pub fn grant(&self) -> Option<Grant> {
         let mut grant = Grant::default();
         [grant.places, grant.probes, grant.reserve] =

@@ -1,5 +1,5 @@
-//! A breaker as agents obey it. All times on the wire are relative to the moment
-//! of sending; the receiver puts them on its own clock.
+//! Converts a breaker to and from the `Decision` message that agents apply. Times in the message
+//! are relative to the moment of sending, and the receiver converts them to its own clock.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -12,39 +12,41 @@ use breaker_core::{
 use super::{WireError, duration, duration_up_to, steering::from_mix, words};
 use crate::v1;
 
-/// Longest relative time a decision may carry: a day, the longest override.
+/// The longest relative time that a decision may contain. It is one day, the maximum duration of an
+/// override.
 pub const MAX_AHEAD: Duration = Duration::from_secs(24 * 3600);
 
-/// Retry-After while HALF_OPEN: the next trial is due any moment.
+/// The `Retry-After` value while a breaker is HALF_OPEN. It is short because the next trial request
+/// is imminent.
 const HALF_OPEN_RETRY: Duration = Duration::from_secs(1);
 
-/// A decision on the receiver's clock.
+/// A received decision about a backend, with its times converted to the receiver's clock.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Decision {
-    /// The backend it is about.
+    /// The backend that the decision is about.
     pub backend: BackendName,
-    /// Its place in the order.
+    /// The version that orders this decision relative to others.
     pub version: Version,
-    /// The mode when it was sent; see [`Decision::mode`].
+    /// The breaker's mode when the decision was sent. See [`Decision::mode`] for the current mode.
     pub mode: Mode,
-    /// For every POP without a circuit of its own.
+    /// The circuit for every POP that has no circuit of its own.
     pub fleet: Circuit,
-    /// Circuits of scope POP.
+    /// The circuits that apply to single POPs.
     pub pops: BTreeMap<PopId, Circuit>,
-    /// Length of the ramp that will follow.
+    /// The length of the ramp that will follow a recovery.
     pub ramp_duration: Duration,
-    /// The override behind `mode`, created when this was received; `None`: there is
-    /// none, or a control plane of an older version does not say.
+    /// The override that set `mode`, with the time of receipt as its creation time. `None` if there
+    /// is no override, or if an older control plane did not send it.
     pub over: Option<Override>,
-    /// Overload is metered: share of requests let through, 0 to 1.
+    /// The share of requests to admit while the backend is overloaded, from 0 to 1.
     pub throttle: Option<f64>,
     /// The demand's mix of priorities.
     pub mix: Mix,
 }
 
 impl Decision {
-    /// The mode in force at `now`: `configured` once an override has ended, even without a
-    /// message about it.
+    /// Returns the mode that applies at `now`. Once an override has expired this is `configured`,
+    /// even if the control plane has not said so.
     pub fn mode(&self, configured: Mode, now: Timestamp) -> Mode {
         match &self.over {
             Some(over) if over.expires <= now => configured,
@@ -52,14 +54,14 @@ impl Decision {
         }
     }
 
-    /// The part of it that concerns one POP.
+    /// Returns the part of the decision that applies to one POP.
     pub fn for_pop(&self, pop: &PopId) -> PopDecision<'_> {
         let own = self.pops.get(pop);
         PopDecision::new(&self.fleet, own, self.throttle, self.ramp_duration)
     }
 }
 
-/// To the wire, as seen at `now`.
+/// Builds the `Decision` message for a breaker, with times relative to `now`.
 pub fn decision(
     backend: &BackendName,
     breaker: &Breaker,
@@ -113,7 +115,7 @@ fn ramp_of(circuit: &Circuit, now: Timestamp) -> Option<v1::Ramp> {
     })
 }
 
-/// From the wire, on the receiver's clock, which shows `now`.
+/// Converts a received `Decision` message. `now` is the current time on the receiver's clock.
 pub fn from_decision(wire: &v1::Decision, now: Timestamp) -> Result<Decision, WireError> {
     let version = wire.version.ok_or(WireError::Missing {
         field: "decision.version",
@@ -167,7 +169,8 @@ fn over(wire: &v1::Decision, now: Timestamp) -> Result<Option<Override>, WireErr
     }))
 }
 
-/// One circuit from the wire; what the wire does not carry starts at `now`.
+/// Converts a received `Circuit` message. Start times, which the message does not contain, are set
+/// to `now`.
 pub fn from_circuit(wire: &v1::Circuit, now: Timestamp) -> Result<Circuit, WireError> {
     let trips = wire.trips;
     Ok(match words::state("circuit.state", wire.state)? {

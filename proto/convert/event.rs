@@ -1,4 +1,4 @@
-//! Converts the results of a step to events.
+//! Converts the results of a breaker step to `Event` messages.
 
 pub mod steering;
 
@@ -12,23 +12,23 @@ use breaker_core::{
 use super::timestamp;
 use crate::v1::{self, EventKind};
 
-/// Fields that all events of one step share.
+/// The fields that all events from one breaker step share.
 #[derive(Debug, Clone)]
 pub struct Stamp<'a> {
-    /// Sortable by time, unique in the fleet.
+    /// The event's ID. IDs are unique in the fleet and sort by time.
     pub id: String,
-    /// By the store's clock.
+    /// The time of the event, on the store's clock.
     pub at: Timestamp,
-    /// The backend it is about; `None` for the fleet itself.
+    /// The backend that the event is about, or `None` for an event about the whole fleet.
     pub backend: Option<&'a BackendName>,
-    /// The version that the step leads to.
+    /// The version of the decision that results from the step.
     pub version: Option<Version>,
-    /// The replica that decided.
+    /// The name of the replica that made the decision.
     pub actor: &'a str,
 }
 
 impl Stamp<'_> {
-    /// An event of this kind.
+    /// Builds an event with the given kind and summary.
     pub fn event(self, kind: EventKind, summary: String) -> v1::Event {
         v1::Event {
             id: self.id,
@@ -52,7 +52,7 @@ impl Stamp<'_> {
     }
 }
 
-/// To the wire.
+/// Converts a breaker's `Happening` to an `Event` message.
 pub fn event(happening: &Happening, stamp: Stamp<'_>) -> v1::Event {
     let text = explain::happening(stamp.name(), happening, stamp.at);
     match happening {
@@ -112,7 +112,7 @@ pub fn event(happening: &Happening, stamp: Stamp<'_>) -> v1::Event {
     }
 }
 
-/// A lone failing agent.
+/// Builds the event for an agent that sees failures which no other agent confirms.
 pub fn suspect(suspect: &Suspect, stamp: Stamp<'_>) -> v1::Event {
     let text = explain::suspect(stamp.name(), suspect);
     about(stamp.event(EventKind::SuspectVantage, text), &suspect.agent)

@@ -1,4 +1,5 @@
-//! Evidence and policies, for people.
+//! Converts evidence, breaker settings and overrides to the messages that explain a backend's state
+//! to operators.
 
 use breaker_core::{
     BreakerPolicy, Evidence,
@@ -99,7 +100,7 @@ impl From<&Override> for v1::Override {
     }
 }
 
-/// Three decimals are plenty for people.
+/// Rounds to three decimal places, which is enough for display.
 fn round(value: f64) -> f64 {
     (value * 1000.0).round() / 1000.0
 }

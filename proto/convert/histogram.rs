@@ -1,5 +1,5 @@
-//! Sparse latency histograms: `counts[i]` belongs to the bucket that the deltas
-//! up to `i` add up to.
+//! Converts latency histograms to and from their sparse encoding, which lists only non-empty
+//! buckets. Each bucket index is stored as the difference from the previous one.
 
 use std::collections::BTreeMap;
 
@@ -8,10 +8,10 @@ use breaker_core::histogram::BUCKETS;
 use super::WireError;
 use crate::v1;
 
-/// Counts by bucket; sums of histograms are sums of counts.
+/// A histogram, as a map from bucket index to count. Histograms are merged by adding their counts.
 pub type Buckets = BTreeMap<u32, u64>;
 
-/// To the wire's (deltas, counts).
+/// Encodes a histogram as (index deltas, counts).
 pub fn sparse(buckets: &Buckets) -> (Vec<u32>, Vec<u32>) {
     let mut before = 0;
     buckets
@@ -23,12 +23,12 @@ pub fn sparse(buckets: &Buckets) -> (Vec<u32>, Vec<u32>) {
         .unzip()
 }
 
-/// From the wire's deltas and counts.
+/// Decodes a histogram from its index deltas and counts.
 pub fn from_sparse(deltas: &[u32], counts: &[u32]) -> Result<Buckets, WireError> {
     let field = "histogram";
     if deltas.len() != counts.len() || deltas.len() > BUCKETS {
-        let value = format!("{} deltas, {} counts", deltas.len(), counts.len());
-        let allowed = format!("as many counts as deltas, at most {BUCKETS}");
+        let value = format!("encoded as {} deltas and {} counts", deltas.len(), counts.len());
+        let allowed = format!("encoded with equal numbers of both, at most {BUCKETS}");
         return Err(WireError::range(field, value, allowed));
     }
     let mut index: u32 = 0;
@@ -36,20 +36,20 @@ pub fn from_sparse(deltas: &[u32], counts: &[u32]) -> Result<Buckets, WireError>
     for (delta, count) in deltas.iter().zip(counts) {
         index = index.saturating_add(*delta);
         if index as usize >= BUCKETS {
-            let allowed = format!("buckets below {BUCKETS}");
-            return Err(WireError::range(field, format!("bucket {index}"), allowed));
+            let allowed = format!("in a bucket below {BUCKETS}");
+            return Err(WireError::range(field, format!("in bucket {index}"), allowed));
         }
         *buckets.entry(index).or_default() += u64::from(*count);
     }
     Ok(buckets)
 }
 
-/// From a report.
+/// Decodes the histogram in an agent's report.
 pub fn from_histogram(wire: &v1::Histogram) -> Result<Buckets, WireError> {
     from_sparse(&wire.index_deltas, &wire.counts)
 }
 
-/// Latency in microseconds below which `share` of the counts lie.
+/// Returns the latency, in microseconds, below which `share` of the requests lie.
 pub fn quantile(buckets: &Buckets, share: f64) -> Option<u64> {
     let counts = buckets
         .iter()

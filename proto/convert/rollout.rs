@@ -1,4 +1,4 @@
-//! The evidence of rollouts.
+//! Converts the results of rollout stages to and from protobuf messages.
 
 use breaker_core::rollout::{Candidate, Counts, Evidence, Windows};
 
@@ -35,7 +35,7 @@ fn counts(wire: Option<v1::AnswerCounts>) -> Counts {
 }
 
 impl v1::StageAnswers {
-    /// Those of one service.
+    /// Builds the message for one service's request outcomes.
     pub fn new(service: &str, windows: Windows) -> Self {
         let [before, stage, recent] =
             [windows.before, windows.stage, windows.recent].map(|counts| Some(counts.into()));
@@ -47,7 +47,7 @@ impl v1::StageAnswers {
         }
     }
 
-    /// The reverse.
+    /// Converts the message back to request counts.
     pub fn windows(&self) -> Windows {
         let mut windows = Windows::default();
         [windows.before, windows.stage, windows.recent] =
@@ -109,7 +109,7 @@ impl From<v1::StageCandidate> for Candidate {
 }
 
 impl v1::Rollout {
-    /// Whether it runs or is paused.
+    /// Returns whether the rollout is still in progress, meaning running or paused.
     pub fn is_open(&self) -> bool {
         matches!(
             self.state(),

@@ -1,4 +1,5 @@
-//! Where a service's traffic goes, as agents obey it and as readers see it.
+//! Converts a service's failover plan, drains and drill to and from protobuf, both for agents and
+//! for the read-only API.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -12,7 +13,8 @@ use breaker_core::{
 use super::{WireError, decision::MAX_AHEAD, duration, duration_up_to, from_timestamp, timestamp};
 use crate::v1;
 
-/// Most regions in an order, and orders in a decision, that are believed.
+/// The maximum number of regions in a region order, and of region orders in a decision. Further
+/// entries are ignored.
 const MAX_REGIONS: usize = 1000;
 
 impl From<ByPriority> for v1::ByPriority {
@@ -27,14 +29,14 @@ impl From<ByPriority> for v1::ByPriority {
     }
 }
 
-/// From the wire: refuses negative and non-finite numbers.
+/// Converts a `ByPriority` message, rejecting negative and non-finite numbers.
 pub fn from_by_priority(
     field: &'static str,
     wire: &v1::ByPriority,
 ) -> Result<ByPriority, WireError> {
     let rates = [wire.critical, wire.high, wire.normal, wire.low];
     match rates.iter().find(|r| !r.is_finite() || **r < 0.0) {
-        Some(wrong) => Err(WireError::range(field, wrong, "0 and up")),
+        Some(wrong) => Err(WireError::range(field, wrong, "0 or more")),
         None => Ok(ByPriority(rates)),
     }
 }
@@ -48,7 +50,8 @@ pub(super) fn from_mix(
     })
 }
 
-/// To the wire, as seen at `now`: the fields that agents need.
+/// Builds the `ServiceDecision` message with the fields that agents need. Times are relative to
+/// `now`.
 pub fn service_decision(
     service: &ServiceName,
     steering: &Steering,
@@ -137,8 +140,8 @@ impl From<DrillState> for v1::DrillState {
     }
 }
 
-/// From the wire, on the receiver's clock, which shows `now`. Fields that agents do not get are
-/// empty.
+/// Converts a received `ServiceDecision` message. `now` is the current time on the receiver's
+/// clock. Fields that are not sent to agents are left empty.
 pub fn from_service_decision(
     wire: &v1::ServiceDecision,
     now: Timestamp,
@@ -233,7 +236,7 @@ fn from_order(order: &v1::DrillOrder, now: Timestamp) -> Result<Drill, WireError
     })
 }
 
-/// A fault from its number and delay on the wire.
+/// Converts a drill's fault from its protobuf enum value and delay.
 pub fn fault(
     field: &'static str,
     value: i32,
@@ -251,7 +254,7 @@ pub fn fault(
     }
 }
 
-/// A plan for readers.
+/// Builds the API message for a failover plan.
 pub fn plan(plan: &Plan, version: Version, summary: String) -> v1::Plan {
     let origins = plan.origins.iter();
     v1::Plan {
@@ -279,7 +282,7 @@ fn region_figures(region: &RegionName, figures: &RegionFigures) -> v1::RegionFig
     }
 }
 
-/// A drain for readers.
+/// Builds the API message for a drain.
 pub fn drain(region: &RegionName, drain: &Drain) -> v1::Drain {
     v1::Drain {
         region: region.as_str().to_owned(),
@@ -291,7 +294,7 @@ pub fn drain(region: &RegionName, drain: &Drain) -> v1::Drain {
     }
 }
 
-/// A drill for readers.
+/// Builds the API message for a drill.
 pub fn drill(drill: &Drill) -> v1::Drill {
     v1::Drill {
         id: drill.id.clone(),
@@ -314,7 +317,8 @@ pub fn drill(drill: &Drill) -> v1::Drill {
     }
 }
 
-/// Reverses [`drill`]. `success_rate`, which the message lacks, is 0.
+/// Converts a message built by [`drill`] back to a drill. `success_rate` is set to 0, because the
+/// message does not contain it.
 pub fn from_drill(wire: &v1::Drill) -> Result<Drill, WireError> {
     let pops = wire.pops.iter().map(|pop| PopId::new(pop));
     let guard = wire.guard.as_ref().ok_or(WireError::Missing {
@@ -360,7 +364,7 @@ fn from_report(wire: &v1::DrillReport) -> Result<DrillReport, WireError> {
             let valid = rate.per_second.is_finite() && rate.per_second >= 0.0;
             match valid {
                 true => Ok((RegionName::new(&rate.region)?, rate.per_second)),
-                false => Err(WireError::range("rate", rate.per_second, "0 and up")),
+                false => Err(WireError::range("rate", rate.per_second, "0 or more")),
             }
         };
         rates.iter().map(rate).collect::<Result<_, _>>()
@@ -392,7 +396,7 @@ fn from_time(
     value: &Option<prost_types::Timestamp>,
 ) -> Result<Timestamp, WireError> {
     let value = value.as_ref().ok_or(WireError::Missing { field })?;
-    from_timestamp(value).ok_or_else(|| WireError::range(field, value, "1970 and later"))
+    from_timestamp(value).ok_or_else(|| WireError::range(field, value, "in 1970 or later"))
 }
 
 fn report(report: &DrillReport) -> v1::DrillReport {

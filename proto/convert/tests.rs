@@ -1,4 +1,4 @@
-//! Values survive the wire unchanged, and invalid ones are refused.
+//! Tests that values survive a protobuf round trip unchanged, and that invalid values are rejected.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -170,7 +170,7 @@ fn a_decision_that_lacks_something_or_lies_is_refused_by_field() {
                 mode: 77,
                 ..good.clone()
             },
-            "decision.mode is 77: allowed is 1 to 5",
+            "decision.mode is 77, but must be 1 to 5",
         ),
         (
             v1::Decision {
@@ -184,21 +184,21 @@ fn a_decision_that_lacks_something_or_lies_is_refused_by_field() {
                 admission: 1.5,
                 ..ramp
             }),
-            "ramp.admission is 1.5: allowed is 0 to 1",
+            "ramp.admission is 1.5, but must be 0 to 1",
         ),
         (
             with_ramp(v1::Ramp {
                 admission: f64::NAN,
                 ..ramp
             }),
-            "ramp.admission is NaN: allowed is 0 to 1",
+            "ramp.admission is NaN, but must be 0 to 1",
         ),
         (
             with_ramp(v1::Ramp {
                 duration: Some(duration(Duration::ZERO)),
                 ..ramp
             }),
-            "ramp.duration is 0 s: allowed is more than 0 s",
+            "ramp.duration is 0 s, but must be more than 0 s",
         ),
     ];
     for (wire, sentence) in cases {
@@ -254,7 +254,8 @@ fn events_of_a_ramp_name_the_pop_that_they_are_about() {
         (
             v1::Scope::Pop,
             "fra1".into(),
-            "new failures of pay/us-east cut its admission at fra1 to 25 %".into()
+            "new failures during the recovery of pay/us-east reduced its admitted traffic at POP \
+             fra1 to 25 %".into()
         )
     );
     assert_eq!(
@@ -262,7 +263,7 @@ fn events_of_a_ramp_name_the_pop_that_they_are_about() {
         (
             v1::Scope::Pop,
             "fra1".into(),
-            "pay/us-east is fully admitted again at fra1".into()
+            "pay/us-east finished ramping up and admits all traffic again at POP fra1".into()
         )
     );
     assert_eq!(
@@ -270,7 +271,7 @@ fn events_of_a_ramp_name_the_pop_that_they_are_about() {
         (
             v1::Scope::Fleet,
             String::new(),
-            "pay/us-east is fully admitted again".into()
+            "pay/us-east finished ramping up and admits all traffic again".into()
         )
     );
 }

@@ -1,4 +1,5 @@
-//! Enums, their words for operators, and the order of decisions.
+//! Converts enums and decision versions to and from protobuf, and provides the enum names that
+//! operators see.
 
 use breaker_core::{
     Mode, TripReason, Version,
@@ -38,11 +39,12 @@ impl From<Mode> for v1::Mode {
     }
 }
 
-/// Values of an enum as operators read and type them: `HALF_OPEN`.
+/// Adds a `word` method to protobuf enums, which returns a value's name as operators read and type
+/// it, such as `HALF_OPEN`.
 macro_rules! words {
     ($($of:ident, $prefix:literal;)*) => {$(
         impl v1::$of {
-            /// As operators read and type it: its name without the enum's.
+            /// Returns the value's name without the enum's prefix, as operators read and type it.
             pub fn word(self) -> &'static str {
                 let name = self.as_str_name();
                 name.strip_prefix($prefix).unwrap_or(name)
@@ -60,7 +62,7 @@ words! {
     TripReason, "TRIP_REASON_";
 }
 
-/// A mode from its number on the wire.
+/// Converts a breaker mode from its protobuf enum value.
 pub fn mode(field: &'static str, value: i32) -> Result<Mode, WireError> {
     match v1::Mode::try_from(value) {
         Ok(v1::Mode::Enforce) => Ok(Mode::Enforce),
@@ -83,7 +85,7 @@ impl From<StateName> for v1::BreakerState {
     }
 }
 
-/// A state from its number on the wire.
+/// Converts a breaker state from its protobuf enum value.
 pub fn state(field: &'static str, value: i32) -> Result<StateName, WireError> {
     match v1::BreakerState::try_from(value) {
         Ok(v1::BreakerState::Closed) => Ok(StateName::Closed),
@@ -116,7 +118,7 @@ impl From<TrialOutcome> for v1::TrialOutcome {
     }
 }
 
-/// A trial's outcome from its number on the wire.
+/// Converts a trial request's outcome from its protobuf enum value.
 pub fn trial_outcome(value: i32) -> Result<TrialOutcome, WireError> {
     let field = "trial_result.outcome";
     match v1::TrialOutcome::try_from(value) {

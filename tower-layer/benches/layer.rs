@@ -1,4 +1,4 @@
-//! What the tower layer adds to a call: a client that yields once and then answers, with the layer and without.
+//! Measures the overhead of the tower layer, by calling a trivial client with and without it.
 
 use std::{convert::Infallible, hint::black_box, task::Poll, time::Instant};
 
@@ -23,7 +23,8 @@ services:
       west: {endpoints: ["http://10.0.1.1:8080"]}
 "#;
 
-/// It is pending once, as every real call is, so that the layer starts its timer.
+/// Responds after returning `Pending` once, as every real call does, so that the layer starts its
+/// timer.
 async fn answer(request: Request<String>) -> Result<Response<String>, Infallible> {
     black_box(request);
     let mut is_first = true;

@@ -21,7 +21,8 @@ async fn main() -> Result<(), BoxError> {
         .layer(fleet.layer("payments"))
         .timeout(Duration::from_secs(5))
         .service(Client::builder(TokioExecutor::new()).build_http());
-    // A service that runs for long need not wait: until then, calls go where their URIs say.
+    // A long-running service need not wait here. Until the fleet is ready, requests go to the host
+    // in their URI.
     tokio::time::timeout(Duration::from_secs(5), fleet.ready()).await?;
 
     let request = http::Request::get("/payments/7").body(Empty::<Bytes>::new())?;
@@ -32,7 +33,7 @@ async fn main() -> Result<(), BoxError> {
         }
         Err(error) => match Refusal::find(&*error) {
             Some(refusal) => println!(
-                "refused: {:?}, retry after {:.0?}",
+                "rejected: {:?}, retry after {:.0?}",
                 refusal.reason, refusal.retry_after
             ),
             None => return Err(error),

@@ -18,12 +18,13 @@ async fn main() -> Result<(), BoxError> {
     };
     let mut channels = Vec::new();
     for region in regions {
-        let (name, url) = region.split_once('=').ok_or("a region is REGION=URL")?;
+        let (name, url) = region.split_once('=').ok_or("each region must be given as REGION=URL")?;
         channels.push((name, Endpoint::from_shared(url.to_owned())?.connect_lazy()));
     }
     let fleet = Fleet::builder(pop).control_plane(control_plane).start()?;
     let mut payments = HealthClient::new(fleet.layer("payments").layer(ByRegion::new(channels)));
-    // A service that runs for long need not wait: until then, calls go to the first channel.
+    // A long-running service need not wait here. Until the fleet is ready, calls go to the first
+    // channel.
     tokio::time::timeout(Duration::from_secs(5), fleet.ready()).await?;
 
     match payments.check(HealthCheckRequest::default()).await {

@@ -1,4 +1,5 @@
-//! A response's body, whose end is its call's outcome: gRPC has its status there, and any body may break off.
+//! Wraps response bodies to record a call's outcome when its body ends. The response headers are
+//! not enough, because gRPC sends its status in the trailers and any body can fail midway.
 
 use std::{
     pin::Pin,
@@ -14,7 +15,8 @@ use pin_project_lite::pin_project;
 use crate::{Region, call::Call};
 
 pin_project! {
-    /// The body of a response, unchanged. The call is in flight until this ends or is dropped.
+    /// A response body, passed through unchanged. The call counts as in flight until the body ends
+    /// or is dropped.
     #[derive(Debug)]
     pub struct ResponseBody<B> {
         #[pin]
@@ -26,7 +28,8 @@ pin_project! {
     impl<B> PinnedDrop for ResponseBody<B> {
         fn drop(this: Pin<&mut Self>) {
             let this = this.project();
-            // An HTTP caller may want only the status. A gRPC call without its status was cancelled.
+            // An HTTP client may drop the body because it only needs the status, so the status
+            // decides the outcome. A gRPC call dropped before its trailers counts as cancelled.
             if let Some(call) = this.call.take_if(|call| !call.grpc) {
                 call.ended(*this.status, None);
             }
@@ -35,7 +38,7 @@ pin_project! {
 }
 
 impl<B> ResponseBody<B> {
-    /// Takes in a response's header, and wraps its body.
+    /// Records the response headers for `call`, and wraps the response's body.
     pub(crate) fn around(mut response: Response<B>, call: Option<Call>) -> Response<Self> {
         if let Some(call) = &call {
             response

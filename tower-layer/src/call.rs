@@ -1,4 +1,5 @@
-//! Counts the outcome of one admitted call, exactly once. Dropping it means that its caller gave up.
+//! Records the outcome of an admitted call exactly once. Dropping a `Call` without an outcome means
+//! that the calling code gave up.
 
 use std::{error::Error, io, sync::Arc, time::Instant};
 
@@ -21,7 +22,8 @@ pub(crate) struct Call {
 }
 
 impl Call {
-    /// Takes in the response's header. Returns the call if its body decides.
+    /// Records the response headers. Returns the call if its outcome depends on the rest of the
+    /// response.
     pub(crate) fn answered(mut self, status: StatusCode, headers: &HeaderMap) -> Option<Self> {
         let (now, grpc) = (clock::instant(), self.grpc);
         let waited = now.saturating_duration_since(self.sent);
@@ -47,13 +49,14 @@ impl Call {
         None
     }
 
-    /// The body has ended as it should.
+    /// Records the outcome of a call whose response body ended normally.
     pub(crate) fn ended(self, status: StatusCode, trailers: Option<&HeaderMap>) {
         let verdict = classify::at_end(self.grpc, status, trailers);
         self.finish(verdict);
     }
 
-    /// The client returned an error. It says nothing about the backend if the caller made it, or left too little time.
+    /// Records an error from the inner client. The error does not count against the backend if the
+    /// calling code caused it, or set too short a timeout.
     pub(crate) fn failed(mut self, error: &(dyn Error + 'static)) {
         let waited = clock::elapsed(self.sent);
         match failure(error) {
@@ -87,12 +90,13 @@ impl Call {
     }
 }
 
-/// Whether the backend gave up at the caller's deadline.
+/// Returns whether the response has the gRPC status DEADLINE_EXCEEDED.
 fn is_deadline(headers: &HeaderMap) -> bool {
     headers.get("grpc-status").is_some_and(|code| code == "4")
 }
 
-/// `None`: the caller's own mistake or limit.
+/// Classifies an error from the inner client. Returns `None` if it comes from the calling code's
+/// own mistake or limit.
 fn failure(error: &(dyn Error + 'static)) -> Option<FailureKind> {
     use io::ErrorKind::{ConnectionRefused, HostUnreachable, NetworkUnreachable, TimedOut};
     for cause in causes(error) {

@@ -1,4 +1,5 @@
-//! Starts and stops the link to the control plane. It runs on a thread of its own, so a busy service delays no report.
+//! Starts and stops the connection to the control plane. The connection runs on its own thread, so
+//! that a busy application does not delay reports.
 
 use std::{
     io,
@@ -27,33 +28,38 @@ use tokio::{sync::watch, time::sleep};
 
 use crate::FleetLayer;
 
-/// Most shards of counters. More threads share them.
+/// The maximum number of counter shards. If there are more threads than shards, threads share them.
 const MAX_SHARDS: usize = 16;
 
-/// Interval of checks for what time alone changes.
+/// The interval between checks for state that expires over time.
 const LOOK: Duration = Duration::from_millis(100);
 
-/// Longest wait for the goodbye. Without one, the fleet counts this process as lost for a while.
+/// The maximum time to wait for the `Goodbye` message to be sent. Without that message, the control
+/// plane reports this process as lost for a while.
 const GOODBYE_WITHIN: Duration = Duration::from_millis(250);
 
-/// This process as an agent of the fleet. Clones are cheap. It says goodbye when the last clone and the last of its
-/// layers and services are dropped; that drop blocks for up to 250 ms.
+/// A handle that makes this process an agent of the fleet. Cloning it is cheap.
+///
+/// The process disconnects from the control plane when the last clone and all of its layers and
+/// services are dropped. That drop blocks for up to 250 ms.
 #[derive(Debug, Clone)]
 pub struct Fleet(pub(crate) Arc<Link>);
 
 #[derive(Debug)]
 pub(crate) struct Link {
-    /// One for each shard.
+    /// The gates that admit calls, one for each counter shard.
     pub(crate) gates: Vec<CoreGate>,
-    /// Calls never take its lock.
+    /// The state shared with the background thread. Calls never take its lock.
     control: Shared,
-    /// The thread ends when this is dropped.
+    /// Stops the background thread when dropped.
     _stop: watch::Sender<bool>,
-    /// Dropped after `_stop`.
+    /// Waits for the background thread to exit. It must be declared after `_stop`, so that it is
+    /// dropped later.
     _ended: Ended,
 }
 
-/// Waits, when it is dropped, until the thread has dropped the sender.
+/// A guard whose drop blocks until the background thread has dropped its sender, or
+/// `GOODBYE_WITHIN` has passed.
 #[derive(Debug)]
 struct Ended(Mutex<mpsc::Receiver<()>>);
 
@@ -65,7 +71,7 @@ impl Drop for Ended {
     }
 }
 
-/// The settings of a [`Fleet`].
+/// A builder for configuring and starting a [`Fleet`].
 #[must_use]
 pub struct Builder {
     pop: String,
@@ -75,28 +81,30 @@ pub struct Builder {
     state_dir: Option<PathBuf>,
 }
 
-/// Why a [`Fleet`] does not start. A control plane that is away is no such reason.
+/// The reason why a [`Fleet`] failed to start. An unreachable control plane does not cause this
+/// error.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StartError {
-    /// A setting is wrong.
+    /// A setting is invalid.
     #[error("{0}")]
     Setting(String),
     /// The state directory cannot be used.
     #[error("state directory {}: {error}", path.display())]
     StateDir {
-        /// The directory.
+        /// The path of the state directory.
         path: PathBuf,
-        /// Why.
+        /// The underlying I/O error.
         error: io::Error,
     },
-    /// The link's thread cannot be started.
-    #[error("no thread for the link to the control plane: {0}")]
+    /// The background thread for the control plane connection cannot be started.
+    #[error("cannot start the thread for the control plane connection: {0}")]
     Thread(io::Error),
 }
 
 impl Fleet {
-    /// For a process at this POP of the fleet file.
+    /// Returns a builder for a process that runs in `pop`, which is the name of a POP in the fleet
+    /// file.
     pub fn builder(pop: impl Into<String>) -> Builder {
         Builder {
             pop: pop.into(),
@@ -107,26 +115,28 @@ impl Fleet {
         }
     }
 
-    /// For calls to this service of the fleet file.
+    /// Returns a layer for calls to `service`, which is the name of a service in the fleet file.
     pub fn layer(&self, service: impl Into<String>) -> FleetLayer {
         FleetLayer::new(self.clone(), service.into())
     }
 
-    /// Whether it has the fleet file and the decisions from the control plane, or has started from its state directory.
+    /// Returns whether this process has received the fleet file and decisions from the control
+    /// plane, or has loaded them from its state directory.
     pub fn is_ready(&self) -> bool {
         let control = self.0.control.lock();
         control.source == ConfigSource::Disk
             || (control.is_ready() && !control.decisions.is_empty())
     }
 
-    /// Waits until it [is ready](Self::is_ready), which may be for ever: use a time-out.
+    /// Waits until the fleet [is ready](Self::is_ready). That may never happen, so use a timeout.
     pub async fn ready(&self) {
         while !self.is_ready() {
             sleep(LOOK / 10).await;
         }
     }
 
-    /// With a control side that the caller drives. For this repository's tests and benchmarks.
+    /// Creates a `Fleet` without a background thread, whose state the calling code drives. Intended
+    /// only for this repository's tests and benchmarks.
     #[doc(hidden)]
     pub fn of(control: &Shared) -> Self {
         Self::stopping(control, watch::Sender::new(false), mpsc::sync_channel(0).1)
@@ -143,14 +153,15 @@ impl Fleet {
 }
 
 impl Builder {
-    /// Adds a control plane: `http://HOST:PORT`, or `https://HOST:PORT` with [`join`](Self::join).
+    /// Adds the URL of a control plane: `http://HOST:PORT`, or `https://HOST:PORT` when used with
+    /// [`join`](Self::join).
     pub fn control_plane(mut self, url: impl Into<String>) -> Self {
         self.control_planes.push(url.into());
         self
     }
 
-    /// Joins over TLS with `TOKEN@HOST:PORT`, as `rampctl join create` prints it. It needs a
-    /// [`state_dir`](Self::state_dir) for the certificate.
+    /// Joins the fleet over TLS, using the `TOKEN@HOST:PORT` value that `rampctl join create`
+    /// prints. Requires a [`state_dir`](Self::state_dir), in which the certificate is stored.
     pub fn join(mut self, token_at_hosts: &str) -> Self {
         let given = token_at_hosts.trim();
         let (token, hosts) = given.split_once('@').unwrap_or((given, ""));
@@ -161,22 +172,26 @@ impl Builder {
         self
     }
 
-    /// Its name, unique in the fleet. By default the POP's with a random end, which the state directory keeps.
+    /// Sets the agent's name, which must be unique in the fleet. The default is the POP's name with
+    /// a random suffix, which is saved in the state directory.
     pub fn name(mut self, name: impl Into<String>) -> Self {
         self.name = Some(name.into());
         self
     }
 
-    /// Keeps the fleet file and the decisions there, for a start while the control plane is away.
+    /// Sets the directory in which the fleet file and decisions are saved, so that the process can
+    /// start while the control plane is unreachable.
     pub fn state_dir(mut self, path: impl Into<PathBuf>) -> Self {
         self.state_dir = Some(path.into());
         self
     }
 
-    /// Starts the link. It does not wait for the control plane.
+    /// Starts connecting to the control plane in the background, and returns without waiting.
     ///
     /// # Errors
-    /// A setting is wrong, or the state directory cannot be used.
+    ///
+    /// Fails if a setting is invalid, the state directory cannot be used, or the background thread
+    /// cannot be started.
     pub fn start(self) -> Result<Fleet, StartError> {
         let pop = PopId::new(&self.pop).map_err(setting)?;
         let dir = self.state_dir.as_ref().map(|path| {
@@ -214,7 +229,7 @@ impl Builder {
                 .build();
             match runtime {
                 Ok(runtime) => runtime.block_on(run(control, planes, dir, stopping)),
-                Err(error) => tracing::error!("no link to the control plane: {error}"),
+                Err(error) => tracing::error!("cannot start the connection to the control plane: {error}"),
             }
         };
         let thread = thread::Builder::new().name("rampmeter".to_owned());
@@ -222,13 +237,14 @@ impl Builder {
         Ok(fleet)
     }
 
-    /// The control planes, and the name in the certificate for them.
+    /// Returns the configured control planes, and the agent name in this process's certificate if
+    /// it has one.
     fn planes(&self, pop: &PopId) -> Result<(Vec<ControlPlane>, Option<AgentId>), StartError> {
         let planes = self.control_planes.iter().map(|url| ControlPlane::new(url));
         let planes: Vec<_> = planes.collect::<Result<_, _>>().map_err(setting)?;
         if planes.is_empty() {
             return Err(setting(
-                "no control plane is named: call control_plane(URL) or join(TOKEN@HOST:PORT)",
+                "no control plane is configured: call control_plane(URL) or join(TOKEN@HOST:PORT)",
             ));
         }
         if !planes.iter().any(ControlPlane::is_tls) {
@@ -236,7 +252,7 @@ impl Builder {
         }
         let Some(dir) = &self.state_dir else {
             return Err(setting(
-                "https:// control planes need a state_dir, where the certificate is kept",
+                "https:// control planes need a state_dir, where the certificate is stored",
             ));
         };
         let credentials = Credentials::open(dir, self.token.as_deref(), false);
@@ -244,7 +260,7 @@ impl Builder {
             Arc::new(credentials.map_err(|why| setting(why.replace("--join", "join")))?);
         if let Some(other) = credentials.pop().filter(|other| other != pop) {
             return Err(setting(format!(
-                "POP {pop}: the token or the certificate is for {other}"
+                "the POP is set to {pop}, but the token or certificate is for POP {other}"
             )));
         }
         let planes = planes
@@ -264,7 +280,7 @@ async fn run(
     dir: Option<StateDir>,
     stop: watch::Receiver<bool>,
 ) {
-    // It listens nowhere.
+    // This process has no listener, so it announces an unspecified address.
     let dialer = Dialer::new(control.clone(), planes, SocketAddr::from(([0, 0, 0, 0], 0)));
     let keep = async {
         if let Some(dir) = dir {
@@ -284,7 +300,8 @@ async fn run(
     }
 }
 
-/// The findings of the fleet's health checks end when the control plane is away. This process makes none.
+/// Expires the health check results received from the fleet while the control plane is unreachable.
+/// This process runs no health checks of its own.
 async fn expire_findings(control: &Shared) {
     loop {
         sleep(LOOK).await;

@@ -1,4 +1,5 @@
-//! Waits for a response's header, and counts a call that is overdue while it still waits.
+//! Waits for the response headers. A call that takes too long is counted as slow while it is still
+//! waiting, so that a hanging backend is detected.
 
 use std::{
     pin::Pin,
@@ -16,10 +17,10 @@ use crate::{Refusal, ResponseBody, call::Call};
 pub(crate) type Outcome<B> = Result<Response<ResponseBody<B>>, BoxError>;
 
 pin_project! {
-    /// The response of a [`FleetService`](crate::FleetService).
+    /// The response future of a [`FleetService`](crate::FleetService).
     ///
-    /// Dropping it is no failure of the backend. It counts as a slow call if it had waited for a second, and much longer
-    /// than such calls usually do.
+    /// Dropping the future does not count as a backend failure. It counts as a slow call if it had
+    /// waited for at least a second, and much longer than similar calls normally take.
     pub struct ResponseFuture<F, B> {
         #[pin]
         state: State<F, B>,
@@ -32,13 +33,13 @@ pin_project! {
         Sent {
             #[pin]
             inner: F,
-            // `None`: it passed unchanged.
+            // `None` if the request was passed through unchanged and is not tracked.
             call: Option<Call>,
-            // Runs out when the call may be overdue.
+            // The timer that fires when the call may have become overdue.
             #[pin]
             overdue: Option<Sleep>,
         },
-        // It waits before it is sent, which is rare.
+        // The call is queued or delayed before it is sent. This is rare, so the future is boxed.
         Waiting { rest: Pin<Box<dyn Future<Output = Outcome<B>> + Send>> },
         Refused { refusal: Option<BoxError> },
     }

@@ -1,4 +1,4 @@
-//! Admits a call to a region, and sends it there.
+//! The tower layer and service, which admit each call to a region and send it there.
 
 use std::{
     sync::{
@@ -27,15 +27,16 @@ use crate::{
     route::Route,
 };
 
-/// Makes a client of one service obey the fleet. See [`Fleet::layer`].
+/// A layer that applies the fleet's circuit breaking and failover to a client of one service. See
+/// [`Fleet::layer`].
 ///
-/// Put time-outs inside it, so that they count as the backend's failures, and retries outside it, so that each attempt
-/// is admitted.
+/// Put timeouts inside this layer, so that they count as backend failures. Put retries outside it,
+/// so that each attempt goes through admission.
 #[derive(Debug, Clone)]
 pub struct FleetLayer(Arc<Shared>);
 
-/// A client that obeys the fleet. Its errors are a [`Refusal`] or those of the inner client. Calls need a tokio runtime
-/// with timers.
+/// A client that applies the fleet's circuit breaking and failover. It fails with a [`Refusal`] or
+/// with an error from the inner client. Calls need a tokio runtime with timers enabled.
 #[derive(Debug, Clone)]
 pub struct FleetService<S> {
     inner: S,
@@ -49,7 +50,7 @@ struct Shared {
     routed: ArcSwap<Routed>,
 }
 
-/// The service in one configuration.
+/// The service's routing data, cached for one version of the configuration.
 #[derive(Debug)]
 struct Routed {
     table: Arc<Snapshot>,
@@ -86,7 +87,7 @@ impl Routed {
         if route.is_none() && table.config.is_some() {
             tracing::warn!(
                 service,
-                "the fleet file lacks this service: its calls pass unchanged"
+                "the service is not in the fleet file, so its calls are passed through unchanged"
             );
         }
         Self { table, route }
@@ -94,7 +95,8 @@ impl Routed {
 }
 
 impl Shared {
-    /// This thread's gate. Its counters are atomic, so threads may share one, and a call may end on another thread.
+    /// Returns the current thread's gate. A gate's counters are atomic, so threads can share a gate
+    /// and a call can finish on another thread.
     fn gate(&self) -> &CoreGate {
         static THREADS: AtomicUsize = AtomicUsize::new(0);
         thread_local!(static THREAD: usize = THREADS.fetch_add(1, Relaxed));
@@ -139,7 +141,8 @@ where
                 send(&mut self.inner, route, (request, grpc), permit, now)
             }
             admitted @ (Ok(_) | Err(Denied::Full(_))) => {
-                // The client that is ready goes with the call.
+                // Move the client that `poll_ready` prepared into the future, and keep a fresh
+                // clone.
                 let clone = self.inner.clone();
                 let ready = std::mem::replace(&mut self.inner, clone);
                 ResponseFuture::waiting(wait_and_send(
@@ -159,7 +162,7 @@ where
     }
 }
 
-/// Frees what a client has reserved in `poll_ready` for a call that it does not get.
+/// Releases whatever the inner client reserved in `poll_ready` for a call that is not sent.
 fn release<S: Clone>(inner: &mut S) {
     *inner = inner.clone();
 }
@@ -190,7 +193,7 @@ fn send<S: Service<Request<RequestBody>> + Clone, RequestBody, B>(
     )
 }
 
-/// For a call that the gate holds, or that a drill affects.
+/// Handles a call that must wait in the queue, or that a drill delays or fails.
 async fn wait_and_send<S, RequestBody, B>(
     mut inner: S,
     gate: CoreGate,
@@ -212,7 +215,8 @@ where
                 .and_then(|value| classify::grpc_timeout(value.to_str().ok()?));
             let deadline =
                 timeout.and_then(|timeout| tokio::time::Instant::now().checked_add(timeout));
-            // Its body is the caller's own memory.
+            // The body already lives in the application's memory, so it does not count towards the
+            // queue's size.
             let waiter = Waiter::new(&route.service, &info, deadline).with_request(&head, Some(0));
             let waited = gate.wait_in_queue(waiter, full, &|_| false).await;
             waited.map_err(|denied| Refusal::of(denied, route.service.name.as_str()))?
@@ -231,7 +235,7 @@ where
                 FailureKind::Http5xx
             };
             permit.finish(OutcomeClass::Failure(kind), None);
-            let why = format!("a drill fails this call to {}", route.service.name);
+            let why = format!("this call to {} was failed deliberately by a drill", route.service.name);
             return Err(Refusal::new(Reason::Drill, Duration::from_secs(1), why).into());
         }
     }

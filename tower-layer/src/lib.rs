@@ -1,7 +1,8 @@
-//! The fleet's circuit breaking and failover inside a Rust service, without a proxy in between.
+//! Adds Rampmeter's circuit breaking and failover to a Rust service, without a proxy in between.
 //!
-//! A [`Fleet`] is this process's link to the control plane. Its [`layer`](Fleet::layer) wraps any tower client of HTTP
-//! or gRPC. For each call it picks a region by the fleet's decisions, and reports the outcome.
+//! A [`Fleet`] is this process's connection to the control plane. Its [`layer`](Fleet::layer) wraps
+//! any tower HTTP or gRPC client. For each call, the layer picks a region according to the fleet's
+//! decisions, and reports the outcome.
 //!
 //! ```
 //! use rampmeter_tower::{Fleet, Refusal, Region};
@@ -26,11 +27,12 @@
 //! # }
 //! ```
 //!
-//! The layer points the request's URI at an endpoint of that region, from the fleet file. A client that ignores the
-//! URI, such as tonic's `Channel`, needs one instance for each region, in a [`ByRegion`].
+//! The layer rewrites the request's URI to an endpoint of the chosen region, taken from the fleet
+//! file. If your client ignores the URI, as tonic's `Channel` does, create one client for each
+//! region and combine them with [`ByRegion`].
 //!
-//! No call waits for the control plane. Until the fleet file has arrived, calls pass unchanged; while the control plane
-//! is away, a local breaker acts.
+//! Calls never wait for the control plane. Until the fleet file has arrived, they pass through
+//! unchanged. While the control plane is unreachable, a local breaker protects each backend.
 
 #![warn(missing_docs)]
 

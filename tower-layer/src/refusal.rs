@@ -1,52 +1,54 @@
-//! The error of a call that was not sent.
+//! The error returned for a call that the layer rejects without sending it.
 
 use std::{error::Error, fmt, time::Duration};
 
 use fleet_client::admit::refusal::{Denied, RefusalReason};
 use tonic::Status;
 
-/// When to come back to a service that this POP has no region for: after a change of the fleet file.
+/// The retry delay for a service that has no backend in any of this POP's regions. Only a change to
+/// the fleet file can fix that.
 const WITHOUT_REGION: Duration = Duration::from_secs(10);
 
-/// A call that the layer did not send. tonic's clients report it as `UNAVAILABLE`, or as `RESOURCE_EXHAUSTED` if it is
-/// over a quota.
+/// The error for a call that the layer rejected without sending it. tonic clients report it as
+/// `UNAVAILABLE`, or as `RESOURCE_EXHAUSTED` if a quota was exceeded.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Refusal {
-    /// Why.
+    /// The reason why the call was rejected.
     pub reason: Reason,
-    /// When to try again: a second at least, and different for each call.
+    /// The time to wait before retrying. It is at least one second, and varies between calls.
     pub retry_after: Duration,
-    /// tonic looks for it among an error's sources.
+    /// The gRPC status, exposed as this error's source because tonic looks for it there.
     status: Status,
 }
 
-/// Why a call was not sent.
+/// The reason why the layer rejected a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Reason {
-    /// A breaker is open, the fleet's or this process's, and no other region has room.
+    /// The fleet's breaker or this process's local breaker is open, and no other region has spare
+    /// capacity.
     Open,
-    /// The backend is recovering, and takes only a share.
+    /// The backend is recovering, and admits only a share of calls.
     Ramp,
-    /// The backend is overloaded, and takes only a share.
+    /// The backend is overloaded, and admits only a share of calls.
     Throttle,
-    /// No region has room by the plan.
+    /// The failover plan has no capacity for the call in any region.
     Shed,
-    /// The service's quota is used up.
+    /// The service's quota is exceeded.
     Quota,
     /// Too many calls are in flight.
     Limit,
     /// An operator has forced the breaker open.
     Override,
-    /// The service is in none of this POP's regions.
+    /// The service has no backend in any of this POP's regions.
     NoRegion,
-    /// A drill has failed it.
+    /// A drill failed the call deliberately.
     Drill,
 }
 
 impl Refusal {
-    /// The refusal that an error is, or was caused by.
+    /// Returns the `Refusal` that `error` is or was caused by, if there is one.
     pub fn find<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a Self> {
         causes(error).find_map(|cause| cause.downcast_ref())
     }
@@ -76,7 +78,7 @@ impl Refusal {
                     RefusalReason::Override => Reason::Override,
                 };
                 let why = format!(
-                    "{} admits no call now: {}",
+                    "{} is not admitting calls (reason: {})",
                     refusal.backend,
                     refusal.reason.as_str()
                 );
@@ -85,17 +87,17 @@ impl Refusal {
             Denied::Shed(shed) => Self::new(
                 Reason::Shed,
                 shed.retry_after,
-                format!("no region of {service} has room"),
+                format!("no region of {service} has spare capacity"),
             ),
             Denied::OverQuota(over) => Self::new(
                 Reason::Quota,
                 over.retry_after,
-                format!("the quota of {service} is used up"),
+                format!("the quota of {service} is exceeded"),
             ),
             Denied::NoRegion => Self::new(
                 Reason::NoRegion,
                 WITHOUT_REGION,
-                format!("{service} is in no region of this POP"),
+                format!("{service} has no backend in any of this POP's regions"),
             ),
         }
     }
@@ -118,7 +120,7 @@ impl Error for Refusal {
     }
 }
 
-/// An error, and then its sources.
+/// Iterates over an error and its chain of sources.
 pub(crate) fn causes<'a>(
     error: &'a (dyn Error + 'static),
 ) -> impl Iterator<Item = &'a (dyn Error + 'static)> {

@@ -1,4 +1,5 @@
-//! The region that was chosen for a call, and a client for each region.
+//! Exposes the region that was chosen for a call, and routes calls to a separate client for each
+//! region.
 
 use std::{
     fmt,
@@ -10,12 +11,13 @@ use breaker_core::BackendName;
 use http::Request;
 use tower::{BoxError, Service, ServiceExt};
 
-/// The region that was chosen for a call. It is in the extensions of the request and of the response.
+/// The region that was chosen for a call. The layer adds it to the extensions of both the request
+/// and the response.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Region(pub(crate) BackendName);
 
 impl Region {
-    /// Its name in the fleet file.
+    /// Returns the region's name in the fleet file.
     pub fn as_str(&self) -> &str {
         self.0.region()
     }
@@ -33,19 +35,21 @@ impl fmt::Debug for Region {
     }
 }
 
-/// Sends each request to the client of its [`Region`], and one without a region to the first client.
+/// A service that sends each request to the client for its [`Region`]. Requests without a region go
+/// to the first client.
 ///
-/// It needs a client for each region of the POP's `region_order`: a call for another region fails, and is not reported.
+/// Provide a client for every region in the POP's `region_order`. A call to a region without a
+/// client fails, and is not reported to the control plane.
 #[derive(Debug, Clone)]
 pub struct ByRegion<S>(std::sync::Arc<[(String, S)]>);
 
-/// A [`ByRegion`] lacks a client.
+/// The error returned when a [`ByRegion`] has no client for the chosen region.
 #[derive(Debug, thiserror::Error)]
 #[error("ByRegion has no client for region {0:?}")]
 pub(crate) struct NoClient(String);
 
 impl<S> ByRegion<S> {
-    /// From regions' names with their clients.
+    /// Creates the service from pairs of a region name and that region's client.
     pub fn new(clients: impl IntoIterator<Item = (impl Into<String>, S)>) -> Self {
         Self(
             clients
@@ -65,7 +69,8 @@ where
     type Error = BoxError;
     type Future = Pin<Box<dyn Future<Output = Result<S::Response, BoxError>> + Send>>;
 
-    /// Each call waits for its own client, so that a region that hangs holds up no other.
+    /// Always returns ready. Each call waits for its own region's client instead, so that a hanging
+    /// region does not block the others.
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), BoxError>> {
         Poll::Ready(Ok(()))
     }

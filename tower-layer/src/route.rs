@@ -1,4 +1,5 @@
-//! One service in one configuration, ready for calls: its regions, and their endpoints as parts of a URI.
+//! Precomputes a service's regions and endpoint URIs for one version of the configuration, so that
+//! each call can pick an endpoint cheaply.
 
 use std::{sync::Arc, time::Instant};
 
@@ -24,32 +25,32 @@ use http_body::Body;
 pub(crate) struct Route {
     pub(crate) service: Arc<Service>,
     ranking: Ranking,
-    /// Stands for the client's address.
+    /// A random key that replaces the client address, which calls from this process do not have.
     caller: ShedKey,
-    /// In the order of the service's regions.
+    /// The usable endpoints of each backend, in the order of the service's regions.
     endpoints: Box<[ArcSwap<Endpoints>]>,
 }
 
-/// The endpoints of one backend that may get calls.
+/// The endpoints of one backend that may receive calls.
 #[derive(Debug)]
 struct Endpoints {
-    /// As of this change of its addresses.
+    /// The value of the backend's address change counter when this list was built.
     changes: u64,
     list: Vec<Arc<Endpoint>>,
 }
 
-/// Where a call goes.
+/// An endpoint to which a call can be sent.
 #[derive(Debug)]
 pub(crate) struct Endpoint {
     pub(crate) backend: Arc<Backend>,
     pub(crate) address: Arc<TargetAddress>,
-    /// Its service has another region.
+    /// Whether the endpoint's service also runs in another region.
     pub(crate) has_other_region: bool,
     origin: (Scheme, Authority),
 }
 
 impl Route {
-    /// `None` if the configuration lacks the service.
+    /// Builds the route for the service `name`. Returns `None` if the service is not configured.
     pub(crate) fn new(table: &Snapshot, name: &str, caller: ShedKey) -> Option<Self> {
         let settings = table.config.as_ref()?.services.get(name)?;
         let service = table.services.get(name)?.clone();
@@ -66,7 +67,7 @@ impl Route {
     }
 
     pub(crate) fn info(&self, request: &Request<impl Body>, grpc: bool) -> RequestInfo {
-        // gRPC messages have no length and are small.
+        // gRPC bodies declare no length but are usually small, so classify them as empty.
         let size = if grpc {
             Some(0)
         } else {
@@ -78,7 +79,8 @@ impl Route {
             .info(request.headers(), kind, idempotent, || self.caller)
     }
 
-    /// A random endpoint of a backend; an ejected one only if all are.
+    /// Picks a random endpoint of a backend. Ejected endpoints are used only if all endpoints are
+    /// ejected.
     pub(crate) fn pick(&self, index: BackendIndex, now: Instant) -> Option<Arc<Endpoint>> {
         let mut regions = self.service.regions.iter().zip(&self.endpoints);
         let (backend, known) = regions.find(|(backend, _)| backend.index == index)?;
@@ -103,7 +105,8 @@ impl Route {
 }
 
 impl Endpoints {
-    /// Without drained and unhealthy ones, unless that leaves none.
+    /// Lists a backend's endpoints, leaving out drained and unhealthy ones unless none would
+    /// remain.
     fn of(service: &Service, backend: &Arc<Backend>) -> Self {
         let addresses = &backend.shared.addresses;
         let (changes, unhealthy) = (addresses.changes(), addresses.unhealthy());
@@ -132,14 +135,14 @@ impl Endpoints {
 }
 
 impl Endpoint {
-    /// Replaces scheme, host and port.
+    /// Points `uri` at this endpoint by replacing its scheme, host and port.
     pub(crate) fn point(&self, uri: &mut Uri) {
         let mut parts = std::mem::take(uri).into_parts();
         (parts.scheme, parts.authority) = Some(self.origin.clone()).unzip();
         parts
             .path_and_query
             .get_or_insert(PathAndQuery::from_static("/"));
-        // It has all three parts.
+        // This cannot fail, because the scheme, authority and path are all set.
         *uri = Uri::from_parts(parts).unwrap_or_default();
     }
 }

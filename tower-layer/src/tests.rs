@@ -1,4 +1,4 @@
-//! The layer around a scripted client, in virtual time, without a control plane.
+//! Tests the layer around a scripted client, in virtual time and without a control plane.
 
 use std::{io, time::Duration};
 
@@ -24,7 +24,8 @@ const ONE_REGION: &str = "east: {endpoints: ['http://east:80']}";
 type Body = BoxBody<Bytes, io::Error>;
 type Client = BoxCloneService<Request<String>, Response<Body>, BoxError>;
 
-/// Answers as the request's path says, and names the URI that it got.
+/// A scripted backend. The request's path selects the response, and the `uri` header echoes the
+/// request's URI.
 async fn backend(request: Request<String>) -> Result<Response<Body>, BoxError> {
     let mut answer = Response::builder().header("uri", request.uri().to_string());
     let mut frames = vec![Ok(Frame::data(Bytes::from("a")))];
@@ -89,7 +90,8 @@ impl Rig {
             .await
     }
 
-    /// Calls with a turn of the control side after each; returns the last one's URI.
+    /// Calls `path` repeatedly, running the agent's periodic update after each call. Returns the
+    /// URI of the last call.
     async fn repeat(&self, path: &str, times: usize) -> Result<String, BoxError> {
         let mut last = Ok(String::new());
         for _ in 0..times {
@@ -104,7 +106,7 @@ impl Rig {
         last
     }
 
-    /// At `pay/east`.
+    /// Returns the value of one counter for the backend `pay/east`.
     fn count(&self, tally: Tally) -> u64 {
         let mut control = self.control.lock();
         let now = control.clock.now();
@@ -235,7 +237,7 @@ async fn a_refusal_has_its_reason_and_a_time_also_through_tonic() {
     let error = rig.repeat("/status/500", 40).await.unwrap_err();
     let status = tonic::Status::from_error(error);
     assert_eq!(status.code(), tonic::Code::Unavailable);
-    assert_eq!(status.message(), "pay/east admits no call now: local");
+    assert_eq!(status.message(), "pay/east is not admitting calls (reason: local)");
     let refusal = Refusal::find(&status).unwrap();
     assert_eq!(refusal.reason, Reason::Open);
     assert!(refusal.retry_after > Duration::from_secs(20), "{refusal}");
@@ -275,12 +277,12 @@ fn wrong_settings_are_named() {
     let dir = tempfile::tempdir().unwrap();
     let local = || Fleet::builder("p").control_plane("http://127.0.0.1:1");
     for (builder, error) in [
-        (Fleet::builder("p"), "no control plane is named"),
-        (Fleet::builder("p q"), "has the character ' '"),
+        (Fleet::builder("p"), "no control plane is configured"),
+        (Fleet::builder("p q"), "contains the invalid character ' '"),
         (local().name(""), "must have 1 to 63 characters"),
         (
             local().control_plane("localhost"),
-            "allowed is http://HOST:PORT",
+            "expected http://HOST:PORT",
         ),
         (
             local().state_dir("/dev/null/state"),
@@ -294,7 +296,7 @@ fn wrong_settings_are_named() {
             Fleet::builder("p")
                 .join("x@127.0.0.1:1")
                 .state_dir(dir.path()),
-            "join: it is no such token",
+            "join: not a valid token of this kind",
         ),
     ] {
         let said = builder.start().unwrap_err().to_string();

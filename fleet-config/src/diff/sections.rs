@@ -1,4 +1,4 @@
-//! Shows the sections of a service.
+//! Formats each section of a service's settings, for diffs and listings.
 
 use std::{ops::RangeInclusive, path::PathBuf};
 
@@ -31,7 +31,7 @@ pub(super) fn timeouts(timeouts: &Timeouts) -> Shown {
 }
 
 pub(super) fn breaker(policy: &BreakerPolicy) -> Shown {
-    // Every field by name, so that a new one cannot be forgotten here.
+    // Destructure every field, so that the compiler reports a new field that is not shown.
     let BreakerPolicy {
         mode,
         failure_rate_threshold,
@@ -50,12 +50,13 @@ pub(super) fn breaker(policy: &BreakerPolicy) -> Shown {
         min_coverage,
         slow_call_factor,
         when_alone,
-        // Follows from timeouts.total.
+        // Not shown, because it is derived from `timeouts.total`.
         trial_timeout: _,
-        // Follows from the other regions.
+        // Not shown, because it depends on the state of the other regions.
         is_alone: _,
     } = policy;
-    // Without a setting in the file, another value holds while no other region can serve.
+    // Unless the file sets them, some settings have a different default while no other region can
+    // serve. Show both values.
     let either = |always: String, alone: String| match always == alone {
         true => leaf(always),
         false => leaf(format!(

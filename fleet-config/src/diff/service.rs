@@ -1,4 +1,4 @@
-//! Shows a service under the keys that the file has.
+//! Formats a service for diffs and listings, using the same keys as the fleet file.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::{
 };
 
 pub(super) fn show(service: &Service) -> Shown {
-    // Every field by name, so that a new one cannot be forgotten here.
+    // Destructure every field, so that the compiler reports a new field that is not shown.
     let Service {
         owner,
         routes,
@@ -124,7 +124,8 @@ fn any<T: ToString>(items: &[T]) -> Option<Shown> {
     (!items.is_empty()).then(|| leaf(list(items)))
 }
 
-/// Routes have no names, so their conditions identify them.
+/// Returns the key that identifies a route in a diff. Routes have no names, so the key consists of
+/// their match conditions.
 pub(super) fn route_key(route: &Route) -> String {
     let mut key = route.path.to_string();
     if !route.hosts.is_empty() {
@@ -154,13 +155,14 @@ fn show_route(route: &Route, inherited: &Filters) -> Shown {
 }
 
 impl Route {
-    /// What applies to its requests, inherited filters too, by key: `access.allow`, `[10.0.0.0/8]`.
+    /// Returns the settings that apply to this route's requests, including inherited filters, as
+    /// pairs such as (`access.allow`, `[10.0.0.0/8]`).
     pub fn settings(&self) -> Vec<(String, String)> {
         list_settings(&actions(self, &Filters::default()))
     }
 }
 
-/// What a route does with requests, with the filters that it does not inherit.
+/// Formats what a route does with requests, leaving out filters that equal the `inherited` ones.
 fn actions(route: &Route, inherited: &Filters) -> Shown {
     let timeouts = route.timeouts.map(|timeouts| {
         let limit = |time| {

@@ -1,5 +1,5 @@
-//! The fleet file for older agents: one that they can read, and in which they serve nothing that they would get
-//! wrong.
+//! Rewrites the fleet file for older agents, so that they can parse it and do not serve any service
+//! whose settings they would ignore.
 
 use std::collections::BTreeSet;
 
@@ -9,13 +9,14 @@ use super::{
 };
 use crate::{rewrite, tree::Value};
 
-/// The name of a region that no agent uses, and of its POP.
+/// The name of a placeholder region and POP that no agent uses.
 const NOWHERE: &str = "needs-newer-agent";
 
-/// The backend of services that must not be served.
+/// The placeholder backend for services that older agents must not serve.
 const NO_BACKEND: &str = "{endpoints: ['http://127.0.0.1:1']}";
 
-/// A file without any of these needs no change, and is not read twice. A key may be spelled with escapes.
+/// Substrings that suggest a newer feature. A file without any of them needs no rewriting, and is
+/// not parsed again. The backslash is included because a key may be written with escapes.
 const SIGNS: [&str; 15] = [
     "requires",
     "client_address",
@@ -34,7 +35,7 @@ const SIGNS: [&str; 15] = [
     "split",
 ];
 
-/// The keys that say which requests a route has; the last two are those of [`EDGE_LEVEL`].
+/// The route keys that are match conditions. The last two were added at [`EDGE_LEVEL`].
 const CONDITIONS: [&str; 7] = [
     "hosts",
     "path",
@@ -45,12 +46,14 @@ const CONDITIONS: [&str; 7] = [
     "query",
 ];
 
-/// The fleet file for agents of a level. `None`: they can use it as it is, or it is no fleet file.
+/// Returns the fleet file rewritten for agents at `level`. Returns `None` if they can use it
+/// unchanged, or if `text` is not a fleet file.
 pub fn file_for(level: usize, text: &str) -> Option<String> {
     reduced(level, &read(text)?)
 }
 
-/// The same for each level up to this version's. The file is read once.
+/// Returns the result of `file_for` for every level up to this version's, parsing the file only
+/// once.
 pub fn files_by_level(text: &str) -> Vec<Option<String>> {
     let whole = read(text);
     (0..=LEVEL)
@@ -81,7 +84,7 @@ fn reduced(level: usize, whole: &Value) -> Option<String> {
             || implied(service, whole.get("defaults")).any(lacks)
         {
             closed += 1;
-            // Under another name it has no cached answers.
+            // Rename the service, so that agents do not serve its cached responses.
             let name: String = entry.key.chars().take(36).collect();
             entry.key = format!("{name}-{NOWHERE}-{closed}");
             *service = unserved(readable_routes(service, level, nth)?, [NOWHERE].into())?;
@@ -97,7 +100,8 @@ fn reduced(level: usize, whole: &Value) -> Option<String> {
         .get_mut("defaults")
         .and_then(|all| all.get_mut("access")?.get_mut("jwt"));
     if let Some(jwt) = jwt.filter(|jwt| lacks(level, JWT_LISTS) && has_jwt_lists(jwt)) {
-        // Services that inherit it are closed.
+        // Services that inherit this `jwt` setting are already disabled for these agents, so
+        // replacing it is safe.
         *jwt = Value::Text("none".to_owned());
     }
     if closed > 0 {
@@ -106,8 +110,9 @@ fn reduced(level: usize, whole: &Value) -> Option<String> {
     (file != *whole).then(|| rewrite::write(&file))?
 }
 
-/// The conditions of a service's routes. A route that the agents could not match is left out, as a wider one would
-/// take the requests of other services.
+/// Returns a service's routes, reduced to their match conditions. A route with a condition that the
+/// agents cannot evaluate is omitted, because without that condition it would capture other
+/// services' requests.
 fn readable_routes(service: &Value, level: usize, nth: usize) -> Option<Value> {
     let mut routes = service.get("routes").map_or(&[][..], Value::items).to_vec();
     let is_newer = |route: &Value| CONDITIONS[5..].iter().any(|key| route.get(key).is_some());
@@ -123,12 +128,14 @@ fn readable_routes(service: &Value, level: usize, nth: usize) -> Option<Value> {
     }
 }
 
-/// Older agents refuse a service without routes.
+/// Returns a route that matches no real request, because older agents reject a service without
+/// routes.
 fn unused_routes(nth: usize) -> Option<Value> {
     rewrite::read(&format!("[{{hosts: [n{nth}.{NOWHERE}.invalid], path: /}}]"))
 }
 
-/// Replaces values that older agents would refuse the whole file for. Services that inherit them are closed.
+/// Replaces default values that would make older agents reject the whole file. Services that
+/// inherit these values are already disabled for such agents.
 fn make_readable(defaults: &mut Value) -> Option<()> {
     if defaults.get("affinity").is_some_and(has_cookie_affinity) {
         defaults.remove("affinity");
@@ -152,7 +159,8 @@ fn unserved(routes: Value, regions: BTreeSet<&str>) -> Option<Value> {
     Some(service)
 }
 
-/// Agents refuse a file unless each region has a POP, and each POP a backend.
+/// Adds a placeholder POP and service, because agents reject a file unless every region is listed
+/// by a POP and every POP has a backend.
 fn add_references(file: &mut Value) -> Option<()> {
     let pops = file.get("pops")?.entries().iter();
     let regions = pops.filter_map(|pop| pop.node.value.get("region_order")?.texts().next());

@@ -1,4 +1,4 @@
-//! Reads a file, or the files of a folder.
+//! Reads a configuration from disk, either from one file or from all files in a folder.
 
 use std::{
     fs,
@@ -9,14 +9,16 @@ use std::{
 use super::File;
 use crate::{MAX_FILE_BYTES, decode};
 
-/// Folders may be nested so deeply; a link to a parent would never end.
+/// The maximum depth of nested folders. Without a limit, a symlink to a parent folder would cause
+/// endless recursion.
 const MAX_DEPTH: usize = 8;
 
-/// The file at `path`, or the YAML and JSON files below that folder, by name. Hidden ones are left out, such as the
-/// second copy that Kubernetes mounts.
+/// Reads the file at `path`, or all YAML and JSON files below that folder, sorted by name. Hidden
+/// files and folders are skipped, such as the second copy that Kubernetes mounts.
 ///
 /// # Errors
-/// The path that cannot be read, and why.
+///
+/// Returns the path that cannot be read, and the reason.
 pub fn read(path: &Path) -> Result<Vec<File>, (PathBuf, String)> {
     let (mut paths, mut left) = (Vec::new(), MAX_FILE_BYTES);
     list(path, 0, &mut paths).map_err(|error| (path.to_owned(), error.to_string()))?;
@@ -35,7 +37,7 @@ pub fn read(path: &Path) -> Result<Vec<File>, (PathBuf, String)> {
         left = left.checked_sub(size).ok_or_else(|| {
             (
                 path.to_owned(),
-                "it is larger than the 4 MiB a fleet file may have".to_owned(),
+                "the configuration is larger than the limit of 4 MiB".to_owned(),
             )
         })?;
         Ok(File::new(

@@ -1,4 +1,6 @@
-//! Which paths of which servers a route's requests can reach.
+//! Works out which paths on which servers a route's requests can reach after rewrites, so that
+//! bypasses of access rules can be detected. Paths are compared in folded form (see `paths::fold`),
+//! which ignores case and other differences that some servers ignore.
 
 use std::{borrow::Cow, collections::HashMap};
 
@@ -11,17 +13,17 @@ use crate::{
     paths,
 };
 
-/// Where a backend's paths begin.
+/// A server and the base path under which a backend's requests arrive there.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Root {
-    /// The same for backends that share an endpoint under one name.
+    /// An ID for the server. Backends that share an endpoint and a `Host` name have the same ID.
     pub(crate) server: usize,
-    /// The backend's `path`, folded; empty if it has none.
+    /// The backend's `path` setting in folded form, or empty if it has none.
     pub(crate) base: String,
 }
 
 impl Root {
-    /// What follows the base in a folded path.
+    /// Removes the base path from a folded path. Returns `None` if the path is not below the base.
     pub(crate) fn strip<'p>(&self, path: &'p str) -> Option<&'p str> {
         match path.strip_prefix(&self.base)? {
             "" => Some("/"),
@@ -29,7 +31,7 @@ impl Root {
         }
     }
 
-    /// The server's path for one of the backend.
+    /// Prepends the base path, giving the path that the server receives.
     pub(crate) fn join<'p>(&self, path: &'p str) -> Cow<'p, str> {
         match self.base.as_str() {
             "" => path.into(),
@@ -38,7 +40,7 @@ impl Root {
     }
 }
 
-/// The roots of each service.
+/// The servers and base paths of each service.
 pub(crate) struct Roots<'f>(HashMap<&'f ServiceName, Vec<Root>>);
 
 impl<'f> Roots<'f> {
@@ -64,24 +66,27 @@ impl<'f> Roots<'f> {
         Self(all)
     }
 
-    /// Those of a route's service, and of the targets of its split and its mirror.
+    /// Returns the servers and base paths of a route's service, and of its split and mirror
+    /// targets.
     fn of(&self, entry: RouteEntry<'_>) -> Vec<Root> {
         let roots = entry.services().filter_map(|name| self.0.get(name));
         roots.flatten().cloned().collect()
     }
 }
 
-/// What one route's requests can reach. Its paths are those below a root.
+/// The servers and paths that one route's requests can reach. Paths are relative to each root's
+/// base path.
 #[derive(Debug)]
 pub(crate) struct Reach {
     pub(crate) roots: Vec<Root>,
-    /// It sends requests on.
+    /// Whether the route can forward requests to a backend, rather than always responding or
+    /// redirecting.
     pub(crate) forwards: bool,
     pub(crate) matcher: PathMatcher,
     rewrite: Option<Rewrite>,
-    /// Paths that it matches, as clients send them.
+    /// Example paths that the route matches, as clients would send them.
     pub(crate) examples: Vec<String>,
-    /// The paths that backends get.
+    /// A matcher for the paths that backends receive, after any rewrite.
     paths: PathMatcher,
 }
 
@@ -123,7 +128,7 @@ impl Reach {
         self.rewrite.is_some()
     }
 
-    /// What its backends get for a client's path.
+    /// Returns the path that backends receive when a client requests `path`.
     pub(crate) fn rewritten<'p>(&self, path: &'p str) -> Cow<'p, str> {
         match &self.rewrite {
             None => path.into(),
@@ -132,19 +137,20 @@ impl Reach {
         }
     }
 
-    /// The start of rewritten paths that the file spells out, folded.
+    /// Returns the literal prefix of all rewritten paths, in folded form, or `None` if the route
+    /// does not rewrite.
     pub(crate) fn fixed_start(&self) -> Option<String> {
         let (Rewrite::Prefix(to) | Rewrite::Whole(to)) = self.rewrite.as_ref()?;
         to.split('$').next().map(paths::fold)
     }
 
-    /// It at each of its roots.
+    /// Returns the paths that the route can reach on each of its servers.
     pub(crate) fn areas(&self) -> impl Iterator<Item = Area<'_>> {
         self.roots.iter().map(|root| Area { reach: self, root })
     }
 }
 
-/// The paths that one route reaches at one server.
+/// The paths that one route can reach on one server.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Area<'r> {
     pub(crate) reach: &'r Reach,
@@ -152,19 +158,20 @@ pub(crate) struct Area<'r> {
 }
 
 impl Area<'_> {
-    /// Whether it has this folded path of the server.
+    /// Returns whether the route can reach this folded path on the server.
     pub(crate) fn has(self, path: &str) -> bool {
         self.root
             .strip(path)
             .is_some_and(|path| self.reach.paths.matches_loosely(path))
     }
 
-    /// The server's folded path for a client's.
+    /// Returns the folded path that the server receives when a client requests `path`.
     pub(crate) fn path_for(self, path: &str) -> String {
         paths::fold(&self.root.join(&self.reach.rewritten(path)))
     }
 
-    /// Whether all its paths are in `other`, as far as its examples show.
+    /// Returns whether all paths of this area lie within `other`, judging by the route's example
+    /// paths.
     pub(crate) fn is_inside(self, other: Area<'_>) -> bool {
         self.reach
             .examples
@@ -172,8 +179,10 @@ impl Area<'_> {
             .all(|path| other.has(&self.path_for(path)))
     }
 
-    /// Whether the file sends this route's requests to a `path` of `guarded`, and not a caller's choice: the route
-    /// passes that path on unchanged, or is rewritten to just that path, or to guarded ones only.
+    /// Returns whether the configuration deliberately sends this route's requests to `path` in the
+    /// `guarded` area, rather than a client steering them there. That is the case if the route
+    /// forwards the path unchanged, rewrites to exactly that path, or rewrites only to guarded
+    /// paths.
     pub(crate) fn is_meant_to_reach(self, path: &str, guarded: Area<'_>) -> bool {
         let Self { reach, root } = self;
         let Some(path) = root

@@ -1,6 +1,7 @@
 use crate::{FleetFile, RouteRequest, Router};
 
-/// Services with these routes and keys of their backend. `GUARD` stands for a check.
+/// Builds a fleet file with one service for each pair of routes and backend keys. `GUARD` in a
+/// route is replaced by an access check.
 fn file(services: &[(&str, &str)]) -> FleetFile {
     let mut text = "pops: {p: {region_order: [r]}}\nservices:\n".to_owned();
     for (nth, (routes, backend)) in services.iter().enumerate() {
@@ -14,7 +15,8 @@ const SERVER: &str = "endpoints: ['http://a:80']";
 const ADMIN: &str = "{path_prefix: /admin, GUARD}";
 const STRIP: &str = "{path_prefix: /v1, strip_prefix: true}";
 
-/// Paths are separated by spaces.
+/// Asserts that the `refused` paths are rejected as bypassing an access rule, and that the `served`
+/// ones are not. Paths are separated by spaces.
 fn check(file: &FleetFile, refused: &str, served: &str) {
     let router = Router::new(&file.config, &file.options, Some);
     let request = RouteRequest::new("shop.test", "GET", "", &|_, _| false);
@@ -178,7 +180,7 @@ fn a_route_that_gets_around_a_guard_is_named_with_a_request() {
         ),
         (
             [ADMIN, "{path_prefix: /admin/export}"],
-            "or access: none if that is meant",
+            "or access: none if this is intended",
         ),
         (
             [
@@ -231,9 +233,9 @@ fn routes_that_say_what_they_open_get_no_warning() {
 #[test]
 fn a_guard_that_is_written_for_nginx_gets_a_warning() {
     let of = |regex| warnings(&[&format!("{{path_regex: '{regex}', GUARD}}")]);
-    assert!(of("^/admin/").contains("its access does not guard /admin/x"));
-    assert!(of("^/(admin|ops)").contains("its access does not guard /admin/x"));
-    assert!(of(r"\.php$").contains("can never match, so its access guards nothing"));
+    assert!(of("^/admin/").contains("the route's access does not protect /admin/x"));
+    assert!(of("^/(admin|ops)").contains("the route's access does not protect /admin/x"));
+    assert!(of(r"\.php$").contains("can never match, so the route's access protects nothing"));
     assert_eq!(
         ["^/admin/.*", "^/admin$", r".*\.php$", "/u/[0-9]+"].map(of),
         [""; 4]
@@ -250,7 +252,7 @@ fn a_route_that_matches_a_field_of_access_should_verify_it() {
         ])
     };
     assert!(
-        of("").contains("routes[1]: matches x-plan, which the access of services.s0.routes[0]")
+        of("").contains("routes[1]: matches the header x-plan, which the access of services.s0.routes[0]")
     );
     assert_eq!(of(login), "");
 }

@@ -1,4 +1,5 @@
-//! Warns of routes that lead to a guard's paths without its checks, each with a request that shows it.
+//! Warns about routes that reach paths protected by an access rule without passing its checks. Each
+//! warning includes an example request.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -16,10 +17,11 @@ use crate::{
     router::Router,
 };
 
-/// Most comparisons of a route with a guard that it lacks, so that a large file is read quickly.
+/// The maximum number of comparisons between a route and an access rule that it lacks. The limit
+/// keeps validation of large files fast.
 const MAX_COMPARED: usize = 10_000;
 
-/// A route of the file.
+/// A route, with its location in the file, its access rule and the paths that it can reach.
 struct Placed<'f> {
     entry: RouteEntry<'f>,
     at: &'f At<'f>,
@@ -36,10 +38,11 @@ impl Placed<'_> {
     }
 }
 
-/// A route at one server.
+/// A route, with the paths that it can reach on one server.
 type Side<'p> = (&'p Placed<'p>, Area<'p>);
 
-/// `places`: of each service's routes.
+/// Warns about routes that bypass another route's access rule. `places` has the file location of
+/// each service's routes.
 pub(crate) fn check(fleet: &Fleet, places: &BTreeMap<ServiceName, Vec<At<'_>>>) {
     let entries = || fleet.routes();
     if entries().all(|entry| Guard::of(entry.route).is_none()) {
@@ -71,13 +74,14 @@ pub(crate) fn check(fleet: &Fleet, places: &BTreeMap<ServiceName, Vec<At<'_>>>) 
         }
         if compared == MAX_COMPARED {
             return open.at.warn(format_args!(
-                "this and later routes may get around another's access unnoticed: only {MAX_COMPARED} pairs of routes are compared"
+                "this and later routes were not checked for bypassing another route's access: \
+                 only {MAX_COMPARED} pairs of routes are compared"
             ));
         }
     }
 }
 
-/// Warns of routes that match a field which only other routes verify.
+/// Warns about routes that match on an identity header which only other routes verify.
 fn check_conditions(routes: &[Placed<'_>]) {
     let mut set_at = HashMap::new();
     for route in routes.iter().rev() {
@@ -94,14 +98,16 @@ fn check_conditions(routes: &[Placed<'_>]) {
             matched.filter(|name| route.identity_headers().all(|own| own != *name));
         if let Some((name, other)) = unverified.find_map(|name| set_at.get_key_value(name)) {
             route.at.warn(format_args!(
-                "matches {name}, which the access of {} sets, but its own does not: give it that access, so that the value is always verified",
+                "matches the header {name}, which the access of {} sets but this route's access \
+                 does not: give this route the same access, so that the value is always verified",
                 other.place()
             ));
         }
     }
 }
 
-/// Each server's guards. Neighbours with the same checks share an entry, as most routes inherit theirs.
+/// Groups the access rules by server. Consecutive routes with the same checks share an entry,
+/// because most routes inherit their checks.
 fn by_server<'p>(routes: &'p [Placed<'p>]) -> HashMap<usize, Vec<(&'p Guard, Vec<Side<'p>>)>> {
     let mut guards = HashMap::<_, Vec<(_, Vec<_>)>>::new();
     for (route, guard) in routes
@@ -158,7 +164,7 @@ fn warning(
         guarded.at.place()
     );
     let advice = match is_inside {
-        true => "give this route its own access, or access: none if that is meant",
+        true => "give this route its own access, or access: none if this is intended",
         false => "narrow this route, or add one for such requests with their own access",
     };
     let sent = area.root.join(&open.reach.rewritten(&path)).into_owned();
@@ -172,7 +178,8 @@ fn warning(
             router.evades_guard(request, &path, &path)
         }) {
             true => format!(
-                "{method} {shown}{path} would reach the backend as {sent} without {guard}, so agents answer 400: {advice}"
+                "{method} {shown}{path} would reach the backend as {sent} without {guard}, so \
+                 agents respond with 400: {advice}"
             ),
             false => format!(
                 "{method} {shown}{path} reaches the backend as {sent} without {guard}: {advice}"
@@ -181,7 +188,8 @@ fn warning(
     )
 }
 
-/// Paths of clients that may lead from `open` into `guarded`: the examples of both, alone and joined.
+/// Returns request paths that might lead through the route `open` into the `guarded` area. They are
+/// the example paths of both routes, alone and combined.
 fn candidates(open: Area<'_>, guarded: Area<'_>) -> Vec<String> {
     let (own, start) = (
         &open.reach.examples,
@@ -211,7 +219,8 @@ fn candidates(open: Area<'_>, guarded: Area<'_>) -> Vec<String> {
         .collect()
 }
 
-/// A host of the route `open` that backends cannot be relied on to tell from the guard's.
+/// Returns a host that the route `open` matches, and that backends may not distinguish from the
+/// hosts of the `guarded` route.
 fn host(open: RouteEntry<'_>, guarded: &Route) -> Option<String> {
     let has = |route: &Route, host: &str| {
         route.hosts.is_empty() || route.hosts.iter().any(|own| own.matches(host))
@@ -232,7 +241,7 @@ fn host(open: RouteEntry<'_>, guarded: &Route) -> Option<String> {
     hosts.find(|host| has(open.route, host) && (is_replaced || has(guarded, host)))
 }
 
-/// A method that both routes take.
+/// Returns a method that both routes match.
 fn method<'r>(open: &'r Route, guarded: &'r Route) -> Option<&'r str> {
     let has = |route: &Route, method: &str| {
         route.methods.is_empty() || route.methods.iter().any(|own| own == method)

@@ -1,4 +1,5 @@
-//! Limits on what an agent holds for clients and backends. Each can be changed, none removed.
+//! Limits on the resources that an agent spends on clients and backends. Each limit can be changed,
+//! but none can be turned off.
 
 use std::{ops::RangeInclusive, time::Duration};
 
@@ -8,39 +9,41 @@ use crate::{
     values::{bytes, count, duration},
 };
 
-/// Limits on what an agent holds for clients.
+/// The limits on connections and requests from clients.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HostLimits {
-    /// Connections from clients, all listeners together. 1 to 1,000,000.
+    /// The maximum number of client connections on all listeners together, from 1 to 1,000,000.
     pub max_connections: u32,
-    /// Connections from one client address. 1 to 1,000,000.
+    /// The maximum number of connections from one client address, from 1 to 1,000,000.
     pub max_connections_per_address: u32,
-    /// From the first byte of a header to its last, and from accepting a connection
-    /// to its first request. 100 ms to 10 min.
+    /// The time allowed for receiving a request's headers, and between accepting a connection and
+    /// its first request. From 100 ms to 10 min.
     pub header_read_timeout: Duration,
-    /// A body, either way, of which nothing comes or nothing is taken. 100 ms to 1 h.
+    /// The time for which a request or response body may make no progress, from 100 ms to 1 h.
     pub body_idle_timeout: Duration,
-    /// `body_idle_timeout` also ends a response without a length that pauses: a file that
-    /// sets it means that. Else it has as long as a stream.
+    /// Whether `body_idle_timeout` also applies to responses without a known length. True if the
+    /// host file sets that timeout explicitly; otherwise `stream_idle_timeout` applies to them.
     pub body_idle_ends_streams: bool,
-    /// The same for streams that pause by design: gRPC, server-sent events, WebSocket,
-    /// responses without a length. 1 s to 24 h.
+    /// The idle timeout for streams that pause by design: gRPC, server-sent events, WebSocket and
+    /// responses without a known length. From 1 s to 24 h.
     pub stream_idle_timeout: Duration,
-    /// A client's connection without a request. 1 s to 1 h.
+    /// The time for which a client connection may stay open without a request, from 1 s to 1 h.
     pub keep_alive_timeout: Duration,
-    /// From SIGTERM until the drain begins: not ready, but serving. 0 s to 10 min.
+    /// The time between SIGTERM and the start of connection draining, from 0 s to 10 min. Meanwhile
+    /// the agent reports that it is not ready, but keeps serving.
     pub drain_delay: Duration,
-    /// From there until connections are cut. 0 s to 1 h.
+    /// The time allowed for connection draining before the remaining connections are closed, from 0
+    /// s to 1 h.
     pub drain_timeout: Duration,
-    /// Request target in bytes. 256 B to 64 KiB.
+    /// The maximum size of a request target in bytes, from 256 B to 64 KiB.
     pub max_target_bytes: u32,
-    /// One header field in bytes. 256 B to 64 KiB.
+    /// The maximum size of one request header in bytes, from 256 B to 64 KiB.
     pub max_field_bytes: u32,
-    /// All fields of a header in bytes. 1 KiB to 256 KiB.
+    /// The maximum total size of a request's headers in bytes, from 1 KiB to 256 KiB.
     pub max_header_bytes: u32,
-    /// Fields of a header. 10 to 1,000.
+    /// The maximum number of headers in a request, from 10 to 1,000.
     pub max_headers: u32,
-    /// Streams of an HTTP/2 connection. 1 to 1,000.
+    /// The maximum number of concurrent streams on an HTTP/2 connection, from 1 to 1,000.
     pub max_streams: u32,
 }
 
@@ -51,7 +54,7 @@ impl Default for HostLimits {
 }
 
 impl HostLimits {
-    /// The limits without a setting in the host file.
+    /// The limits that apply unless the host file changes them.
     pub const DEFAULT: Self = Self {
         max_connections: 10_000,
         max_connections_per_address: 1_000,
@@ -122,20 +125,21 @@ impl HostLimits {
     }
 }
 
-/// Limits on what an agent holds for backends, the same for all.
+/// The limits on connections to backends and on their responses. They are the same for all
+/// backends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct UpstreamLimits {
-    /// Connections to all endpoints of all backends together. 1 to 1,000,000.
+    /// The maximum number of connections to all backends together, from 1 to 1,000,000.
     pub max_connections: u32,
-    /// One field of a response's header in bytes. 256 B to 64 KiB.
+    /// The maximum size of one response header in bytes, from 256 B to 64 KiB.
     pub max_field_bytes: u32,
-    /// All fields of a response's header in bytes. 1 KiB to 256 KiB.
+    /// The maximum total size of a response's headers in bytes, from 1 KiB to 256 KiB.
     pub max_header_bytes: u32,
-    /// Fields of a response's header. 10 to 1,000.
+    /// The maximum number of headers in a response, from 10 to 1,000.
     pub max_headers: u32,
-    /// Streams of an HTTP/2 connection. 1 to 1,000.
+    /// The maximum number of concurrent streams on an HTTP/2 connection, from 1 to 1,000.
     pub max_streams: u32,
-    /// A connection without a request. 1 s to 1 h.
+    /// The time after which an unused backend connection is closed, from 1 s to 1 h.
     pub idle_timeout: Duration,
 }
 
@@ -167,7 +171,7 @@ impl UpstreamLimits {
     }
 }
 
-/// Bytes that fit into 32 bits.
+/// Returns a parser for a size in bytes that fits into a `u32`.
 fn size(range: RangeInclusive<u64>) -> impl Fn(&At<'_>) -> Option<u32> {
     let bytes = bytes(range);
     move |at| bytes(at).and_then(|n| u32::try_from(n).ok())

@@ -1,4 +1,5 @@
-//! Settings of a host that [`HostConfig`](super::HostConfig) has no field for: it is released, and cannot gain one.
+//! The host file settings that were added after [`HostConfig`](super::HostConfig) was released.
+//! That struct cannot gain fields without breaking its users.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -15,35 +16,36 @@ use crate::{
     values::{file, items},
 };
 
-/// Where Kubernetes mounts a pod's credentials.
+/// The directory in which Kubernetes mounts a pod's service account credentials.
 const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 
-/// How an agent finds endpoints.
+/// The host settings with which an agent discovers endpoints.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct HostOptions {
-    /// The cluster that it runs in.
+    /// The Kubernetes cluster that the agent runs in.
     pub kubernetes: Option<Cluster>,
-    /// DNS servers for the names of endpoints; empty: the system's.
+    /// The DNS servers that resolve endpoint names. If empty, the system's servers are used.
     pub dns_servers: Vec<SocketAddr>,
 }
 
-/// A cluster of Kubernetes.
+/// The settings for connecting to a Kubernetes cluster's API.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Cluster {
-    /// The region of the fleet file that it is.
+    /// The region in the fleet file that this cluster corresponds to.
     pub region: RegionName,
-    /// The URL of its API server; `None`: the one that a pod's environment names.
+    /// The URL of the API server. If `None`, it is taken from the pod's environment variables.
     pub api_server: Option<String>,
-    /// The authority of that server.
+    /// The file with the API server's CA certificate.
     pub ca_file: PathBuf,
-    /// The bearer token, read again for each call.
+    /// The file with the bearer token, which is reread for each API call.
     pub token_file: PathBuf,
 }
 
 impl HostOptions {
-    /// As [`HostConfig::settings`](super::HostConfig::settings).
+    /// Lists the settings in the same form as
+    /// [`HostConfig::settings`](super::HostConfig::settings).
     pub fn settings(&self) -> Vec<(String, String)> {
         let kubernetes = self.kubernetes.as_ref().map(|cluster| {
             given([

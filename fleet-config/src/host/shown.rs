@@ -1,4 +1,4 @@
-//! The settings of a host as people read them.
+//! Formats a host's settings for display.
 
 use super::{ClientAuth, HostConfig, HostLimits, Listener, ListenerTls, UpstreamLimits};
 use crate::{
@@ -7,8 +7,9 @@ use crate::{
 };
 
 impl HostConfig {
-    /// Every setting that has a value, defaults too: `limits.max_connections`, `10000`. What is off
-    /// has none, such as `access_log`.
+    /// Returns every setting that has a value, including defaults, as pairs such as
+    /// (`limits.max_connections`, `10000`). Features that are off, such as an unset `access_log`,
+    /// are omitted.
     pub fn settings(&self) -> Vec<(String, String)> {
         let listeners = self.listeners.iter().map(listener);
         let trusted = self.trusted_proxies.iter();
@@ -77,13 +78,13 @@ fn listener_tls(tls: &ListenerTls) -> Shown {
 }
 
 fn limits(limits: &HostLimits) -> Shown {
-    // Every field by name, so that a new one cannot be forgotten here.
+    // Destructure every field, so that the compiler reports a new field that is not shown.
     let HostLimits {
         max_connections,
         max_connections_per_address,
         header_read_timeout,
         body_idle_timeout,
-        // Follows from the file's having `body_idle_timeout`.
+        // Not shown, because it only records whether the file sets `body_idle_timeout`.
         body_idle_ends_streams: _,
         stream_idle_timeout,
         keep_alive_timeout,

@@ -1,4 +1,4 @@
-//! A backend and its endpoints.
+//! The validated settings of a backend and its endpoints.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -10,34 +10,35 @@ use crate::{discovery::KubernetesService, headers::HeaderChanges, naming::HostHe
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub struct Backend {
-    /// `service/region`.
+    /// The backend's name, in the form `service/region`.
     pub name: BackendName,
-    /// Its addresses, at least one, without repetition.
+    /// The backend's endpoints. There is at least one, and no duplicates.
     pub endpoints: Vec<Endpoint>,
-    /// Requests a second it takes; `None`: learned.
+    /// The backend's capacity in requests per second. If `None`, the capacity is learned from
+    /// traffic.
     pub capacity_rps: Option<f64>,
-    /// The `Host` that it gets; `None`: as its service says.
+    /// The `Host` header sent to this backend. If `None`, the service's setting applies.
     pub host_header: Option<HostHeader>,
-    /// In front of every path that it is asked for, without a trailing slash.
+    /// The prefix added to the path of every request to this backend, without a trailing slash.
     pub path: Option<String>,
-    /// Changes of its requests' fields, after those of their route.
+    /// The changes to request headers for this backend, applied after the route's changes.
     pub request_headers: HeaderChanges,
-    /// `kubernetes`: for agents in the cluster of its region.
+    /// The Kubernetes Service from which agents in this region's cluster discover endpoints.
     pub kubernetes: Option<KubernetesService>,
-    /// `srv`: the name of SRV records.
+    /// The DNS name whose SRV records list the endpoints.
     pub srv: Option<String>,
-    /// How to speak to their targets.
+    /// The scheme (HTTP or HTTPS) used to connect to the targets of the SRV records.
     pub srv_scheme: Scheme,
-    /// Requests a second that each ready endpoint takes.
+    /// The capacity of each ready endpoint, in requests per second.
     pub capacity_rps_per_endpoint: Option<f64>,
-    /// Its names at Envoys, besides `SERVICE-REGION`.
+    /// The Envoy cluster names that map to this backend, in addition to `SERVICE-REGION`.
     pub envoy_clusters: Vec<String>,
-    /// The proportion among its clusters at one Envoy.
+    /// The relative weights of this backend's clusters within one Envoy.
     pub envoy_weights: BTreeMap<String, u32>,
 }
 
 impl Backend {
-    /// Without endpoints and settings.
+    /// Creates a backend with no endpoints and default settings.
     pub(crate) fn new(name: BackendName) -> Self {
         Self {
             name,
@@ -55,32 +56,33 @@ impl Backend {
         }
     }
 
-    /// Whether its endpoints come and go.
+    /// Returns whether the backend's endpoints come from service discovery.
     pub fn is_discovered(&self) -> bool {
         self.kubernetes.is_some() || self.srv.is_some()
     }
 
-    /// Its names at Envoys without any setting: `SERVICE-REGION` and the like.
+    /// Returns the Envoy cluster names that map to this backend by default: the service and region
+    /// joined by `-`, `.`, `_` or `/`.
     pub fn usual_clusters(&self) -> [String; 4] {
         ['-', '.', '_', '/']
             .map(|joint| format!("{}{joint}{}", self.name.service(), self.name.region()))
     }
 
-    /// Those that the file gives it.
+    /// Returns the Envoy cluster names that the fleet file assigns to this backend.
     pub fn named_clusters(&self) -> impl Iterator<Item = &String> {
         self.envoy_clusters.iter().chain(self.envoy_weights.keys())
     }
 }
 
-/// One address.
+/// One network address of a backend.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Endpoint {
-    /// How to speak to it.
+    /// The scheme (HTTP or HTTPS) used to connect to the endpoint.
     pub scheme: Scheme,
-    /// A DNS name in lower case, with its final dot if it was written with one, an IPv4
-    /// address, or an IPv6 address without brackets.
+    /// The endpoint's host: an IPv4 address, an IPv6 address without brackets, or a lower-case DNS
+    /// name. A DNS name keeps its trailing dot if it was written with one.
     pub host: String,
-    /// TCP port.
+    /// The TCP port.
     pub port: u16,
 }
 
@@ -94,12 +96,12 @@ impl fmt::Display for Endpoint {
     }
 }
 
-/// How to speak to an endpoint.
+/// The URL scheme of an endpoint, which determines whether connections use TLS.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Scheme {
-    /// Over TCP.
+    /// HTTP over plain TCP.
     Http,
-    /// Over TLS.
+    /// HTTP over TLS.
     Https,
 }
 

@@ -1,4 +1,4 @@
-//! A route: which requests it has, and what it does with them.
+//! The validated settings of a route: which requests it matches, and what it does with them.
 
 use std::fmt;
 
@@ -15,56 +15,59 @@ use crate::{
     split::Shares,
 };
 
-/// Which requests are for a service. All conditions must hold.
+/// A rule that directs requests to a service. A request must meet all of the route's conditions.
 #[derive(Debug, Clone, Default, PartialEq)]
 #[non_exhaustive]
 pub struct Route {
-    /// Any of these hosts; empty: every host.
+    /// The hosts to match, of which a request needs one. Empty matches every host.
     pub hosts: Vec<HostPattern>,
-    /// The normalised path.
+    /// The condition on the request's normalised path.
     pub path: PathMatch,
-    /// Any of these methods, sorted; empty: every method.
+    /// The methods to match, sorted. Empty matches every method.
     pub methods: Vec<String>,
-    /// All of these header fields, name in lower case, with exactly these
-    /// values; sorted.
+    /// The headers that a request must have, with exactly these values. Names are in lower case,
+    /// and the list is sorted.
     pub headers: Vec<(String, String)>,
-    /// The same of query parameters, whose names keep their case.
+    /// The query parameters that a request must have, with exactly these values. Names are
+    /// case-sensitive.
     pub query: Vec<(String, String)>,
-    /// Priority of its requests.
+    /// The priority of the route's requests.
     pub priority: Option<Priority>,
-    /// Largest request body in bytes; `None`: unlimited.
+    /// The maximum size of a request body in bytes, or `None` for no limit.
     pub max_request_bytes: Option<u64>,
-    /// Replaces the part that `path` matches, for backends: `/`, or without a trailing slash;
-    /// `None`: unchanged.
+    /// The replacement for the part of the path that `path` matches, or `None` to leave it
+    /// unchanged. It has no trailing slash unless it is `/`.
     pub prefix_rewrite: Option<String>,
-    /// Backends get the normalised path, which the route is found by in any case; `false`:
-    /// the path as the client sent it.
+    /// Whether backends receive the normalised path instead of the path that the client sent.
+    /// Routing always uses the normalised path.
     pub normalize_path: bool,
-    /// Its filters, with those of its service.
+    /// The route's filters, including those inherited from its service.
     pub filters: Filters,
-    /// It redirects.
+    /// The redirect that the route returns instead of forwarding requests.
     pub redirect: Option<Redirect>,
-    /// It has a fixed answer.
+    /// The fixed response that the route returns instead of forwarding requests.
     pub respond: Option<Respond>,
-    /// The whole path for backends, with `$1` for a group of `path_regex`.
+    /// A template for the whole path that backends receive, in which `$1` stands for a capture
+    /// group of `path_regex`.
     pub path_rewrite: Option<String>,
-    /// `None`: those of its service.
+    /// The route's timeouts. If `None`, the service's timeouts apply.
     pub timeouts: Option<Timeouts>,
-    /// Other services that serve a share of its requests.
+    /// The other services that serve a share of the route's requests.
     pub split: Shares,
-    /// Other services that get a copy of a share of them.
+    /// The other services that receive copies of a share of the route's requests.
     pub mirror: Shares,
-    /// Which of them may reach backends twice.
+    /// Which of the route's requests may safely be sent to backends twice.
     pub repeatable: Repeatable,
 }
 
 impl Route {
-    /// Its `path_regex`.
+    /// Returns the route's `path_regex`, if it has one.
     pub fn regex(&self) -> Option<&str> {
         self.path.regex()
     }
 
-    /// A hash of its conditions, the same in every process; never 0.
+    /// Returns a hash of the route's match conditions. It is the same in every process, and never
+    /// 0.
     pub fn key(&self) -> u64 {
         let values = self
             .headers
@@ -76,7 +79,8 @@ impl Route {
             .max(1)
     }
 
-    /// Calls `with` for a request that has just the fields and parameters that this route asks for.
+    /// Calls `with` on a synthetic request that has exactly the headers and query parameters that
+    /// this route requires.
     pub fn with_request<T>(
         &self,
         host: &str,
@@ -94,7 +98,8 @@ impl Route {
         with(&RouteRequest::new(host, method, &query, &has_header))
     }
 
-    /// Among the routes of one host, the highest wins.
+    /// Returns how specific the route is. Among the matching routes of one host, the highest value
+    /// wins.
     pub(crate) fn specificity(&self) -> [usize; 5] {
         let (kind, length) = match &self.path {
             PathMatch::Exact(path) => (2, path.len()),
@@ -110,7 +115,8 @@ impl Route {
         ]
     }
 
-    /// Its conditions in words, without secrets: `path_prefix /pay; methods GET`.
+    /// Describes the route's match conditions with secrets hidden, such as
+    /// `path_prefix /pay; methods GET`.
     pub fn conditions(&self) -> String {
         let hosts = Vec::from_iter(self.hosts.iter().map(ToString::to_string));
         let mut parts = vec![self.path.to_string()];
@@ -128,18 +134,19 @@ impl Route {
     }
 }
 
-/// A host, or all hosts below one.
+/// A condition on a request's host: one exact name, or all subdomains of a name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum HostPattern {
-    /// This host, in lower case, without port.
+    /// Matches exactly this host, given in lower case and without a port.
     Exact(String),
-    /// `*.example.com`, kept as `.example.com`: every host that ends so, with
-    /// one label or more before it.
+    /// Matches every host that has one or more labels before this suffix. The pattern
+    /// `*.example.com` is stored as `.example.com`.
     Suffix(String),
 }
 
 impl HostPattern {
-    /// A host that matches; without a pattern, one that no route names.
+    /// Returns an example host that matches `pattern`. For `None`, returns a host that no route
+    /// names.
     pub fn example(pattern: Option<&Self>) -> String {
         match pattern {
             Some(Self::Exact(host)) => host.clone(),
@@ -148,7 +155,7 @@ impl HostPattern {
         }
     }
 
-    /// Whether `host`, in lower case and without port, matches.
+    /// Returns whether `host` matches. It must be in lower case and without a port.
     pub fn matches(&self, host: &str) -> bool {
         match self {
             Self::Exact(exact) => host == exact,
@@ -166,20 +173,20 @@ impl fmt::Display for HostPattern {
     }
 }
 
-/// A condition on the path.
+/// A route's condition on the request path.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
 pub enum PathMatch {
-    /// Starts with these whole segments: `/pay` matches `/pay` and `/pay/1`, not
-    /// `/payments`. Without a trailing slash, except for `/` itself.
+    /// Matches paths that start with these whole segments: `/pay` matches `/pay` and `/pay/1`, but
+    /// not `/payments`. The prefix has no trailing slash unless it is `/`.
     Prefix(String),
-    /// Equals this path.
+    /// Matches exactly this path.
     Exact(String),
-    /// This regular expression matches all of it.
+    /// Matches paths that this regular expression matches in full.
     Regex(String),
 }
 
-/// Every path.
+/// The default condition matches every path.
 impl Default for PathMatch {
     fn default() -> Self {
         Self::Prefix("/".to_owned())
@@ -187,7 +194,7 @@ impl Default for PathMatch {
 }
 
 impl PathMatch {
-    /// The prefix, the path or the expression.
+    /// Returns the prefix, the exact path or the regular expression as text.
     pub fn as_str(&self) -> &str {
         let (Self::Prefix(text) | Self::Exact(text) | Self::Regex(text)) = self;
         text
@@ -197,7 +204,7 @@ impl PathMatch {
         matches!(self, Self::Regex(_)).then(|| self.as_str())
     }
 
-    /// A few paths that match.
+    /// Returns a few example paths that match.
     pub fn examples(&self) -> Vec<String> {
         match self {
             Self::Regex(regex) => crate::pattern::examples(regex),
@@ -217,24 +224,25 @@ impl fmt::Display for PathMatch {
     }
 }
 
-/// One route with its service.
+/// A route together with the service that it belongs to.
 #[derive(Debug, Clone, Copy)]
 #[non_exhaustive]
 pub struct RouteEntry<'f> {
     /// The service's name.
     pub name: &'f ServiceName,
-    /// The service.
+    /// The service that the route belongs to.
     pub service: &'f Service,
-    /// The route's place among the service's, from 0.
+    /// The route's index among the service's routes, starting at 0.
     pub index: usize,
-    /// Its place among [those of the fleet](super::Fleet::routes).
+    /// The route's index among [all routes of the fleet](super::Fleet::routes).
     pub number: usize,
-    /// The route.
+    /// The route's conditions and settings.
     pub route: &'f Route,
 }
 
 impl<'f> RouteEntry<'f> {
-    /// The services that get its requests: its own, and the targets of its split and its mirror.
+    /// Returns the services that receive the route's requests: its own service, and its split and
+    /// mirror targets.
     pub fn services(self) -> impl Iterator<Item = &'f ServiceName> {
         let targets = self.route.split.iter().chain(&self.route.mirror);
         [self.name].into_iter().chain(targets.map(|(name, _)| name))

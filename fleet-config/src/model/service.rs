@@ -1,4 +1,4 @@
-//! A service and its settings.
+//! The validated settings of a service.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,85 +21,90 @@ use crate::{
     },
 };
 
-/// A service, which clients call.
+/// A service that clients call, with its routes, backends and settings.
 #[derive(Debug, Clone, Default, PartialEq)]
 #[non_exhaustive]
 pub struct Service {
-    /// The team that it belongs to.
+    /// The team that owns the service.
     pub owner: Option<String>,
-    /// Which requests are for it; most specific wins. None if only splits or mirrors lead to it.
+    /// The routes that direct requests to the service, of which the most specific wins. Empty if
+    /// the service is only a split or mirror target.
     pub routes: Vec<Route>,
-    /// Its copies; at least one.
+    /// The service's backends, by region. There is at least one.
     pub backends: BTreeMap<RegionName, Backend>,
-    /// How long to wait for it.
+    /// The timeouts for requests to the service's backends.
     pub timeouts: Timeouts,
-    /// The file sets `timeouts.connect`.
+    /// Whether the file sets `timeouts.connect` explicitly.
     pub fixed_connect: bool,
-    /// How long a request may wait while no endpoint takes a connection, up to
-    /// `timeouts.total`; `None`: not at all.
+    /// The time that a request may wait while no endpoint accepts connections, at most
+    /// `timeouts.total`. If `None`, requests do not wait.
     pub wait_for_endpoint: Option<Duration>,
-    /// `None`: the default of [`drain_time`](Self::drain_time).
+    /// The value of `timeouts.drain`. If `None`, [`drain_time`](Self::drain_time) returns its
+    /// default.
     pub(crate) drain: Option<Duration>,
-    /// When to stop asking it.
+    /// The circuit breaker settings for each of the service's backends.
     pub breaker: BreakerPolicy,
-    /// Of its breakers.
+    /// Additional breaker settings: the latency target, and which values the file sets explicitly.
     pub tuning: Tuning,
-    /// How much one agent may ask of it.
+    /// The limits on what one agent may send to each of the service's backends.
     pub limits: Limits,
-    /// The file sets `limits.max_queue`, which then holds at a learned limit, too.
+    /// Whether the file sets `limits.max_queue` explicitly. If so, it also applies to the queue at
+    /// a learned concurrency limit.
     pub fixed_max_queue: bool,
-    /// The same of `limits.queue_timeout`.
+    /// Whether the file sets `limits.queue_timeout` explicitly. If so, it also applies to the queue
+    /// at a learned concurrency limit.
     pub fixed_queue_timeout: bool,
-    /// Requests in flight to each backend, from all agents together.
+    /// The maximum number of requests in flight to each backend, from all agents together.
     pub fleet_concurrency: Option<u32>,
-    /// The load that its backends report.
+    /// The settings for the load metric that the service's backends report.
     pub load_report: Option<LoadReport>,
-    /// The protocol of its endpoints.
+    /// The HTTP version used to connect to the service's endpoints.
     pub protocol: UpstreamProtocol,
-    /// The `Host` that its backends get; `None`: not configured, so the client's.
+    /// The `Host` header sent to backends. If `None`, the client's `Host` is forwarded.
     pub host_header: Option<HostHeader>,
-    /// Names of header fields reach HTTP/1.1 backends, and clients, in the case in which
-    /// they were sent.
+    /// Whether header names keep their original case when forwarded to HTTP/1.1 backends and
+    /// clients.
     pub preserve_header_case: bool,
-    /// How TLS to its endpoints is verified.
+    /// The TLS settings for connections to the service's endpoints.
     pub tls: UpstreamTls,
-    /// Protocols that `Upgrade` may switch to, in lower case, sorted; empty: none.
+    /// The protocols that an `Upgrade` header may switch to, in lower case and sorted. Empty allows
+    /// none.
     pub upgrades: Vec<String>,
-    /// When one endpoint is not used for a while.
+    /// The settings for temporarily ejecting a failing endpoint.
     pub ejection: Ejection,
-    /// Sends related requests to the same endpoint; `None`: off.
+    /// The rule that sends related requests to the same endpoint, or `None` if affinity is off.
     pub affinity: Option<Affinity>,
-    /// Which requests go first when not all may.
+    /// The rule that gives requests their priority, which decides what is shed first.
     pub priority: PriorityRule,
-    /// Retries of failed requests.
+    /// The settings for retrying failed requests.
     pub retry: Option<Retry>,
-    /// The statuses that are retried; empty: the default ones.
+    /// The HTTP statuses that are retried. If empty, the default statuses are.
     pub retry_statuses: Vec<u16>,
-    /// Rate limit.
+    /// The service's fleet-wide rate limit.
     pub quota: Option<Quota>,
-    /// Answers kept.
+    /// The settings of the response cache.
     pub fallback: Option<Fallback>,
-    /// Further fields that tell callers apart, for its cache.
+    /// Additional headers that the cache treats as credentials, because they identify a client.
     pub credential_headers: Vec<String>,
-    /// Which pages may read the gateway's own answers.
+    /// The web origins that may read responses which the gateway generates itself.
     pub cors: Option<Cors>,
-    /// Set if the gateway answers for all of CORS.
+    /// The additional CORS settings, set if the gateway handles CORS for all responses.
     pub cors_answers: Option<CorsOptions>,
-    /// How traffic moves between regions.
+    /// The settings for moving traffic between regions.
     pub failover: Option<Failover>,
-    /// Active probes.
+    /// The settings for active health checks.
     pub health_check: Option<HealthCheck>,
-    /// The [features](crate::features) without which an agent must not serve it.
+    /// The [features](crate::features) that an agent must support to serve this service.
     pub requires: Vec<String>,
-    /// The filters that its routes inherit.
+    /// The filters that the service's routes inherit.
     pub filters: Filters,
-    /// The changes of request and response headers that the service has itself, not by `defaults`. They also apply
-    /// to requests that a split or mirror sends it.
+    /// The request and response header changes set on the service itself, excluding those from
+    /// `defaults`. They also apply to requests that the service receives from a split or mirror.
     pub own_headers: [HeaderChanges; 2],
 }
 
 impl Service {
-    /// Its filters, and those of its routes.
+    /// Returns the filters of the service and of each of its routes.
     pub fn all_filters(&self) -> impl Iterator<Item = &Filters> {
         self.routes
             .iter()
@@ -117,7 +122,8 @@ impl Service {
             .chain(of_regions)
     }
 
-    /// The fields in which `access` tells backends who calls, on any route. No client may send them.
+    /// Returns the headers in which `access` passes the client's identity to backends, on any
+    /// route. Clients are not allowed to set them.
     pub fn identity_headers(&self) -> BTreeSet<&String> {
         let checks = self.all_filters().flat_map(|filters| &filters.access);
         checks
@@ -125,7 +131,8 @@ impl Service {
             .collect()
     }
 
-    /// The cookie that keeps a client at one endpoint.
+    /// Returns the name of the cookie that pins a client to one endpoint, if cookie affinity is
+    /// used.
     pub fn affinity_cookie(&self) -> Option<&str> {
         match &self.affinity {
             Some(Affinity::Cookie(name)) => Some(name),
@@ -133,27 +140,30 @@ impl Service {
         }
     }
 
-    /// The `Host` that one of its backends gets.
+    /// Returns the `Host` header setting that applies to `backend`.
     pub fn host_header_of(&self, backend: &Backend) -> HostHeader {
         let chosen = backend.host_header.as_ref().or(self.host_header.as_ref());
         chosen.cloned().unwrap_or_default()
     }
 
-    /// Long connections leave a drained region within this time; zero: they stay.
+    /// Returns the time within which long-lived connections to a drained region are closed. Zero
+    /// means that they stay open.
     pub fn drain_time(&self) -> Duration {
         self.drain.unwrap_or(Duration::from_secs(30))
     }
 }
 
-/// Which requests go to the same endpoint of a backend.
+/// The rule that determines which requests go to the same endpoint of a backend.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Affinity {
-    /// Those that come from the same address.
+    /// Requests from the same client address go to the same endpoint.
     ClientAddress,
-    /// Those with the same value of this header field, name in lower case.
+    /// Requests with the same value of this header go to the same endpoint. The name is in lower
+    /// case.
     Header(String),
-    /// Those with the same value of this cookie, which the gateway sets.
+    /// Requests with the same value of this cookie go to the same endpoint. The gateway sets the
+    /// cookie.
     Cookie(String),
 }
 
@@ -167,12 +177,14 @@ impl fmt::Display for Affinity {
     }
 }
 
-/// Which figure of ORCA's `endpoint-load-metrics` is a backend's load.
+/// The settings that select a backend's load from the metrics in its ORCA `endpoint-load-metrics`
+/// header.
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub struct LoadReport {
-    /// For example `cpu_utilization` or `named_metrics.num_requests_waiting`.
+    /// The name of the metric, such as `cpu_utilization` or `named_metrics.num_requests_waiting`.
     pub metric: String,
-    /// The value at which it should get no more requests.
+    /// The value of the metric at which a backend counts as full, and should get no additional
+    /// requests.
     pub full_at: f64,
 }

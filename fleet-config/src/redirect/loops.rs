@@ -1,4 +1,5 @@
-//! Finds redirects that never end, by following a request of each through the file's routes.
+//! Detects redirect loops, by following an example request for each redirect through the configured
+//! routes.
 
 use std::collections::BTreeMap;
 
@@ -13,10 +14,12 @@ use crate::{
     router::Router,
 };
 
-/// Browsers give up after about so many redirects.
+/// The number of redirects after which a chain counts as a loop. Browsers give up after about this
+/// many.
 const MAX_HOPS: usize = 20;
 
-/// Reports each redirect that is part of a loop. `places`: of each service's routes.
+/// Reports each redirect that is part of a loop. `places` has the file location of each service's
+/// routes.
 pub(crate) fn check(fleet: &Fleet, places: &BTreeMap<ServiceName, Vec<At<'_>>>) {
     let entries = fleet.routes();
     let redirects = Vec::from_iter(entries.filter(|entry| entry.route.redirect.is_some()));
@@ -32,7 +35,8 @@ pub(crate) fn check(fleet: &Fleet, places: &BTreeMap<ServiceName, Vec<At<'_>>>) 
         };
         let at = &places[entry.name][entry.index];
         if changes_nothing(redirect, entry.route) {
-            at.error("redirect loop: it leads to the URL that was asked for; give another scheme, host, port or path");
+            at.error("redirect loop: the target is the requested URL itself; give another scheme, \
+                 host, port or path");
         } else if let Some(urls) = starts(entry.route, redirect)
             .into_iter()
             .find_map(|start| follow(&router, entry.route, start))
@@ -53,7 +57,8 @@ fn changes_nothing(redirect: &Redirect, route: &Route) -> bool {
         && redirect.host.as_ref().is_none_or(is_own)
 }
 
-/// URLs that the route may match. For a regular expression that is its own target.
+/// Returns example URLs that the route may match. For a `path_regex` route, the redirect's own
+/// target path is used.
 fn starts(route: &Route, redirect: &Redirect) -> Vec<Location> {
     let path = match route.regex() {
         None => route.path.as_str().to_owned(),
@@ -64,7 +69,8 @@ fn starts(route: &Route, redirect: &Redirect) -> Vec<Location> {
     hosts.flat_map(both).collect()
 }
 
-/// The first URLs of a loop, if a request like those of `route` gets into one.
+/// Follows redirects from `start`, using a request that meets the conditions of `route`. Returns
+/// the first few URLs if they form a loop.
 fn follow(
     router: &Router<(RouteEntry<'_>, PathMatcher)>,
     route: &Route,
@@ -77,7 +83,8 @@ fn follow(
         let (entry, matcher) = route.with_request(&url.host, method, |request| {
             router.route(request, &url.path)
         })?;
-        // Another port, or a host that no route names, may be another server.
+        // Stop at a non-default port, or at a host that no route names, because a different server
+        // may handle it.
         if url.port.is_some() || (url.host != start.host && entry.route.hosts.is_empty()) {
             return None;
         }

@@ -1,4 +1,5 @@
-//! The types of the first release. Their fields are those of the [model](crate::model).
+//! The configuration types of the first release, kept for compatibility. Their fields are
+//! documented in the [model](crate::model).
 
 use std::{collections::BTreeMap, fmt};
 
@@ -18,7 +19,7 @@ use crate::{
     },
 };
 
-/// A view of [`model::Fleet`].
+/// A fleet's configuration, as a backwards-compatible view of [`model::Fleet`].
 #[derive(Debug, Clone, PartialEq)]
 pub struct FleetConfig {
     pub pops: BTreeMap<PopId, Pop>,
@@ -26,7 +27,7 @@ pub struct FleetConfig {
     pub warnings: Vec<String>,
 }
 
-/// A view of [`model::Service`].
+/// A service's settings, as a backwards-compatible view of [`model::Service`].
 #[derive(Debug, Clone, PartialEq)]
 pub struct Service {
     pub routes: Vec<Route>,
@@ -50,7 +51,7 @@ pub struct Service {
     pub health_check: Option<HealthCheck>,
 }
 
-/// A view of [`model::Route`].
+/// A route's settings, as a backwards-compatible view of [`model::Route`].
 #[derive(Debug, Clone, PartialEq)]
 pub struct Route {
     pub hosts: Vec<HostPattern>,
@@ -63,7 +64,7 @@ pub struct Route {
     pub normalize_path: bool,
 }
 
-/// A view of [`model::Backend`].
+/// A backend's settings, as a backwards-compatible view of [`model::Backend`].
 #[derive(Debug, Clone, PartialEq)]
 pub struct Backend {
     pub name: BackendName,
@@ -73,7 +74,7 @@ pub struct Backend {
     pub path: Option<String>,
 }
 
-/// Which requests go to the same endpoint of a backend.
+/// The rule that determines which requests go to the same endpoint of a backend.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Affinity {
     ClientAddress,
@@ -89,26 +90,28 @@ impl std::fmt::Display for Affinity {
     }
 }
 
-/// A condition on the path.
+/// A route's condition on the request path.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum PathMatch {
     Prefix(String),
     Exact(String),
 }
 
-/// `Route` and `PathMatch` are released, and gain nothing. So a regular expression is kept as an exact path behind
-/// [`REGEX_MARK`], and a query parameter as a header field behind [`QUERY_MARK`]. No request has such a path or
-/// field, so code that knows neither never matches the route.
+/// Prefixes that encode newer conditions in the released `Route` and `PathMatch` types, which
+/// cannot gain fields or variants. A regular expression is stored as an exact path starting with
+/// [`REGEX_MARK`], and a query parameter as a header whose name starts with [`QUERY_MARK`]. No real
+/// request has such a path or header, so code that is unaware of the prefixes never matches the
+/// route.
 pub(super) const REGEX_MARK: char = '~';
 pub(super) const QUERY_MARK: char = '?';
 
 impl Route {
-    /// Its `path_regex`, which must match the whole path.
+    /// Returns the route's `path_regex`, which must match the whole path.
     pub fn regex(&self) -> Option<&str> {
         self.path.regex()
     }
 
-    /// The header fields that a request must have, as name and value.
+    /// Returns the headers that a request must have, as (name, value) pairs.
     pub fn header_fields(&self) -> impl Iterator<Item = (&str, &str)> {
         let fields = self
             .headers
@@ -117,13 +120,13 @@ impl Route {
         fields.map(|(name, value)| (name.as_str(), value.as_str()))
     }
 
-    /// The query parameters that it must have.
+    /// Returns the query parameters that a request must have, as (name, value) pairs.
     pub fn query(&self) -> impl Iterator<Item = (&str, &str)> {
         let all = self.headers.iter();
         all.filter_map(|(name, value)| Some((name.strip_prefix(QUERY_MARK)?, value.as_str())))
     }
 
-    /// See [`model::Route::conditions`].
+    /// Describes the route's match conditions. See [`model::Route::conditions`].
     pub fn conditions(&self) -> String {
         self.over(model::Route::default()).conditions()
     }
@@ -137,7 +140,7 @@ impl PathMatch {
         }
     }
 
-    /// Whether a normalised path, without query, matches.
+    /// Returns whether `path` matches. It must be normalised and have no query.
     pub fn matches(&self, path: &str) -> bool {
         match self {
             Self::Exact(exact) => path == exact,
@@ -145,7 +148,7 @@ impl PathMatch {
         }
     }
 
-    /// `path`, which matches, with its matching part replaced by `to`.
+    /// Replaces the matched part of `path` with `to`. The path must match this condition.
     pub fn rewrite(&self, path: &str, to: &str) -> String {
         match self {
             Self::Exact(_) => to.to_owned(),
@@ -161,13 +164,14 @@ impl fmt::Display for PathMatch {
 }
 
 impl Service {
-    /// The `Host` that one of its backends gets.
+    /// Returns the `Host` header setting that applies to `backend`.
     pub fn host_header_of(&self, backend: &Backend) -> HostHeader {
         let chosen = backend.host_header.as_ref().or(self.host_header.as_ref());
         chosen.cloned().unwrap_or_default()
     }
 
-    /// How TLS to one of its backends is verified: for the name that it is asked for.
+    /// Returns the TLS settings for `backend`. Unless `server_name` is set, a fixed `host_header`
+    /// name is used to verify the certificate.
     pub fn tls_of(&self, backend: &Backend) -> UpstreamTls {
         let named = || self.host_header_of(backend).name().map(plain_host);
         UpstreamTls {
@@ -177,13 +181,13 @@ impl Service {
     }
 }
 
-/// Without the brackets that an IPv6 address has in a `Host`.
+/// Removes the brackets that surround an IPv6 address in a `Host` header.
 fn plain_host(host: &str) -> String {
     host.trim_matches(['[', ']']).to_owned()
 }
 
 impl FleetConfig {
-    /// Every backend with its service, by service, then by region.
+    /// Returns every backend with its service, sorted by service and then by region.
     pub fn backends(&self) -> impl Iterator<Item = (&BackendName, &Service, &Backend)> {
         self.services.values().flat_map(|service| {
             let backends = service.backends.values();
@@ -191,19 +195,19 @@ impl FleetConfig {
         })
     }
 
-    /// One backend with its service.
+    /// Returns the backend called `name` together with its service.
     pub fn backend(&self, name: &BackendName) -> Option<(&Service, &Backend)> {
         let service = self.services.get(name.service())?;
         Some((service, service.backends.get(name.region())?))
     }
 
-    /// The policy that judges a backend.
+    /// Returns the circuit breaker settings of the backend called `name`.
     pub fn policy(&self, name: &BackendName) -> Option<&BreakerPolicy> {
         self.backend(name).map(|(service, _)| &service.breaker)
     }
 
-    /// A service's backends in the order `pop` prefers them: regions of its
-    /// order that the service is in. Empty for an unknown POP or service.
+    /// Returns a service's backends in the order in which `pop` prefers them, leaving out regions
+    /// that the POP does not list. The result is empty for an unknown POP or service.
     pub fn region_order<'a>(
         &'a self,
         pop: &PopId,

@@ -1,4 +1,5 @@
-//! The settings that the types of the first release have no field for. Their fields are those of the [model](crate::model).
+//! The settings that were added after the first release, whose types cannot gain fields. The fields
+//! are documented in the [model](crate::model).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,17 +27,17 @@ use crate::{
     split::Shares,
 };
 
-/// Everything that a fleet file says.
+/// The complete contents of a fleet file, in the backwards-compatible types.
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub struct FleetFile {
-    /// POPs, services and their settings.
+    /// The POPs, the services and their settings from the first release.
     pub config: FleetConfig,
-    /// The other settings of its services.
+    /// The service settings that were added later.
     pub options: FleetOptions,
 }
 
-/// With default options.
+/// Wraps a configuration, using default values for all newer options.
 impl From<FleetConfig> for FleetFile {
     fn from(config: FleetConfig) -> Self {
         let options = FleetOptions::default();
@@ -44,11 +45,11 @@ impl From<FleetConfig> for FleetFile {
     }
 }
 
-/// The options of every service; cheap to clone.
+/// The settings of every service that were added after the first release. Cloning is cheap.
 #[derive(Debug, Clone, Default)]
 pub struct FleetOptions {
     pub(super) fleet: Arc<model::Fleet>,
-    /// Those that are not the defaults; made when they are first asked for.
+    /// The options of the services that do not use the defaults, computed on first use.
     pub(super) services: Arc<OnceLock<BTreeMap<ServiceName, ServiceOptions>>>,
 }
 
@@ -71,23 +72,23 @@ impl FleetOptions {
         })
     }
 
-    /// The services whose routes can tie, in the file's order. The first wins.
+    /// Returns the services whose routes can tie, in file order. The earliest service wins a tie.
     pub fn route_order(&self) -> &[ServiceName] {
         &self.fleet.route_order
     }
 
-    /// Those of one service; the defaults for an unknown one.
+    /// Returns the options of one service, or the defaults if there is no such service.
     pub fn of(&self, service: &str) -> &ServiceOptions {
         static DEFAULTS: LazyLock<ServiceOptions> = LazyLock::new(ServiceOptions::default);
         self.services().get(service).unwrap_or(&DEFAULTS)
     }
 
-    /// Those of one backend, if it has any.
+    /// Returns the options of one backend, if it has any that differ from the defaults.
     pub fn of_backend(&self, name: &BackendName) -> Option<&BackendOptions> {
         self.of(name.service()).backends.get(name.region())
     }
 
-    /// The filters of all services and routes.
+    /// Returns the filters of all services and routes.
     pub fn filters(&self) -> impl Iterator<Item = &Filters> {
         self.services().values().flat_map(|service| {
             let of_routes = service.routes.iter().map(|route| &route.filters);
@@ -95,18 +96,18 @@ impl FleetOptions {
         })
     }
 
-    /// The files with values of header fields that each agent's host must have.
+    /// Returns the files with header values, which must exist on each agent's host.
     pub fn value_files(&self) -> BTreeSet<&PathBuf> {
         self.fleet.value_files()
     }
 
-    /// See [`model::Fleet::splits`].
+    /// Returns the traffic splits and their shares. See [`model::Fleet::splits`].
     pub fn splits(&self) -> BTreeMap<(ServiceName, ServiceName), f64> {
         self.fleet.splits()
     }
 }
 
-/// A service's settings beside its [`Service`](crate::Service).
+/// The settings of a service that [`Service`](crate::Service) has no fields for.
 #[derive(Debug, Clone, Default, PartialEq)]
 #[non_exhaustive]
 pub struct ServiceOptions {
@@ -130,13 +131,14 @@ pub struct ServiceOptions {
 }
 
 impl ServiceOptions {
-    /// Those of the route at this place.
+    /// Returns the options of the route at `index`.
     pub fn route(&self, index: usize) -> &RouteOptions {
         static DEFAULTS: LazyLock<RouteOptions> = LazyLock::new(RouteOptions::default);
         self.routes.get(index).unwrap_or(&DEFAULTS)
     }
 
-    /// The fields in which `access` tells backends who calls, on any route. No client may send them.
+    /// Returns the headers in which `access` passes the client's identity to backends, on any
+    /// route. Clients are not allowed to set them.
     pub fn identity_headers(&self) -> BTreeSet<&String> {
         let filters = self.routes.iter().map(|route| &route.filters);
         let checks = filters
@@ -147,13 +149,14 @@ impl ServiceOptions {
             .collect()
     }
 
-    /// Long connections leave a drained region within this time; zero: they stay.
+    /// Returns the time within which long-lived connections to a drained region are closed. Zero
+    /// means that they stay open.
     pub fn drain_time(&self) -> Duration {
         self.drain.unwrap_or(Duration::from_secs(30))
     }
 }
 
-/// A route's settings beside its [`Route`](crate::Route).
+/// The settings of a route that [`Route`](crate::Route) has no fields for.
 #[derive(Debug, Clone, Default, PartialEq)]
 #[non_exhaustive]
 pub struct RouteOptions {
@@ -167,7 +170,7 @@ pub struct RouteOptions {
     pub repeatable: Repeatable,
 }
 
-/// A backend's settings beside its [`Backend`](crate::Backend).
+/// The settings of a backend that [`Backend`](crate::Backend) has no fields for.
 #[derive(Debug, Clone, Default, PartialEq)]
 #[non_exhaustive]
 pub struct BackendOptions {
@@ -180,12 +183,13 @@ pub struct BackendOptions {
 }
 
 impl BackendOptions {
-    /// `envoy_weights`: the proportion among its clusters at one Envoy.
+    /// Returns the relative weights of this backend's clusters within one Envoy.
     pub const fn envoy_weights(&self) -> &BTreeMap<String, u32> {
         &self.envoy_weights
     }
 
-    /// How to speak to the targets of its SRV records.
+    /// Returns the scheme (HTTP or HTTPS) used to connect to the targets of the backend's SRV
+    /// records.
     pub fn srv_scheme(&self) -> Scheme {
         if self.srv_speaks_tls {
             Scheme::Https
@@ -194,7 +198,7 @@ impl BackendOptions {
         }
     }
 
-    /// Whether its endpoints come and go.
+    /// Returns whether the backend's endpoints come from service discovery.
     pub fn is_discovered(&self) -> bool {
         self.kubernetes.is_some() || self.srv.is_some()
     }

@@ -1,4 +1,5 @@
-//! From the model to its released views, and back: programs may change a view, or make one by hand.
+//! Converts between the model and the released configuration types. Both directions are needed,
+//! because programs may modify a released type or build one by hand.
 
 use std::sync::Arc;
 
@@ -22,7 +23,7 @@ impl From<Arc<Fleet>> for FleetFile {
 }
 
 impl Fleet {
-    /// What released types hold of it.
+    /// Converts the fleet to the released `FleetConfig` type, which lacks the newer settings.
     pub fn view(&self) -> FleetConfig {
         let services = self
             .services
@@ -35,7 +36,7 @@ impl Fleet {
         }
     }
 
-    /// The fleet that these views show.
+    /// Reconstructs the fleet from the released types, including any changes made to `config`.
     pub fn of_views(config: &FleetConfig, options: &FleetOptions) -> Arc<Self> {
         let known = &options.fleet;
         if known.view() == *config {

@@ -1,17 +1,18 @@
-//! Finds the few routes whose paths begin as a request's does, so that the others are not tried.
+//! Indexes routes by path prefix, so that the router tries only the few routes that could match a
+//! request.
 
 use std::collections::BTreeMap;
 
-/// Numbers of routes, by what their paths begin with.
+/// An index from path prefixes to route numbers, sorted by prefix.
 #[derive(Debug, Default)]
 pub(super) struct Index(Vec<Start>);
 
 #[derive(Debug)]
 struct Start {
     text: Box<str>,
-    /// The longest other one that it begins with.
+    /// The position of the longest other indexed prefix that `text` starts with.
     parent: Option<usize>,
-    /// In rising order.
+    /// The numbers of the routes with this prefix, in ascending order.
     routes: Vec<usize>,
 }
 
@@ -30,7 +31,9 @@ impl Index {
         index
     }
 
-    /// Those that a path begins with, the longest first. Each is also a start of the last text that sorts before the path.
+    /// Returns the positions of the indexed prefixes of `path`, longest first. Each of them is also
+    /// a prefix of the last entry that sorts at or before `path`, so following that entry's parents
+    /// finds them all.
     #[inline]
     fn starts_of(&self, path: &str) -> impl Iterator<Item = usize> {
         let nearest = self
@@ -41,7 +44,7 @@ impl Index {
             .skip_while(move |at| !path.starts_with(&*self.0[*at].text))
     }
 
-    /// The lowest number that `matches`.
+    /// Returns the lowest route number whose prefix starts `path` and for which `matches` is true.
     #[inline]
     pub(super) fn first(&self, path: &str, matches: impl Fn(usize) -> bool) -> Option<usize> {
         self.starts_of(path).fold(None, |best, at| {

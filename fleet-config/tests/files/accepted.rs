@@ -1,4 +1,4 @@
-//! Valid files, and their settings as read.
+//! Tests that valid fleet files are accepted and parsed into the expected settings.
 
 use std::time::Duration;
 
@@ -90,7 +90,7 @@ fn settings_that_order_and_meter_traffic_are_read_as_written() {
     assert_eq!(payments.routes[0].priority, Some(Priority::Critical));
     let capacities: Vec<_> = payments.backends.values().map(|b| b.capacity_rps).collect();
     assert_eq!(capacities, [Some(4000.0), Some(3000.0)]);
-    // Without a burst: the requests of a second, and one at least.
+    // The default burst is one second's worth of requests, and at least 1.
     let burst = |rate: &str| {
         let config = with_settings(&format!(r#""throttle": {{"rate": {rate}}}"#));
         let throttle = service(&config, "pay").throttle.clone();
@@ -105,7 +105,7 @@ fn the_documented_file_loads_and_warns_of_settings_without_effect() {
     let payments = service(&config, "payments");
     let expected = BreakerPolicy {
         slow_call_duration: Some(Duration::from_secs(2)),
-        // Written settings hold also while no other region can serve.
+        // Explicitly set values also apply while no other region can serve.
         when_alone: Alone {
             failure_rate_threshold: 0.5,
             open_duration: Duration::from_secs(30),
@@ -161,7 +161,7 @@ services:
     assert_eq!(two.breaker.mode, Mode::Enforce);
     assert_eq!(two.breaker.open_duration, Duration::from_secs(2));
     assert_eq!(one.breaker.trial_timeout, Duration::from_secs(6));
-    // A part that was not written for this service is cut to its total.
+    // An inherited timeout is capped at this service's total timeout.
     assert_eq!(two.timeouts.connect, Duration::from_millis(100));
     let retry = two.retry.as_ref().expect("a retry is written");
     assert_eq!((retry.max_retries, retry.budget_percent), (1, 5.0));

@@ -1,4 +1,4 @@
-//! Changes by a new file, as an operator reads them before applying it.
+//! Tests the diff that an operator sees before applying a new fleet file.
 
 use fleet_config::{FleetConfig, diff, settings};
 

@@ -1,4 +1,4 @@
-//! `cors:` of a service.
+//! Tests the parsing of a service's `cors` setting.
 
 use fleet_config::{Cors, FleetConfig, diff};
 

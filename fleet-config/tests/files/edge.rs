@@ -1,4 +1,5 @@
-//! The keys of routes, filters, splits and discovery: mistakes, secrets, and what older agents get.
+//! Tests the keys for routes, filters, splits and discovery: their error messages, the hiding of
+//! secrets, and the file that older agents get.
 
 use fleet_config::{FleetFile, diff_with_options, features, secrets};
 

@@ -1,4 +1,4 @@
-//! The file of an agent's host.
+//! Tests the parsing of an agent's host file.
 
 use std::{net::IpAddr, time::Duration};
 
@@ -105,7 +105,7 @@ upstream: {max_connections: 0, max_field_bytes: 1MiB, max_header_bytes: 1KB, max
     insta::assert_snapshot!(errors.to_string(), @r#"
     host.yaml:3: listeners[0].address: "localhost:80" is not an address: use IP:PORT, for example 0.0.0.0:8443
     host.yaml:4: listeners[1].tls: certificates is missing: give one or more, for example [{cert_file: /etc/rampmeter/tls.pem, key_file: /etc/rampmeter/tls.key}]
-    host.yaml:4: listeners[1].tls: client_ca_file is missing: without authorities no client certificate is valid
+    host.yaml:4: listeners[1].tls: client_ca_file is missing: client certificates cannot be verified without a CA
     host.yaml:5: listeners[2].tls.certificates[0]: key_file is missing: give the path of a PEM file
     host.yaml:5: listeners[2].tls: client_ca_file has no effect while client_auth is none: use optional or required
     host.yaml:5: listeners[2]: 0.0.0.0:443 is in the list twice
@@ -132,7 +132,7 @@ fn a_collector_is_reached_in_plain_text() {
     let errors = HostConfig::parse(text, "f").expect_err("it is not supported");
     insta::assert_snapshot!(
         errors.to_string(),
-        @r#"f:1: tracing.otlp_endpoint: "https://127.0.0.1:4317" is not a collector's URL: use http://HOST:PORT; TLS is for a collector on this host to add"#
+        @r#"f:1: tracing.otlp_endpoint: "https://127.0.0.1:4317" is not a collector's URL: use http://HOST:PORT; for TLS, export through a collector on this host"#
     );
 }
 

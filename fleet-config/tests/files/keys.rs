@@ -1,5 +1,5 @@
-//! docs/keys.md lists every key of both files, as the schemas have it. `UPDATE_DOCS=1 cargo test
-//! -p fleet-config keys::` writes it anew.
+//! Checks that the reference page of configuration keys matches the JSON schemas of the fleet file
+//! and the host file. Run `UPDATE_DOCS=1 cargo test -p fleet-config keys::` to regenerate the page.
 
 use std::{fmt::Write as _, fs, path::Path};
 
@@ -16,7 +16,7 @@ editors can use; `rampctl validate FILE` checks everything. Keys in **bold** are
 `30s` or `5m`, a share `50%` or `0.5`, a size `1MiB` or a number of bytes.
 ";
 
-/// The part of a schema that the page shows.
+/// The parts of a JSON schema that the reference page shows.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 struct Schema {
@@ -38,7 +38,7 @@ struct Schema {
     maximum: Option<f64>,
 }
 
-/// The schema of values under names of the user's choice.
+/// The `additionalProperties` of a schema, which describes values under user-chosen keys.
 #[derive(Debug, Deserialize)]
 #[serde(untagged)]
 enum Named {
@@ -57,13 +57,13 @@ impl Schema {
         serde_json::from_str(text).expect("the schema is JSON")
     }
 
-    /// The schema that it refers to, or itself.
+    /// Returns the schema that `$ref` points to, or this schema if it has no reference.
     fn resolved<'a>(&'a self, root: &'a Self) -> &'a Self {
         let name = self.reference.strip_prefix("#/$defs/");
         name.map_or(self, |name| &root.defs[name])
     }
 
-    /// Its values, in a word or two.
+    /// Describes the allowed values in a few words.
     fn values(&self, root: &Self) -> String {
         let of = self.resolved(root);
         if let Some(items) = &of.items {
@@ -100,8 +100,8 @@ impl Schema {
     }
 }
 
-/// A table for `schema`, which stands under `path`, and for every section in it that has none
-/// yet.
+/// Appends a table for `schema`, which is at the key `path`, and for each nested section that has
+/// no table yet.
 fn tables(page: &mut String, root: &Schema, schema: &Schema, path: &str, shown: &mut Vec<String>) {
     if !schema.properties.is_empty() {
         let title = if path.is_empty() { "The file" } else { path };
@@ -130,7 +130,7 @@ fn tables(page: &mut String, root: &Schema, schema: &Schema, path: &str, shown: 
         }
     }
     for (key, of) in &schema.properties {
-        // Settings of all services are those of one.
+        // Skip `defaults`, because its keys are the same as a service's.
         if key == "defaults" {
             continue;
         }

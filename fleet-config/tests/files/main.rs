@@ -1,4 +1,4 @@
-//! Fleet files and host files, through the public API.
+//! Tests the parsing of fleet files and host files through the crate's public API.
 
 mod accepted;
 mod changes;

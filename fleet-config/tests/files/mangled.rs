@@ -1,4 +1,4 @@
-//! Reading any file ends with a configuration or errors.
+//! Tests that parsing a corrupted file returns a configuration or errors, and never panics.
 
 use fleet_config::{FleetConfig, diff};
 use proptest::prelude::*;
@@ -17,13 +17,14 @@ services:
     fallback: {max_entry_bytes: 1MiB}
 "#;
 
-/// Text that means something somewhere.
+/// Fragments to insert into the file, most of which have a special meaning to a parser.
 const PIECES: [&str; 16] = [
     ": ", "{", "}", "[", "]", "\n", "  ", "- ", "&a ", "*a", "<<", "~", "-1", "1e999", "💥",
     "http://[",
 ];
 
-/// Replaces some bytes by a piece.
+/// Returns `FILE` with each edit applied. An edit replaces a range of characters with one of
+/// `PIECES`.
 fn mangle(edits: &[(usize, usize, usize)]) -> String {
     let mut text = FILE.to_owned();
     for (at, length, piece) in edits {

@@ -1,4 +1,4 @@
-//! Host names and paths in requests to backends and in health checks.
+//! Tests the settings for host names and paths in backend requests and health checks.
 
 use fleet_config::{Affinity, FleetConfig, HostHeader, PathMatch, Service, diff};
 
@@ -167,7 +167,7 @@ fn contradictory_settings_are_refused_with_what_to_do() {
             ", strip_prefix: true, normalize_path: false",
             PLAIN,
             "",
-            "leave out strip_prefix",
+            "remove either normalize_path or strip_prefix",
         ),
         ("", "'http://a.example/v2']", "", "path: /v2"),
         ("", "'http://a..:80']", "", "is not an endpoint"),

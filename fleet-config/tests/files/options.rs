@@ -1,4 +1,5 @@
-//! Settings beside the released types are read, merged, compared and listed like the others.
+//! Tests that settings added after the first release are parsed, inherited, compared and listed
+//! like the others.
 
 use std::time::Duration;
 
@@ -107,7 +108,7 @@ fn a_quota_is_read_under_both_names_and_sent_to_agents_under_the_older_one() {
         assert_eq!(FleetFile::parse(&sent, "f").unwrap(), read);
     }
     let both = refused("", "quota: {rate: 1}, throttle: {rate: 2}");
-    assert!(both.contains("throttle is its older name"), "{both}");
+    assert!(both.contains("throttle is the older name of this key"), "{both}");
 }
 
 #[test]
@@ -124,7 +125,7 @@ fn older_agents_do_not_serve_a_service_with_a_quota_by_address() {
         "{older}"
     );
     assert_eq!(file_for(LEVEL, &text("", quota)), None);
-    assert!(refused(quota, "").contains("belongs to a service"));
+    assert!(refused(quota, "").contains("must be set on a service"));
 }
 
 #[test]

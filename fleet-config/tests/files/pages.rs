@@ -1,8 +1,9 @@
-//! YAML examples in docs/ are accepted as printed.
+//! Tests that the YAML examples in `docs/` are valid exactly as printed.
 
 use fleet_config::{FleetConfig, HostConfig};
 
-/// Examples on a page: its YAML blocks, and lines that begin with a section's name.
+/// Extracts the examples from a documentation page: its YAML blocks, and indented lines that start
+/// with `health_check:`.
 fn examples(page: &str) -> Vec<String> {
     let blocks = page.split("```yaml\n").skip(1);
     let blocks = blocks.map(|rest| rest.split("```").next().unwrap_or_default().to_owned());
@@ -11,7 +12,7 @@ fn examples(page: &str) -> Vec<String> {
     blocks.chain(lines.map(str::to_owned)).collect()
 }
 
-/// The settings of a service in a fleet file that has all the rest.
+/// Wraps a service's settings in an otherwise complete fleet file.
 fn service(settings: &str) -> String {
     let mut file = "pops: {fra1: {region_order: [us-east]}}\nservices:\n  payments:\n".to_owned();
     for (key, value) in [

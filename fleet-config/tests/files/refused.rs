@@ -1,4 +1,4 @@
-//! Invalid files, and their error messages.
+//! Tests that invalid fleet files are rejected with helpful error messages.
 
 use fleet_config::{FleetConfig, MAX_FILE_BYTES};
 
@@ -9,7 +9,7 @@ fn errors(text: &str) -> String {
     }
 }
 
-/// A valid file with `more` settings in its only service.
+/// Returns a valid fleet file with `more` settings added to its only service.
 fn with(more: &str) -> String {
     format!(
         "pops: {{fra1: {{region_order: [eu-west]}}}}
@@ -58,10 +58,10 @@ services:
 "#;
     insta::assert_snapshot!(errors(text), @r#"
     fleet.yaml:3: pops.fra1.region_order[1]: "eu-west" is in the list twice
-    fleet.yaml:4: pops.no good: POP "no good" has the character ' ': allowed are letters, digits, '.', '_' and '-'
+    fleet.yaml:4: pops.no good: POP "no good" contains the invalid character ' ': use only letters, digits, '.', '_' and '-'
     fleet.yaml:5: pops.iad1: region_order is missing: list the regions, the preferred one first
     fleet.yaml:7: defaults.breaker.open_duration: "5 parsecs" is not a duration: use a number with ms, s, m or h, for example 30s
-    fleet.yaml:8: defaults.routes: belongs to a service: services that shared it could not be told apart
+    fleet.yaml:8: defaults.routes: must be set on each service: services that shared this key could not be told apart
     fleet.yaml:9: servises: unknown key: did you mean "services"?
     fleet.yaml:13: services.payments.routes[0].hosts[0]: "https://pay.example.com" is not a host: use a name without scheme and port such as pay.example.com or *.example.com
     fleet.yaml:13: services.payments.routes[0].path_prefix: "payments" is not a path: start with a slash; no query, wildcard, space, empty or dot segment; at most 1024 characters
@@ -75,9 +75,9 @@ services:
     fleet.yaml:17: services.payments.backends.us-east: no POP has "us-east" in its region_order, so no request could go there: POPs list eu-west
     fleet.yaml:18: services.payments.backends.eu-west: endpoints is missing: give a list, for example ["http://10.0.0.10:8080"]
     fleet.yaml:18: services.payments.backends.eu-west.capacity_rps: -1 is out of range: use more than 0, at most 1000000000
-    fleet.yaml:19: services.payments.timeouts.connect: 40s is longer than timeouts.total (30s), so it would never run out
-    fleet.yaml:20: services.payments.breaker: open_duration (30s) is longer than max_open_duration (1s): raise the maximum or lower the first
-    fleet.yaml:21: services.payments.breaker.mode: "FORCED_OPEN" is not a setting but an operator's decision: use `rampctl override`, which asks for a reason and an expiry; here use ENFORCE, SHADOW, DISABLED
+    fleet.yaml:19: services.payments.timeouts.connect: 40s is longer than timeouts.total (30s), so it would never expire
+    fleet.yaml:20: services.payments.breaker: open_duration (30s) is longer than max_open_duration (1s): raise max_open_duration or lower open_duration
+    fleet.yaml:21: services.payments.breaker.mode: "FORCED_OPEN" is not a mode that the fleet file can set: use `rampctl override`, which asks for a reason and an expiry; here use ENFORCE, SHADOW, DISABLED
     fleet.yaml:22: services.payments.breaker.failure_rate_threshold: 50 is not a share: use a percentage such as 50%, or a number from 0 to 1
     fleet.yaml:23: services.payments.breaker.quorum: 150% is out of range: use 0% to 100%
     fleet.yaml:24: services.payments.breaker.min_request_volume: 0.5 is not a whole number: use 1 to 1000000
@@ -86,9 +86,9 @@ services:
     fleet.yaml:28: services.payments.breaker.max_open_duration: the key is given twice
     fleet.yaml:29: services.payments.limits.max_concurrency: 0 is out of range: use 1 to 1000000
     fleet.yaml:30: services.payments.throttle.key: "cookie" is not a key: use client_address or header:NAME, for example header:x-api-key
-    fleet.yaml:30: services.payments.throttle: rate is missing: give the requests a second, for example rate: 500
+    fleet.yaml:30: services.payments.throttle: rate is missing: give the requests per second, for example rate: 500
     fleet.yaml:31: services.payments.health_check.path: "healthz" is not a path: start with a slash; no query, wildcard, space, empty or dot segment; at most 1024 characters
-    fleet.yaml:31: services.payments.health_check.timeout: 9s is longer than health_check.interval (5s): probes would overlap
+    fleet.yaml:31: services.payments.health_check.timeout: 9s is longer than health_check.interval (5s): health checks would overlap
     fleet.yaml:32: services.empty: backends is missing: give at least one region with its endpoints
     "#);
 }
@@ -108,8 +108,8 @@ services:
 "#
         ))
     };
-    insta::assert_snapshot!(check("{protocol: grpc, path: /healthz}"), @"fleet.yaml:8: services.pay.health_check.path: belongs to protocol http, but the protocol is grpc: change it or leave this out");
-    insta::assert_snapshot!(check("{grpc_service: shop.v1.Payments}"), @"fleet.yaml:8: services.pay.health_check.grpc_service: belongs to protocol grpc, but the protocol is http: change it or leave this out");
+    insta::assert_snapshot!(check("{protocol: grpc, path: /healthz}"), @"fleet.yaml:8: services.pay.health_check.path: applies only to protocol http, but the protocol is grpc: change the protocol or remove this key");
+    insta::assert_snapshot!(check("{grpc_service: shop.v1.Payments}"), @"fleet.yaml:8: services.pay.health_check.grpc_service: applies only to protocol grpc, but the protocol is http: change the protocol or remove this key");
     insta::assert_snapshot!(check("{protocol: grpc, grpc_service: 'shop..Payments/Check'}"), @r#"fleet.yaml:8: services.pay.health_check.grpc_service: "shop..Payments/Check" is not a gRPC service: use its full name, for example shop.v1.Payments; leave it out for the server as a whole"#);
     insta::assert_snapshot!(check("{protocol: tcp}"), @r#"fleet.yaml:8: services.pay.health_check.protocol: "tcp" is not allowed: use http, grpc"#);
     insta::assert_snapshot!(check("{rise: 0, fall: 1000, probers_per_pop: 0, interval: 10ms}"), @"
@@ -135,11 +135,11 @@ fn a_file_of_another_kind_is_refused() {
     fleet.yaml:1: pops is missing: give at least one, for example pops: {fra1: {region_order: [eu-west]}}
     fleet.yaml:1: services is missing: give at least one, for example services: {payments: {routes: […], backends: {…}}}
     ");
-    insta::assert_snapshot!(errors("just words"), @r#"fleet.yaml:1: "just words" is not a mapping: use keys with values, one a line"#);
-    insta::assert_snapshot!(errors("[1, 2]"), @"fleet.yaml:1: a list is not a mapping: use keys with values, one a line");
+    insta::assert_snapshot!(errors("just words"), @r#"fleet.yaml:1: "just words" is not a mapping: use keys with values, one per line"#);
+    insta::assert_snapshot!(errors("[1, 2]"), @"fleet.yaml:1: a list is not a mapping: use keys with values, one per line");
     insta::assert_snapshot!(errors("pops: 3\nservices: []\n"), @r"
-    fleet.yaml:1: pops: 3 is not a mapping: use keys with values, one a line
-    fleet.yaml:2: services: a list is not a mapping: use keys with values, one a line
+    fleet.yaml:1: pops: 3 is not a mapping: use keys with values, one per line
+    fleet.yaml:2: services: a list is not a mapping: use keys with values, one per line
     ");
     insta::assert_snapshot!(errors("pops: {}\nservices: {}\n"), @r"
     fleet.yaml:1: pops: 0 entries: give 1 to 1000, each named after its POP
@@ -190,8 +190,8 @@ fn contradictions_are_refused() {
     );
     insta::assert_snapshot!(errors(&text), @r"
     fleet.yaml:3: services.pay: breaker.slow_call_duration (30s) is not below timeouts.total (30s), so no call could be slow
-    fleet.yaml:6: services.pay.breaker: open_duration (10m) is longer than max_open_duration (5m): raise the maximum or lower the first
-    fleet.yaml:7: services.pay.timeouts.response_headers: 31s is longer than timeouts.total (30s), so it would never run out
+    fleet.yaml:6: services.pay.breaker: open_duration (10m) is longer than max_open_duration (5m): raise max_open_duration or lower open_duration
+    fleet.yaml:7: services.pay.timeouts.response_headers: 31s is longer than timeouts.total (30s), so it would never expire
     ");
 }
 
@@ -204,14 +204,14 @@ fn settings_that_order_and_meter_traffic_must_be_able_to() {
     priority: {header: X-Priority, default: MEDIUM, shed_key: \"header:x-priority\"}",
     );
     insta::assert_snapshot!(errors(&text), @r#"
-    fleet.yaml:6: services.pay.breaker: overload_rate_threshold (10%) is not above the 10% of overloads that the throttle provokes to find out what the backend takes, so the breaker would open on them: raise it, or set overload_throttle: false
+    fleet.yaml:6: services.pay.breaker: overload_rate_threshold (10%) is not above the 10% of overload responses that the throttle causes to test the backend's capacity, so the breaker would open on them: raise the threshold, or set overload_throttle: false
     fleet.yaml:7: services.pay.throttle.rate: 0 is out of range: use more than 0, at most 1000000000
     fleet.yaml:7: services.pay.throttle.burst: 0 is out of range: use 1 to 1000000000
     fleet.yaml:8: services.pay.failover.mode: "auto" is not allowed: use automatic, manual
     fleet.yaml:8: services.pay.failover.target_utilization: 0 is out of range: use more than 0%, at most 100%
     fleet.yaml:8: services.pay.failover.failback_percent_per_second: 0 is out of range: use more than 0, at most 100
     fleet.yaml:9: services.pay.priority.default: "MEDIUM" is not allowed: use CRITICAL, HIGH, NORMAL, LOW
-    fleet.yaml:9: services.pay.priority: shed_key is the field that names the priority (x-priority), so all requests of one priority would be let in or shed together: use one that tells callers apart, for example header:x-user-id
+    fleet.yaml:9: services.pay.priority: shed_key is the header that sets the priority (x-priority), so all requests of one priority would be admitted or shed together: use a header that identifies the client, for example header:x-user-id
     "#);
     let text = with(
         "    breaker: {overload_throttle: sometimes}\n    throttle: {rate: 5, burst: 0.5}\n    failover: {target_utilization: 120%}",
@@ -228,7 +228,7 @@ fn settings_that_lead_nowhere_are_warned_of() {
     let text = with("    breaker: {overload_rate_threshold: 5%}\n    failover: {mode: manual}");
     let config = FleetConfig::parse(&text, "fleet.yaml").expect("it is allowed");
     insta::assert_snapshot!(config.warnings.join("\n"), @r"
-    services.pay.breaker: overload_rate_threshold (5%) is not above the 10% of overloads that the throttle provokes to find out what the backend takes, so the breaker would open on them: raise it, or set overload_throttle: false
+    services.pay.breaker: overload_rate_threshold (5%) is not above the 10% of overload responses that the throttle causes to test the backend's capacity, so the breaker would open on them: raise the threshold, or set overload_throttle: false
     services.pay.failover has no effect: there is no other region than eu-west
     ");
 }
@@ -240,7 +240,7 @@ fn upgrades_that_a_backend_of_http_2_may_not_understand_are_warned_of() {
         let config = FleetConfig::parse(text, "fleet.yaml").expect("it is allowed");
         config.warnings.join("\n")
     };
-    insta::assert_snapshot!(warnings(&with(both)), @"services.pay.upgrades reach backends over HTTP/1.1 although protocol is http2: if an http endpoint in eu-west speaks nothing but HTTP/2, clients that ask for echo or websocket get 502");
+    insta::assert_snapshot!(warnings(&with(both)), @"services.pay.upgrades reach backends over HTTP/1.1 although protocol is http2: if an http endpoint in eu-west supports only HTTP/2, clients that request echo or websocket get 502");
     for fine in [
         with("    protocol: http2"),
         with("    upgrades: [websocket]"),
@@ -297,7 +297,7 @@ fn aliases_that_unfold_into_a_huge_file_are_refused() {
         let inner = vec![format!("*a{}", level - 1); 10].join(", ");
         text += &format!("a{level}: &a{level} [{inner}]\n");
     }
-    insta::assert_snapshot!(errors(&text), @"fleet.yaml:6: column 10: the file is too large once its aliases are unfolded: at most 500000 values, 32 levels deep, 200000 of them through aliases");
+    insta::assert_snapshot!(errors(&text), @"fleet.yaml:6: column 10: the file is too large once its aliases are expanded: the limits are 500000 values, 32 levels of nesting, and 200000 values through aliases");
 }
 
 #[test]
@@ -347,7 +347,7 @@ fn errors_past_the_first_thousand_are_counted_and_not_shown() {
     let message = errors(&keys);
     assert_eq!(message.lines().count(), 1001);
     let last = message.lines().last();
-    // Two more: pops and services are missing.
+    // The count includes two extra errors, for the missing `pops` and `services`.
     assert_eq!(last, Some("fleet.yaml: 502 more errors are not shown"));
 }
 
@@ -365,13 +365,13 @@ fn how_backends_are_spoken_to_must_make_sense() {
     fallback: {serve_fresh: maybe}",
     );
     insta::assert_snapshot!(errors(&text), @r#"
-    fleet.yaml:7: services.pay.timeouts.per_try: 31s is longer than timeouts.total (30s), so it would never run out
+    fleet.yaml:7: services.pay.timeouts.per_try: 31s is longer than timeouts.total (30s), so it would never expire
     fleet.yaml:8: services.pay.protocol: "quic" is not allowed: use http1, http2
     fleet.yaml:9: services.pay.tls.server_name: "a b" is not a host: use a DNS name or an address
     fleet.yaml:9: services.pay.tls.ca_file: "" is not a file: use a path, for example /etc/rampmeter/ca.pem
     fleet.yaml:9: services.pay.tls: cert_file and key_file belong together: give both, or neither
-    fleet.yaml:10: services.pay.upgrades[1]: "web socket" is not a protocol's name: use a word such as websocket
-    fleet.yaml:10: services.pay.upgrades[2]: "h2c" would carry requests past every route and limit: leave it out
+    fleet.yaml:10: services.pay.upgrades[1]: "web socket" is not a protocol name: use a word such as websocket
+    fleet.yaml:10: services.pay.upgrades[2]: "h2c" would let requests bypass every route and limit: leave it out
     fleet.yaml:11: services.pay.ejection.consecutive_failures: 1001 is out of range: use 0 to 1000
     fleet.yaml:11: services.pay.ejection.base_ejection_time: 0s is out of range: use 1s to 1h
     fleet.yaml:11: services.pay.ejection.max_ejection: "0%" is out of range: use more than 0%, at most 100%

@@ -1,8 +1,8 @@
-//! Ties of routes, required features, and secrets.
+//! Tests ties between routes, required features, and the hiding of secrets.
 
 use fleet_config::{FleetFile, diff, diff_with_options, features, secrets, with_services_of};
 
-/// Services by name, each with one route's conditions and other keys.
+/// Builds a fleet file from (service name, route conditions, other keys) tuples.
 fn file(services: &[(&str, &str, &str)]) -> String {
     let mut text = "pops: {p: {region_order: [r]}}\nservices:\n".to_owned();
     for (name, route, more) in services {

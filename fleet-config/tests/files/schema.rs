@@ -1,12 +1,12 @@
-//! The published schemas allow the keys that the readers know, and no others.
+//! Tests that the published JSON schemas allow exactly the keys that the parser accepts.
 
 use std::collections::BTreeSet;
 
 use fleet_config::{ConfigErrors, FleetConfig, HostConfig};
 use serde_json::Value;
 
-/// No key is so similar to this one that the reader would suggest it instead of listing the known
-/// keys.
+/// A key that resembles no real key, so that the parser lists all known keys instead of suggesting
+/// one.
 const NO_KEY: &str = "zzzzzzzzzzzzzzzzzzzzzzzz";
 
 fn schema(text: &str) -> Value {

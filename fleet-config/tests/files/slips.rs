@@ -1,4 +1,4 @@
-//! Valid values that are probably slips get a warning that names the cause.
+//! Tests that valid values which are probably mistakes produce a warning that names the cause.
 
 use fleet_config::FleetConfig;
 
@@ -38,7 +38,7 @@ fn a_variable_is_not_replaced_and_its_text_is_not_shown() {
     let check = "health_check: {path: /up, headers: {authorization: 'secret ${TOKEN}'}}";
     insta::assert_snapshot!(
         warnings("path_prefix: /", "", check),
-        @"services.pay.health_check.headers.authorization: ${…} is taken as it is written, as variables are not replaced: fill it in first, for example with envsubst"
+        @"services.pay.health_check.headers.authorization: ${…} is used literally, because variables are not substituted: fill it in first, for example with envsubst"
     );
 }
 

@@ -1,4 +1,5 @@
-//! The same file as people, templates and editors write it.
+//! Tests that the different ways in which people, templates and editors write the same value are
+//! parsed alike.
 
 use std::borrow::Cow;
 
@@ -16,7 +17,8 @@ services:
     fallback: {max_entry_bytes: 1048576}
 ";
 
-/// The configuration with one value spelled otherwise, and the spelling that is sent to agents.
+/// Parses `FILE` with `typed` replaced by `as_typed`. Returns the configuration, and the normalised
+/// text that agents receive.
 fn otherwise(typed: &str, as_typed: &str) -> (FleetConfig, String) {
     let text = FILE.replace(typed, as_typed);
     assert_ne!(text, FILE, "{typed}");
@@ -94,21 +96,21 @@ fn ambiguous_values_are_refused_as_they_were_typed() {
         refused("\nservices", "\u{2028}services"),
     ];
     insta::assert_snapshot!(messages.join("\n").replace('\u{200b}', "·"), @r#"
-    f:6: services.pay.breaker.min_request_volume: 010 is not a whole number: use 1 to 1000000, without a zero in front
+    f:6: services.pay.breaker.min_request_volume: 010 is not a whole number: use 1 to 1000000, without a leading zero
     f:6: services.pay.breaker.min_request_volume: 1_000 is not a whole number: use 1 to 1000000, without _
     f:6: services.pay.breaker.min_request_volume: 20.5 is not a whole number: use 1 to 1000000
     f:6: services.pay.breaker.min_request_volume: 1e+99 is out of range: use 1 to 1000000
     f:6: services.pay.breaker.min_request_volume: "x" is not a whole number: use 1 to 1000000
     f:6: services.pay.breaker.open_duration: 30 is not a duration: use a number with ms, s, m or h, for example 30s
     f:6: services.pay.breaker.open_duration: 30s1m is not a duration: use a number with ms, s, m or h, for example 30s
-    f:6: services.pay.breaker.open·_duration: unknown key; it has the character U+200B, which looks like another or like none: type it anew
+    f:6: services.pay.breaker.open·_duration: unknown key; the text contains the character U+200B, which is invisible or looks like another character: retype it
     f:6: services.pay.breaker.OPEN-DURATION: unknown key: did you mean "open_duration"?
     f:6: services.pay.breaker.quorum: 0 is out of range: use more than 0%, at most 100%
-    f:6: services.pay.breaker.5: unknown key: a comma ends a value here: write 0.5, and 1000 without one
+    f:6: services.pay.breaker.5: unknown key: a comma ends a value here, so write numbers without commas, such as 0.5 or 1000
     f:6: services.pay.breaker.open_duration=90s: unknown key: write "open_duration: ", with a space after the colon
-    f:6: services.pay.breaker.open_duration：90s: unknown key; it has the character U+FF1A, which looks like another or like none: type it anew
-    f:5: services.pay.backends.us-east.endpoints[0]: "“http://127.0.0.1:9001”" is not an endpoint: use http://HOST:PORT or https://HOST:PORT, for example http://10.0.0.10:8080; it has the character U+201C, which looks like another or like none: type it anew
-    f:1: column 40: while parsing a block mapping, did not find expected key; it has the character U+2028, which looks like another or like none: type it anew
+    f:6: services.pay.breaker.open_duration：90s: unknown key; the text contains the character U+FF1A, which is invisible or looks like another character: retype it
+    f:5: services.pay.backends.us-east.endpoints[0]: "“http://127.0.0.1:9001”" is not an endpoint: use http://HOST:PORT or https://HOST:PORT, for example http://10.0.0.10:8080; the text contains the character U+201C, which is invisible or looks like another character: retype it
+    f:1: column 40: while parsing a block mapping, did not find expected key; the text contains the character U+2028, which is invisible or looks like another character: retype it
     "#);
 }
 
@@ -117,7 +119,7 @@ fn a_share_of_1_warns_as_it_may_mean_one_percent() {
     let warnings = |share: &str| otherwise("0.5", share).0.warnings;
     assert_eq!(
         warnings("1"),
-        ["services.pay.breaker.quorum: 1 is all, 100%: write 100%, or 1% for one in a hundred"]
+        ["services.pay.breaker.quorum: 1 means 100%: write 100%, or 1% for one in a hundred"]
     );
     assert_eq!(warnings("100%"), [""; 0]);
     assert_eq!(warnings("1.0"), [""; 0]);
@@ -143,7 +145,7 @@ fn a_file_is_text_however_it_was_saved() {
     insta::assert_snapshot!(decode(b"a: 1\nb: \xe9\n".to_vec()).expect_err("Latin-1"), @"line 2 has the byte 0xe9, which is not UTF-8: save the file as UTF-8");
     let utf32 = b"\xff\xfe\0\0a\0\0\0".to_vec();
     insta::assert_snapshot!(decode(utf32).expect_err("UTF-32"), @"the file is UTF-32: save it as UTF-8");
-    insta::assert_snapshot!(decode(little[..5].to_vec()).expect_err("cut"), @"the file begins as UTF-16 and does not go on so: save it as UTF-8");
+    insta::assert_snapshot!(decode(little[..5].to_vec()).expect_err("cut"), @"the file starts as UTF-16, but is not valid UTF-16: save it as UTF-8");
 }
 
 #[test]

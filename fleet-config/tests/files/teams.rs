@@ -1,4 +1,4 @@
-//! Folders, teams' files, and what an owner may change.
+//! Tests configuration folders, team files, and the changes that an owner is allowed to make.
 
 use fleet_config::{
     files::{File, Files},
@@ -14,7 +14,7 @@ services:
   web: {routes: [{path_prefix: /}], backends: {r: {endpoints: ['http://web']}}}
 ";
 
-/// A team's file with one service.
+/// Builds a team file with one service.
 fn team(owner: &str, keys: &str) -> File {
     let backends = if keys.contains("backends") {
         String::new()
@@ -79,7 +79,7 @@ fn errors_name_their_file_and_line() {
         ),
         (
             File::new("shop.yaml", "owner: shop\ndefaults: {gzip: true}"),
-            "shop.yaml:2: defaults: holds for the whole fleet",
+            "shop.yaml:2: defaults: applies to the whole fleet",
         ),
         (
             File::new("list.yaml", "- a"),

@@ -1,4 +1,4 @@
-//! Events about a service as a whole.
+//! Builds the events about a whole service: failover plans, shedding, drains and drills.
 
 use breaker_core::{
     explain::steering::{plan as plan_in_words, steered as in_words},
@@ -13,7 +13,7 @@ use crate::{
     v1::{self, EventKind},
 };
 
-/// To the wire.
+/// Converts a change to a service's failover plan, drains or drill to an `Event` message.
 pub fn steered(service: &ServiceName, happening: &Steered, stamp: Stamp<'_>) -> v1::Event {
     let service = service.as_str();
     let version = stamp.version.unwrap_or_default();
