@@ -1,4 +1,4 @@
-//! Learns a concurrency limit for each backend. See docs/overload.md for the behaviour.
+//! Learns a concurrency limit for each backend. See docs/concepts/overload.md for the behaviour.
 //!
 //! | module | purpose |
 //! |---|---|

@@ -1,5 +1,5 @@
 //! Load balancing and outlier detection among a backend's endpoints. Each endpoint is compared with
-//! its siblings, the other endpoints of the same backend. See docs/endpoints.md for the behaviour.
+//! its siblings, the other endpoints of the same backend. See docs/concepts/endpoints.md for the behaviour.
 //!
 //! Times are [`Duration`](std::time::Duration)s since a start that the calling code chooses, the
 //! same for all endpoints of a backend. Requests are often less than a millisecond apart, which a

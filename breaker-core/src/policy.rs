@@ -166,7 +166,7 @@ impl BreakerPolicy {
 }
 
 impl Default for BreakerPolicy {
-    /// Returns the default settings, which docs/decisions.md explains.
+    /// Returns the default settings, which docs/concepts/circuit-breaking.md explains.
     fn default() -> Self {
         Self {
             mode: Mode::Enforce,

@@ -1,5 +1,5 @@
 //! Detects whether a new fleet file harms clients while only some agents run it. See
-//! docs/rollouts.md for the behaviour.
+//! docs/guides/rollouts.md for the behaviour.
 //!
 //! | module | purpose |
 //! |---|---|

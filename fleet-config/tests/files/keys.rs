@@ -165,13 +165,13 @@ fn the_page_of_keys_is_as_the_schemas_are() {
         write!(page, "\n## {title}\n").expect("a String");
         tables(&mut page, &schema, &schema, "", &mut Vec::new());
     }
-    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/keys.md");
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/keys.md");
     if std::env::var_os("UPDATE_DOCS").is_some() {
         fs::write(&file, &page).expect("docs/ can be written");
     }
     let written = fs::read_to_string(&file).unwrap_or_default();
     assert!(
         written == page,
-        "docs/keys.md is not as the schemas: UPDATE_DOCS=1 writes it"
+        "docs/reference/keys.md is not as the schemas: UPDATE_DOCS=1 writes it"
     );
 }

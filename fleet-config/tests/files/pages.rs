@@ -35,13 +35,13 @@ fn service(settings: &str) -> String {
 fn every_example_in_the_docs_is_accepted() {
     let mut seen = 0;
     for page in [
-        include_str!("../../../docs/gateway.md"),
-        include_str!("../../../docs/routes.md"),
-        include_str!("../../../docs/access.md"),
-        include_str!("../../../docs/splits.md"),
-        include_str!("../../../docs/discovery.md"),
-        include_str!("../../../docs/traffic.md"),
-        include_str!("../../../docs/fleet-file.md"),
+        include_str!("../../../docs/guides/gateway.md"),
+        include_str!("../../../docs/guides/routes.md"),
+        include_str!("../../../docs/guides/access.md"),
+        include_str!("../../../docs/guides/splits.md"),
+        include_str!("../../../docs/guides/discovery.md"),
+        include_str!("../../../docs/concepts/failover.md"),
+        include_str!("../../../docs/guides/fleet-file.md"),
     ] {
         for example in examples(page) {
             let parsed = match example.split(':').next() {

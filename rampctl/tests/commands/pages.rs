@@ -28,18 +28,18 @@ fn commands(page: &str) -> Vec<Vec<String>> {
 fn every_command_in_the_docs_is_one_that_rampctl_takes() {
     let mut seen = 0;
     for page in [
-        include_str!("../../../docs/decisions.md"),
-        include_str!("../../../docs/endpoints.md"),
-        include_str!("../../../docs/envoy.md"),
-        include_str!("../../../docs/haproxy.md"),
-        include_str!("../../../docs/fleet-file.md"),
-        include_str!("../../../docs/gateway.md"),
-        include_str!("../../../docs/routes.md"),
-        include_str!("../../../docs/splits.md"),
-        include_str!("../../../docs/on-call.md"),
-        include_str!("../../../docs/keys.md"),
-        include_str!("../../../docs/operations.md"),
-        include_str!("../../../docs/traffic.md"),
+        include_str!("../../../docs/concepts/circuit-breaking.md"),
+        include_str!("../../../docs/concepts/endpoints.md"),
+        include_str!("../../../docs/guides/envoy.md"),
+        include_str!("../../../docs/guides/haproxy.md"),
+        include_str!("../../../docs/guides/fleet-file.md"),
+        include_str!("../../../docs/guides/gateway.md"),
+        include_str!("../../../docs/guides/routes.md"),
+        include_str!("../../../docs/guides/splits.md"),
+        include_str!("../../../docs/guides/on-call.md"),
+        include_str!("../../../docs/reference/keys.md"),
+        include_str!("../../../docs/guides/operations.md"),
+        include_str!("../../../docs/concepts/failover.md"),
     ] {
         for command in commands(page) {
             // Replace the documentation's placeholders with example values.
