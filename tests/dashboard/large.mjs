@@ -17,7 +17,7 @@ const random = () => {
   return seed / 2147483647;
 };
 
-function fleetOf(agents, services) {
+function fleetOf(agents, services, regionOutages) {
   const pops = ['fra1', 'ams1', 'iad1', 'sfo1', 'sin1', 'gru1', 'lhr1', 'nrt1'];
   const orders = pops.map((_, i) => REGIONS.map((_, j) => REGIONS[(i + j) % REGIONS.length]));
   const service = (i) => NAMES[i % NAMES.length] + (i < NAMES.length ? '' : `-${Math.floor(i / NAMES.length)}`);
@@ -32,6 +32,7 @@ function fleetOf(agents, services) {
     whole: true, page: '1', links: [{ name: 'Grafana', url: 'https://grafana.example.com/?b={backend}' }],
     fleet: { all: {
       backends: services * REGIONS.length, agents, agentsInSync: agents - 2, storeAvailable: true, store: 'memory',
+      problems: regionOutages.map(({ summary }) => `${summary}: \`rampctl regions\``),
       pops: pops.map((pop, i) => ({ pop, agents: agents / 8, regionOrder: orders[i] })),
     } },
     services: Object.fromEntries(names.map((name) => [name, {
@@ -41,6 +42,7 @@ function fleetOf(agents, services) {
     agents: Object.fromEntries(Array.from({ length: agents }, (_, i) => [`edge-${i}`, {
       name: `edge-${i}`, pop: pops[i % 8], version: '0.1.0', inSync: i > 1, configRevision: '3', replica: 'cp-a', connectTime: start,
     }])),
+    regionOutages: Object.fromEntries(regionOutages.map((outage) => [outage.region, outage])),
     events: [],
   };
 }
@@ -75,6 +77,7 @@ function answer(method, { name } = {}) {
   });
   switch (method) {
     case 'GetCaller': return { role: 'admin' };
+    case 'ListOwners': return { owners: [] };
     case 'ListGraphs': return { graphs: [] };
     case 'ListOutages': return { outages: [] };
     case 'ListEvents': return { nextPageToken: '', events: [
@@ -99,11 +102,11 @@ function answer(method, { name } = {}) {
 const event = (message) => `data: ${JSON.stringify(message)}\n\n`;
 
 /** Serves the page with such a fleet; gives its address. */
-export async function serve({ port = 0, agents = 1000, services = 50 } = {}) {
+export async function serve({ port = 0, agents = 1000, services = 50, regionOutages = [] } = {}) {
   const server = createServer(async (request, response) => {
     const { url } = request;
     if (url === '/dashboard/feed') {
-      const fleet = { ...fleetOf(agents, services), began: new Date().toISOString() };
+      const fleet = { ...fleetOf(agents, services, regionOutages), began: new Date().toISOString() };
       response.writeHead(200, { 'content-type': 'text/event-stream' });
       response.write(event({ ...fleet, time: Date.now() }));
       response.write(event(second(fleet)));

@@ -7,6 +7,7 @@ import { join } from 'node:path';
 
 import { measureCost } from './cost.mjs';
 import { startFleet } from './fleet.mjs';
+import { checkRegionOutages } from './regions.mjs';
 
 const tools = createRequire(join(process.env.HOME_OF_TOOLS, 'x.js'));
 const { chromium } = tools('playwright-core');
@@ -168,6 +169,7 @@ try {
 } finally {
   fleet.stop();
 }
+await test('a region outage is the headline', () => checkRegionOutages(browser));
 if (!process.argv.includes('--pictures')) {
   await test('the page stays fast with a large fleet', async () => JSON.stringify(await measureCost(browser)));
 }

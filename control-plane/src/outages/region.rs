@@ -91,7 +91,8 @@ pub(super) async fn observe(plane: &Plane, fleet: &Fleet) {
                 one.failed_requests + one.refused_requests,
             ))
         });
-        (outage.update_time, outage.summary) = (Some(timestamp(now)), sentence(&outage, now));
+        outage.update_time = Some(timestamp(now));
+        describe(&mut outage, now);
         let notable =
             |outage: &RegionOutage| (outage.end_time, outage.time().as_millis() / STORED_EVERY_MS);
         let outages = &mut plane.journal.lock().region_outages;
@@ -260,9 +261,17 @@ pub(crate) fn around(plane: &Plane, record: &OutageRecord) -> Option<RegionOutag
         .cloned()
 }
 
-/// Summarises a region outage in one sentence that starts like "us-east is down since 16:54 UTC: "
-/// and continues with what happened to its services. Clients split the sentence at the first ": ".
-fn sentence(outage: &RegionOutage, now: Timestamp) -> String {
+/// Sets an outage's `headline`, `details` and `summary`. The summary must keep the form
+/// "HEADLINE: DETAILS", because older clients split it at the first ": ".
+fn describe(outage: &mut RegionOutage, now: Timestamp) {
+    let (headline, details) = headline_and_details(outage, now);
+    outage.summary = format!("{headline}: {details}");
+    (outage.headline, outage.details) = (headline, details);
+}
+
+/// Returns a headline, such as "us-east is down since 16:54 UTC", and a description of what
+/// happened to the region's services.
+fn headline_and_details(outage: &RegionOutage, now: Timestamp) -> (String, String) {
     let (region, began, has_ended) = (
         &outage.region,
         time(outage.start_time),
@@ -279,21 +288,19 @@ fn sentence(outage: &RegionOutage, now: Timestamp) -> String {
         false => "down",
     };
     let counts = in_words(fates, true);
-    match (has_ended, outage.serving) {
-        (true, _) => format!(
-            "{region} was {what} for {} from {} UTC: {counts}",
+    let headline = match has_ended {
+        true => format!(
+            "{region} was {what} for {} from {} UTC",
             words::span(now.since(began)),
             words::date_and_time(began)
         ),
-        (false, 0) => format!(
-            "{region} is {what} since {}: {counts}",
-            words::clock(began, now)
-        ),
-        (false, serving) => format!(
-            "{region} is {what} since {}: {counts}; {serving} more still served there",
-            words::clock(began, now)
-        ),
-    }
+        false => format!("{region} is {what} since {}", words::clock(began, now)),
+    };
+    let details = match (has_ended, outage.serving) {
+        (true, _) | (false, 0) => counts,
+        (false, serving) => format!("{counts}; {serving} more still served there"),
+    };
+    (headline, details)
 }
 
 /// Returns the lower-case name of a service's outcome (`Fate`), as used in metrics and tables.
@@ -327,4 +334,34 @@ pub(crate) fn markdown(outage: &RegionOutage) -> String {
         "\nRequests are counted from the time each backend's breaker opened. Run `rampctl outage \
          SERVICE/{region}` for a backend's timeline.\n"
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn older_clients_can_split_the_summary_into_headline_and_details() {
+        let now = Timestamp::from_millis(90_000);
+        let mut service = AffectedService::default();
+        service.set_fate(Fate::Moved);
+        let mut outage = RegionOutage::default();
+        (outage.region, outage.services) = ("east".to_owned(), vec![service; 2]);
+        outage.start_time = Some(timestamp(Timestamp::from_millis(60_000)));
+        let mut check = |drill, serving, end: Option<Timestamp>, expected: (&str, &str)| {
+            (outage.drill, outage.serving) = (drill, serving);
+            outage.end_time = end.map(timestamp);
+            describe(&mut outage, now);
+            let parts = (outage.headline.as_str(), outage.details.as_str());
+            assert_eq!(parts, expected);
+            assert_eq!(outage.summary.split_once(": "), Some(expected));
+        };
+        let moved = "2 services moved";
+        check(false, 0, None, ("east is down since 00:01 UTC", moved));
+        check(true, 0, None, ("east is in a drill since 00:01 UTC", moved));
+        let some = "2 services moved; 3 more still served there";
+        check(false, 3, None, ("east is partly down since 00:01 UTC", some));
+        let ended = "east was down for 30 s from 1970-01-01 00:01:00 UTC";
+        check(false, 1, Some(now), (ended, moved));
+    }
 }

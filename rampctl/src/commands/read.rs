@@ -7,7 +7,7 @@ use rampmeter_api::v1::{
     Backend, BreakerState, ExplainBackendRequest, GetFleetRequest, GetFleetResponse,
     GetServiceRequest, ListAgentsRequest, ListAgentsResponse, ListBackendsRequest,
     ListBackendsResponse, ListEventsRequest, ListHostsRequest, ListHostsResponse,
-    ListServicesRequest, WatchBackendsRequest,
+    ListRegionsRequest, ListServicesRequest, RegionOutage, WatchBackendsRequest,
 };
 
 use super::{Io, history};
@@ -40,9 +40,26 @@ pub(super) async fn show_status(
         Output::Table if fleet.backends_open > 0 => some_open(client).await,
         _ => Vec::new(),
     };
+    let outages = match output {
+        Output::Table => region_outages(client, &fleet).await,
+        _ => Vec::new(),
+    };
     io.answer(output, &fleet, |fleet, eye| {
-        status::render(fleet, &open, eye)
+        status::render(fleet, &open, &outages, eye)
     })
+}
+
+/// Fetches the latest outage of each region. Returns an empty list on error, for example from an
+/// older control plane, since the problems of `fleet` also report the outages.
+pub(crate) async fn region_outages(client: &Client, fleet: &GetFleetResponse) -> Vec<RegionOutage> {
+    // Every ongoing outage is also a problem, so a healthy fleet needs no request.
+    if fleet.problems.is_empty() {
+        return Vec::new();
+    }
+    let request = client.request(ListRegionsRequest::default());
+    let answer = client.regions().list_regions(request).await;
+    let regions = answer.map_or_else(|_| Vec::new(), |answer| answer.into_inner().regions);
+    regions.into_iter().filter_map(|one| one.outage).collect()
 }
 
 /// Fetches the first few open backends, for `rampctl status` to name. Returns an empty list on

@@ -40,8 +40,8 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(5);
 enum Part {
     Backends,
     Services,
-    /// The fleet summary and the list of agents, which are fetched together so that they are
-    /// consistent.
+    /// The fleet summary, the list of agents and the region outages, which are fetched together so
+    /// that they are consistent.
     Fleet,
 }
 
@@ -178,6 +178,8 @@ impl Feed {
                 let fleet = read::fleet(client).await?;
                 let agents = read::list_agents(client, None).await?;
                 let requests = 1 + pages(agents.agents.len());
+                let outages = read::region_outages(client, &fleet).await;
+                self.tell(News::RegionOutages(outages));
                 self.tell(News::Fleet(fleet, agents));
                 requests
             }

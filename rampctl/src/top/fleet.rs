@@ -6,7 +6,9 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use rampmeter_api::v1::{Backend, Event, GetFleetResponse, Graph, ListAgentsResponse, Service};
+use rampmeter_api::v1::{
+    Backend, Event, GetFleetResponse, Graph, ListAgentsResponse, RegionOutage, Service,
+};
 
 use super::{condition::Condition, report::Topic};
 use crate::view::{agents::Hosts, events, outages::Ongoing};
@@ -31,6 +33,7 @@ pub(super) enum News {
     /// The name of a backend that was removed from the configuration.
     Removed(String),
     Fleet(GetFleetResponse, ListAgentsResponse),
+    RegionOutages(Vec<RegionOutage>),
     Services(Vec<Service>),
     Hosts(Hosts),
     Outages(Ongoing),
@@ -55,6 +58,8 @@ pub(super) struct Fleet {
     pub(super) agents: ListAgentsResponse,
     pub(super) hosts: Hosts,
     pub(super) outages: Ongoing,
+    /// The latest outage of each region, which may have ended.
+    pub(super) region_outages: Vec<RegionOutage>,
     /// The most recent events, newest first.
     pub(super) events: VecDeque<Event>,
     /// The most recently fetched page, with its text.
@@ -98,6 +103,7 @@ impl Fleet {
                 self.backends.remove(&name);
             }
             News::Fleet(all, agents) => (self.all, self.agents) = (all, agents),
+            News::RegionOutages(outages) => self.region_outages = outages,
             News::Services(all) => {
                 let named = all.into_iter().map(|one| (one.name.clone(), one));
                 self.services = named.collect();

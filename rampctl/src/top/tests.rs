@@ -19,7 +19,7 @@ use super::{
 };
 use crate::view::{
     Eye,
-    tests::{at, closed, eye, half_open, lasting, open, opened, suspect},
+    tests::{at, closed, east_down, eye, half_open, lasting, open, opened, suspect},
 };
 
 fn well(name: &str) -> Backend {
@@ -148,6 +148,28 @@ fn what_is_broken_comes_first_and_is_told() {
 
     Tab pages  Enter explain  / find  o override  d drain  u undo  ? help  q quit
     ");
+}
+
+#[test]
+fn a_region_outage_is_the_headline_with_newer_and_older_control_planes() {
+    let sentence = "us-east is down since 14:00 UTC: 2 services moved: `rampctl regions`";
+    for (outages, has_sentence) in [
+        (vec![east_down()], true),
+        (vec![east_down()], false),
+        (vec![], true),
+    ] {
+        let mut fleet = fleet();
+        fleet.hear(News::RegionOutages(outages), eye().now);
+        if has_sentence {
+            fleet.all.problems.insert(0, sentence.to_owned());
+        }
+        let shown = picture(&fleet, &mut Screen::default(), (80, 24), eye());
+        let lines: Vec<_> = shown.lines().collect();
+        let headline = "✗ us-east is down since 14:00 UTC ";
+        assert!(lines[0].starts_with(headline), "{shown}");
+        assert_eq!(lines[2], "▲ 2 services moved");
+        assert_eq!(lines[3], "▲ POP sin1 has no agent");
+    }
 }
 
 #[test]

@@ -18,10 +18,56 @@ use crate::{
 /// expected to detect the fault.
 const ENOUGH_REQUESTS: u64 = 10;
 
-/// Returns the description of the outage if `problem` reports a region outage, which is recognised
-/// by its suffix.
-pub(crate) fn outage_in(problem: &str) -> Option<&str> {
-    problem.strip_suffix(": `rampctl regions`")
+/// The ending of a problem that reports a region outage. It names the command that shows more.
+const SEE_REGIONS: &str = ": `rampctl regions`";
+
+/// The description of a region that is down.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Down<'a> {
+    /// The region and its state, such as "us-east is down since 16:54 UTC".
+    pub(crate) headline: &'a str,
+    /// What happened to the region's services.
+    pub(crate) details: &'a str,
+}
+
+impl<'a> Down<'a> {
+    /// Parses a problem of the form "HEADLINE: DETAILS", followed by `SEE_REGIONS`.
+    fn parse(problem: &'a str) -> Option<Self> {
+        let (headline, details) = problem.strip_suffix(SEE_REGIONS)?.split_once(": ")?;
+        Some(Self { headline, details })
+    }
+
+    /// Returns the outage as one line for a list of problems.
+    pub(crate) fn line(self) -> String {
+        format!("{}: {}{SEE_REGIONS}", self.headline, self.details)
+    }
+}
+
+/// Returns the regions that are down, and the fleet's remaining problems.
+///
+/// The regions come from the ongoing `outages`. If those have no headlines, because the control
+/// plane is older or they could not be fetched, the regions are parsed from `problems` instead.
+pub(crate) fn separate<'a>(
+    problems: &'a [String],
+    outages: &'a [RegionOutage],
+) -> (Vec<Down<'a>>, Vec<&'a String>) {
+    let mut down: Vec<Down<'a>> = outages
+        .iter()
+        .filter(|outage| outage.end_time.is_none() && !outage.headline.is_empty())
+        .map(|outage| Down {
+            headline: &outage.headline,
+            details: &outage.details,
+        })
+        .collect();
+    if down.is_empty() {
+        down.extend(problems.iter().filter_map(|problem| Down::parse(problem)));
+    }
+    // The control plane also lists each outage as a problem, for older versions of rampctl.
+    let others = problems
+        .iter()
+        .filter(|problem| !down.iter().any(|one| problem.starts_with(one.headline)))
+        .collect();
+    (down, others)
 }
 
 pub(crate) fn list(answer: &ListRegionsResponse, eye: Eye) -> String {
@@ -167,5 +213,51 @@ pub(crate) fn shadow(report: &GetShadowReportResponse, eye: Eye) -> String {
             "{summary}.\nThese estimates assume that the other regions were healthy.\n\n{}",
             table.render(eye.colour)
         ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::view::tests::{at, east_down};
+
+    const OTHER: &str = "POP iad1 has no agent";
+    const EAST: Down<'static> = Down {
+        headline: "us-east is down since 14:00 UTC",
+        details: "2 services moved",
+    };
+
+    #[test]
+    fn an_outage_comes_from_its_fields_and_is_not_repeated_as_a_problem() {
+        let reworded = format!("{} (in other words)", EAST.headline);
+        let (problems, outages) = ([reworded, OTHER.to_owned()], [east_down()]);
+        let (down, others) = separate(&problems, &outages);
+        assert_eq!(down, [EAST]);
+        assert_eq!(others, [&problems[1]]);
+    }
+
+    #[test]
+    fn without_the_fields_an_outage_is_parsed_from_its_problem() {
+        let sentence = "us-east is down since 14:00 UTC: 2 services moved: `rampctl regions`";
+        let problems = [sentence.to_owned(), OTHER.to_owned()];
+        let mut older = east_down();
+        older.headline.clear();
+        older.details.clear();
+        for outages in [vec![], vec![older]] {
+            let (down, others) = separate(&problems, &outages);
+            assert_eq!(down, [EAST]);
+            assert_eq!(others, [&problems[1]]);
+        }
+        assert_eq!(EAST.line(), sentence);
+    }
+
+    #[test]
+    fn an_outage_that_has_ended_is_ignored() {
+        let mut ended = east_down();
+        ended.end_time = at(0);
+        let (problems, outages) = ([OTHER.to_owned()], [ended]);
+        let (down, others) = separate(&problems, &outages);
+        assert!(down.is_empty(), "{down:?}");
+        assert_eq!(others, [&problems[0]]);
     }
 }

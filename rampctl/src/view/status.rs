@@ -1,6 +1,6 @@
 //! Renders the fleet summary for `rampctl status`.
 
-use rampmeter_api::v1::{Backend, GetFleetResponse, PopSummary, Replica};
+use rampmeter_api::v1::{Backend, GetFleetResponse, PopSummary, RegionOutage, Replica};
 
 use crate::{
     style::{Tone, Word},
@@ -13,7 +13,13 @@ use crate::{
 pub(crate) const NAMED: u32 = 5;
 
 /// Renders the fleet summary. `open` holds the open backends to list by name, at most [`NAMED`].
-pub(crate) fn render(fleet: &GetFleetResponse, open: &[Backend], eye: Eye) -> String {
+/// Regions that are down according to `outages` come first.
+pub(crate) fn render(
+    fleet: &GetFleetResponse,
+    open: &[Backend],
+    outages: &[RegionOutage],
+    eye: Eye,
+) -> String {
     let mut facts = Table::plain();
     let mut fact = |name: &str, value: Word| facts.row([Word::new(name, Tone::Faint), value]);
     fact("version", Word::plain(&fleet.version));
@@ -33,13 +39,10 @@ pub(crate) fn render(fleet: &GetFleetResponse, open: &[Backend], eye: Eye) -> St
     for replica in &fleet.replicas {
         fact("replica", Word::plain(describe(replica)));
     }
-    let (of_regions, problems): (Vec<_>, Vec<_>) = fleet
-        .problems
-        .iter()
-        .partition(|problem| regions::outage_in(problem).is_some());
+    let (down, problems) = regions::separate(&fleet.problems, outages);
     let mut out = String::new();
-    for problem in of_regions {
-        Word::new(problem, Tone::Bad).write(&mut out, 0, eye.colour);
+    for region in down {
+        Word::new(region.line(), Tone::Bad).write(&mut out, 0, eye.colour);
         out += "\n\n";
     }
     out += &facts.render(eye.colour);

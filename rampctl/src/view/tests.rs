@@ -187,7 +187,7 @@ fn the_fleet_at_a_glance() {
         ..GetFleetResponse::default()
     };
     let named = [open(), half_open()];
-    insta::assert_snapshot!(status::render(&fleet, &named, eye()), @r"
+    insta::assert_snapshot!(status::render(&fleet, &named, &[], eye()), @r"
     version   0.1.0
     config    revision 3
     store     redis://10.0.0.1:6379/0, NOT available: fleet-wide decisions cannot change
@@ -203,6 +203,22 @@ fn the_fleet_at_a_glance() {
     fra1  5       eu-west, us-east
     iad1  none    us-east
     ");
+}
+
+/// Returns an ongoing outage of the region us-east.
+pub(crate) fn east_down() -> RegionOutage {
+    let mut outage = RegionOutage::default();
+    outage.region = "us-east".into();
+    outage.headline = "us-east is down since 14:00 UTC".into();
+    outage.details = "2 services moved".into();
+    outage
+}
+
+#[test]
+fn the_status_starts_with_a_region_that_is_down() {
+    let text = status::render(&GetFleetResponse::default(), &[], &[east_down()], eye());
+    let first = "us-east is down since 14:00 UTC: 2 services moved: `rampctl regions`\n\nversion";
+    assert!(text.starts_with(first), "{text}");
 }
 
 #[test]

@@ -131,6 +131,8 @@ impl Picture {
         compare("refused", "RefusedAgent", named(refused, caller));
         let outages = outages::ongoing(plane);
         compare("outages", "Outage", named(outages, |o| o.backend.clone()));
+        let down = named(region_outages(plane), |outage| outage.region.clone());
+        compare("regionOutages", "RegionOutage", down);
         compare("hosts", "Host", named(hosts, |host| host.agent.clone()));
         let drains = endpoint_drains::in_force(plane);
         let drained = |d: &v1::EndpointDrain| format!("{} {}", d.backend, d.endpoint);
@@ -202,6 +204,16 @@ impl Picture {
         self.events = new;
         values
     }
+}
+
+/// Returns the ongoing region outages, without the fields that change constantly.
+fn region_outages(plane: &Plane) -> Vec<v1::RegionOutage> {
+    let mut ongoing = outages::region::ongoing(plane);
+    for outage in &mut ongoing {
+        outage.update_time = None;
+        outage.services.clear();
+    }
+    ongoing
 }
 
 /// Returns the host records of `agents`, without their timestamps.

@@ -79,18 +79,13 @@ pub(super) fn board(
     write(frame, area, [line]);
 }
 
-/// If the fleet's first problem is a region outage, splits it into a headline, such as "us-east is
-/// down since 16:54 UTC", and the effect on the services.
-fn region_outage(fleet: &Fleet) -> Option<(&str, &str)> {
-    regions::outage_in(fleet.all.problems.first()?)?.split_once(": ")
-}
-
 /// Returns the top line of the page, which summarises the most serious problem or says that all
 /// backends are healthy.
 fn headline(fleet: &Fleet) -> Word {
-    if let Some((headline, _)) = region_outage(fleet) {
+    let (down, _) = regions::separate(&fleet.all.problems, &fleet.region_outages);
+    if let Some(region) = down.first() {
         return Word::new(
-            format_args!("{} {headline}", Shape::Open.sign()),
+            format_args!("{} {}", Shape::Open.sign(), region.headline),
             Shape::Open.tone(),
         );
     }
@@ -181,15 +176,16 @@ fn problems(fleet: &Fleet, room: usize) -> Vec<Vec<Word>> {
             rest.split(';').next()?
         ))
     };
-    let all = fleet
-        .all
-        .problems
-        .iter()
+    let (down, others) = regions::separate(&fleet.all.problems, &fleet.region_outages);
+    // The page's top line already shows the first region's headline.
+    let down = down.into_iter().enumerate().map(|(at, region)| match at {
+        0 => region.details.to_owned(),
+        _ => region.line(),
+    });
+    let others = others
+        .into_iter()
         .map(|problem| cost_first(problem).unwrap_or_else(|| problem.clone()));
-    let mut all: Vec<_> = all.chain(agents).collect();
-    if let Some((_, services)) = region_outage(fleet) {
-        services.clone_into(&mut all[0]);
-    }
+    let mut all: Vec<_> = down.chain(others).chain(agents).collect();
     if all.len() > room {
         let more = all.len() - (room - 1);
         all.truncate(room - 1);

@@ -13,8 +13,8 @@ import { byName, callers, count, drilled, percent, rate, regionOf, serviceOf, si
 /** Broken backends that are described; the table has all. */
 const DESCRIBED = 6;
 
-/** Ends the problem that is a region's outage. */
-const OF_REGION = ': `rampctl regions`';
+/** Returns the ongoing region outages. A record from an older replica has no headline, and is shown only as a problem. */
+const regionsDown = () => Object.values(fleet.regionOutages).filter((outage) => outage.headline);
 
 /** Callers who are hurt, in steps that keep cards from changing places all the time. */
 const pain = (service) => Math.ceil(Math.log2(1 + lostBy(service)));
@@ -30,7 +30,7 @@ export function fleetPage(redraw, _, query) {
     .sort((a, b) => pain(serviceOf(b.backend.name)) - pain(serviceOf(a.backend.name))
       || a.is.rank - b.is.rank || byName(a.backend.name, b.backend.name));
   // Outages, rollouts and splits have cards.
-  const problems = (fleet.all.problems ?? []).filter((text) => !text.endsWith(OF_REGION))
+  const problems = (fleet.all.problems ?? []).filter((text) => !regionsDown().some((outage) => text.startsWith(outage.headline)))
     .filter((text) => !/`rampctl (rollout|split resume)/.test(text) && !isOthers(serviceOf(text.split(' ')[0])))
     .filter((text) => !fleet.outages[text.split(' ')[0]] || text.includes(' is slow, '));
   return [
@@ -51,8 +51,8 @@ function headline(worst, backends, owner) {
   const open = worst.filter(({ backend, is }) => is.rank === 0 || (is.rank === 1 && fleet.outages[backend.name]));
   let text = `All ${count(backends.length, 'backend')}${owner && ` of ${owner}`} healthy`;
   let tone = 'good';
-  const [region, ...more] = (all.problems ?? []).filter((one) => one.endsWith(OF_REGION));
-  if (region) [text, tone] = [region.split(': ')[0], region.includes(' in a drill ') ? 'hand' : 'bad'];
+  const [region, ...more] = regionsDown();
+  if (region) [text, tone] = [region.headline, region.drill ? 'hand' : 'bad'];
   else if (!backends.length) [text, tone] = ['No backends are configured', 'warn'];
   else if (open.length === 1) [text, tone] = [`${open[0].backend.name} is OPEN`, 'bad'];
   else if (open.length) [text, tone] = [`${open.length} of ${backends.length} backends are OPEN`, 'bad'];
@@ -78,7 +78,8 @@ function headline(worst, backends, owner) {
     h('h1', {}, shape({ good: 'CLOSED', warn: 'PART', bad: 'OPEN', hand: 'HAND' }[tone], tone), text),
     h('dl', {}, figures.map(([name, value, isBad]) => h('div', { class: isBad && 'warn' },
       h('dt', {}, name), h('dd', {}, value)))),
-    region && [region.slice(text.length + 2), ...more].map((line) => h('p', { class: 'why lead' }, h('span', {}, withCommands(line)))));
+    region && [region.details, ...more.map((outage) => outage.summary)].map((line) => h('p', { class: 'why lead' },
+      h('span', {}, `${line}: `, h('a', { href: '#/regions' }, 'details')))));
 }
 
 function card(backend) {

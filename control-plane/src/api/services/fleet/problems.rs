@@ -33,8 +33,9 @@ pub(super) fn all(plane: &Plane, fleet: Option<&Fleet>, agents: &[v1::Agent]) ->
             all.push(format!("{more} more {what}"));
         }
     };
-    // `rampctl` and the dashboard recognise a region outage by the command at the end, so that must
-    // not change.
+    // The form of this problem must not change. Older `rampctl` versions recognise a region outage
+    // by the command at the end. Newer clients read `RegionOutage` instead, and hide the problem
+    // that starts with its headline.
     let regions = outages::region::ongoing(plane).into_iter();
     add(
         regions
