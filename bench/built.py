@@ -1,4 +1,4 @@
-"""Where the programs are that the scripts of this folder measure."""
+"""Locates the Rampmeter executables that the scripts in this directory measure."""
 
 import os
 import sys
@@ -6,7 +6,7 @@ from pathlib import Path
 
 
 def programs() -> Path:
-    """The folder of `dist` or of `release`, whichever has the newer control plane."""
+    """Returns the `dist` or `release` build directory, whichever has the newer control plane."""
     target = Path(os.environ.get("CARGO_TARGET_DIR", Path(__file__).resolve().parent.parent / "target"))
     built = [plane for profile in ("dist", "release") if (plane := target / profile / "control-plane").exists()]
     if not built:

@@ -1,9 +1,10 @@
 #!/usr/bin/env python3
-"""A region of 40 services fails: failed requests of each, behind four agents and behind four Envoys with outlier detection.
+"""Fails a region with 40 services, and counts each service's failed requests behind four agents and four Envoys.
 
     cargo build --release && bench/regions.py 500|hang [SECONDS]
 
-It also compares `rampctl survive` and `rampctl shadow` with what happens. ENVOY names Envoy, RAMPMETER_BIN another folder of programs.
+The Envoys use outlier detection. The script also compares the estimates of `rampctl survive` and `rampctl shadow`
+with the outcome. Set ENVOY to the path of Envoy, and RAMPMETER_BIN to use Rampmeter executables from another directory.
 """
 
 import asyncio
@@ -28,7 +29,8 @@ HOST = "127.0.0.1"
 REGIONS = ["us-east", "us-west"]
 POPS = ["fra1", "iad1"]
 RATES = {f"s{n:02}": 0.05 * 1000 ** (n / 39) for n in range(40)}
-# Behind agents only, at an even pace: a small standby, none at all, and a service in SHADOW with its twin.
+# Extra services that get evenly paced traffic, through the agents only: one with a small standby region, one
+# without a standby, and one in SHADOW mode with an enforcing twin for comparison.
 SPECIAL = {"tight": 36.0, "ledger": 5.0, "shadow": 10.0, "twin": 10.0}
 CALM_SECONDS = 40
 PATIENCE_SECONDS = 3
@@ -38,7 +40,7 @@ Connection = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
 class Region:
-    """Serves all services, until it has a fault."""
+    """A backend for all services of one region. It responds with 200 until `fault` is set."""
 
     fault = ""
 
@@ -55,7 +57,7 @@ class Region:
 
 
 class Callers:
-    """Calls the proxies at these ports, and counts by service."""
+    """Sends requests to the proxies at `ports`, and counts the sent and failed requests of each service."""
 
     def __init__(self, ports: list[int]) -> None:
         self.ports = ports
@@ -104,7 +106,7 @@ def fleet_file(ports: list[int]) -> Json:
 
 
 def envoy_file(listen: int, ports: list[int]) -> Json:
-    """Outlier detection sees a hang only by a time-out that is shorter than callers' patience."""
+    """Returns Envoy's configuration. Outlier detection sees a hang only if the route times out before clients do."""
 
     def address(port: int) -> Json:
         return {"address": {"socket_address": {"address": HOST, "port_value": port}}}
@@ -127,7 +129,7 @@ def envoy_file(listen: int, ports: list[int]) -> Json:
 
 
 class Processes(contextlib.ExitStack):
-    """Ends what it has started."""
+    """Starts child processes, and kills them when the context exits."""
 
     def start(self, *command: str | Path) -> subprocess.Popen[str]:
         process = self.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE, text=True))
@@ -135,7 +137,7 @@ class Processes(contextlib.ExitStack):
         return process
 
     def ours(self, program: str, *flags: str | Path) -> list[int]:
-        """Returns the ports that it listens on."""
+        """Starts a Rampmeter program, and returns the ports that it listens on."""
         said = self.start(BIN / program, "--log", "error", "--listen", f"{HOST}:0", *flags).stdout
         assert said
         return [int(port) for port in re.findall(rf"{HOST}:(\d+)", said.readline())]

@@ -1,10 +1,10 @@
 #!/usr/bin/env python3
-"""What expressions, tokens and logins cost: the agent's CPU for a request, divided by that of a peer with the same job.
+"""Measures the agent's CPU per request for regex routes, JWTs and `forward_auth`, relative to nginx or HAProxy.
 
     cargo build --release && bench/routes.py [TURNS]
 
-Needs two cores, and wrk, nginx, haproxy and openssl. Gateways have one core; load and backend share the other.
-AGENT names another agent, such as that of bench/pgo.sh.
+Requires two cores, and wrk, nginx, haproxy and openssl. The gateways run on one core; the load and the backend share
+the other. Set AGENT to measure another agent executable, such as the one that bench/pgo.sh builds.
 """
 
 import base64
@@ -54,7 +54,7 @@ def free_port() -> int:
 
 
 class Servers(ExitStack):
-    """Starts servers, and stops them at its end. Their files are in the working directory."""
+    """Starts servers, and stops them when the context exits. Their files are written to the working directory."""
 
     backend = free_port()
 
@@ -63,7 +63,7 @@ class Servers(ExitStack):
         file.write_text(settings)
         pinned = ["taskset", "-c", str(core), *command, str(file)]
         process = subprocess.Popen(pinned, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
-        # An instrumented agent writes its profile as it ends.
+        # Stop the server with SIGTERM and wait for it, because an instrumented agent writes its profile on exit.
         self.callback(process.wait)
         self.callback(process.terminate)
         while process.poll() is None:
@@ -114,7 +114,7 @@ def sign_token(public_key: Path) -> str:
 
 
 def expressions(count: int) -> list[str]:
-    """The last one matches."""
+    """Returns `count` path regexes, of which only the last matches the benchmark's request."""
     return [f"/page{nth}/[0-9]+" for nth in reversed(range(count))]
 
 

@@ -1,5 +1,5 @@
-//! The cost of a decision on the request path: admission and recording, with
-//! the breaker closed, and a refusal with it open.
+//! Benchmarks the cost of a breaker on the request path: admitting a request and recording its
+//! outcome with the breaker closed, and rejecting a request with the breaker open.
 
 use std::{hint::black_box, sync::Arc, time::Duration};
 
@@ -69,7 +69,7 @@ fn open(control: &mut Control) {
     assert_eq!(control.apply(&decisions, now), 1, "the decision applies");
 }
 
-/// Everything stays where it is.
+/// Applies a failover plan that keeps all traffic in the service's only region.
 fn plan(control: &mut Control) {
     let share = v1::RegionShare {
         region: "us-east".to_owned(),

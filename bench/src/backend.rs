@@ -1,5 +1,5 @@
-//! The backend of the side-by-side benchmark. It must never limit a gateway, so it reads only the
-//! target and the end of a request's header, and writes prepared answers.
+//! The backend of the side-by-side benchmark. The backend must never be the bottleneck, so it reads
+//! only a request's path and the end of its headers, and writes prepared responses.
 
 use std::{borrow::Cow, io, sync::Arc};
 
@@ -9,16 +9,16 @@ use tokio::{
     net::{TcpListener, TcpStream},
 };
 
-/// A path answered with 1 KiB.
+/// A path whose response body is 1 KiB.
 pub const SMALL: &str = "/lab/small";
 
-/// A path answered with 100 KiB.
+/// A path whose response body is 100 KiB.
 pub const LARGE: &str = "/lab/large";
 
-/// A path answered with the request's header, as it arrived.
+/// A path whose response body echoes the request line and headers as they arrived.
 pub const ECHO: &str = "/lab/echo";
 
-/// Longer than any header of a gateway's.
+/// The size of the buffer for request headers, in bytes. No gateway in the benchmark sends more.
 const MAX_HEADER: usize = 16 * 1024;
 
 struct Answers {
@@ -26,11 +26,11 @@ struct Answers {
     large: Vec<u8>,
 }
 
-/// Serves on a free port, which it prints as `listening on ADDRESS`, until it is
-/// killed.
+/// Serves on a free port until the process is killed, and prints the address as
+/// `listening on ADDRESS`.
 ///
 /// # Errors
-/// No port is free, or connections cannot be accepted any more.
+/// Fails if no port is free or accepting a connection fails.
 pub async fn run() -> io::Result<()> {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     println!("listening on {}", listener.local_addr()?);
@@ -42,7 +42,7 @@ pub async fn run() -> io::Result<()> {
         let (stream, _) = listener.accept().await?;
         stream.set_nodelay(true)?;
         let answers = answers.clone();
-        // A connection that breaks is its client's business.
+        // Ignore connection errors, because the load generator reports them.
         tokio::spawn(async move { serve(stream, &answers).await.ok() });
     }
 }
@@ -76,7 +76,7 @@ async fn serve(mut stream: TcpStream, answers: &Answers) -> io::Result<()> {
     loop {
         let read = stream.read(&mut buffer[filled..]).await?;
         if read == 0 {
-            // Closed, or a header that does not fit.
+            // The client closed the connection, or the request headers do not fit in the buffer.
             return Ok(());
         }
         filled += read;
@@ -88,8 +88,8 @@ async fn serve(mut stream: TcpStream, answers: &Answers) -> io::Result<()> {
     }
 }
 
-/// Bytes of the first header in `bytes`, its empty line included; `None` while
-/// it has not ended.
+/// Returns the length of the first header section in `bytes`, including the final empty line, or
+/// `None` if the section is incomplete.
 pub fn header_end(bytes: &[u8]) -> Option<usize> {
     memmem::find(bytes, b"\r\n\r\n").map(|at| at + 4)
 }

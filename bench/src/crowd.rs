@@ -1,4 +1,4 @@
-//! Many clients that made one request each and keep their connections.
+//! Opens many client connections that each make one request and then stay idle.
 
 use std::{
     io::{self, Read},
@@ -27,21 +27,21 @@ use tokio_rustls::{
 
 use crate::backend::{SMALL, header_end};
 
-/// For one client to connect and be answered. A millisecond is enough, but a busy
-/// machine may leave a process without a core for seconds.
+/// The timeout for one client to connect and get a response. A millisecond is normally enough, but
+/// a busy machine may not schedule a process for seconds.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 /// The certificate's host name.
 const NAME: &str = "localhost";
 
-/// A certificate made for one run.
+/// A self-signed certificate generated for one benchmark run.
 pub struct Identity {
-    /// Certificate and key, in one file.
+    /// The PEM file that contains both the certificate and the key.
     pub file: PathBuf,
     connector: TlsConnector,
 }
 
-/// Open connections, each answered once.
+/// A set of open connections, each of which has completed one request.
 #[derive(Debug, Default)]
 pub struct Crowd {
     plain: Vec<TcpStream>,
@@ -49,10 +49,10 @@ pub struct Crowd {
 }
 
 impl Identity {
-    /// Makes one, in a file in `dir`.
+    /// Generates a certificate and writes it to a file in `dir`.
     ///
     /// # Errors
-    /// The file system's.
+    /// Fails if the file cannot be written.
     pub fn new(dir: &Path) -> anyhow::Result<Self> {
         let CertifiedKey { cert, signing_key } = generate_simple_self_signed([NAME.to_owned()])?;
         let file = dir.join("identity.pem");
@@ -64,7 +64,7 @@ impl Identity {
             .with_safe_default_protocol_versions()?
             .with_root_certificates(roots)
             .with_no_client_auth();
-        // Each is a client of its own.
+        // Disable session resumption, because each connection represents a different client.
         config.resumption = Resumption::disabled();
         let connector = Arc::new(config).into();
         Ok(Self { file, connector })
@@ -72,10 +72,10 @@ impl Identity {
 }
 
 impl Crowd {
-    /// Connects so many clients, one after the other; over TLS with an identity.
+    /// Connects `size` clients one after another, over TLS if `identity` is given.
     ///
     /// # Errors
-    /// One is not answered with 200 in 30 s.
+    /// Fails if a client does not get a 200 response within 30 s.
     pub async fn gather(
         size: usize,
         target: SocketAddr,
@@ -113,15 +113,16 @@ impl Crowd {
         Ok(())
     }
 
-    /// Lets it go; returns how many of its connections were still open.
+    /// Closes all connections, and returns how many were still open.
     ///
     /// # Errors
-    /// The kernel's.
+    /// Fails if a socket operation fails.
     pub fn leave(self) -> anyhow::Result<usize> {
         let over_tls = self.tls.into_iter().map(|stream| stream.into_inner().0);
         let mut open = 0;
         for stream in self.plain.into_iter().chain(over_tls) {
-            // Does not block. Over TLS there may be a session ticket to read.
+            // This read does not block. An open TLS connection may have an unread session ticket,
+            // so reading a byte also counts as open.
             match stream.into_std()?.read(&mut [0]) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => open += 1,
                 Ok(1) => open += 1,
@@ -132,10 +133,10 @@ impl Crowd {
     }
 }
 
-/// One request, and its answer up to the last byte.
+/// Sends one request and reads the complete response.
 ///
 /// # Errors
-/// It is not answered with 200, or its connection breaks.
+/// Fails if the status is not 200 or the connection breaks.
 pub async fn exchange(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     target: SocketAddr,

@@ -1,6 +1,6 @@
-//! Envoy as an edge team would set it up, here for failover between regions:
-//! priorities, outlier detection on everything that counts as a failure, and
-//! nothing that keeps state over more than one proxy, because it has none.
+//! Runs Envoy with a typical configuration for regional failover: one priority for each region, and
+//! outlier detection on every kind of failure. Envoys share no state, so each one detects failures
+//! separately.
 
 use std::{
     env,
@@ -19,37 +19,38 @@ use crate::machine::{free_address, listens, on_the_gateways_core};
 /// The settings of an Envoy.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Setup<'a> {
-    /// Where requests go, the preferred one first. Without any, each is answered 503.
+    /// The upstream addresses, most preferred first. If the list is empty, Envoy responds to every
+    /// request with 503.
     pub regions: &'a [SocketAddr],
-    /// That of a request.
+    /// The request timeout.
     pub timeout: Duration,
-    /// How often a failed request is made again.
+    /// The number of times that a failed request is retried.
     pub retries: u32,
-    /// Certificate and key in one file; `None`: plain text.
+    /// The PEM file with the certificate and key, or `None` for plain HTTP.
     pub identity: Option<&'a Path>,
-    /// Runs on the core of gateways.
+    /// Whether Envoy is pinned to the CPU core reserved for gateways.
     pub pinned: bool,
 }
 
 /// A running Envoy.
 #[derive(Debug)]
 pub struct Envoy {
-    /// The process.
+    /// The Envoy process.
     pub process: Process,
-    /// Where clients connect.
+    /// The address that clients connect to.
     pub address: SocketAddr,
 }
 
-/// The Envoy of this machine, by the variable `ENVOY`.
+/// Returns the path of the Envoy executable from the `ENVOY` environment variable.
 pub fn program() -> Option<PathBuf> {
     env::var_os("ENVOY").map(PathBuf::from)
 }
 
 impl Envoy {
-    /// Starts one; `dir` holds its configuration.
+    /// Starts Envoy, writing its configuration to `dir`.
     ///
     /// # Errors
-    /// `ENVOY` names no Envoy, or it does not start.
+    /// Fails if `ENVOY` does not name an Envoy executable, or Envoy does not start.
     pub async fn start(name: &str, setup: &Setup<'_>, dir: &Path) -> anyhow::Result<Self> {
         let program = program().context("set ENVOY to the path of an Envoy")?;
         let address = free_address()?;

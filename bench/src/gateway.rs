@@ -1,4 +1,4 @@
-//! One of the gateways that are measured side by side, doing one duty.
+//! Starts one of the benchmarked gateways, configured for one task (a `Duty`).
 
 use std::{
     fmt,
@@ -22,17 +22,18 @@ use crate::{
     usage::counter,
 };
 
-/// Enough failures in a row for the local breaker to open, many times over.
+/// The maximum number of failing requests sent to open the agent's local breaker. The breaker needs
+/// far fewer.
 const MAX_FAILURES: u32 = 1000;
 
 const HSTS: &str = "strict-transport-security";
 
-/// A gateway's make.
+/// A gateway product.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// Ours.
+    /// Rampmeter's gateway-agent.
     Agent,
-    /// Another build of ours, to compare with.
+    /// Another build of gateway-agent to compare with, named by the `BEFORE` environment variable.
     Before,
     /// nginx.
     Nginx,
@@ -42,37 +43,39 @@ pub enum Kind {
     Envoy,
 }
 
-/// The agent that BEFORE names, if any.
+/// Returns the path of the agent to compare with, from the `BEFORE` environment variable.
 pub fn before() -> Option<PathBuf> {
     std::env::var_os("BEFORE").map(PathBuf::from)
 }
 
-/// A gateway's task in a measure.
+/// The work that a gateway is configured to do in one benchmark.
 #[derive(Debug, Clone, Default)]
 pub struct Duty {
-    /// Where all requests go; `None`: each is answered 503 by the gateway itself.
+    /// The backend for all requests. With `None`, the gateway itself responds to every request with
+    /// 503.
     pub backend: Option<SocketAddr>,
-    /// Clients speak HTTP/2 with prior knowledge.
+    /// Whether clients use HTTP/2 with prior knowledge.
     pub http2: bool,
-    /// Clients come over TLS: certificate and key in one file.
+    /// The PEM file with the certificate and key, if clients connect over TLS.
     pub identity: Option<PathBuf>,
-    /// One address makes more connections than the agent's default allows.
+    /// Whether one client address opens more connections than the agent allows by default.
     pub crowd: bool,
-    /// It has a redirect rule, sets and removes a field of requests, and adds one to answers.
+    /// Whether the gateway has a redirect rule, sets and removes a request header, and adds a
+    /// response header.
     pub filters: bool,
 }
 
-/// A running gateway. Dropping it ends all its processes.
+/// A running gateway. Dropping this value stops all of the gateway's processes.
 #[derive(Debug)]
 pub struct Gateway {
-    /// Its make.
+    /// The gateway product.
     pub kind: Kind,
-    /// Where clients connect.
+    /// The address that clients connect to.
     pub address: SocketAddr,
     process: Process,
     /// The agent's admin port.
     admin: Option<SocketAddr>,
-    /// Bound and not listening: a backend that refuses connections.
+    /// A socket that is bound but not listening, which acts as a backend that refuses connections.
     _dead: Option<TcpSocket>,
 }
 
@@ -89,7 +92,7 @@ impl fmt::Display for Kind {
 }
 
 impl Kind {
-    /// The program of an agent.
+    /// Returns the path of the agent executable.
     fn agent(self) -> anyhow::Result<PathBuf> {
         match self {
             Self::Before => before().context("BEFORE is not set"),
@@ -97,10 +100,10 @@ impl Kind {
         }
     }
 
-    /// Its version.
+    /// Returns the gateway's version.
     ///
     /// # Errors
-    /// It is not there; says how to get it.
+    /// Fails if the gateway is not installed. The error says how to install it.
     pub fn version(self) -> anyhow::Result<String> {
         let (program, argument) = match self {
             Kind::Agent | Kind::Before => (self.agent()?, "--version"),
@@ -110,7 +113,8 @@ impl Kind {
         };
         let output = Command::new(&program).arg(argument).output();
         let output = output.with_context(|| format!("cannot run {}", program.display()))?;
-        // nginx prints it to standard error, Envoy after its path.
+        // nginx prints its version to standard error, and Envoy prints its version after its own
+        // path.
         let said = [output.stdout, output.stderr].concat();
         let said = String::from_utf8_lossy(&said);
         let line = said.trim_start().lines().next().unwrap_or_default();
@@ -125,10 +129,11 @@ impl Kind {
 }
 
 impl Gateway {
-    /// Starts it and waits until it does its duty. `dir` holds its configuration.
+    /// Starts a gateway with its configuration in `dir`, and checks that it behaves as `duty`
+    /// requires.
     ///
     /// # Errors
-    /// It is not installed, does not start, or does something else.
+    /// Fails if the gateway is not installed, does not start, or behaves differently.
     pub async fn start(kind: Kind, duty: &Duty, dir: &Path) -> anyhow::Result<Self> {
         let started = match kind {
             Kind::Agent | Kind::Before => start_agent(kind, duty, dir).await,
@@ -145,7 +150,7 @@ impl Gateway {
             Kind::Envoy => start_envoy(duty, dir).await,
         };
         let gateway = started.with_context(|| format!("cannot start {kind}"))?;
-        // Gateways for HTTP/2 or TLS are not checked here; the load checks their answers.
+        // Skip the check for HTTP/2 and TLS. The load generator checks those responses.
         if !duty.http2 && duty.identity.is_none() {
             let expected = if duty.backend.is_some() { 200 } else { 503 };
             let Reply {
@@ -172,15 +177,16 @@ impl Gateway {
         Ok(gateway)
     }
 
-    /// Its process id.
+    /// Returns the gateway's process ID.
     pub fn id(&self) -> u32 {
         self.process.id()
     }
 
-    /// How many requests the agent has sent towards its backend; `None` of others.
+    /// Returns the number of requests that the agent has forwarded to its backend, or `None` for
+    /// other gateways.
     ///
     /// # Errors
-    /// It does not answer.
+    /// Fails if the agent's admin port does not respond.
     pub async fn forwarded(&self) -> anyhow::Result<Option<f64>> {
         let Some(admin) = self.admin else {
             return Ok(None);
@@ -194,7 +200,7 @@ impl Gateway {
         reply.with_context(|| format!("{} does not answer", self.kind))
     }
 
-    /// Sends requests until the agent's own breaker refuses them.
+    /// Sends requests until the agent's local breaker opens and rejects them.
     async fn open_breaker(&self) -> anyhow::Result<()> {
         for _ in 0..MAX_FAILURES {
             if self
@@ -211,8 +217,8 @@ impl Gateway {
 }
 
 impl Drop for Gateway {
-    /// Asked to end, nginx's master ends its worker, and an agent that was built to
-    /// write a profile does so; killed, they would not.
+    /// Sends SIGTERM to nginx and to agents before they are killed. Only on SIGTERM does nginx's
+    /// master stop its worker, and an instrumented agent write its profile.
     fn drop(&mut self) {
         let is_asked = matches!(self.kind, Kind::Nginx | Kind::Agent | Kind::Before);
         if !is_asked || self.process.signal("TERM").is_err() {
@@ -237,7 +243,7 @@ async fn start_agent(kind: Kind, duty: &Duty, dir: &Path) -> anyhow::Result<Gate
     };
     let mut file = FleetFile::new(1, &["us-east"]).service("lab", &[("us-east", backend)]);
     if duty.backend.is_none() {
-        // Without trials, which would disturb the measure.
+        // Keep the breaker open for an hour, because trial requests would disturb the measurement.
         file = file
             .breaker("open_duration", "1h")
             .breaker("max_open_duration", "1h");

@@ -1,4 +1,5 @@
-//! The cost of an idle connection: a gateway's memory before and after a crowd of clients came.
+//! Measures the memory cost of an idle connection, by comparing a gateway's memory before and after
+//! many clients connect.
 
 use std::time::Duration;
 
@@ -11,33 +12,34 @@ use crate::{
     usage::resident,
 };
 
-/// Clients that keep an idle connection each.
+/// The number of clients that each keep one idle connection.
 pub const CROWD: usize = 5_000;
 
-/// Time for connections to count as idle, and for memory to be released.
+/// The time to wait for connections to count as idle and for memory to be released.
 const SETTLED: Duration = Duration::from_secs(6);
 
-/// Memory of a gateway before and after, in MiB.
+/// A gateway's memory before and after the idle clients connect, in MiB.
 #[derive(Debug)]
 pub struct Growth {
-    /// After one request.
+    /// The memory after a single request.
     pub before: f64,
-    /// With the whole crowd.
+    /// The memory with all idle clients connected.
     pub after: f64,
 }
 
 impl Growth {
-    /// Of one connection, in KiB.
+    /// Returns the memory per connection, in KiB.
     pub fn each(&self) -> f64 {
         (self.after - self.before) * 1024.0 / CROWD as f64
     }
 }
 
 impl Lab {
-    /// Starts a gateway and lets a crowd come, over TLS with an identity.
+    /// Starts a gateway and measures its memory as the idle clients connect, over TLS if `identity`
+    /// is given.
     ///
     /// # Errors
-    /// It does not start, or does not serve and keep all of them.
+    /// Fails if the gateway does not start, or does not serve and keep every connection.
     pub async fn growth(&self, kind: Kind, identity: Option<&Identity>) -> anyhow::Result<Growth> {
         let duty = Duty {
             crowd: true,
@@ -45,7 +47,8 @@ impl Lab {
             ..self.forward()
         };
         let gateway = Gateway::start(kind, &duty, self.dir()).await?;
-        // The first client causes the allocations that all share.
+        // Connect one client first, so that one-time allocations are not attributed to the idle
+        // connections.
         Crowd::gather(1, gateway.address, identity).await?;
         tokio::time::sleep(SETTLED).await;
         let mib = || Ok::<_, anyhow::Error>(resident(gateway.id())? as f64 / f64::from(1 << 20));

@@ -1,4 +1,4 @@
-//! Gateways side by side: all are started for one duty, and take turns.
+//! Runs gateways side by side: all are started with the same task, and then receive load in turn.
 
 use std::{
     env,
@@ -18,48 +18,49 @@ use crate::{
     usage::{resident, run_time},
 };
 
-/// The argument with which this program is the backend.
+/// The command-line argument that makes this program run as the backend.
 const BACKEND_ARGUMENT: &str = "--backend";
 
-/// Before the first round: connections, allocators and branch predictors settle.
+/// The seconds of load before the first round, which let connections, allocators and branch
+/// predictors settle.
 const WARM_UP_SECS: u64 = 1;
 
-/// The setup that all measures share.
+/// The setup that all benchmarks share.
 #[derive(Debug)]
 pub struct Lab {
     /// The gateways to measure, in the order of their turns.
     pub kinds: Vec<Kind>,
-    /// Turns of each, 1 and more.
+    /// The number of times that each gateway is measured, at least 1.
     pub rounds: u32,
-    /// How long a turn takes, 1 s and more.
+    /// The duration of each measurement in seconds, at least 1.
     pub seconds: u64,
-    /// Where the backend serves.
+    /// The address of the backend.
     pub backend: SocketAddr,
-    /// Killed with the lab.
+    /// The backend process, which is killed when the `Lab` is dropped.
     _backend: Process,
     dir: TempDir,
 }
 
-/// One turn of one gateway.
+/// The results of one measurement of one gateway.
 #[derive(Debug, Clone, Copy)]
 pub struct Sample {
-    /// The load generator's figures.
+    /// The statistics from the load generator.
     pub seen: Seen,
-    /// CPU time of its processes for each request, in microseconds.
+    /// The CPU time of the gateway's processes per request, in microseconds.
     pub cpu_us: f64,
-    /// Share of its core that it used, in percent.
+    /// The gateway's CPU use, in percent of one core.
     pub busy: f64,
-    /// Memory of its processes at the end, in MiB.
+    /// The resident memory of the gateway's processes after the measurement, in MiB.
     pub rss: f64,
-    /// Requests that were not answered as the duty asks.
+    /// The number of requests that did not get the expected response.
     pub wrong: u64,
 }
 
 impl Lab {
-    /// Starts the backend, as a child of this program that runs the same program.
+    /// Starts the backend by running this same executable as a child process.
     ///
     /// # Errors
-    /// It does not start.
+    /// Fails if the backend does not start.
     pub async fn new(kinds: Vec<Kind>, rounds: u32, seconds: u64) -> anyhow::Result<Self> {
         let mut command = Command::new(env::current_exe()?);
         let mut process = Process::start("backend", command.arg(BACKEND_ARGUMENT))?;
@@ -75,12 +76,13 @@ impl Lab {
         })
     }
 
-    /// A folder for files of the measures; removed with the lab.
+    /// Returns a temporary directory for benchmark files, which is removed when the `Lab` is
+    /// dropped.
     pub fn dir(&self) -> &Path {
         self.dir.path()
     }
 
-    /// The duty of forwarding everything to the backend.
+    /// Returns the task of forwarding every request to the backend.
     pub fn forward(&self) -> Duty {
         Duty {
             backend: Some(self.backend),
@@ -88,28 +90,28 @@ impl Lab {
         }
     }
 
-    /// Requests a second of load and backend without a gateway.
+    /// Returns the requests per second that the load generator and the backend reach without a
+    /// gateway.
     ///
     /// # Errors
-    /// The load's.
+    /// Fails if the load generator fails.
     pub async fn without_gateway(&self, load: &Load) -> anyhow::Result<f64> {
         let seen = load.run(self.backend, self.seconds, self.dir()).await?;
         Ok(seen.rate)
     }
 
-    /// Starts all gateways for a duty and loads them, one after the other in each
-    /// round.
+    /// Starts all gateways with the same task, and measures them one after another in each round.
     ///
     /// # Errors
-    /// One does not start, a load generator is missing or fails, or more than one
-    /// answer in a hundred was wrong.
+    /// Fails if a gateway does not start, a load generator is missing or fails, or more than 1 % of
+    /// the responses were wrong.
     pub async fn side_by_side(
         &self,
         duty: &Duty,
         load: &Load,
     ) -> anyhow::Result<Vec<(Kind, Vec<Sample>)>> {
         let mut gateways = Vec::new();
-        // Envoy has no configuration for that duty.
+        // Skip Envoy in the filters benchmark, because we have no Envoy configuration for it.
         for kind in self
             .kinds
             .iter()
@@ -140,7 +142,8 @@ impl Lab {
         let wrong = match (duty.backend, forwarded) {
             (Some(_), _) => seen.failed,
             (None, None) => seen.answered - seen.failed,
-            // A 502 after a trial is a failure too, and no refusal.
+            // A forwarded trial request gets a 502, which the load generator cannot tell from the
+            // expected 503. So count forwarded requests as wrong.
             (None, Some(before)) => {
                 let after = gateway.forwarded().await?.unwrap_or(before);
                 seen.answered - seen.failed + (after - before) as u64

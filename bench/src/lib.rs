@@ -1,5 +1,5 @@
-//! Measurements of Rampmeter's cost. docs/benchmarks.md says how to run them and has their
-//! results.
+//! Benchmarks of Rampmeter's CPU, memory and latency costs. docs/reference/benchmarks.md says
+//! how to run them and has their results.
 
 pub mod backend;
 pub mod crowd;

@@ -1,4 +1,4 @@
-//! Debian's load generators and their figures.
+//! Runs the load generators (`wrk`, `h2load` and a built-in paced one) and parses their results.
 
 use std::{
     net::SocketAddr,
@@ -12,11 +12,12 @@ use e2e::Process;
 
 use crate::{machine::program, paced};
 
-/// Until a load generator ends after its time: it waits for what is in flight.
+/// The extra time that a load generator gets to exit, because it waits for requests in flight.
 const GRACE: Duration = Duration::from_secs(20);
 
-/// Printed by `wrk` when it is done: requests, microseconds they took, answers of
-/// 400 and more, requests without an answer, and percentiles in microseconds.
+/// A Lua script that makes `wrk` print one result line: the request count, the duration in
+/// microseconds, responses with status 400 or above, requests without a response, and latency
+/// percentiles in microseconds.
 const REPORT: &str = r#"
 done = function(summary, latency)
   local e = summary.errors
@@ -26,14 +27,14 @@ done = function(summary, latency)
 end
 "#;
 
-/// Names of programs and of their packages.
+/// The executable name and the Debian package of a load generator.
 const WRK: (&str, &str) = ("wrk", "wrk");
 const H2LOAD: (&str, &str) = ("h2load", "nghttp2-client");
 
-/// Looks for the programs that are needed.
+/// Checks that the load generators are installed.
 ///
 /// # Errors
-/// One is not installed; says which package has it.
+/// Fails if one is missing. The error names its Debian package.
 pub fn check() -> anyhow::Result<()> {
     [WRK, H2LOAD]
         .into_iter()
@@ -47,62 +48,61 @@ fn path((name, package): (&str, &str)) -> anyhow::Result<PathBuf> {
 /// Which requests to make, and how.
 #[derive(Debug, Clone, Copy)]
 pub struct Load {
-    /// The program and its own options.
+    /// The load generator and its options.
     pub tool: Tool,
-    /// Kept open, and shared out evenly.
+    /// The number of persistent connections, over which requests are spread evenly.
     pub connections: u32,
-    /// Path and query.
+    /// The path and query of each request.
     pub path: &'static str,
 }
 
 /// A load generator.
 #[derive(Debug, Clone, Copy)]
 pub enum Tool {
-    /// `wrk`: HTTP/1.1, as fast as answers come.
+    /// `wrk`, which sends HTTP/1.1 requests as fast as responses arrive.
     Wrk,
-    /// `h2load`: HTTP/2 with prior knowledge, so many streams at once in each
-    /// connection, as fast as answers come.
+    /// `h2load`, which sends HTTP/2 requests with prior knowledge as fast as responses arrive.
     H2load {
-        /// Streams in each connection.
+        /// The number of concurrent streams on each connection.
         streams: u32,
     },
-    /// This program: HTTP/1.1, so many requests a second, evenly, over all
-    /// connections.
+    /// The built-in generator, which sends HTTP/1.1 requests at an even, fixed rate.
     Paced {
-        /// Requests a second.
+        /// The requests per second, across all connections.
         rate: u32,
     },
 }
 
-/// The figures of a load generator.
+/// The results of one run of a load generator.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Seen {
-    /// Requests answered, whatever the answer.
+    /// The number of requests that got a response, with any status.
     pub answered: u64,
-    /// Answered per second.
+    /// The responses per second.
     pub rate: f64,
-    /// Answers with a status of 400 or more.
+    /// The number of responses with a status of 400 or above.
     pub failed: u64,
-    /// Requests without an answer: refused, reset, timed out.
+    /// The number of requests that got no response because the connection was refused, reset or
+    /// timed out.
     pub broken: u64,
-    /// Of answers, in milliseconds.
+    /// The response latencies, in milliseconds.
     pub latency: Latency,
 }
 
-/// Percentiles of the time from a request to the end of its answer, in
-/// milliseconds.
+/// Percentiles of the time from sending a request to the end of its response, in milliseconds.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Latency {
     /// The median.
     pub p50: f64,
-    /// One in a hundred took longer.
+    /// The 99th percentile.
     pub p99: f64,
-    /// One in a thousand took longer.
+    /// The 99.9th percentile.
     pub p999: f64,
 }
 
 impl Latency {
-    /// Of sorted times in microseconds; `None` of none.
+    /// Computes the percentiles of sorted latencies given in microseconds. Returns `None` if there
+    /// are none.
     pub fn of(micros: &[u64]) -> Option<Self> {
         let share = |thousandths: usize| {
             let at = micros.len() * thousandths / 1000;
@@ -117,10 +117,11 @@ impl Latency {
 }
 
 impl Load {
-    /// Loads `target` for so many seconds. `dir` holds the program's files.
+    /// Sends load to `target` for `secs` seconds, keeping the load generator's files in `dir`.
     ///
     /// # Errors
-    /// It is not installed, fails, does not end, or prints something unknown.
+    /// Fails if the load generator is not installed, fails, does not exit, or prints unrecognised
+    /// output.
     pub async fn run(&self, target: SocketAddr, secs: u64, dir: &Path) -> anyhow::Result<Seen> {
         let connections = self.connections.to_string();
         let url = format!("http://{target}{}", self.path);
@@ -149,7 +150,7 @@ impl Load {
     }
 }
 
-/// Runs a load generator to its end; returns its output.
+/// Runs a load generator until it exits, and returns its output.
 async fn finish(name: &str, mut command: Command, secs: u64) -> anyhow::Result<String> {
     let mut process = Process::start(name, &mut command)?;
     let status = process.exit(Duration::from_secs(secs) + GRACE).await?;
@@ -176,10 +177,10 @@ fn wrk_report(said: &str) -> Option<Seen> {
     })
 }
 
-/// The output of `h2load` has no percentiles, so it logs each request.
+/// Runs `h2load`. Its summary has no percentiles, so they are computed from its per-request log.
 async fn h2load(mut command: Command, url: &str, secs: u64, dir: &Path) -> anyhow::Result<Seen> {
     let log = dir.join("h2load.log");
-    // It appends to an existing file.
+    // Remove the old log, because `h2load` appends to an existing file.
     let _ = std::fs::remove_file(&log);
     command.args(["-D", &secs.to_string(), url, "--log-file"]);
     command.arg(&log);
@@ -189,8 +190,8 @@ async fn h2load(mut command: Command, url: &str, secs: u64, dir: &Path) -> anyho
     seen.with_context(|| format!("h2load logged nothing of use, and says: {said}"))
 }
 
-/// Lines of when a request began, its status (-1 without one) and microseconds
-/// until the end of its answer, between tabs.
+/// Parses the log of `h2load`. Each line has three tab-separated fields: the request's start time,
+/// its status (-1 if there was none) and its duration in microseconds.
 fn h2load_report(log: &str, secs: u64) -> Option<Seen> {
     let mut seen = Seen::default();
     let mut micros = Vec::new();

@@ -1,4 +1,5 @@
-//! Two cores of one machine: a gateway on one, all that drives it on the other.
+//! Prepares the machine for benchmarks. The gateway runs on one CPU core, and the backend and load
+//! generator on another.
 
 use std::{
     env,
@@ -13,19 +14,19 @@ use e2e::Process;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::{net::TcpStream, time::Instant};
 
-/// Where a gateway runs.
+/// The CPU core that the measured gateway runs on.
 const GATEWAY_CORE: &str = "0";
 
-/// Where backend, load and this program run.
+/// The CPU core that the backend, the load generator and this program run on.
 const LOAD_CORE: &str = "1";
 
-/// Until a gateway listens: Envoy takes a second on a busy machine.
+/// The maximum time to wait for a gateway to listen. Envoy takes a second on a busy machine.
 const START: Duration = Duration::from_secs(20);
 
-/// Binds this program, and processes that it starts from now on, to the core of the load.
+/// Pins this program and its future child processes to the load generator's core.
 ///
 /// # Errors
-/// There is no `taskset`, or no second core.
+/// Fails if `taskset` is missing or the machine has no second core.
 pub fn leave_the_gateways_core() -> anyhow::Result<()> {
     let mut command = Command::new(program("taskset", "util-linux")?);
     command.args(["--cpu-list", "--pid", LOAD_CORE]);
@@ -38,33 +39,32 @@ pub fn leave_the_gateways_core() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A command that runs `program` on the gateways' core, under the process id that
-/// it is started with.
+/// Returns a command that runs `program` on the gateways' core. `taskset` replaces itself with
+/// `program`, so the process ID stays the same.
 pub fn on_the_gateways_core(program: &Path) -> Command {
     let mut command = Command::new("taskset");
     command.args(["--cpu-list", GATEWAY_CORE]).arg(program);
     command
 }
 
-/// Lets this program and its children open as many descriptors as they may.
+/// Sets the file descriptor limit of this program and its children to `wanted`.
 ///
 /// # Errors
-/// That is fewer than `wanted`.
+/// Fails if the hard limit is lower than `wanted`.
 pub fn raise_descriptors(wanted: u64) -> anyhow::Result<()> {
     let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
     if let Some(allowed) = maximum.filter(|allowed| *allowed < wanted) {
         bail!("{wanted} descriptors are needed and {allowed} allowed: raise `ulimit -Hn`");
     }
-    // Some programs allocate memory for the limit, so it is no higher than needed.
+    // Some programs allocate memory in proportion to the limit, so set it no higher than needed.
     let current = Some(wanted);
     setrlimit(Resource::Nofile, Rlimit { current, maximum }).context("cannot raise `ulimit -n`")
 }
 
-/// The path of a program of this machine; system administrators' are not on
-/// everyone's `PATH`.
+/// Finds an executable on `PATH` or in `/usr/sbin`, which is not on every user's `PATH`.
 ///
 /// # Errors
-/// It is not there; says which Debian package has it.
+/// Fails if the executable is missing. The error names its Debian package.
 pub fn program(name: &str, package: &str) -> anyhow::Result<PathBuf> {
     let path = env::var_os("PATH").unwrap_or_default();
     env::split_paths(&path)
@@ -74,10 +74,11 @@ pub fn program(name: &str, package: &str) -> anyhow::Result<PathBuf> {
         .with_context(|| format!("{name} is missing: apt-get install {package}"))
 }
 
-/// A free address now; nothing else here starts a server by number.
+/// Returns a loopback address whose port is currently free. The port is not reserved, which is safe
+/// because nothing else in the benchmark binds a fixed port.
 ///
 /// # Errors
-/// There is none.
+/// Fails if no port is free.
 pub fn free_address() -> anyhow::Result<SocketAddr> {
     Ok(TcpListener::bind("127.0.0.1:0")?.local_addr()?)
 }
@@ -85,7 +86,8 @@ pub fn free_address() -> anyhow::Result<SocketAddr> {
 /// Waits until a server listens at `address`.
 ///
 /// # Errors
-/// The process ended, or did not listen in 20 s; with its output.
+/// Fails if the process exits or does not listen within 20 s. The error includes the process's
+/// output.
 pub async fn listens(process: &mut Process, address: SocketAddr) -> anyhow::Result<()> {
     let deadline = Instant::now() + START;
     while TcpStream::connect(address).await.is_err() {

@@ -1,5 +1,5 @@
-//! Requests at an even rate. h2load sends those of 10 ms at once, which measures how
-//! long a queue of hundreds takes.
+//! A load generator that spaces requests evenly. h2load is unsuitable because it sends each 10 ms
+//! worth of requests in one burst, and so measures the time to drain a queue of hundreds.
 
 use std::{
     cell::{Cell, RefCell},
@@ -23,15 +23,15 @@ use crate::{
     load::{Latency, Seen},
 };
 
-/// For an answer.
+/// The timeout for each response.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// Sends `rate` requests for 1 KiB a second to `target` for so many seconds, over
-/// so many connections. Time runs from when a request is sent, or from when it was
-/// due if no connection was free then.
+/// Sends `rate` requests per second for the 1 KiB response to `target`, for `secs` seconds, over
+/// `connections` connections. Latency is measured from when a request is sent, or from when it was
+/// due if no connection was free at that time.
 ///
 /// # Errors
-/// One is not answered with 200 in 30 s.
+/// Fails if a request does not get a 200 response within 30 s.
 pub async fn run(
     target: SocketAddr,
     connections: u32,
@@ -59,7 +59,7 @@ pub async fn run(
             loop {
                 let late = turns.try_acquire().map(|turn| turn.forget()).is_ok();
                 if !late {
-                    // It is closed once there are no more.
+                    // The semaphore is closed after the last request has been scheduled.
                     match turns.acquire().await {
                         Ok(turn) => turn.forget(),
                         Err(_) => return anyhow::Ok(()),
@@ -74,7 +74,8 @@ pub async fn run(
         };
         clients.spawn_local_on(client, &local);
     }
-    // tokio's own timers are good to a millisecond only.
+    // Pace the requests from a separate thread, because tokio's timers have only millisecond
+    // resolution.
     let clock = turns.clone();
     let clock = thread::spawn(move || {
         for number in 0..total {

@@ -1,6 +1,5 @@
-//! nginx and HAProxy as an edge team would set them up in front of one backend:
-//! connections kept on both sides, `X-Forwarded-For` and `Via` for the backend, no
-//! access log, one worker.
+//! Typical nginx and HAProxy configurations for proxying to one backend: keep-alive connections on
+//! both sides, `X-Forwarded-For` and `Via` headers for the backend, no access log, and one worker.
 
 use std::{
     net::SocketAddr,
@@ -13,25 +12,31 @@ use crate::{
     machine::{on_the_gateways_core, program},
 };
 
-/// More than any measure opens: both sides of 5,000.
+/// The connection limit. The largest benchmark needs less: 5,000 client connections and as many
+/// backend connections.
 const MAX_CONNECTIONS: usize = 12_000;
 
+/// Returns the path of the nginx executable.
+///
 /// # Errors
-/// nginx is not installed.
+/// Fails if nginx is not installed.
 pub fn nginx_program() -> anyhow::Result<PathBuf> {
     program("nginx", "nginx")
 }
 
+/// Returns the path of the HAProxy executable.
+///
 /// # Errors
-/// HAProxy is not installed.
+/// Fails if HAProxy is not installed.
 pub fn haproxy_program() -> anyhow::Result<PathBuf> {
     program("haproxy", "haproxy")
 }
 
-/// The command that serves on `listen`; `dir` is nginx's alone.
+/// Writes an nginx configuration to `dir`, which nothing else may use, and returns the command that
+/// serves on `listen`.
 ///
 /// # Errors
-/// It is not installed, or the file system's.
+/// Fails if nginx is not installed or the configuration cannot be written.
 pub fn nginx(listen: SocketAddr, duty: &Duty, dir: &Path) -> anyhow::Result<Command> {
     std::fs::create_dir_all(dir)?;
     std::fs::write(dir.join("nginx.conf"), nginx_config(listen, duty))?;
@@ -41,10 +46,10 @@ pub fn nginx(listen: SocketAddr, duty: &Duty, dir: &Path) -> anyhow::Result<Comm
     Ok(command)
 }
 
-/// The command that serves on `listen`.
+/// Writes an HAProxy configuration to `dir`, and returns the command that serves on `listen`.
 ///
 /// # Errors
-/// It is not installed, or the file system's.
+/// Fails if HAProxy is not installed or the configuration cannot be written.
 pub fn haproxy(listen: SocketAddr, duty: &Duty, dir: &Path) -> anyhow::Result<Command> {
     std::fs::create_dir_all(dir)?;
     let file = dir.join("haproxy.cfg");

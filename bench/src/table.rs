@@ -1,5 +1,6 @@
-//! Tables for docs/benchmarks.md: medians over rounds with their ranges, and ratios taken round
-//! by round, so that a disturbance in a round affects both sides.
+//! Formats the tables for docs/reference/benchmarks.md. Cells show the median and range over all
+//! rounds. Ratios are computed within each round, so that a disturbance in one round affects both
+//! gateways alike.
 
 use e2e::median;
 
@@ -26,27 +27,27 @@ enum Column<T> {
 }
 
 impl<T> Table<T> {
-    /// A table of these rows, in their order; each has one sample of every round.
+    /// Creates a table with the given rows. Each row has one sample for every round.
     pub fn new(rows: Vec<(Kind, Vec<T>)>) -> Self {
         let columns = Vec::new();
         Self { columns, rows }
     }
 
-    /// Adds a column: median, and range in parentheses.
+    /// Adds a column that shows the median, with the range in parentheses.
     #[must_use]
     pub fn figure(mut self, title: &'static str, digits: usize, of: fn(&T) -> f64) -> Self {
         self.columns.push(Column::Figure { title, digits, of });
         self
     }
 
-    /// Adds a column: the median of the ratios to this row.
+    /// Adds a column that shows each row's median ratio to the gateway `to`.
     #[must_use]
     pub fn ratio(mut self, to: Kind, of: fn(&T) -> f64) -> Self {
         self.columns.push(Column::Ratio { to, of });
         self
     }
 
-    /// The median over rounds of one row's ratio to another's; `None` if a row is
+    /// Returns the median over all rounds of the ratio of `row` to `to`, or `None` if either row is
     /// missing.
     pub fn ratio_of(&self, row: Kind, to: Kind, of: fn(&T) -> f64) -> Option<f64> {
         let samples = |kind: Kind| {
@@ -58,7 +59,7 @@ impl<T> Table<T> {
         (!ratios.is_empty()).then(|| median(&ratios))
     }
 
-    /// In Markdown.
+    /// Renders the table as Markdown.
     pub fn markdown(&self) -> String {
         let titles = self.columns.iter().map(|column| match column {
             Column::Figure { title, .. } => (*title).to_owned(),
@@ -85,7 +86,8 @@ impl<T> Table<T> {
     }
 }
 
-/// `1,234 (1,200–1,300)`, without the range where there is only one value.
+/// Formats the median and range as `1,234 (1,200–1,300)`. The range is omitted if there is only one
+/// value.
 fn spread(values: &[f64], digits: usize) -> String {
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);
@@ -101,7 +103,7 @@ fn spread(values: &[f64], digits: usize) -> String {
     }
 }
 
-/// With so many digits after the point and a comma between thousands.
+/// Formats `value` with `digits` decimal places and commas between thousands.
 pub fn number(value: f64, digits: usize) -> String {
     let text = format!("{value:.digits$}");
     let (whole, fraction) = text.split_at(text.find('.').unwrap_or(text.len()));

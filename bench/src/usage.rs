@@ -4,18 +4,19 @@ use std::{fs, path::PathBuf, time::Duration};
 
 use anyhow::{Context, ensure};
 
-/// `/proc` counts CPU time in hundredths of a second on every Linux we know:
-/// `USER_HZ` is fixed by the kernel's ABI.
+/// The unit of CPU time in `/proc`. The kernel's ABI fixes `USER_HZ` at 100 on every Linux that we
+/// know of.
 const TICK: Duration = Duration::from_millis(10);
 
-/// CPU time of a process and its threads, user and system.
+/// Returns the user plus system CPU time of a process, including all its threads.
 ///
 /// # Errors
-/// There is no such process, or no `/proc`.
+/// Fails if the process or `/proc` does not exist.
 pub fn cpu_time(pid: u32) -> anyhow::Result<Duration> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat"))
         .with_context(|| format!("process {pid} is gone"))?;
-    // The second field is the command in parentheses and may hold anything.
+    // Split at the last `)`, because the second field is the command name and may contain any
+    // character.
     let (_, fields) = stat.rsplit_once(')').context("unknown form of stat")?;
     let ticks: u32 = fields
         .split_whitespace()
@@ -26,12 +27,12 @@ pub fn cpu_time(pid: u32) -> anyhow::Result<Duration> {
     Ok(TICK * ticks)
 }
 
-/// Time that a process, its children and their living threads have run, to the nanosecond.
-/// Threads that have ended are not included, so it suits measures over seconds, of servers whose
-/// threads stay.
+/// Returns the CPU time of a process and its descendants, with nanosecond resolution. Threads that
+/// have exited are not included, so this suits short measurements of servers with long-lived
+/// threads.
 ///
 /// # Errors
-/// There is no such process, or a kernel that does not keep this.
+/// Fails if the process does not exist or the kernel keeps no scheduler statistics.
 pub fn run_time(pid: u32) -> anyhow::Result<Duration> {
     let mut sum = 0;
     for process in family(pid) {
@@ -47,10 +48,10 @@ pub fn run_time(pid: u32) -> anyhow::Result<Duration> {
     Ok(Duration::from_nanos(sum))
 }
 
-/// Memory of a process and its children that is in RAM, in bytes.
+/// Returns the resident memory of a process and its descendants, in bytes.
 ///
 /// # Errors
-/// There is no such process.
+/// Fails if the process does not exist.
 pub fn resident(pid: u32) -> anyhow::Result<u64> {
     let kib = |process: u32| -> Option<u64> {
         let status = fs::read_to_string(format!("/proc/{process}/status")).ok()?;
@@ -64,7 +65,7 @@ pub fn resident(pid: u32) -> anyhow::Result<u64> {
     Ok(sum * 1024)
 }
 
-/// A process and all that descend from it.
+/// Returns the IDs of a process and all its descendants.
 fn family(pid: u32) -> Vec<u32> {
     let mut found = vec![pid];
     let mut next = 0;
@@ -82,7 +83,7 @@ fn family(pid: u32) -> Vec<u32> {
     found
 }
 
-/// The threads of a process, as folders of `/proc`.
+/// Returns the `/proc` directories of a process's threads.
 fn tasks(pid: u32) -> Vec<PathBuf> {
     let Ok(entries) = fs::read_dir(format!("/proc/{pid}/task")) else {
         return Vec::new();
@@ -90,7 +91,7 @@ fn tasks(pid: u32) -> Vec<PathBuf> {
     entries.flatten().map(|entry| entry.path()).collect()
 }
 
-/// Sum of every series of a counter in a Prometheus text page.
+/// Returns the sum of all series of the counter `name` in a page of Prometheus text.
 pub fn counter(page: &str, name: &str) -> f64 {
     page.lines()
         .filter(|line| line.starts_with(name))

@@ -1,5 +1,6 @@
-//! Both configuration files: whatever is in them, reading ends with a
-//! configuration or with reasons, and reading the same again gives the same.
+//! Fuzzes the parsers of the fleet file and the host file. Any input must produce either a
+//! configuration or at least one error, and parsing the same input again must give the same
+//! configuration.
 
 #![no_main]
 

@@ -1,4 +1,4 @@
-//! `Cache-Control`, of requests and of responses.
+//! Fuzzes the parsing of `Cache-Control` headers in requests and responses.
 
 #![no_main]
 

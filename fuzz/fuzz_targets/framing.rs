@@ -1,4 +1,5 @@
-//! The bytes of an HTTP/1 connection, before the HTTP library sees them.
+//! Fuzzes the agent's HTTP/1 framing checks, which read a connection's bytes before the HTTP
+//! library does.
 
 #![no_main]
 

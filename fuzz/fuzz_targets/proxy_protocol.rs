@@ -1,4 +1,5 @@
-//! What a connection of a load balancer begins with.
+//! Fuzzes the parser of the PROXY protocol header, which a load balancer sends at the start of a
+//! connection.
 
 #![no_main]
 

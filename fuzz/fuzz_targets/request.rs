@@ -1,4 +1,5 @@
-//! A request's target and fields, after the HTTP library has read them.
+//! Fuzzes the agent's handling of a request's target and headers, after the HTTP library has parsed
+//! them.
 
 #![no_main]
 

@@ -1,4 +1,4 @@
-//! A gateway agent as a process of its own.
+//! Runs a `gateway-agent` as a child process.
 
 use std::{
     net::SocketAddr,
@@ -11,42 +11,43 @@ use rampmeter_demo::load::Target;
 
 use crate::{Process, Reply, binary, get};
 
-/// How to start an agent.
+/// The options for starting an agent.
 #[derive(Debug, Clone)]
 pub struct AgentStart {
-    /// Its name in the fleet.
+    /// The agent's name in the fleet.
     pub id: String,
-    /// Its POP.
+    /// The POP that the agent belongs to.
     pub pop: String,
-    /// URLs of the control plane, comma-separated; `None`: alone.
+    /// The comma-separated URLs of the control plane, or `None` for a standalone agent.
     pub control_plane: Option<String>,
-    /// The fleet file, alone.
+    /// The fleet file of a standalone agent.
     pub config: Option<PathBuf>,
-    /// Its state directory.
+    /// The agent's state directory.
     pub state_dir: PathBuf,
-    /// The socket on which it takes over from a running agent, if there is one.
+    /// The handover socket through which the agent takes over from a running agent, if there is
+    /// one.
     pub handover: Option<PathBuf>,
-    /// Its host file, which names the listeners.
+    /// The agent's host file, which defines its listeners.
     pub host_config: Option<PathBuf>,
 }
 
 /// A running `gateway-agent`.
 #[derive(Debug)]
 pub struct Agent {
-    /// The process.
+    /// The agent's process.
     pub process: Process,
-    /// How it was started.
+    /// The options that the agent was started with.
     pub start: AgentStart,
-    /// Where clients connect: the first listener.
+    /// The address of the first listener, which clients connect to.
     pub address: SocketAddr,
-    /// All listeners, in the order of its host file.
+    /// The addresses of all listeners, in the order of the host file.
     pub listeners: Vec<SocketAddr>,
-    /// Its admin port.
+    /// The address of the admin port.
     pub admin: SocketAddr,
 }
 
 impl AgentStart {
-    /// An agent of a control plane.
+    /// Returns the options for an agent that connects to a control plane.
     pub fn new(id: &str, pop: &str, control_plane: &str, state: &Path) -> Self {
         Self {
             id: id.to_owned(),
@@ -59,7 +60,7 @@ impl AgentStart {
         }
     }
 
-    /// An agent without a control plane.
+    /// Returns the options for a standalone agent, which has no control plane.
     pub fn alone(id: &str, pop: &str, config: &Path, state: &Path) -> Self {
         let config = Some(config.to_owned());
         Self {
@@ -69,10 +70,10 @@ impl AgentStart {
         }
     }
 
-    /// Starts it on free ports and waits until it listens.
+    /// Starts the agent on free ports and waits until it listens.
     ///
     /// # Errors
-    /// It is not built, or does not start; with its output.
+    /// Fails if the agent is not built or does not start. The error includes the agent's output.
     pub async fn launch(self) -> anyhow::Result<Agent> {
         self.launch_on("127.0.0.1:0").await
     }
@@ -123,10 +124,10 @@ impl AgentStart {
 }
 
 impl Agent {
-    /// Starts it again where it listened, after it was killed.
+    /// Kills the agent if it is still running, and starts it again on the same address.
     ///
     /// # Errors
-    /// It does not start; with its output.
+    /// Fails if the agent does not start. The error includes the agent's output.
     pub async fn restart(&mut self) -> anyhow::Result<()> {
         self.process.kill();
         *self = self
@@ -137,53 +138,53 @@ impl Agent {
         Ok(())
     }
 
-    /// As a target of traffic.
+    /// Returns the agent as a target for the load generator.
     pub fn target(&self) -> Target {
         Target::new(&self.start.id, self.address)
     }
 
-    /// GETs a path through it.
+    /// Sends a GET request for `path` through the agent.
     ///
     /// # Errors
-    /// It does not answer.
+    /// Fails if the agent does not respond.
     pub async fn get(&self, path: &str) -> anyhow::Result<Reply> {
         get(self.address, path).await
     }
 
-    /// It has a configuration and serves.
+    /// Returns whether the agent has a configuration and is serving.
     pub async fn is_ready(&self) -> bool {
         get(self.admin, "/readyz")
             .await
             .is_ok_and(|reply| reply.status == 200)
     }
 
-    /// The (epoch, revision) of a backend's decision as it is applied here.
+    /// Returns the epoch and revision of the decision that this agent has applied for `backend`.
     ///
     /// # Errors
-    /// It does not answer, or knows no such backend.
+    /// Fails if the agent does not respond or has no such backend.
     pub async fn version(&self, backend: &str) -> anyhow::Result<(u64, u64)> {
         applied_version(self.admin, backend).await
     }
 
-    /// Its stream to the control plane is up.
+    /// Returns whether the agent's stream to the control plane is connected.
     pub async fn is_connected(&self) -> bool {
         let state = self.state().await;
         state.is_ok_and(|state| state["control_plane"]["connected"] == true)
     }
 
-    /// Its state, from its admin port.
+    /// Returns the agent's state from `/state` on its admin port.
     ///
     /// # Errors
-    /// It does not answer, or not in JSON.
+    /// Fails if the agent does not respond with JSON.
     pub async fn state(&self) -> anyhow::Result<serde_json::Value> {
         get(self.admin, "/state").await?.json()
     }
 }
 
-/// As [`Agent::version`], by the address of its admin port.
+/// Like [`Agent::version`], but takes the address of the agent's admin port.
 ///
 /// # Errors
-/// It does not answer, or knows no such backend.
+/// Fails if the agent does not respond or has no such backend.
 pub async fn applied_version(admin: SocketAddr, backend: &str) -> anyhow::Result<(u64, u64)> {
     let state = get(admin, "/state").await?.json()?;
     let backends = state["backends"].as_array().context("no backends")?;

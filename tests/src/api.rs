@@ -11,25 +11,25 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 
-/// Longer than any answer of a healthy replica takes.
+/// The timeout of each call. A healthy replica always responds sooner.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// One connection to one replica.
+/// The gRPC clients for one replica, which share a connection.
 #[derive(Debug, Clone)]
 pub struct Api {
-    /// Queries.
+    /// The client for read-only queries.
     pub fleet: FleetServiceClient<Channel>,
-    /// Changes.
+    /// The client for operator actions.
     pub operator: OperatorServiceClient<Channel>,
-    /// The agents' service.
+    /// The client for the service that agents call.
     pub agents: AgentServiceClient<Channel>,
 }
 
 impl Api {
-    /// Connects.
+    /// Connects to the replica at `address`.
     ///
     /// # Errors
-    /// The connection is refused.
+    /// Fails if the connection is refused.
     pub async fn connect(address: SocketAddr) -> anyhow::Result<Self> {
         let endpoint = Endpoint::from_shared(format!("http://{address}"))?.timeout(PATIENCE);
         let channel = endpoint.connect().await?;
@@ -40,10 +40,10 @@ impl Api {
         })
     }
 
-    /// A backend by name.
+    /// Returns the backend named `name`.
     ///
     /// # Errors
-    /// The replica's own.
+    /// Returns the replica's error status.
     pub async fn backend(&self, name: &str) -> Result<Backend, Status> {
         let request = v1::GetBackendRequest {
             name: name.to_owned(),
@@ -54,10 +54,10 @@ impl Api {
             .ok_or_else(|| Status::internal("no backend in the answer"))
     }
 
-    /// Why a backend is in its state.
+    /// Returns the explanation of why a backend is in its current state.
     ///
     /// # Errors
-    /// The replica's own.
+    /// Returns the replica's error status.
     pub async fn explain(&self, name: &str) -> Result<v1::ExplainBackendResponse, Status> {
         let request = v1::ExplainBackendRequest {
             name: name.to_owned(),
@@ -70,10 +70,10 @@ impl Api {
             .into_inner())
     }
 
-    /// Every agent.
+    /// Returns all agents.
     ///
     /// # Errors
-    /// The replica's own.
+    /// Returns the replica's error status.
     pub async fn agents(&self) -> Result<Vec<Agent>, Status> {
         let request = v1::ListAgentsRequest {
             page_size: 1000,
@@ -88,10 +88,10 @@ impl Api {
             .agents)
     }
 
-    /// A backend's events, oldest first.
+    /// Returns a backend's events, oldest first.
     ///
     /// # Errors
-    /// The replica's own.
+    /// Returns the replica's error status.
     pub async fn events(&self, backend: &str) -> Result<Vec<Event>, Status> {
         let request = v1::ListEventsRequest {
             backend: backend.to_owned(),
@@ -109,10 +109,10 @@ impl Api {
         Ok(events)
     }
 
-    /// A service: where its traffic goes.
+    /// Returns a service, including where its traffic is routed.
     ///
     /// # Errors
-    /// The replica's own.
+    /// Returns the replica's error status.
     pub async fn service(&self, name: &str) -> Result<v1::GetServiceResponse, Status> {
         let request = v1::GetServiceRequest {
             name: name.to_owned(),
@@ -120,10 +120,10 @@ impl Api {
         Ok(self.fleet.clone().get_service(request).await?.into_inner())
     }
 
-    /// Events of a service as a whole, oldest first.
+    /// Returns the events of a service as a whole, oldest first.
     ///
     /// # Errors
-    /// The replica's own.
+    /// Returns the replica's error status.
     pub async fn service_events(&self, service: &str) -> Result<Vec<Event>, Status> {
         let request = v1::ListEventsRequest {
             service: service.to_owned(),
@@ -136,10 +136,10 @@ impl Api {
         Ok(events)
     }
 
-    /// The state of a backend's breaker.
+    /// Returns the state of a backend's breaker.
     ///
     /// # Errors
-    /// The replica's own.
+    /// Returns the replica's error status.
     pub async fn breaker(&self, name: &str) -> Result<BreakerState, Status> {
         Ok(self.backend(name).await?.state())
     }

@@ -1,4 +1,5 @@
-//! The network between an agent and its control plane, which can be cut.
+//! A TCP relay between an agent and its control plane, which a test can cut to simulate a network
+//! partition.
 
 use std::{io, net::SocketAddr};
 
@@ -9,8 +10,9 @@ use tokio::{
     task::{AbortHandle, JoinSet},
 };
 
-/// A port that leads somewhere, until it is cut: then nothing arrives and neither end is
-/// notified, as behind a broken router. Dropping it closes the port.
+/// A local port that forwards connections to another address. While the cable is cut, no data
+/// arrives and neither end is notified, as with a broken router. Dropping the cable closes the
+/// port.
 #[derive(Debug)]
 pub struct Cable {
     address: SocketAddr,
@@ -18,25 +20,25 @@ pub struct Cable {
     relay: AbortHandle,
 }
 
-/// Which way nothing gets through.
+/// The direction in which a cable blocks data.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Cut {
-    /// All arrives.
+    /// Data flows in both directions.
     #[default]
     None,
-    /// From the agent to the control plane.
+    /// Data from the agent to the control plane is blocked.
     Up,
-    /// From the control plane to the agent.
+    /// Data from the control plane to the agent is blocked.
     Down,
-    /// Both.
+    /// Data is blocked in both directions.
     Both,
 }
 
 impl Cable {
-    /// A cable to this address, on a free port.
+    /// Listens on a free port and forwards connections to `address`.
     ///
     /// # Errors
-    /// There is no free port.
+    /// Fails if there is no free port.
     pub async fn to(address: SocketAddr) -> io::Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let (cut, is_cut) = watch::channel(Cut::None);
@@ -47,18 +49,18 @@ impl Cable {
         })
     }
 
-    /// The URL for an agent: `http://127.0.0.1:PORT`.
+    /// Returns the control plane URL to give to an agent: `http://127.0.0.1:PORT`.
     pub fn url(&self) -> String {
         format!("http://{}", self.address)
     }
 
-    /// From now on nothing gets through.
+    /// Blocks data in both directions.
     pub fn cut(&self) {
         self.cut_one_way(Cut::Both);
     }
 
-    /// From now on nothing gets through that way. After [`Cut::None`] all arrives that was sent
-    /// meanwhile.
+    /// Blocks data in the direction `cut`. Passing [`Cut::None`] restores the cable and delivers
+    /// everything that was sent while it was cut.
     pub fn cut_one_way(&self, cut: Cut) {
         self.cut.send_replace(cut);
     }

@@ -1,4 +1,4 @@
-//! A control-plane replica as a process of its own.
+//! Runs a control plane replica as a child process.
 
 use std::{ffi::OsStr, net::SocketAddr, path::Path, process::Command};
 
@@ -9,30 +9,30 @@ use crate::{Api, Process, binary};
 /// A running `control-plane`.
 #[derive(Debug)]
 pub struct ControlPlane {
-    /// Its name in events and lists.
+    /// The replica's name, as shown in events and lists.
     pub name: String,
-    /// The process.
+    /// The replica's process.
     pub process: Process,
-    /// Its gRPC port.
+    /// The address of the gRPC port.
     pub address: SocketAddr,
-    /// Its HTTP port.
+    /// The address of the HTTP port.
     pub http: SocketAddr,
     start: Command,
 }
 
 impl ControlPlane {
-    /// Starts one on free ports and waits until it listens.
+    /// Starts a replica on free ports and waits until it listens.
     ///
     /// # Errors
-    /// It is not built, or does not start; with its output.
+    /// Fails if the control plane is not built or does not start. The error includes its output.
     pub async fn start(config: &Path, store: &str) -> anyhow::Result<Self> {
         Self::start_with(config, store, []).await
     }
 
-    /// The same with more flags.
+    /// Starts a replica like `start`, with additional command-line flags.
     ///
     /// # Errors
-    /// It is not built, or does not start; with its output.
+    /// Fails if the control plane is not built or does not start. The error includes its output.
     pub async fn start_with<const N: usize>(
         config: &Path,
         store: &str,
@@ -41,7 +41,8 @@ impl ControlPlane {
         let mut start = Command::new(binary("control-plane")?);
         start.arg("--config").arg(config).args(["--store", store]);
         start.args(flags);
-        // No other test takes these while it is dead.
+        // Reserve the ports, so that no other test takes them while this replica is killed and
+        // restarted.
         let [listen, http] = [(); 2].map(|()| format!("127.0.0.1:{}", test_support::free_port()));
         let running = launch(&start, &listen, &http).await?;
         Ok(Self {
@@ -53,10 +54,10 @@ impl ControlPlane {
         })
     }
 
-    /// Starts it again on the ports it had, after it was killed.
+    /// Kills the replica if it is still running, and starts it again on the same ports.
     ///
     /// # Errors
-    /// It does not start; with its output.
+    /// Fails if the replica does not start. The error includes its output.
     pub async fn restart(&mut self) -> anyhow::Result<()> {
         self.process.kill();
         let (listen, http) = (self.address.to_string(), self.http.to_string());
@@ -66,15 +67,15 @@ impl ControlPlane {
         Ok(())
     }
 
-    /// The URL for its agents: `http://127.0.0.1:PORT`.
+    /// Returns the URL that agents connect to: `http://127.0.0.1:PORT`.
     pub fn url(&self) -> String {
         format!("http://{}", self.address)
     }
 
-    /// A client of its gRPC services.
+    /// Connects to the replica's gRPC services.
     ///
     /// # Errors
-    /// It does not accept connections.
+    /// Fails if the replica does not accept connections.
     pub async fn api(&self) -> anyhow::Result<Api> {
         Api::connect(self.address).await
     }

@@ -1,4 +1,4 @@
-//! A whole fleet of processes.
+//! Runs a whole fleet of control plane replicas and agents as child processes.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -8,16 +8,16 @@ use tokio::task::JoinSet;
 
 use crate::{Agent, AgentStart, ControlPlane, FleetFile, eventually, settled};
 
-/// Until every agent has its configuration and its decisions: twenty debug
+/// The maximum time to wait until every agent has its configuration and decisions. Twenty debug
 /// builds start within a few seconds on two cores.
 const START: Duration = Duration::from_secs(30);
 
-/// Control-plane replicas and agents. Dropping it ends them all.
+/// A set of control plane replicas and agents. Dropping the fleet kills all of them.
 #[derive(Debug)]
 pub struct Fleet {
-    /// The replicas; with more than one, agents are split over them.
+    /// The control plane replicas. If there are several, the agents are spread across them.
     pub control_planes: Vec<ControlPlane>,
-    /// The agents, POP by POP.
+    /// The agents, grouped by POP.
     pub agents: Vec<Agent>,
     /// The fleet file's path.
     pub file: PathBuf,
@@ -25,19 +25,19 @@ pub struct Fleet {
 }
 
 impl Fleet {
-    /// One replica with its in-process store, and so many agents in each POP.
+    /// Starts one replica with an in-process store, and `agents_per_pop` agents in each POP.
     ///
     /// # Errors
-    /// A process does not start.
+    /// Fails if a process does not start.
     pub async fn start(file: &FleetFile, agents_per_pop: usize) -> anyhow::Result<Self> {
         Self::start_with(file, agents_per_pop, 1, "memory").await
     }
 
-    /// Replicas that share a store. Agent k prefers replica k modulo their
-    /// number and knows the others.
+    /// Starts a fleet whose replicas share a store. Agent `k` prefers replica `k % replicas`, and
+    /// can fail over to the others.
     ///
     /// # Errors
-    /// A process does not start.
+    /// Fails if a process does not start.
     pub async fn start_with(
         file: &FleetFile,
         agents_per_pop: usize,
@@ -78,14 +78,14 @@ impl Fleet {
         Ok(())
     }
 
-    /// The replicas' URLs, rotated so that number `first` comes first.
+    /// Returns the replicas' URLs separated by commas, starting with the replica at index `first`.
     pub fn urls(&self, first: usize) -> String {
         let count = self.control_planes.len();
         let rotated = (0..count).map(|offset| self.control_planes[(first + offset) % count].url());
         rotated.collect::<Vec<_>>().join(",")
     }
 
-    /// Waits until every agent is ready and known as in sync to every replica.
+    /// Waits until every agent is ready and every replica lists it as in sync.
     pub async fn in_sync(&self, within: Duration) {
         for control_plane in &self.control_planes {
             eventually("every agent is in sync", within, || async {
@@ -103,12 +103,12 @@ impl Fleet {
         }
     }
 
-    /// Every agent as a target.
+    /// Returns every agent as a target for the load generator.
     pub fn targets(&self) -> Vec<Target> {
         self.agents.iter().map(Agent::target).collect()
     }
 
-    /// Traffic over all agents to one service.
+    /// Returns a load of `rate` requests per second to one service, spread over all agents.
     pub fn load(&self, service: &str, rate: f64) -> Load {
         Load {
             rate,
@@ -117,10 +117,10 @@ impl Fleet {
         }
     }
 
-    /// The agent of this id.
+    /// Returns the agent named `id`.
     ///
     /// # Panics
-    /// There is none.
+    /// Panics if there is no such agent.
     pub fn agent(&mut self, id: &str) -> &mut Agent {
         self.agents
             .iter_mut()

@@ -1,10 +1,10 @@
-//! Fleet files for tests. They are written as JSON, which is YAML.
+//! Builds fleet files for tests. The files are written as JSON, which is valid YAML.
 
 use std::{net::SocketAddr, path::Path};
 
 use serde_json::{Map, Value, json};
 
-/// A fleet file in the making.
+/// A builder for a fleet file.
 #[derive(Debug, Clone, Default)]
 pub struct FleetFile {
     pops: Map<String, Value>,
@@ -13,7 +13,7 @@ pub struct FleetFile {
 }
 
 impl FleetFile {
-    /// POPs `pop0` and so on, which all prefer the regions in this order.
+    /// Creates a fleet file with POPs named `pop0`, `pop1` and so on, which all use `region_order`.
     pub fn new(pops: usize, region_order: &[&str]) -> Self {
         let pop = |index| {
             (
@@ -35,14 +35,15 @@ impl FleetFile {
         self
     }
 
-    /// Says how many requests a second a region of a service takes.
+    /// Sets the capacity of one region of a service, in requests per second.
     #[must_use]
     pub fn capacity(mut self, service: &str, region: &str, per_second: f64) -> Self {
         self.services[service]["backends"][region]["capacity_rps"] = per_second.into();
         self
     }
 
-    /// Adds a service behind `/NAME`, with its regions' addresses. A region may be named several times.
+    /// Adds a service with the route `/NAME` and the given region and endpoint pairs. Repeat a
+    /// region to give it several endpoints.
     #[must_use]
     pub fn service(mut self, name: &str, backends: &[(&str, SocketAddr)]) -> Self {
         let backend = |(region, _): &(&str, SocketAddr)| {
@@ -58,26 +59,26 @@ impl FleetFile {
         self
     }
 
-    /// Sets a key of one service.
+    /// Sets a configuration key of one service.
     #[must_use]
     pub fn of_service(mut self, service: &str, key: &str, value: Value) -> Self {
         self.services[service][key] = value;
         self
     }
 
-    /// Sets a breaker setting of every service.
+    /// Sets a default breaker setting for all services.
     #[must_use]
     pub fn breaker(self, key: &str, value: impl Into<Value>) -> Self {
         self.default_of("breaker", key, value.into())
     }
 
-    /// Sets a time-out of every service.
+    /// Sets a default timeout for all services.
     #[must_use]
     pub fn timeout(self, key: &str, value: &str) -> Self {
         self.default_of("timeouts", key, value.into())
     }
 
-    /// Sets a setting of every service, in the section of this name.
+    /// Sets `key` in the section `section` of the defaults for all services.
     #[must_use]
     pub fn setting(self, section: &str, key: &str, value: impl Into<Value>) -> Self {
         self.default_of(section, key, value.into())
@@ -89,22 +90,22 @@ impl FleetFile {
         self
     }
 
-    /// Names of its POPs.
+    /// Returns the names of the POPs.
     pub fn pops(&self) -> impl Iterator<Item = &str> {
         self.pops.keys().map(String::as_str)
     }
 
-    /// The file's text.
+    /// Returns the text of the fleet file.
     pub fn text(&self) -> String {
         let file =
             json!({ "pops": self.pops, "defaults": self.defaults, "services": self.services });
         format!("{file:#}")
     }
 
-    /// Writes it.
+    /// Writes the fleet file to `path`.
     ///
     /// # Errors
-    /// The file system's.
+    /// Fails if the file cannot be written.
     pub fn write(&self, path: &Path) -> std::io::Result<()> {
         std::fs::write(path, self.text())
     }

@@ -1,4 +1,4 @@
-//! The real grpcurl, as an operator would call it.
+//! Runs the real grpcurl, as an operator would.
 
 use std::{env, net::SocketAddr, path::PathBuf, process::Output};
 
@@ -7,7 +7,7 @@ use anyhow::Context;
 /// Runs `grpcurl -plaintext FLAGS… ADDRESS ARGUMENTS…`.
 ///
 /// # Errors
-/// There is no grpcurl.
+/// Fails if grpcurl is not installed.
 pub async fn grpcurl(
     address: SocketAddr,
     flags: &[&str],
@@ -25,7 +25,8 @@ pub async fn grpcurl(
         .context("grpcurl is missing; tests/run.sh installs it")
 }
 
-/// The one of `PATH`, or the one that `tests/run.sh` installed.
+/// Returns the grpcurl that `tests/run.sh` installed and named in `GRPCURL`, or else the one on
+/// `PATH`.
 fn program() -> PathBuf {
     env::var_os("GRPCURL").map_or_else(|| "grpcurl".into(), Into::into)
 }

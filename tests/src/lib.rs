@@ -1,6 +1,6 @@
-//! Shared by the end-to-end tests: Rampmeter's own binaries as child processes, a real Redis,
-//! clients of every port, and patience with a deadline. Nothing here is mocked; backends are
-//! `rampmeter_demo`'s.
+//! Helpers for the end-to-end tests: Rampmeter's executables as child processes, a real Redis,
+//! clients for every port, and functions that wait for a condition with a deadline. Nothing is
+//! mocked. The scripted backends come from `rampmeter_demo`.
 
 mod agent;
 mod api;

@@ -1,4 +1,5 @@
-//! Child processes: started, listened to, signalled, and gone with the test.
+//! Starts child processes, captures their output, sends them signals, and kills them when the test
+//! finishes.
 
 use std::{
     env,
@@ -13,17 +14,19 @@ use std::{
 use anyhow::{Context, bail};
 use tokio::time::Instant;
 
-/// Lines kept of each process; the last ones matter when a test fails.
+/// The maximum number of output lines kept for each process. Older lines are dropped, because the
+/// last ones matter most when a test fails.
 const MAX_LINES: usize = 2000;
 
-/// Lines shown when a test fails.
+/// The number of output lines printed for each process when a test fails.
 const SHOWN_LINES: usize = 15;
 
-/// Until a process has printed that it is ready: a debug build on a busy machine takes a second.
+/// The maximum time to wait for a process to print an expected line. A debug build on a busy
+/// machine takes a second to start.
 const START: Duration = Duration::from_secs(30);
 
-/// A running child. Dropping it kills it; if the test is failing, its last
-/// lines are printed.
+/// A running child process. Dropping this value kills the process, and prints its last output lines
+/// if the test is failing.
 #[derive(Debug)]
 pub struct Process {
     name: String,
@@ -32,17 +35,18 @@ pub struct Process {
     readers: Vec<thread::JoinHandle<()>>,
 }
 
-/// The path of one of the workspace's binaries; `AGENT` names another gateway-agent,
-/// such as the one that `bench/pgo.sh` builds.
+/// Returns the path of one of the workspace's executables. The `AGENT` environment variable
+/// overrides the path of gateway-agent, for example with the one that `bench/pgo.sh` builds.
 ///
 /// # Errors
-/// It has not been built.
+/// Fails if the executable has not been built.
 pub fn binary(name: &str) -> anyhow::Result<PathBuf> {
     if let Some(path) = env::var_os("AGENT").filter(|_| name == "gateway-agent") {
         return Ok(path.into());
     }
     let this = env::current_exe().context("where is this executable?")?;
-    // A test stands in PROFILE/deps, a binary in PROFILE.
+    // Search two directories, because test executables are in `PROFILE/deps` and other executables
+    // are in `PROFILE`.
     let found = this.ancestors().skip(1).take(2).map(|dir| dir.join(name));
     found
         .into_iter()
@@ -56,7 +60,7 @@ impl Process {
     /// Starts `command` and collects its output.
     ///
     /// # Errors
-    /// It cannot be started.
+    /// Fails if the process cannot be started.
     pub fn start(name: &str, command: &mut Command) -> anyhow::Result<Self> {
         command
             .stdin(Stdio::null())
@@ -76,15 +80,15 @@ impl Process {
         })
     }
 
-    /// The first line that contains `part`, once there is one.
+    /// Waits for the first output line that contains `part`, and returns that line.
     ///
     /// # Errors
-    /// The process ended, or printed no such line in 30 s.
+    /// Fails if the process exits first, or prints no such line within 30 s.
     pub async fn line(&mut self, part: &str) -> anyhow::Result<String> {
         let deadline = Instant::now() + START;
         loop {
             let ended = self.child.try_wait()?;
-            // Its last lines may still be in the pipes when it has ended.
+            // The last lines may still be in the pipes after the process has exited.
             let all_read = self.readers.iter().all(thread::JoinHandle::is_finished);
             let said = self.lock().iter().find(|line| line.contains(part)).cloned();
             match (said, ended.filter(|_| all_read)) {
@@ -100,10 +104,10 @@ impl Process {
         }
     }
 
-    /// How it ended.
+    /// Waits for the process to exit, and returns its exit status.
     ///
     /// # Errors
-    /// It did not, `within` this time.
+    /// Fails if the process is still running after `within`.
     pub async fn exit(&mut self, within: Duration) -> anyhow::Result<ExitStatus> {
         let deadline = Instant::now() + within;
         loop {
@@ -121,41 +125,41 @@ impl Process {
         }
     }
 
-    /// Its output so far, stdout and stderr.
+    /// Returns the process's output so far, from both stdout and stderr.
     pub fn output(&self) -> String {
         self.lock().join("\n")
     }
 
-    /// Its whole output, after it ended.
+    /// Returns the complete output of a process that has exited.
     pub fn last_words(&mut self) -> String {
         for reader in self.readers.drain(..) {
-            // A reader that panicked has read what it could.
+            // Ignore a reader thread's panic, because the lines that it read are already stored.
             let _ = reader.join();
         }
         self.output()
     }
 
-    /// Its process id.
+    /// Returns the process ID.
     pub fn id(&self) -> u32 {
         self.child.id()
     }
 
-    /// It has not ended.
+    /// Returns whether the process is still running.
     pub fn is_running(&mut self) -> bool {
         matches!(self.child.try_wait(), Ok(None))
     }
 
-    /// SIGKILL: no goodbye of any kind.
+    /// Kills the process with SIGKILL, so that it cannot shut down gracefully.
     pub fn kill(&mut self) {
-        // It may have ended by itself.
+        // Ignore errors, because the process may have exited already.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 
-    /// Sends a signal by its name: `STOP`, `CONT`, `TERM`.
+    /// Sends a signal by name, such as `STOP`, `CONT` or `TERM`.
     ///
     /// # Errors
-    /// There is no `kill` command, or no such process.
+    /// Fails if the `kill` command is missing or the process does not exist.
     pub fn signal(&self, name: &str) -> anyhow::Result<()> {
         let pid = self.child.id().to_string();
         let status = Command::new("kill")
@@ -184,7 +188,7 @@ impl Drop for Process {
     }
 }
 
-/// Reads lines on a thread that ends with the pipe.
+/// Starts a thread that collects lines from `pipe` until the pipe closes.
 fn collect(
     pipe: Option<impl Read + Send + 'static>,
     lines: Arc<Mutex<Vec<String>>>,

@@ -1,5 +1,5 @@
-//! One simulated agent, without its connection: what it counts, when it reports, how it obeys.
-//! Time is an argument.
+//! One simulated agent, without its connection: the agent counts requests, schedules reports and
+//! applies decisions. The current time is passed in as an argument, so tests need no clock.
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -21,15 +21,16 @@ use crate::{
     traffic::Phases,
 };
 
-/// A lease lasts as long as the longest request, and this: a request must claim it by then.
+/// The time within which a request must claim a trial lease. A lease is valid for this long plus
+/// the duration of the longest request.
 const CLAIMED_WITHIN: Micros = SECOND;
 
-/// How an agent uses the fleet.
+/// The traffic that one agent sends.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Load {
-    /// Services that it uses, the target included.
+    /// The number of services that the agent sends requests to, including the target of faults.
     pub(crate) active: usize,
-    /// Requests a second over all of them.
+    /// The agent's total requests per second, across all its services.
     pub(crate) requests: f64,
 }
 
@@ -38,18 +39,19 @@ pub(crate) struct Agent {
     pub(crate) id: String,
     pub(crate) pop: PopId,
     services: Vec<Service>,
-    /// Their places in the fleet file, close together for searching.
+    /// The fleet file index of each entry in `services`, stored contiguously so that searching is
+    /// fast.
     indexes: Vec<usize>,
     chance: Chance,
     schedule: Schedule,
     ticks: Ticks,
     pace: Pace,
     last_turn: Micros,
-    /// Nothing is to be done before.
+    /// The earliest time at which the agent has work to do.
     next_turn: Micros,
-    /// Something happened that is told before the next tick.
+    /// Whether something happened that must be reported before the next tick.
     wants_turn: bool,
-    /// In the order of their answers.
+    /// The requests that are waiting for a response, ordered by the time of the response.
     pending: VecDeque<Pending>,
     results: Vec<v1::TrialResult>,
     sequence: u64,
@@ -85,7 +87,8 @@ impl Agent {
         }
     }
 
-    /// What requests will meet has changed.
+    /// Reschedules request arrivals after the scenario's phases (request rates and faults) have
+    /// changed.
     pub(crate) fn expect(&mut self, phases: &Phases, now: Micros) {
         self.next_turn = 0;
         for position in 0..self.services.len() {
@@ -95,7 +98,7 @@ impl Agent {
         }
     }
 
-    /// A stream begins.
+    /// Starts a new stream, using the report intervals from the control plane's `Welcome` message.
     pub(crate) fn welcome(&mut self, welcome: &v1::Welcome) {
         let interval = |given: Option<prost_types::Duration>| {
             let given = given.and_then(|given| Duration::try_from(given).ok());
@@ -107,7 +110,8 @@ impl Agent {
         self.next_turn = 0;
     }
 
-    /// Obeys decisions. Returns whether the target's first region is shut now by one of them.
+    /// Applies decisions from the control plane. Returns whether one of the decisions has just
+    /// stopped traffic to the first region of the target service.
     pub(crate) fn decide(
         &mut self,
         decided: &v1::Decisions,
@@ -158,7 +162,7 @@ impl Agent {
         shuts_target
     }
 
-    /// The control plane wants to know about these backends.
+    /// Handles the control plane's request for an immediate report on the named backends.
     pub(crate) fn report_now(&mut self, ask: &v1::ReportNow, names: &Names, now: Micros) {
         for backend in &ask.backends {
             let Some((index, region)) = names.find(backend) else {
@@ -177,7 +181,8 @@ impl Agent {
         }
     }
 
-    /// It may send one request to a backend that is shut.
+    /// Handles a trial lease, which lets the agent send one request to a backend whose breaker is
+    /// not closed. A lease that the agent cannot use is returned.
     pub(crate) fn grant(
         &mut self,
         grant: v1::TrialGrant,
@@ -205,12 +210,12 @@ impl Agent {
         self.plan(position, now);
     }
 
-    /// When [`turn`](Self::turn) has something to do.
+    /// Returns the next time at which [`turn`](Self::turn) has work to do.
     pub(crate) fn next_turn(&self) -> Micros {
         self.next_turn
     }
 
-    /// Brings the next turn forward to when this service needs one.
+    /// Moves the agent's next turn earlier if the service at `position` needs a turn sooner.
     fn plan(&mut self, position: usize, now: Micros) {
         let service = &self.services[position];
         let report = match service.is_urgent() {
@@ -226,7 +231,7 @@ impl Agent {
         self.next_turn = self.next_turn.min(report).min(event);
     }
 
-    /// Lives until `now`. Messages to the control plane are added to `up`.
+    /// Advances the agent to `now`, and appends its messages for the control plane to `up`.
     pub(crate) fn turn(&mut self, names: &Names, phases: &Phases, now: Micros, up: &mut Vec<Up>) {
         if now < self.next_turn {
             return;
@@ -258,7 +263,7 @@ impl Agent {
         self.report(names, phases, at, up);
     }
 
-    /// What was noted since the last call.
+    /// Returns and resets the request counts collected since the last call.
     pub(crate) fn noted(&mut self) -> Noted {
         std::mem::take(&mut self.noted)
     }
@@ -274,7 +279,8 @@ impl Agent {
             }
             self.catch_up(position, phases, now);
             let service = &mut self.services[position];
-            // What was expected may have gone elsewhere.
+            // Recompute what is due, because the expected requests may have gone to another
+            // region.
             let due = service.to_send(now, &self.schedule, urgent);
             for (region, _) in due[..2].iter().enumerate().filter(|(_, due)| **due) {
                 let name = &names.backends[service.index * REGIONS.len() + region];
@@ -344,7 +350,8 @@ impl Agent {
     }
 }
 
-/// Share of a service's requests that its first region gets, if there is a plan.
+/// Returns the share of a service's requests that the failover plan sends to its first region, or
+/// `None` if there is no plan.
 fn first_share(decision: &v1::ServiceDecision) -> Option<f64> {
     let in_order = |origin: &&v1::OriginPlan| origin.region_order == REGIONS;
     let origin = decision.origins.iter().find(in_order);
@@ -366,7 +373,8 @@ mod tests {
     }
 
     impl Alone {
-        /// One agent with 100 requests a second to the target, which is dead from a second on.
+        /// Creates one agent that sends 100 requests/s to the target service, which fails every
+        /// request after one second.
         fn new() -> Self {
             let names = Names::new(4, 2);
             let dead = Phase {
@@ -389,7 +397,7 @@ mod tests {
             }
         }
 
-        /// Lives until then, and returns what it says.
+        /// Runs the agent until `until`, and returns the messages that it sends.
         fn live(&mut self, until: Micros) -> Vec<Up> {
             let mut up = Vec::new();
             while self.now < until {

@@ -7,14 +7,15 @@ use crate::time::{Micros, NEVER};
 pub(crate) struct Chance(u64);
 
 impl Chance {
-    /// Streams of one seed are independent of each other.
+    /// Creates a generator. Different `stream` numbers with the same `seed` give independent
+    /// sequences.
     pub(crate) fn new(seed: u64, stream: u64) -> Self {
         let mut mixed = Self(seed);
         let start = mixed.number() ^ stream.wrapping_mul(0xD1B5_4A32_D192_ED03);
         Self(start)
     }
 
-    /// Any number.
+    /// Returns a uniformly distributed 64-bit number.
     pub(crate) fn number(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
         let mut mixed = self.0;
@@ -23,17 +24,18 @@ impl Chance {
         mixed ^ (mixed >> 31)
     }
 
-    /// From 0 up to, but not including, 1.
+    /// Returns a random number from 0 up to, but not including, 1.
     pub(crate) fn share(&mut self) -> f64 {
         (self.number() >> 11) as f64 / (1_u64 << 53) as f64
     }
 
-    /// Whether something happens that has this probability.
+    /// Returns true with the given probability.
     pub(crate) fn happens(&mut self, probability: f64) -> bool {
         probability >= 1.0 || (probability > 0.0 && self.share() < probability)
     }
 
-    /// Time until the next of events that come independently, this many a second.
+    /// Returns a random delay until the next event of a Poisson process with `per_second` events
+    /// per second.
     pub(crate) fn gap(&mut self, per_second: f64) -> Micros {
         if per_second <= 0.0 {
             return NEVER;

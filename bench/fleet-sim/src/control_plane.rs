@@ -1,4 +1,4 @@
-//! The control planes that are measured: started, killed and watched.
+//! Starts, kills and monitors the control plane processes under test.
 
 use std::{
     fs::File,
@@ -17,30 +17,31 @@ use tokio::{
 
 use crate::chance::Chance;
 
-/// Ports are chosen here: below those that the system gives to outgoing connections, so that a
-/// control plane finds its own again.
+/// The range from which ports are chosen. The range is below the kernel's ephemeral ports, so that
+/// a restarted control plane finds its ports still free.
 const PORTS: std::ops::Range<u64> = 20_000..32_000;
 
-/// How long a start may take.
+/// The maximum time that a control plane may take to become ready.
 const READY_WITHIN: Duration = Duration::from_secs(60);
 
-/// One replica. It is killed when this is dropped.
+/// One control plane replica. Dropping this value kills the process.
 #[derive(Debug)]
 pub(crate) struct ControlPlane {
     program: PathBuf,
     arguments: Vec<String>,
     log: Option<PathBuf>,
-    /// For agents.
+    /// The address that agents connect to.
     pub(crate) address: SocketAddr,
     http: SocketAddr,
     child: Option<Child>,
 }
 
 impl ControlPlane {
-    /// Not started yet. `log`: what it logs, and where.
+    /// Prepares a control plane without starting it. `log` is the log filter and the file to log
+    /// to.
     ///
     /// # Errors
-    /// There is no free port.
+    /// Fails if there is no free port.
     pub(crate) fn new(
         program: &Path,
         fleet_file: &Path,
@@ -71,16 +72,17 @@ impl ControlPlane {
         })
     }
 
-    /// Starts it and waits until it is ready.
+    /// Starts the control plane and waits until it is ready.
     ///
     /// # Errors
-    /// It cannot be started, or is not ready in time.
+    /// Fails if the process cannot be started or is not ready in time.
     pub(crate) async fn start(&mut self) -> Result<(), String> {
         let begin = Instant::now();
         let mut command = Command::new(&self.program);
         command
             .args(&self.arguments)
-            // Agents connect from 127.0.1.x, which does not count as this machine. It listens on 127.0.0.1.
+            // The control plane listens only on 127.0.0.1, but agents connect from 127.0.1.x, which
+            // it does not treat as local. So it must allow insecure connections.
             .env("RAMPMETER_INSECURE", "true")
             .stdin(Stdio::null())
             .stdout(Stdio::null());
@@ -108,15 +110,15 @@ impl ControlPlane {
         }
     }
 
-    /// Kills it, as a crash would.
+    /// Kills the process without a graceful shutdown, to simulate a crash.
     pub(crate) async fn kill(&mut self) {
         if let Some(mut child) = self.child.take() {
-            // It fails only if it has ended.
+            // `kill` fails only if the process has already exited.
             let _ = child.kill().await;
         }
     }
 
-    /// Its process; 0 while there is none.
+    /// Returns the process ID, or 0 if the control plane is not running.
     pub(crate) fn pid(&self) -> u32 {
         self.child.as_ref().and_then(Child::id).unwrap_or_default()
     }

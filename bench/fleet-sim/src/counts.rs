@@ -1,4 +1,4 @@
-//! What an agent counts about one backend between two reports.
+//! The statistics that a simulated agent collects about one backend between two reports.
 
 use breaker_core::{
     Timestamp,
@@ -14,20 +14,21 @@ use crate::{
     traffic::Answer,
 };
 
-/// Older outcomes are not reported.
+/// The maximum age of a request outcome that is still reported.
 const MAX_AGE: Micros = reporting::MAX_AGE.as_micros() as Micros;
 
-/// One backend at one agent.
+/// One agent's statistics and admission limits for one backend.
 #[derive(Debug)]
 pub(crate) struct Counts {
-    /// `None` while nothing is limited, as for most backends: it keeps an agent small.
+    /// The active admission limits, or `None` if nothing is limited. Most backends are not limited,
+    /// so boxing the limits keeps an agent small.
     limits: Option<Box<Limits>>,
     pub(crate) rhythm: Rhythm,
-    /// Time of the first thing that was not reported; [`NEVER`]: there is nothing.
+    /// The time of the oldest event that has not been reported, or [`NEVER`] if there is none.
     first: Micros,
     slots: Vec<Slot>,
     demand: u64,
-    /// Of the demand, requests that the plan sent to another region.
+    /// The number of requests in `demand` that the failover plan sent to another region.
     elsewhere: u64,
     refused: v1::Rejections,
     latencies: histogram::Buckets,
@@ -36,7 +37,7 @@ pub(crate) struct Counts {
     timed: u64,
 }
 
-/// Outcomes within one tick.
+/// The request outcomes within one reporting tick.
 #[derive(Debug)]
 struct Slot {
     start: Micros,
@@ -64,17 +65,17 @@ impl Default for Counts {
 }
 
 impl Counts {
-    /// See the field.
+    /// Returns the time of the oldest event that has not been reported.
     pub(crate) fn first(&self) -> Micros {
         self.first
     }
 
-    /// Whether these limits are in force already.
+    /// Returns whether `limits` are already the active limits.
     pub(crate) fn obeys(&self, limits: &Limits) -> bool {
         *limits == *self.limits.as_deref().unwrap_or(&Limits::default())
     }
 
-    /// Puts new limits in force. A change of state puts off the next report.
+    /// Applies new admission limits. A change of breaker state postpones the next report.
     pub(crate) fn obey(&mut self, limits: Limits, now: Timestamp) {
         let before = self.shut_for();
         self.limits = (limits != Limits::default()).then(|| Box::new(limits));
@@ -83,7 +84,7 @@ impl Counts {
         }
     }
 
-    /// Whether only trials pass.
+    /// Returns whether the backend admits only trial requests.
     pub(crate) fn is_shut(&self) -> bool {
         self.shut_for().is_some()
     }
@@ -98,23 +99,23 @@ impl Counts {
         self.limits.as_ref()?.binding(timestamp(at), planned)
     }
 
-    /// Whether it admits less than everything.
+    /// Returns whether the backend admits less than all of its traffic.
     pub(crate) fn is_limited(&self, at: Micros) -> bool {
         self.binding(at, false).is_some()
     }
 
-    /// A request wants this backend.
+    /// Counts a request as demand for this backend.
     pub(crate) fn wanted(&mut self, at: Micros) {
         self.demand += 1;
         self.first = self.first.min(at);
     }
 
-    /// The plan sent it to another region.
+    /// Counts a request that the failover plan sent to another region.
     pub(crate) fn sent_elsewhere(&mut self) {
         self.elsewhere += 1;
     }
 
-    /// The fleet's decision refused it.
+    /// Counts a request that was rejected because of the control plane's decision.
     pub(crate) fn refuse(&mut self, reason: RefusalReason) {
         let refused = &mut self.refused;
         *match reason {
@@ -127,7 +128,7 @@ impl Counts {
         } += 1;
     }
 
-    /// It was answered; `failed`: with an error.
+    /// Records a response. `failed` is the kind of error, if the request failed.
     pub(crate) fn answered(&mut self, at: Micros, failed: Option<Answer>, took: Micros) {
         let start = at / TICK * TICK;
         if self.slots.last().is_none_or(|slot| slot.start < start) {
@@ -156,7 +157,7 @@ impl Counts {
         }
     }
 
-    /// Everything since the last report.
+    /// Builds a report of everything counted since the last report, and resets the counts.
     pub(crate) fn report(&mut self, backend: &str, now: Micros) -> v1::BackendReport {
         self.first = NEVER;
         let demand = std::mem::take(&mut self.demand);
@@ -195,7 +196,7 @@ impl Counts {
         }
     }
 
-    /// At most once a second.
+    /// Returns and resets the latency histogram, at most once per second.
     fn latencies(&mut self, now: Micros) -> Option<v1::Histogram> {
         if now < self.latencies_told + SECOND || self.latencies.is_empty() {
             return None;
@@ -209,7 +210,7 @@ impl Counts {
     }
 }
 
-/// Requests of ordinary priority.
+/// Returns a count by priority in which all `requests` have normal priority.
 pub(crate) fn normal(requests: u64) -> v1::ByPriority {
     v1::ByPriority {
         normal: requests as f64,

@@ -1,4 +1,4 @@
-//! The simulated fleet: its services, regions and POPs, and the fleet file that says so.
+//! The services, regions and POPs of the simulated fleet, and the fleet file that describes them.
 
 use std::{collections::HashMap, fmt::Write as _};
 
@@ -6,22 +6,26 @@ use breaker_core::PopId;
 
 pub(crate) const REGIONS: [&str; 2] = ["us-east", "us-west"];
 
-/// Nobody listens there: no request leaves this program.
+/// A placeholder address for every backend. Requests are only simulated, so nothing needs to listen
+/// there.
 const ENDPOINT: &str = "http://127.0.0.1:9";
 
-/// Names as the wire has them. The first service is the target of faults, in its first region.
+/// The names of services, backends and POPs, as used in protocol messages. Faults are injected into
+/// the first region of the first service, which is called the target.
 #[derive(Debug)]
 pub(crate) struct Names {
     pub(crate) services: Vec<String>,
-    /// Two for each service, in the order of [`REGIONS`].
+    /// The backend names: two for each service, in the order of [`REGIONS`].
     pub(crate) backends: Vec<String>,
     pub(crate) pops: Vec<PopId>,
     places: HashMap<String, usize>,
 }
 
 impl Names {
+    /// Generates names for the given numbers of backends and POPs.
+    ///
     /// # Panics
-    /// Never: the names are valid.
+    /// Never panics, because the generated names are valid.
     pub(crate) fn new(backends: usize, pops: usize) -> Self {
         let services = (0..backends.div_ceil(REGIONS.len())).map(|i| match i {
             0 => "target".to_owned(),
@@ -44,7 +48,7 @@ impl Names {
         }
     }
 
-    /// Service and region of a backend.
+    /// Returns the service index and the region index of a backend.
     pub(crate) fn find(&self, backend: &str) -> Option<(usize, usize)> {
         let place = self.places.get(backend)?;
         Some((place / REGIONS.len(), place % REGIONS.len()))
@@ -54,7 +58,8 @@ impl Names {
         self.places.get(service).copied()
     }
 
-    /// The fleet file. The target recovers quickly, so that a run need not wait for it.
+    /// Returns the text of the fleet file. The target service has short open and ramp durations, so
+    /// that a scenario does not wait long for recovery.
     pub(crate) fn fleet_file(&self) -> String {
         let mut yaml = "pops:\n".to_owned();
         let order = REGIONS.join(", ");

@@ -1,5 +1,5 @@
-//! The fleet's decisions as agents hold them, and hand them back when they connect again. One copy
-//! serves all agents: they are told the same.
+//! The decisions that agents store and send back to the control plane when they reconnect. All
+//! agents receive the same decisions, so they share one copy.
 
 use std::collections::BTreeMap;
 
@@ -10,12 +10,12 @@ use rampmeter_api::{convert, v1};
 
 use crate::time::{MS, Micros, micros};
 
-/// What is encoded serves all agents that connect within this time.
+/// How long one encoding of the decisions is reused for agents that connect.
 const SHARED_FOR: Micros = 100 * MS;
 
 #[derive(Debug, Default)]
 pub(crate) struct Held {
-    /// The fleet that made them.
+    /// The identity of the fleet that made the stored decisions.
     pub(crate) fleet: String,
     backends: BTreeMap<String, (v1::Decision, Micros)>,
     services: BTreeMap<String, v1::ServiceDecision>,
@@ -23,7 +23,8 @@ pub(crate) struct Held {
 }
 
 impl Held {
-    /// The fleet's name is known. What another fleet decided means nothing in this one.
+    /// Records the fleet's identity. If the identity changed, the stored decisions are discarded,
+    /// because they belong to another fleet.
     pub(crate) fn enter(&mut self, fleet: &str) {
         if !fleet.is_empty() && fleet != self.fleet {
             *self = Self {
@@ -33,7 +34,7 @@ impl Held {
         }
     }
 
-    /// Keeps what is newer.
+    /// Stores each decision that is newer than the stored one.
     pub(crate) fn keep(&mut self, decided: &v1::Decisions, now: Micros) {
         for new in &decided.decisions {
             let held = self.backends.get(&new.backend);
@@ -52,7 +53,7 @@ impl Held {
         }
     }
 
-    /// All of it, encoded as parts of a hello.
+    /// Returns all stored decisions, encoded as fields of a `Hello` message.
     pub(crate) fn encoded(&mut self, now: Micros) -> Bytes {
         if let Some((encoded, at)) = &self.encoded
             && now < at + SHARED_FOR
@@ -75,7 +76,8 @@ fn order(version: Option<v1::Version>) -> Version {
     version.map(Version::from).unwrap_or_default()
 }
 
-/// Its times are relative to the moment of sending.
+/// Returns `decision` with `age` subtracted from its remaining times, because those times are
+/// relative to when the message is sent.
 fn aged(decision: &v1::Decision, age: Micros) -> v1::Decision {
     let mut aged = decision.clone();
     let pops = aged.pops.iter_mut().map(|pop| &mut pop.circuit);

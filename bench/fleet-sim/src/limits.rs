@@ -1,4 +1,5 @@
-//! What a fleet may cost, by its size. `--check` fails where it costs more.
+//! Performance limits for each scenario and fleet size. `--check` fails if a measurement exceeds
+//! its limit.
 
 use crate::{
     options::{Options, Scenario},
@@ -6,7 +7,7 @@ use crate::{
     traffic::Answer,
 };
 
-/// Sets the limits that hold for a fleet of this size.
+/// Adds to `section` the limits that apply to a fleet of the configured size.
 pub(crate) fn apply(options: &Options, scenario: Scenario, section: &mut Section) {
     let backends = match scenario {
         Scenario::Restart if options.agents <= 1000 => 2000,

@@ -1,9 +1,10 @@
-//! `fleet-sim`: thousands of simulated agents, each with a connection and a stream of its own,
-//! against a real control plane that this program starts, kills and measures.
+//! `fleet-sim` measures how the control plane scales. It starts a real control plane and connects
+//! thousands of simulated agents, each with its own connection and stream.
 //!
-//! An agent here admits, reports and reconnects by the code of a real one (`breaker_core`), but
-//! forwards nothing: requests are counted when they are reported, and only those that fail are
-//! followed one by one. It has no breaker of its own, no quotas and no health checks.
+//! A simulated agent admits requests, reports and reconnects with the same code as a real agent
+//! (`breaker_core`), but forwards nothing. Requests are counted when a report is due, and only
+//! failing requests are tracked individually. A simulated agent has no local breaker, no quotas and
+//! no health checks.
 
 mod agent;
 mod chance;
@@ -57,7 +58,8 @@ fn main() -> ExitCode {
         return ExitCode::from(2);
     }
     program::raise_open_files();
-    // One thread: agents share the machine with what they measure.
+    // Use one worker thread, because the agents share the machine with the control plane under
+    // test.
     let runtime = Builder::new_multi_thread()
         .worker_threads(1)
         .enable_all()
@@ -76,7 +78,8 @@ fn main() -> ExitCode {
     }
 }
 
-/// Measures, unless this program is told to stop: then the control planes end with it.
+/// Runs the measurements until they finish or SIGINT or SIGTERM arrives. Handling the signals
+/// ensures that the control planes are killed too.
 async fn until_stopped(options: Options) -> Result<bool, String> {
     let told = |kind| signal(kind).map_err(|error| error.to_string());
     let mut interrupt = told(SignalKind::interrupt())?;
@@ -128,7 +131,7 @@ async fn measure(options: Options) -> Result<bool, String> {
         let sections: Vec<_> = sections.iter().map(Section::json).collect();
         println!("{:#}", serde_json::Value::from(sections));
     }
-    // A leftover in the folder for temporary files does no harm.
+    // Ignore errors, because a leftover temporary directory does no harm.
     let _ = fs::remove_dir_all(folder);
     let mut figures = sections.iter().flat_map(|section| &section.figures);
     Ok(!figures.any(Figure::is_exceeded))
@@ -140,7 +143,7 @@ fn show(options: &Options, sections: &[Section]) {
     }
 }
 
-/// All agents connect at once.
+/// Connects all agents at the same time, and measures how long they take to get in sync.
 async fn connect(lab: &Lab) -> Section {
     let Options {
         agents,

@@ -1,4 +1,5 @@
-//! What control planes, agents and the machine did between two moments.
+//! Measures the CPU, memory and messages that the control planes, the agents and the machine used
+//! between two points in time.
 
 use std::{
     process,
@@ -13,7 +14,7 @@ use crate::{
     world::World,
 };
 
-/// Everything that only grows, at one moment.
+/// The values of all monotonic counters at one point in time.
 #[derive(Debug)]
 pub(crate) struct Snapshot {
     at: Instant,
@@ -52,10 +53,11 @@ impl Snapshot {
         }
     }
 
-    /// CPU since then, in seconds: of the busiest control plane, of this program, of all others.
+    /// Returns the CPU seconds used since this snapshot by the busiest control plane, by this
+    /// program, and by all other processes.
     pub(crate) fn cpu_since(&self, control_planes: &[ControlPlane]) -> [f64; 3] {
         let each = control_planes.iter().zip(&self.control_planes);
-        // One that was started since then began at zero.
+        // A control plane that was restarted after the snapshot counts its CPU time from zero.
         let each = each.map(|(one, before)| {
             let now = cpu(one.pid());
             now.checked_sub(*before).unwrap_or(now).as_secs_f64()
@@ -67,13 +69,14 @@ impl Snapshot {
         [each.into_iter().fold(0.0, f64::max), own, others.max(0.0)]
     }
 
-    /// Messages since then, from and to all agents.
+    /// Returns the numbers of messages that all agents have sent and received since this snapshot.
     pub(crate) fn messages_since(&self, world: &World) -> [f64; 2] {
         let now = counted(world).map(|count| count.load(Relaxed));
         [2, 4].map(|place| (now[place] - self.counts[place]) as f64)
     }
 
-    /// Adds what a steady fleet needs, from then until now.
+    /// Adds the fleet's steady-state CPU use, memory and message rates since this snapshot to
+    /// `section`.
     pub(crate) fn steady(
         &self,
         control_planes: &[ControlPlane],
@@ -117,7 +120,8 @@ impl Snapshot {
         section.add("agents_in_sync", "agents in sync", in_sync as f64);
     }
 
-    /// Adds who used how much CPU, and whether this program kept up.
+    /// Adds the CPU use of the busiest control plane, of this program and of other processes to
+    /// `section`.
     pub(crate) fn cpu(&self, control_planes: &[ControlPlane], section: &mut Section) {
         let seconds = self.at.elapsed().as_secs_f64();
         let [busiest, own, others] = self
@@ -140,7 +144,8 @@ impl Snapshot {
         );
     }
 
-    /// Adds the share of the simulation's wake-ups that were too late to trust its times.
+    /// Adds the share of the simulation's timer wake-ups that were late. A high share means that
+    /// the measured times are unreliable.
     pub(crate) fn lateness(&self, world: &World, section: &mut Section) {
         let now = counted(world).map(|count| count.load(Relaxed));
         let [wakes, late] = [6, 7].map(|place| (now[place] - self.counts[place]) as f64);
@@ -153,7 +158,7 @@ impl Snapshot {
     }
 }
 
-/// Of the control plane that uses most.
+/// Adds the highest current and peak memory use among the control planes to `section`.
 pub(crate) fn add_memory(control_planes: &[ControlPlane], section: &mut Section) {
     let each = control_planes.iter().map(|one| memory(one.pid()));
     let (now, peak) = each.fold((0.0_f64, 0.0_f64), |(a, b), (x, y)| (a.max(x), b.max(y)));

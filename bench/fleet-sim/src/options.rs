@@ -1,4 +1,4 @@
-//! The command line.
+//! The command-line options of `fleet-sim`.
 
 use std::path::PathBuf;
 
@@ -12,67 +12,69 @@ Examples:
   fleet-sim --agents 10000 --check --json calm restart
 
 Exit codes:
-  0  Measured; with --check, within all limits.
-  1  With --check, a limit was exceeded; or the measurement failed.
-  2  The command line is wrong.";
+  0  The measurement finished and, with --check, was within all limits.
+  1  The measurement failed or, with --check, exceeded a limit.
+  2  The command line is invalid.";
 
-/// Thousands of simulated agents against a real control plane, to see how it scales.
+/// Measure how a real control plane scales, by connecting thousands of simulated agents to it.
 #[derive(Debug, Parser)]
 #[command(name = "fleet-sim", version, after_help = AFTER_HELP)]
 pub(crate) struct Options {
-    /// What to measure, one after the other
+    /// The scenarios to run, in order
     #[arg(value_enum, default_value = "calm")]
     pub(crate) scenarios: Vec<Scenario>,
 
-    /// The program to measure; found beside this one by default
+    /// The control plane executable to measure; by default, the one in the same directory as
+    /// fleet-sim
     #[arg(long, value_name = "FILE")]
     pub(crate) control_plane: Option<PathBuf>,
 
-    /// Store of the control planes. A Redis must be empty: the simulated fleet's file goes there
+    /// The store for the control planes. A Redis database must be empty, because the simulated
+    /// fleet file is written to it
     #[arg(long, value_name = "STORE", default_value = "memory")]
     pub(crate) store: String,
 
-    /// Control planes that share the agents; more than one need a Redis
+    /// The number of control plane replicas that share the agents; more than one requires Redis
     #[arg(long, default_value_t = 1, value_parser = value_parser!(u16).range(1..=16))]
     pub(crate) replicas: u16,
 
-    /// Simulated agents
+    /// The number of simulated agents
     #[arg(long, default_value_t = 1000, value_parser = value_parser!(u32).range(1..=100_000))]
     pub(crate) agents: u32,
 
-    /// POPs that they are spread over
+    /// The number of POPs that the agents are spread over
     #[arg(long, default_value_t = 20, value_parser = value_parser!(u32).range(1..=1000))]
     pub(crate) pops: u32,
 
-    /// Backends in the fleet file, two for each service
+    /// The number of backends in the fleet file; each service has two
     #[arg(long, default_value_t = 200, value_parser = value_parser!(u32).range(2..=10_000))]
     pub(crate) backends: u32,
 
-    /// Backends that each agent sends requests to
+    /// The number of backends that each agent sends requests to
     #[arg(long, default_value_t = 20, value_parser = value_parser!(u32).range(1..=10_000))]
     pub(crate) active: u32,
 
-    /// Requests a second of each agent, over all of them
+    /// Requests per second from each agent, in total across its backends
     #[arg(long, value_name = "RATE", default_value_t = 2.0, value_parser = rate)]
     pub(crate) requests: f64,
 
-    /// Requests a second of the whole fleet to the backend that fails
+    /// Requests per second that the whole fleet sends to the failing backend
     #[arg(long, value_name = "RATE", default_value_t = 2000.0, value_parser = rate)]
     pub(crate) failing_requests: f64,
 
-    /// What the failing backend answers
+    /// The HTTP status that the failing backend responds with
     #[arg(long, value_enum, default_value = "500")]
     pub(crate) answer: Answer,
 
-    /// How long to wait before each measurement, so that the fleet is at rest
+    /// How long to wait before each measurement, so that the fleet reaches a steady state
     #[arg(long, value_name = "SECONDS", default_value_t = 12)]
     pub(crate) settle: u64,
 
-    /// How long to measure what goes on steadily
+    /// How long each steady-state measurement lasts
     #[arg(long, value_name = "SECONDS", default_value_t = 15, value_parser = value_parser!(u64).range(1..))]
     pub(crate) seconds: u64,
 
-    /// Repeats requests and faults
+    /// The random seed; the same seed repeats the same requests and faults
     #[arg(long, default_value_t = 1)]
     pub(crate) seed: u64,
 
@@ -80,42 +82,43 @@ pub(crate) struct Options {
     #[arg(long)]
     pub(crate) json: bool,
 
-    /// Fail if a limit for a fleet of this size is exceeded
+    /// Fail if a measurement exceeds its limit for a fleet of this size
     #[arg(long)]
     pub(crate) check: bool,
 
-    /// What the control planes log, to control-plane-N.log in the current folder; nothing by default
+    /// Log filter for the control planes, which then log to control-plane-N.log in the current
+    /// directory; by default no log file is written
     #[arg(long, value_name = "FILTER")]
     pub(crate) log: Option<String>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Scenario {
-    /// Nothing happens
+    /// Steady state, with no faults
     Calm,
     /// All requests to one backend fail
     Dead,
     /// 30 % of the requests to one backend fail
     Degraded,
-    /// 10 % of the requests to one backend begin to fail: it must not open
+    /// 10 % of the requests to one backend begin to fail; its breaker must not open
     Partial,
     /// One backend fails and recovers every few seconds
     Flapping,
     /// The control planes are killed and started again
     Restart,
-    /// The agents of one POP reach no control plane for a while
+    /// The agents of one POP cannot reach any control plane for a while
     CutOff,
-    /// 0.1 % of all answers are 503, then 1 %
+    /// 0.1 % of all responses are 503, then 1 %
     Noise,
-    /// A quiet backend gets all its requests from one moment on, and 1 % fail, as ever
+    /// An idle backend suddenly receives full traffic, with a normal failure rate of 1 %
     Burst,
 }
 
 impl Options {
-    /// What clap cannot check.
+    /// Validates combinations of options that clap cannot check.
     ///
     /// # Errors
-    /// One sentence with what is allowed.
+    /// Returns a one-sentence message that says what is allowed.
     pub(crate) fn check(&self) -> Result<(), String> {
         if self.replicas > 1 && self.store == "memory" {
             return Err("--replicas: more than one need a store that they share: add --store redis://HOST:PORT/DB".to_owned());

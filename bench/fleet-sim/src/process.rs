@@ -1,30 +1,32 @@
-//! What processes use, from `/proc`.
+//! Reads the CPU time and memory use of processes from `/proc`.
 
 use std::{fs, time::Duration};
 
 /// The kernel counts CPU time in hundredths of a second.
 const TICK: Duration = Duration::from_millis(10);
 
-/// CPU time of a process; zero if it is gone.
+/// Returns the CPU time of a process, or zero if the process has exited.
 pub(crate) fn cpu(pid: u32) -> Duration {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     TICK * ticks_of(&stat)
 }
 
-/// In user and in system mode. The name in parentheses may hold anything.
+/// Returns the user plus system CPU ticks from a process's `stat` line. Parsing starts after the
+/// last `)`, because the process name may contain any character.
 fn ticks_of(stat: &str) -> u32 {
     let after_name = stat.rsplit_once(')').map_or("", |(_, rest)| rest);
     let fields = after_name.split_whitespace().skip(11).take(2);
     fields.filter_map(|field| field.parse::<u32>().ok()).sum()
 }
 
-/// CPU time that all processes of the machine have used.
+/// Returns the total CPU time that all processes on the machine have used.
 pub(crate) fn machine_cpu() -> Duration {
     let stat = fs::read_to_string("/proc/stat").unwrap_or_default();
     TICK * busy_ticks_of(&stat)
 }
 
-/// All but idle and waiting time. What other machines took is left out.
+/// Returns the busy CPU ticks from `/proc/stat`, excluding idle time, I/O wait and time stolen by
+/// other virtual machines.
 fn busy_ticks_of(stat: &str) -> u32 {
     let all = stat.lines().next().unwrap_or_default().split_whitespace();
     let fields = all.skip(1).take(7).enumerate();
@@ -33,7 +35,7 @@ fn busy_ticks_of(stat: &str) -> u32 {
         .sum()
 }
 
-/// Memory of a process in MiB: now, and at most so far.
+/// Returns the current and the peak resident memory of a process, in MiB.
 pub(crate) fn memory(pid: u32) -> (f64, f64) {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     (mib_of(&status, "VmRSS:"), mib_of(&status, "VmHWM:"))

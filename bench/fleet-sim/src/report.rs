@@ -1,25 +1,25 @@
-//! What was measured, as Markdown for people and as JSON for programs.
+//! Formats the measurements as Markdown tables or as JSON.
 
 use std::{collections::BTreeMap, fmt};
 
 use serde_json::{Map, Value, json};
 
-/// What one scenario showed.
+/// The results of one scenario.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Section {
     pub(crate) title: String,
     pub(crate) figures: Vec<Figure>,
-    /// How often streams ended or were refused, by text.
+    /// The number of times that a stream was closed or rejected, by error message.
     pub(crate) errors: BTreeMap<String, u64>,
 }
 
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Figure {
-    /// In JSON.
+    /// The measurement's key in JSON output.
     pub(crate) key: &'static str,
-    /// For people, with the unit.
+    /// The human-readable label, including the unit.
     pub(crate) words: &'static str,
-    /// Infinite: it did not happen.
+    /// The measured value. Infinity means that the awaited event never happened.
     pub(crate) value: f64,
     pub(crate) at_most: Option<f64>,
 }
@@ -48,7 +48,7 @@ impl Section {
         });
     }
 
-    /// The last figure of this key must not be larger.
+    /// Sets an upper limit on the most recently added measurement named `key`.
     pub(crate) fn limit(&mut self, key: &str, at_most: f64) {
         let figure = self.figures.iter_mut().rfind(|figure| figure.key == key);
         if let Some(figure) = figure {
@@ -56,7 +56,7 @@ impl Section {
         }
     }
 
-    /// A figure that was added.
+    /// Returns the most recently added measurement named `key`, or NaN if there is none.
     pub(crate) fn value(&self, key: &str) -> f64 {
         let figure = self.figures.iter().rfind(|figure| figure.key == key);
         figure.map_or(f64::NAN, |figure| figure.value)
@@ -101,7 +101,7 @@ impl fmt::Display for Section {
     }
 }
 
-/// With about three digits.
+/// Formats a number with about three significant digits.
 fn number(value: f64) -> String {
     match value.abs() {
         f64::INFINITY => "never".to_owned(),

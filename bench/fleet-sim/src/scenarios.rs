@@ -1,4 +1,5 @@
-//! The scenarios: what the fleet goes through, and what is measured meanwhile.
+//! Runs the scenarios: each one puts the fleet into a situation and measures the control plane
+//! meanwhile.
 
 mod failures;
 
@@ -18,16 +19,16 @@ use crate::{
     world::{Situation, World},
 };
 
-/// How long to wait until all agents are in sync.
+/// The maximum time to wait for all agents to get in sync with the control plane.
 const IN_SYNC_WITHIN: Micros = 180 * SECOND;
 
-/// How long a control plane stays away after it was killed.
+/// How long a killed control plane stays down before it is restarted.
 const DOWN_FOR: Duration = Duration::from_millis(300);
 
-/// How long a POP is cut off.
+/// How long a POP is cut off from the control planes.
 const CUT_OFF_FOR: Duration = Duration::from_secs(10);
 
-/// A fleet at work.
+/// A running fleet: the simulated agents and the real control planes.
 pub(crate) struct Lab {
     pub(crate) options: Options,
     pub(crate) world: Arc<World>,
@@ -38,7 +39,7 @@ impl Lab {
     /// Runs one scenario.
     ///
     /// # Errors
-    /// It could not be measured.
+    /// Fails if a control plane cannot be restarted or queried.
     pub(crate) async fn run(&mut self, scenario: Scenario) -> Result<Vec<Section>, String> {
         let mut sections = match scenario {
             Scenario::Calm => vec![self.calm().await],
@@ -57,7 +58,7 @@ impl Lab {
         Ok(sections)
     }
 
-    /// Waits until all agents are in sync, since `begin`. Returns how long each took.
+    /// Waits until every agent has got in sync after `begin`, and returns how long each one took.
     pub(crate) async fn in_sync(&self, begin: Micros) -> Times {
         let marks = &self.world.marks;
         loop {
@@ -71,7 +72,7 @@ impl Lab {
         }
     }
 
-    /// Adds how long agents took until they were in sync, and how many tries they needed.
+    /// Adds the time that agents took to get in sync, and their connection attempts, to `section`.
     pub(crate) fn add_sync(&self, times: &Times, attempts: u64, section: &mut Section) {
         let agents = self.world.marks.len();
         let last = match times.len() == agents {

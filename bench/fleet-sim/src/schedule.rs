@@ -1,5 +1,6 @@
-//! When a simulated agent wakes up to report. A real one asks its [`Rhythm`]s at every tick; this
-//! one asks them for the next time and sleeps until the tick that follows.
+//! Schedules a simulated agent's reports. A real agent polls its [`Rhythm`]s (report timers) at
+//! every tick. To save CPU, a simulated agent computes when the next report is due and sleeps until
+//! the tick after that time.
 
 use std::time::Duration;
 
@@ -13,10 +14,10 @@ use crate::{
     time::{MS, Micros, NEVER, moment, timestamp},
 };
 
-/// Agents look at their counts this often.
+/// The interval at which an agent checks whether a report is due.
 pub(crate) const TICK: Micros = SLOT.as_micros() as Micros;
 
-/// How often one agent's reports are due.
+/// The report intervals of one agent.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Schedule {
     calm: Duration,
@@ -25,7 +26,8 @@ pub(crate) struct Schedule {
 }
 
 impl Schedule {
-    /// With the intervals that the control plane names, if it does.
+    /// Creates a schedule with the control plane's steady-state (`calm`) and incident (`hot`)
+    /// report intervals, or with the defaults if it gave none.
     pub(crate) fn new(calm: Option<Duration>, hot: Option<Duration>) -> Self {
         Self {
             calm: calm.unwrap_or(CALM),
@@ -39,8 +41,8 @@ impl Schedule {
         self.calm_round.told(timestamp(now), self.calm);
     }
 
-    /// When a report is due that has something to tell from `first` on. `is_limited`: some
-    /// requests are refused.
+    /// Returns when the next report is due, given that the oldest unreported event happened at
+    /// `first`. `is_limited` says whether some requests are being rejected.
     pub(crate) fn due(
         &self,
         rhythm: &Rhythm,
@@ -58,7 +60,7 @@ impl Schedule {
     }
 }
 
-/// The moments at which one agent looks at its counts.
+/// The times at which one agent checks whether a report is due.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Ticks {
     offset: Micros,
@@ -70,12 +72,12 @@ impl Ticks {
         Self { offset }
     }
 
-    /// The last tick until `at`.
+    /// Returns the last tick at or before `at`.
     pub(crate) fn last(&self, at: Micros) -> Micros {
         at.saturating_sub(self.offset) / TICK * TICK + self.offset
     }
 
-    /// The first tick from `at` on.
+    /// Returns the first tick at or after `at`.
     pub(crate) fn next(&self, at: Micros) -> Micros {
         match at {
             NEVER.. => NEVER,
@@ -89,7 +91,7 @@ mod tests {
     use super::*;
     use crate::time::SECOND;
 
-    /// A schedule and a rhythm whose last report was `at`.
+    /// Returns a schedule and a report timer whose last report was sent at `at`.
     fn told(mut rhythm: Rhythm, at: Micros) -> (Schedule, Rhythm) {
         let mut schedule = Schedule::new(None, None);
         schedule.told(at);

@@ -1,5 +1,5 @@
-//! One service as one agent uses it: requests go to its first region, and to the second one where
-//! the plan or the first region's breaker says so.
+//! Simulates one agent's traffic to one service. Requests go to the service's first region, unless
+//! the failover plan or that region's breaker sends them to the second region.
 
 use std::collections::VecDeque;
 
@@ -14,25 +14,27 @@ use crate::{
     traffic::{Answer, Arrivals, Phases},
 };
 
-/// Between a request to the failing region and its answer.
+/// The latency of a request to the failing region.
 pub(crate) const ANSWERED_AFTER: Micros = 5 * MS;
 
-/// Of other requests: the least time, and how many a second it is exceeded by on average.
+/// The minimum latency of an ordinary request. An exponentially distributed delay with a mean of
+/// `1 / EXTRA_LATENCY_RATE` seconds is added to it.
 const MIN_LATENCY: Micros = 3 * MS;
 const EXTRA_LATENCY_RATE: f64 = 200.0;
 
-/// A request that a failure or a trial depends on: it is followed to its answer.
+/// A failing request or a trial request. Only these requests are tracked individually until their
+/// response.
 #[derive(Debug)]
 pub(crate) struct Pending {
     pub(crate) answered: Micros,
-    /// The service's position at the agent.
+    /// The index of the request's service in the agent's list of services.
     pub(crate) service: usize,
     pub(crate) failed: Option<Answer>,
-    /// It runs as a trial.
+    /// The trial lease, if this is a trial request.
     pub(crate) lease: Option<Lease>,
 }
 
-/// Permission for one trial.
+/// Permission to send one trial request.
 #[derive(Debug)]
 pub(crate) struct Lease {
     pub(crate) backend: String,
@@ -40,7 +42,8 @@ pub(crate) struct Lease {
     pub(crate) until: Micros,
 }
 
-/// What requests meet, and what is noted about them.
+/// The context for simulating requests: the scenario's phases, a random generator, and where to
+/// record the results.
 pub(crate) struct Meeting<'a> {
     pub(crate) phases: &'a Phases,
     pub(crate) chance: &'a mut Chance,
@@ -48,13 +51,13 @@ pub(crate) struct Meeting<'a> {
     pub(crate) noted: &'a mut Noted,
 }
 
-/// Requests of one agent.
+/// The request counts of one agent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Noted {
     pub(crate) requests: u64,
-    /// Of them, those that the fault failed, trials aside.
+    /// The number of requests that failed because of the injected fault, excluding trial requests.
     pub(crate) failed: u64,
-    /// When the first of these was answered.
+    /// The time of the first response that failed because of the injected fault.
     pub(crate) first_failure: Micros,
 }
 
@@ -70,15 +73,17 @@ impl Default for Noted {
 
 #[derive(Debug)]
 pub(crate) struct Service {
-    /// Its place in the fleet file.
+    /// The service's index in the fleet file.
     pub(crate) index: usize,
     pub(crate) regions: [Counts; 2],
-    /// The next request takes it. There is one only while the first region is shut.
+    /// The trial lease for the next request to use. A lease is held only while the first region
+    /// admits nothing but trial requests.
     pub(crate) lease: Option<Lease>,
-    /// Share of the requests that the plan sends to the first region; `None`: there is no plan.
+    /// The share of requests that the failover plan sends to the first region, or `None` if there
+    /// is no plan.
     pub(crate) first_share: Option<f64>,
     pub(crate) arrivals: Arrivals,
-    /// What callers got.
+    /// The outcomes that clients saw.
     callers: Callers,
 }
 
@@ -91,7 +96,7 @@ struct Callers {
 }
 
 impl Service {
-    /// Used with this many requests a second.
+    /// Creates a service that receives `rate` requests per second.
     pub(crate) fn new(index: usize, rate: f64, is_target: bool) -> Self {
         Self {
             index,
@@ -108,7 +113,8 @@ impl Service {
         }
     }
 
-    /// All requests until `now`. `position`: its own at the agent.
+    /// Simulates all requests that arrived up to `now`. `position` is this service's index in the
+    /// agent's list of services.
     pub(crate) fn catch_up(&mut self, position: usize, now: Micros, met: &mut Meeting<'_>) {
         while let Some((at, fails)) = self.arrivals.take(met.phases, now, met.chance) {
             met.noted.requests += 1;
@@ -119,7 +125,7 @@ impl Service {
     fn request(&mut self, position: usize, at: Micros, fails: bool, met: &mut Meeting<'_>) {
         let first = &mut self.regions[0];
         first.wanted(at);
-        // Trials come before the plan.
+        // A trial request goes to the first region regardless of the failover plan.
         let lease = self.lease.take();
         if lease.is_none() {
             if !met.chance.happens(self.first_share.unwrap_or(1.0)) {
@@ -162,13 +168,14 @@ impl Service {
         self.callers.got(at, true);
     }
 
-    /// A request that was followed has its answer.
+    /// Records the response to an individually tracked request.
     pub(crate) fn answered(&mut self, at: Micros, failed: Option<Answer>) {
         self.regions[0].answered(at, failed, ANSWERED_AFTER);
         self.callers.got(at, failed.is_none());
     }
 
-    /// When something happens by itself: a request fails, or one takes the lease.
+    /// Returns the time of the next event that needs individual handling: a request fails, or the
+    /// trial lease is used or expires.
     pub(crate) fn next_event(&self, now: Micros) -> Micros {
         if let Some(lease) = &self.lease {
             return self.arrivals.next().min(lease.until);
@@ -180,12 +187,13 @@ impl Service {
         }
     }
 
-    /// A failure waits to be told.
+    /// Returns whether a failure is waiting to be reported urgently.
     pub(crate) fn is_urgent(&self) -> bool {
         self.callers.rhythm.is_urgent() || self.regions.iter().any(|r| r.rhythm.is_urgent())
     }
 
-    /// When reports are due: on each region, and on the service.
+    /// Returns when the reports for the first region, the second region and the whole service are
+    /// due.
     pub(crate) fn due(&self, now: Micros, schedule: &Schedule) -> [Micros; 3] {
         let next = self.arrivals.next();
         let [first, second] = &self.regions;
@@ -203,7 +211,8 @@ impl Service {
         ]
     }
 
-    /// Which of them are to be sent: those due, and with `urgent` those that cannot wait.
+    /// Returns which of the three reports (first region, second region, service) to send: those
+    /// that are due, plus the urgent ones if `urgent` is set.
     pub(crate) fn to_send(&self, now: Micros, schedule: &Schedule, urgent: bool) -> [bool; 3] {
         let [first, second] = &self.regions;
         let hurry = [&first.rhythm, &second.rhythm, &self.callers.rhythm];
@@ -211,7 +220,8 @@ impl Service {
         std::array::from_fn(|i| due[i] <= now || (urgent && hurry[i].is_urgent()))
     }
 
-    /// What callers got since the last report, and the time that it covers.
+    /// Returns the outcomes that clients saw since the last report, and the number of milliseconds
+    /// that the report covers.
     pub(crate) fn report(&mut self, service: &str, now: Micros) -> (v1::ServiceReport, u32) {
         let callers = &mut self.callers;
         callers.rhythm.told(timestamp(now));

@@ -1,5 +1,6 @@
-//! An agent's connection: it connects, talks and connects again, with the waits of
-//! [`breaker_core::session`] and those that the control plane names.
+//! A simulated agent's connection to the control plane. The session connects, exchanges messages
+//! and reconnects, using the backoff of [`breaker_core::session`] or the delay that the control
+//! plane requests.
 
 use std::{net::Ipv4Addr, sync::Arc, sync::atomic::Ordering::Relaxed, time::Duration};
 
@@ -28,18 +29,19 @@ use crate::{
 
 const HEARTBEAT: Micros = session::HEARTBEAT.as_micros() as Micros;
 
-/// From here on a wake-up is late.
+/// The delay beyond which a timer wake-up counts as late.
 const LATE: Micros = 20 * MS;
 
-/// Addresses that connections come from. Each has some 28,000 ports.
+/// The number of loopback source addresses to connect from. Each address provides only about 28,000
+/// ports.
 const SOURCES: usize = 20;
 
-/// Why a stream ended, or was not made.
+/// The reason why a stream was closed or could not be opened.
 enum End {
     Lost(String),
-    /// The control plane named a time.
+    /// The control plane asked the agent to reconnect after this delay.
     GoAway(Duration, String),
-    /// It said no, perhaps with a time.
+    /// The control plane rejected the agent, optionally with a delay before the next attempt.
     Refused(Option<Duration>, String),
 }
 
@@ -47,33 +49,34 @@ enum End {
 pub(crate) struct Session {
     world: Arc<World>,
     agent: Agent,
-    /// Among all agents.
+    /// This agent's index among all simulated agents.
     index: usize,
     chance: Chance,
-    /// Unique for each run of this program.
+    /// The agent's instance ID, which is unique to each run of this program.
     instance: String,
     situation: Arc<Situation>,
     news: watch::Receiver<Arc<Situation>>,
-    /// Attempts since the last Welcome.
+    /// The number of failed connection attempts since the last `Welcome` message.
     attempts: u32,
-    /// It had all decisions once.
+    /// Whether the agent has ever received a complete set of decisions.
     holds: bool,
     config_revision: u64,
     config_hash: u64,
     decisions_sequence: u64,
-    /// When its newest decisions were applied.
+    /// The time at which the agent applied its latest decisions.
     applied: Micros,
-    /// Acknowledgements are spread over this time.
+    /// The period over which agents randomly spread their acknowledgements.
     acknowledge_within: Duration,
     heartbeat_after: Micros,
-    /// When one is due; [`NEVER`]: all were sent.
+    /// The time at which the next acknowledgement is due, or [`NEVER`] if none is pending.
     acknowledge_at: Micros,
 }
 
 impl Session {
     pub(crate) fn new(world: Arc<World>, agent: Agent, index: usize, chance: Chance) -> Self {
         let mut news = world.situation.subscribe();
-        // So that requests begin with the first stream, as nobody sends them to an agent before.
+        // Mark the situation as changed so that simulated requests begin with the first stream. A
+        // real agent gets no traffic before it connects.
         news.mark_changed();
         let situation = news.borrow().clone();
         Self {
@@ -96,13 +99,13 @@ impl Session {
         }
     }
 
-    /// Lives in the newest situation.
+    /// Switches the agent to the most recently announced situation.
     fn adapt(&mut self) {
         self.situation = self.news.borrow_and_update().clone();
         self.agent.expect(&self.situation.phases, self.world.now());
     }
 
-    /// Runs for ever.
+    /// Runs the agent forever, reconnecting whenever its stream closes.
     pub(crate) async fn run(mut self) {
         let addresses = self.world.control_planes.clone();
         for address in addresses.iter().cycle().skip(self.index % addresses.len()) {
@@ -130,13 +133,13 @@ impl Session {
 
     async fn until_reachable(&mut self) {
         while self.is_cut_off() {
-            // The sender lives in the world.
+            // `changed` cannot fail, because `World` keeps the sender alive.
             let _ = self.news.changed().await;
             self.adapt();
         }
     }
 
-    /// One stream, from connecting to its end.
+    /// Connects to `address` and runs one stream until it closes. Returns why the stream closed.
     async fn call(&mut self, address: std::net::SocketAddr) -> End {
         let sums = &self.world.sums;
         sums.attempts.fetch_add(1, Relaxed);
@@ -171,7 +174,8 @@ impl Session {
             self.world.sums.in_sync.fetch_sub(1, Relaxed);
         }
         if self.is_cut_off() {
-            // The control plane must not see that this end has gone.
+            // Keep the socket open during the partition, so that the control plane does not see the
+            // agent disconnect.
             self.until_reachable().await;
         }
         end
@@ -216,7 +220,7 @@ impl Session {
         let mut beat = heard;
         let mut reported = 0;
         let mut unanswered = 0;
-        // Control planes number theirs in the upper half.
+        // Use nonces from the lower half of the range, because control planes use the upper half.
         let first_nonce = self.chance.number() >> 1;
         let mut nonce = first_nonce;
         let mut up = Vec::new();
@@ -251,7 +255,8 @@ impl Session {
                 let message = v1::ConnectRequest {
                     message: Some(message),
                 };
-                // It fails if the stream has ended. Why is received below.
+                // Sending fails only if the stream has closed, and `receive` below returns the
+                // reason.
                 if let Ok(size) = stream.send(&message) {
                     world.sums.sent.add(size);
                     if is_report {
@@ -266,7 +271,7 @@ impl Session {
             if timer.deadline() != deadline {
                 timer.as_mut().reset(deadline);
             }
-            // Receiving comes first: it also sends what waits.
+            // Poll `receive` first, because it also flushes the queued outgoing messages.
             let received = tokio::select! {
                 biased;
                 received = stream.receive() => received,
@@ -294,12 +299,13 @@ impl Session {
                 Some(Down::Heartbeat(beat)) => up.push(Up::Heartbeat(*beat)),
                 Some(Down::GoAway(go)) => return go_away(go),
                 Some(message) => {
-                    // What the agent did up to `now` stays done.
+                    // Clamp the arrival time, because the agent has already been simulated up to
+                    // `now` and cannot go back.
                     let arrived = stream.arrival.get().map(|at| world.at_unix(at));
                     let arrived = arrived.map_or(heard, |at| at.clamp(now, heard));
                     self.take(message, arrived, sync, &mut up);
                 }
-                // Of a newer control plane.
+                // Ignore an unknown message type from a newer control plane.
                 None => {}
             }
         }
@@ -335,7 +341,8 @@ impl Session {
             }
             Down::TrialGrant(grant) => return self.agent.grant(grant.clone(), names, phases, now),
             Down::ReportNow(ask) => return self.agent.report_now(ask, names, now),
-            // There are no quotas and no health checks; the others were handled before.
+            // Simulated agents have no quotas or health checks, and `talk` has already handled the
+            // remaining message types.
             _ => return,
         }
         if now >= self.acknowledge_at {
@@ -370,7 +377,8 @@ impl Session {
     }
 }
 
-/// What an agent needs before it is in sync.
+/// Tracks whether an agent has received its configuration and a complete set of decisions. An agent
+/// with both is in sync.
 #[derive(Default)]
 struct Sync {
     configured: bool,

@@ -1,8 +1,8 @@
-//! A socket that knows when its bytes arrived.
+//! A TCP socket that records when its data arrived.
 //!
-//! Real agents read a decision side by side, each on its machine. Simulated ones share a thread, so the
-//! last of a thousand reads it some tens of milliseconds after it arrived. The kernel's timestamp keeps
-//! that wait out of the figures.
+//! Real agents read a decision in parallel, each on its own machine. Simulated agents share one
+//! thread, so the last of a thousand reads the decision tens of milliseconds after it arrived.
+//! Using the kernel's receive timestamp keeps that delay out of the measurements.
 
 use std::{
     io::{self, IoSliceMut},
@@ -28,23 +28,25 @@ use tokio::{
     net::TcpStream,
 };
 
-/// Most bytes of one read. They are zeroed before it, and most messages are shorter.
+/// The maximum size of one read, in bytes. The size is small because the buffer is zeroed before
+/// each read, and most messages are shorter.
 const CHUNK: usize = 2048;
 
 /// A TCP stream that records its [`Arrival`].
 pub(crate) struct Socket {
     stream: TcpStream,
     arrival: Arrival,
-    /// Room for the timestamp.
+    /// The buffer for the control message that carries the kernel's timestamp.
     control: Vec<u8>,
 }
 
-/// When the newest bytes arrived that a socket has read.
+/// The arrival time of the data that a socket read most recently.
 #[derive(Clone, Default)]
 pub(crate) struct Arrival(Arc<AtomicU64>);
 
 impl Arrival {
-    /// As time since 1970; `None` if the kernel did not say.
+    /// Returns the arrival time since the Unix epoch, or `None` if the kernel provided no
+    /// timestamp.
     pub(crate) fn get(&self) -> Option<Duration> {
         let micros = self.0.load(Relaxed);
         (micros > 0).then(|| Duration::from_micros(micros))
@@ -52,8 +54,10 @@ impl Arrival {
 }
 
 impl Socket {
+    /// Enables receive timestamps on `stream`.
+    ///
     /// # Errors
-    /// The kernel gives no timestamps.
+    /// Fails if the kernel does not support receive timestamps.
     pub(crate) fn new(stream: TcpStream) -> io::Result<(Self, Arrival)> {
         setsockopt(&stream, ReceiveTimestamp, &true)?;
         let arrival = Arrival::default();
@@ -66,7 +70,8 @@ impl Socket {
     }
 }
 
-/// Reads into `buffer`. Returns the size, and the microseconds since 1970 at its arrival or 0.
+/// Reads into `buffer`. Returns the number of bytes read and their arrival time in microseconds
+/// since the Unix epoch, or 0 if the time is unknown.
 fn read(stream: &TcpStream, buffer: &mut [u8], control: &mut [u8]) -> io::Result<(usize, u64)> {
     let (fd, buffers) = (stream.as_raw_fd(), &mut [IoSliceMut::new(buffer)]);
     let read = recvmsg::<()>(fd, buffers, Some(control), MsgFlags::empty())?;
@@ -143,7 +148,7 @@ mod tests {
         let stream = TcpStream::connect(listener.local_addr().expect("bound")).await;
         let (mut socket, arrival) = Socket::new(stream.expect("it listens")).expect("Linux");
         let (mut peer, _) = listener.accept().await.expect("connected");
-        // The kernel turns timestamps on in the background.
+        // The kernel enables timestamps asynchronously, so retry until a read has one.
         let begin = Instant::now();
         while begin.elapsed() < Duration::from_secs(10) {
             let sent = now() - Duration::from_micros(1);

@@ -1,8 +1,8 @@
-//! Figures about many agents.
+//! Computes quantiles of the times measured across many agents.
 
 use crate::time::{MS, Micros};
 
-/// Times in the order of their length.
+/// A list of durations, sorted from shortest to longest.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Times(Vec<Micros>);
 
@@ -16,8 +16,8 @@ impl Times {
         self.0.len()
     }
 
-    /// The shortest time that this share of all does not exceed, in milliseconds; infinite if there
-    /// is none.
+    /// Returns the quantile `share` (0 to 1) of the durations in milliseconds, or infinity if the
+    /// list is empty.
     pub(crate) fn quantile(&self, share: f64) -> f64 {
         let place = (self.0.len() as f64 * share).ceil() as usize;
         let time = self.0.get(place.saturating_sub(1));

@@ -1,14 +1,16 @@
-//! What requests meet, phase by phase, and when they come.
+//! Generates request arrivals from a sequence of phases, each with its own request rate and failure
+//! ratio.
 //!
-//! Requests that will be served and requests that will fail come independently. So an agent knows
-//! the time of its next failure in advance, and counts everything else when it reports.
+//! Successful and failing requests arrive as two independent random processes. An agent therefore
+//! knows the time of its next failure in advance, and can count all other requests later, when it
+//! reports.
 
 use crate::{
     chance::Chance,
     time::{Micros, NEVER},
 };
 
-/// What a failing backend answers.
+/// The HTTP status that a failing backend responds with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Answer {
     #[value(name = "500")]
@@ -17,22 +19,22 @@ pub(crate) enum Answer {
     Overload,
 }
 
-/// From a moment on, until the next phase.
+/// The traffic and faults that apply from the time `from` until the next phase begins.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct Phase {
     pub(crate) from: Micros,
-    /// Share of all answers that are 503 for no reason.
+    /// The share of responses from all backends that are random 503s.
     pub(crate) noise: f64,
-    /// Requests a second of each agent to the service whose first region fails; `None`: as many as
-    /// to others.
+    /// Each agent's requests per second to the target service, whose first region fails. `None`
+    /// means the same rate as for other services.
     pub(crate) target_rate: Option<f64>,
-    /// Share of the answers of that region that fail.
+    /// The share of requests that fail in the target service's first region.
     pub(crate) failing: f64,
     pub(crate) answer: Answer,
 }
 
 impl Phase {
-    /// Every request is served.
+    /// The steady state, in which every request succeeds.
     pub(crate) const CALM: Self = Self {
         from: 0,
         noise: 0.0,
@@ -41,7 +43,7 @@ impl Phase {
         answer: Answer::Error,
     };
 
-    /// Requests a second that are served, and that fail.
+    /// Returns the rates of successful and of failing requests, per second.
     fn rates(&self, own: f64, is_target: bool) -> [f64; 2] {
         let (rate, failing) = match is_target {
             true => (self.target_rate.unwrap_or(own), self.failing),
@@ -52,12 +54,12 @@ impl Phase {
     }
 }
 
-/// Phases in order; the first one is in force already.
+/// A scenario's phases in chronological order. The first phase has already begun.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Phases(pub Vec<Phase>);
 
 impl Phases {
-    /// The phase in force.
+    /// Returns the phase that is active at `now`.
     pub(crate) fn at(&self, now: Micros) -> &Phase {
         let begun = self.0.iter().rev().find(|phase| phase.from <= now);
         begun.unwrap_or(&Phase::CALM)
@@ -69,13 +71,13 @@ impl Phases {
     }
 }
 
-/// When the next requests of one service come to one agent.
+/// The arrival times of the next requests for one service at one agent.
 #[derive(Debug, Clone)]
 pub(crate) struct Arrivals {
-    /// Requests a second, unless a phase says otherwise.
+    /// The requests per second, unless a phase overrides the rate.
     rate: f64,
     is_target: bool,
-    /// Of the next request that is served, and of the next one that fails.
+    /// The arrival times of the next successful request and of the next failing request.
     next: [Micros; 2],
 }
 
@@ -91,24 +93,25 @@ impl Arrivals {
         }
     }
 
-    /// The phases are new: what was expected under the old ones is forgotten.
+    /// Draws new arrival times after the phases have changed, discarding the old ones.
     pub(crate) fn expect(&mut self, phases: &Phases, now: Micros, chance: &mut Chance) {
         for kind in [SERVED, FAILING] {
             self.next[kind] = self.after(kind, phases, now, chance);
         }
     }
 
-    /// Time of the next request that fails.
+    /// Returns the arrival time of the next failing request.
     pub(crate) fn next_failing(&self) -> Micros {
         self.next[FAILING]
     }
 
-    /// Time of the next request.
+    /// Returns the arrival time of the next request.
     pub(crate) fn next(&self) -> Micros {
         self.next[SERVED].min(self.next[FAILING])
     }
 
-    /// Takes the next request that came until `now`, and whether it fails.
+    /// Consumes the next request that arrived by `now`. Returns its arrival time and whether it
+    /// fails.
     pub(crate) fn take(
         &mut self,
         phases: &Phases,
@@ -124,7 +127,8 @@ impl Arrivals {
         Some((at, kind == FAILING))
     }
 
-    /// Gaps have no memory, so the wait starts again where the rate changes.
+    /// Draws the next arrival time after `now`. Exponential gaps are memoryless, so the draw can
+    /// restart wherever the rate changes.
     fn after(&self, kind: usize, phases: &Phases, now: Micros, chance: &mut Chance) -> Micros {
         let mut from = now;
         loop {

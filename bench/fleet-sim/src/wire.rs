@@ -1,5 +1,6 @@
-//! One stream to a control plane: a connection of its own, and one gRPC call on it. One task does
-//! all of it, without the queues and tasks of a general client, so that thousands stay cheap.
+//! A minimal gRPC client: one connection to a control plane, carrying one stream. A single task
+//! drives both, without the queues and background tasks of a general client, so that thousands of
+//! streams stay cheap.
 
 use std::{
     cell::RefCell,
@@ -22,22 +23,23 @@ use tonic::{Code, Status};
 
 use crate::socket::{Arrival, Socket};
 
-/// As a real agent's client offers: for one stream, and for the connection.
+/// The HTTP/2 flow-control window of a stream, in bytes. This window and the connection window
+/// match a real agent's.
 const STREAM_WINDOW: u32 = 2 << 20;
 const CONNECTION_WINDOW: u32 = 5 << 20;
 
-/// Before each message of gRPC: whether it is compressed, and its length.
+/// The size of the prefix of each gRPC message, in bytes: a compression flag and the length.
 const PREFIX: usize = 5;
 
-/// What `ConnectRequest.hello` begins with: field 1, with a length.
+/// The protobuf tag of `ConnectRequest.hello`: field 1, length-delimited.
 const HELLO_TAG: u8 = 1 << 3 | 2;
 
 /// A call of `AgentService.Connect`.
 pub(crate) struct Stream {
     connection: Connection<Socket, Bytes>,
-    /// Of the last message, or of a later one.
+    /// The arrival time of the last message returned, or of a later message that was read with it.
     pub(crate) arrival: Arrival,
-    /// The connection has ended, and must not be asked again.
+    /// Whether the connection has closed, after which it must not be polled again.
     is_over: bool,
     up: SendStream<Bytes>,
     answer: Answer,
@@ -49,20 +51,22 @@ enum Answer {
     Begun(RecvStream),
 }
 
-/// A message and its size.
+/// A received message and its size in bytes.
 pub(crate) type Received = (Arc<v1::ConnectResponse>, usize);
 
 thread_local! {
-    /// The last decisions, encoded and decoded. Real agents decode the same bytes side by side, each
-    /// on its machine; here they would wait for each other.
+    /// A cache of the last decisions message, in encoded and decoded form. Real agents decode the
+    /// same bytes in parallel on separate machines; simulated agents would have to wait for each
+    /// other.
     static LAST: RefCell<(Vec<u8>, Arc<v1::ConnectResponse>)> = RefCell::default();
 }
 
 impl Stream {
-    /// Connects from an address of this machine, and begins the call.
+    /// Connects from the local address `from` to the control plane at `to`, and starts the gRPC
+    /// call.
     ///
     /// # Errors
-    /// Why there is no connection.
+    /// Returns the reason why the connection failed.
     pub(crate) async fn open(from: Ipv4Addr, to: SocketAddr) -> Result<Self, String> {
         let socket = TcpSocket::new_v4().map_err(|error| error.to_string())?;
         let bound = socket.bind((from, 0).into());
@@ -96,10 +100,11 @@ impl Stream {
         })
     }
 
-    /// Sends a message with the next call of [`receive`](Self::receive). Returns its size.
+    /// Queues a message, which the next call of [`receive`](Self::receive) sends. Returns the
+    /// message's size in bytes.
     ///
     /// # Errors
-    /// The stream has ended.
+    /// Fails if the stream has closed.
     pub(crate) fn send(&mut self, message: &v1::ConnectRequest) -> Result<usize, String> {
         let size = message.encoded_len();
         let mut frame = BytesMut::with_capacity(PREFIX + size);
@@ -108,17 +113,18 @@ impl Stream {
         self.send_frame(frame.freeze())
     }
 
-    /// Sends the first message; `held`: its decisions, encoded as parts of a [`v1::Hello`].
+    /// Queues the first message of the stream. `held` contains the agent's stored decisions,
+    /// already encoded as fields of a [`v1::Hello`].
     ///
     /// # Errors
-    /// As [`send`](Self::send).
+    /// Fails in the same cases as [`send`](Self::send).
     pub(crate) fn send_hello(&mut self, hello: &v1::Hello, held: &[u8]) -> Result<usize, String> {
         let inner = hello.encoded_len() + held.len();
         let size = 1 + prost::length_delimiter_len(inner) + inner;
         let mut frame = BytesMut::with_capacity(PREFIX + size);
         begin_frame(&mut frame, size);
         frame.put_u8(HELLO_TAG);
-        // There is room.
+        // Encoding cannot fail, because the frame has enough capacity.
         let _ = prost::encode_length_delimiter(inner, &mut frame);
         hello.encode_raw(&mut frame);
         frame.put_slice(held);
@@ -131,17 +137,18 @@ impl Stream {
         sent.map(|()| size).map_err(|error| error.to_string())
     }
 
-    /// The next message; `None`: the control plane ended the call. Cancel safe.
+    /// Returns the next message, or `None` if the control plane closed the stream. This method is
+    /// cancel safe.
     ///
     /// # Errors
-    /// The call was refused, or the connection broke.
+    /// Fails if the call was rejected or the connection broke.
     pub(crate) async fn receive(&mut self) -> Result<Option<Received>, Status> {
         poll_fn(|context| self.poll(context)).await
     }
 
     fn poll(&mut self, context: &mut Context<'_>) -> Poll<Result<Option<Received>, Status>> {
         if !self.is_over {
-            // If it broke, the call below says why.
+            // Ignore a connection error here, because polling the response below reports it.
             self.is_over = Pin::new(&mut self.connection).poll(context).is_ready();
         }
         loop {
@@ -159,7 +166,7 @@ impl Stream {
                 Answer::Begun(body) => {
                     if let Some(data) = ready!(body.poll_data(context)) {
                         let data = data.map_err(broken)?;
-                        // It fails only if the stream has ended.
+                        // Releasing capacity fails only if the stream has closed.
                         let _ = body.flow_control().release_capacity(data.len());
                         self.unread.extend_from_slice(&data);
                         continue;
@@ -189,7 +196,7 @@ fn begin_frame(frame: &mut BytesMut, size: usize) {
     frame.put_u32(size as u32);
 }
 
-/// Takes the first message, if all of it is there.
+/// Removes and decodes the first message in `unread`, if the message is complete.
 fn take_frame(unread: &mut BytesMut) -> Result<Option<Received>, Status> {
     let Some(mut prefix) = unread.get(..PREFIX) else {
         return Ok(None);

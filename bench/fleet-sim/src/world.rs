@@ -1,4 +1,4 @@
-//! What all simulated agents share, and what is counted about them.
+//! The state that all simulated agents share, and the counters that measure them.
 
 use std::{
     collections::BTreeMap,
@@ -19,11 +19,11 @@ use crate::{
     traffic::Phases,
 };
 
-/// What agents are put through.
+/// The traffic and faults that the agents currently experience.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Situation {
     pub(crate) phases: Phases,
-    /// Agents of this POP reach no control plane.
+    /// The index of a POP whose agents cannot reach any control plane.
     pub(crate) cut_off: Option<usize>,
 }
 
@@ -33,7 +33,7 @@ pub(crate) struct World {
     pub(crate) control_planes: Vec<SocketAddr>,
     pub(crate) situation: watch::Sender<Arc<Situation>>,
     pub(crate) sums: Sums,
-    /// One for each agent.
+    /// The recorded event times, one entry for each agent.
     pub(crate) marks: Vec<Marks>,
     held: Mutex<Held>,
     errors: Mutex<BTreeMap<String, u64>>,
@@ -41,37 +41,38 @@ pub(crate) struct World {
     start_unix: Duration,
 }
 
-/// When it happened last; [`NEVER`]: not yet.
+/// The times at which events last happened at one agent. [`NEVER`] means not yet.
 #[derive(Debug)]
 pub(crate) struct Marks {
-    /// The agent had its configuration and all decisions.
+    /// When the agent had received its configuration and all decisions.
     pub(crate) in_sync: AtomicU64,
-    /// It shut the target's first region.
+    /// When the agent stopped traffic to the target service's first region.
     pub(crate) shut: AtomicU64,
 }
 
-/// Sums over all agents.
+/// Counters summed over all agents.
 #[derive(Debug, Default)]
 pub(crate) struct Sums {
     pub(crate) requests: AtomicU64,
-    /// Requests that the fault failed.
+    /// The number of requests that failed because of the injected fault.
     pub(crate) failed: AtomicU64,
-    /// When the first of them was answered.
+    /// The time of the first response that failed because of the injected fault.
     pub(crate) first_failure: AtomicU64,
     pub(crate) sent: Flow,
     pub(crate) received: Flow,
-    /// Of what was sent.
+    /// The reports, which are also counted in `sent`.
     pub(crate) reports: Flow,
-    /// Attempts to connect.
+    /// The number of connection attempts.
     pub(crate) attempts: AtomicU64,
-    /// Agents that are in sync now.
+    /// The number of agents that are currently in sync with the control plane.
     pub(crate) in_sync: AtomicU64,
-    /// Wake-ups, and those that came too late to trust their times.
+    /// The number of timer wake-ups. `late_wakes` counts those that came too late for reliable
+    /// timing.
     pub(crate) wakes: AtomicU64,
     pub(crate) late_wakes: AtomicU64,
 }
 
-/// One direction.
+/// The message and byte counts for one direction of the streams.
 #[derive(Debug, Default)]
 pub(crate) struct Flow {
     pub(crate) messages: AtomicU64,
@@ -114,12 +115,12 @@ impl World {
         micros(self.start.elapsed())
     }
 
-    /// When it is that time.
+    /// Converts a simulation time to an `Instant`.
     pub(crate) fn instant(&self, at: Micros) -> Instant {
         self.start + Duration::from_micros(at)
     }
 
-    /// A time that another process of this machine tells.
+    /// Converts a Unix time, reported by another process on this machine, to simulation time.
     pub(crate) fn at_unix(&self, time: Duration) -> Micros {
         micros(time.saturating_sub(self.start_unix))
     }
@@ -133,7 +134,7 @@ impl World {
         *self.errors().entry(text).or_default() += 1;
     }
 
-    /// Errors since the last call.
+    /// Returns and resets the error counts.
     pub(crate) fn take_errors(&self) -> BTreeMap<String, u64> {
         std::mem::take(&mut *self.errors())
     }

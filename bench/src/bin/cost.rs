@@ -1,6 +1,6 @@
-//! The cost of a running fleet: CPU and report bytes of each agent, CPU of the control plane, and
-//! commands that Redis serves, at no traffic and at two rates. The last must not depend on the
-//! rate.
+//! Measures the cost of a running fleet: each agent's CPU and report bytes, the control plane's
+//! CPU, and Redis commands per second. It measures without traffic and at two request rates. The
+//! number of Redis commands must not depend on the request rate.
 //!
 //! `cargo build --profile dist --bins && cargo run --profile dist -p bench --bin cost`
 
@@ -11,21 +11,22 @@ use e2e::{Fleet, FleetFile, RedisServer, get};
 use rampmeter_demo::{backend::ScriptedBackend, load::Load};
 use tokio::time::{Instant, sleep};
 
-/// POPs, agents in each, and control-plane replicas.
+/// The number of POPs in the measured fleet.
 const POPS: usize = 4;
 const AGENTS_PER_POP: usize = 5;
 const REPLICAS: usize = 2;
 
-/// Requests a second over the whole fleet.
+/// The request rates to measure, in requests per second across the whole fleet.
 const RATES: [f64; 3] = [0.0, 200.0, 1000.0];
 
-/// Long enough that a tick of 10 ms is below a thousandth.
+/// The duration of one measurement. It is long enough that the kernel's 10 ms CPU tick causes an
+/// error below 0.1 %.
 const MEASURED: Duration = Duration::from_secs(15);
 
-/// Connections and baselines settle before a measurement.
+/// The time for connections and baselines to settle before a measurement.
 const WARM_UP: Duration = Duration::from_secs(3);
 
-/// Sums over all processes of a kind since they started.
+/// Cumulative resource use, summed over all agents and over all control planes.
 struct Sample {
     at: Instant,
     agents: Duration,

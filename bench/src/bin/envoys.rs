@@ -1,4 +1,5 @@
-//! The control plane's CPU for Envoys that report: simulated streams of the real size, each on its own connection.
+//! Measures the CPU that the control plane needs for load reports from Envoys. Each simulated Envoy
+//! has its own connection and sends messages of realistic size.
 //!
 //! `cargo build --release && target/release/envoys`
 
@@ -24,23 +25,25 @@ use tokio::{
 use tokio_stream::wrappers::ReceiverStream;
 use tower::ServiceExt;
 
-/// Of the `node` of Envoy 1.40, nearly all in its list of extensions.
+/// The size in bytes of the `node` message of Envoy 1.40. Its list of extensions accounts for
+/// nearly all of that.
 const NODE_BYTES: usize = 61_000;
 
 const POPS: usize = 10;
 const WARM_UP: Duration = Duration::from_secs(5);
 const MEASURED: Duration = Duration::from_secs(15);
 
-/// Before each message of gRPC.
+/// The size of the prefix of each gRPC message, in bytes.
 const PREFIX: usize = 5;
 
-/// Measures the control plane's CPU for Envoys that report.
+/// Measure the CPU that the control plane needs for load reports from Envoys.
 #[derive(Parser)]
 struct Options {
-    /// How many Envoys
+    /// The number of simulated Envoys
     #[arg(long, default_value_t = 200)]
     envoys: usize,
-    /// Services with two regions; each Envoy sends 100 requests a second to each
+    /// The number of services, each with two regions; each Envoy reports 100 requests/s to each
+    /// service
     #[arg(long, default_value_t = 10)]
     services: usize,
 }
@@ -88,7 +91,7 @@ async fn main() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// One Envoy, which reports as often as it is asked.
+/// Simulates one Envoy, which sends load reports at the interval that the control plane requests.
 async fn report(url: String, nth: usize, services: usize) -> anyhow::Result<()> {
     let mut node = Node::default();
     (node.id, node.cluster) = (format!("envoy-{nth}"), format!("pop{}", nth % POPS));

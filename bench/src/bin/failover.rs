@@ -1,8 +1,9 @@
-//! Two regions, one dies: answers for callers from Rampmeter and from Envoy, on the same load and
-//! the same backends.
+//! Compares the responses that clients get from Rampmeter and from Envoy when one of two regions
+//! fails, with the same load and backends.
 //!
-//! Each region has so many workers and an unbounded queue, like a thread pool behind a listening
-//! socket: overload makes all requests wait, and past the time-out all its work is wasted.
+//! Each region has a fixed number of workers and an unbounded queue, like a thread pool behind a
+//! listening socket. Overload delays all requests, and once the delay exceeds the timeout, all of
+//! the region's work is wasted.
 //!
 //! `cargo build --profile dist --bins && ENVOY=… cargo run --profile dist -p bench --bin failover`
 
@@ -17,19 +18,20 @@ use rampmeter_demo::{
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
 
-/// 40 workers of 100 ms: 400 requests a second in each region.
+/// The workers in each region. At 100 ms per request, a region can serve 400 requests/s.
 const WORKERS: u32 = 40;
 const WORK: Duration = Duration::from_millis(100);
 const CAPACITY: f64 = 400.0;
 
-/// us-east at 80 % of its capacity, us-west with 40 % of headroom below 80 %.
+/// The demand for us-east, in requests/s: 80 % of its capacity. us-west runs at 40 %, so it can
+/// accept another 40 % before it reaches 80 %.
 const EAST: f64 = 0.8 * CAPACITY;
 const WEST: f64 = 0.4 * CAPACITY;
 
-/// When a gateway gives up on a request.
+/// The request timeout of the gateways.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Before us-east dies: long enough to know the demand.
+/// The time before us-east fails. It is long enough for the control plane to measure the demand.
 const CALM: Duration = Duration::from_secs(12);
 const OUTAGE: Duration = Duration::from_secs(20);
 

@@ -1,8 +1,8 @@
-//! One gateway-agent beside nginx, HAProxy and Envoy, doing the same work, with
-//! everything of ours at its defaults.
+//! Benchmarks one gateway-agent against nginx, HAProxy and Envoy doing the same work, with
+//! Rampmeter's default settings.
 //!
-//! A gateway has core 0 for itself; backend and load share core 1. Gateways take turns within
-//! each round. The CPU time of a request is the most reliable figure.
+//! The gateway has core 0 to itself, while the backend and the load generator share core 1. The
+//! gateways take turns within each round. CPU time per request is the most reliable result.
 //!
 //! `cargo build --profile dist && ENVOY=… cargo run --profile dist -p bench --bin gateways`
 
@@ -21,39 +21,42 @@ use bench::{
 use clap::{Parser, ValueEnum, value_parser};
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Both sides of each connection of the crowd, and then some.
+/// The file descriptor limit: enough for both ends of every connection in the idle-connection
+/// benchmark, plus a margin.
 const DESCRIPTORS: u64 = 16_384;
 
-/// Enough for the agent alone without the crowd, and what image builders allow.
+/// A lower file descriptor limit that container image builders allow. It is enough to measure the
+/// agent alone, without the idle-connection benchmark.
 const FEW_DESCRIPTORS: u64 = 1024;
 
-/// A gateway is below its saturation with this, in requests a second, on what
-/// we measure on; Envoy is not.
+/// The default rate of the `steady` benchmark, in requests per second. On our benchmark machine,
+/// this rate saturates Envoy but none of the other gateways.
 const STEADY: u32 = 20_000;
 
-/// One gateway-agent, nginx, HAProxy and Envoy side by side.
+/// Benchmark one gateway-agent, nginx, HAProxy and Envoy side by side.
 ///
-/// Needs Debian's wrk, nghttp2-client, nginx and haproxy, and two cores. ENVOY names
-/// an Envoy, which is left out without; AGENT an agent, instead of the one beside
-/// this program; BEFORE another agent, to compare with.
+/// Requires two cores and the Debian packages wrk, nghttp2-client, nginx and haproxy. Set ENVOY to
+/// the path of an Envoy executable to include Envoy. Set AGENT to measure a different agent from
+/// the one in this program's directory. Set BEFORE to a second agent to compare with.
 #[derive(Debug, Parser)]
 struct Args {
-    /// What to measure; everything, without any
+    /// The benchmarks to run; all by default
     #[arg(value_enum)]
     measures: Vec<Measure>,
-    /// Turns of each gateway
+    /// The number of times each gateway is measured
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = value_parser!(u32).range(1..=100))]
     rounds: u32,
-    /// How long a turn takes
+    /// The duration of each measurement, in seconds
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = value_parser!(u64).range(1..=600))]
     seconds: u64,
-    /// Requests a second of `steady`: about half of what the slower of nginx and HAProxy can do
+    /// Requests per second for `steady`; use about half of what the slower of nginx and HAProxy can
+    /// serve
     #[arg(long, value_name = "N", default_value_t = STEADY, value_parser = value_parser!(u32).range(64..))]
     rate: u32,
-    /// The agent without the others
+    /// Measure only the agent, without the other gateways
     #[arg(long)]
     alone: bool,
-    /// Be the backend
+    /// Run as the benchmark's backend
     #[arg(long, hide = true)]
     backend: bool,
 }
@@ -66,23 +69,24 @@ impl Args {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Measure {
-    /// 1 KiB, HTTP/1.1, 64 connections, as fast as it goes
+    /// 1 KiB responses over HTTP/1.1, 64 connections, at the maximum rate
     Small,
-    /// The same with changes of header fields and a redirect rule
+    /// Like `small`, with header changes and a redirect rule
     Filters,
-    /// 100 KiB, the same
+    /// Like `small`, with 100 KiB responses
     Large,
-    /// 503 by the gateway itself, the same
+    /// Like `small`, but the gateway itself responds with 503
     Refusal,
-    /// 1 KiB, HTTP/2 from the client, 16 connections of 16 streams
+    /// 1 KiB responses over HTTP/2 from the client, 16 connections with 16 streams each
     Http2,
-    /// Latency of 1 KiB at a rate that all can serve
+    /// Latency of 1 KiB responses at a fixed rate
     Steady,
-    /// Memory of an idle connection, plain and over TLS
+    /// Memory per idle connection, with and without TLS
     Idle,
 }
 
-/// At most so many times what another needs is what we want.
+/// A performance goal: another gateway, and the highest acceptable ratio of the agent's cost to
+/// that gateway's cost.
 type Goal = (Kind, f64);
 
 #[tokio::main(flavor = "current_thread")]
@@ -92,7 +96,7 @@ async fn main() -> anyhow::Result<()> {
         return Ok(backend::run().await?);
     }
     let mut terminate = signal(SignalKind::terminate())?;
-    // All children are killed in either case.
+    // Handle the signals here, so that child processes are killed however the run ends.
     tokio::select! {
         done = run(&args) => done,
         _ = tokio::signal::ctrl_c() => bail!("interrupted"),
@@ -106,7 +110,7 @@ async fn run(args: &Args) -> anyhow::Result<()> {
         true => FEW_DESCRIPTORS,
         false => DESCRIPTORS,
     })?;
-    // Rather now than after the first measures.
+    // Check for missing load generators early, rather than after the first benchmarks have run.
     load::check()?;
     let mut kinds = vec![Kind::Agent];
     kinds.extend(before().map(|_| Kind::Before));
@@ -146,7 +150,7 @@ async fn run(args: &Args) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// As fast as answers come, over 64 connections.
+/// Returns a load that sends requests as fast as responses arrive, over 64 connections.
 fn flat_out(path: &'static str) -> Load {
     Load {
         tool: Tool::Wrk,
@@ -264,7 +268,8 @@ async fn idle(lab: &Lab) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Prints the cost of requests, with a column for nginx and each of the goals.
+/// Prints a table of the cost per request, with ratios to nginx and to each gateway named in
+/// `goals`.
 fn print_cost(rows: Vec<(Kind, Vec<Sample>)>, goals: &[Goal]) {
     let cpu = |sample: &Sample| sample.cpu_us;
     let wrong: Vec<_> = rows
@@ -297,7 +302,7 @@ fn print_cost(rows: Vec<(Kind, Vec<Sample>)>, goals: &[Goal]) {
     }
 }
 
-/// Prints for each goal whether it is reached.
+/// Prints whether the agent meets each goal.
 fn judge<T>(table: &Table<T>, what: &str, goals: &[Goal], of: fn(&T) -> f64) {
     for (to, at_most) in goals {
         let Some(ratio) = table.ratio_of(Kind::Agent, *to, of) else {
@@ -312,8 +317,8 @@ fn judge<T>(table: &Table<T>, what: &str, goals: &[Goal], of: fn(&T) -> f64) {
     }
 }
 
-/// Prints the rate of load and backend without a gateway. It must be well above any gateway's, or
-/// they limit the figures.
+/// Prints the request rate that the load generator and the backend reach without a gateway. If this
+/// rate is not well above every gateway's, they are the bottleneck.
 async fn print_without(lab: &Lab, load: &Load) -> anyhow::Result<()> {
     let rate = number(lab.without_gateway(load).await?, 0);
     println!("Load and backend without a gateway: {rate} requests/s.");

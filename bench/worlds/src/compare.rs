@@ -1,4 +1,4 @@
-//! Runs many worlds through every side, on all cores.
+//! Runs many simulation scenarios through every kind of gateway, using all CPU cores.
 
 use std::{
     cmp::Reverse,
@@ -19,14 +19,14 @@ use crate::{
     world::{AgentKind, World},
 };
 
-/// A backend is busy if so many of a hundred workers are.
+/// The percentage of occupied workers at or above which a backend counts as busy.
 const BUSY: f64 = 80.0;
 
-/// One world's scores.
+/// The scores of all gateways in one scenario.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Compared {
     pub(crate) world: World,
-    /// In the order of [`Side::ALL`].
+    /// The score of each gateway, in the order of [`Side::ALL`].
     pub(crate) scores: [Score; 4],
 }
 
@@ -41,7 +41,8 @@ impl Compared {
         Ok(Self { world, scores })
     }
 
-    /// The score that is not to be fallen behind: the plain proxy's, or that of the same Envoy without Rampmeter.
+    /// Returns the score that Rampmeter should at least match: that of standalone Envoy if the
+    /// agents are Envoys, and otherwise that of the plain proxy.
     pub(crate) fn baseline(&self) -> f64 {
         self.scores[if self.world.kind == AgentKind::Envoy {
             2
@@ -51,25 +52,27 @@ impl Compared {
         .good
     }
 
-    /// Points by which Rampmeter is ahead of that.
+    /// Returns the percentage points by which Rampmeter's score exceeds the baseline score.
     pub(crate) fn lead(&self) -> f64 {
         self.scores[0].good - self.baseline()
     }
 
-    /// Whether Rampmeter refused calls while their backend was busy, and callers waited less than half as long as
-    /// behind the plain proxy.
+    /// Returns whether Rampmeter traded successful responses for latency: it rejected requests
+    /// while the backend was busy, and clients waited less than half as long as behind the plain
+    /// proxy.
     pub(crate) fn is_trade(&self) -> bool {
         let [ours, plain, ..] = self.scores;
         ours.busy >= BUSY && ours.waited < plain.waited / 2.0
     }
 }
 
-/// The results, in the order of the worlds. `done` is told how many are.
+/// Compares the gateways in every scenario, and returns the results in the same order. `done` is
+/// called with the number of finished scenarios.
 pub(crate) fn all(worlds: &[World], done: impl Fn(usize) + Sync) -> anyhow::Result<Vec<Compared>> {
     each(worlds, Compared::run, done)
 }
 
-/// One side's scores, in the order of the worlds.
+/// Returns one gateway's score in each scenario, in the order of `worlds`.
 pub(crate) fn scores(worlds: &[World], side: Side) -> anyhow::Result<Vec<Score>> {
     let run = |world: &World| {
         let stage = Arc::new(Stage::new(world.clone()));
@@ -84,7 +87,7 @@ fn each<T: Send>(
     done: impl Fn(usize) + Sync,
 ) -> anyhow::Result<Vec<T>> {
     let (next, finished) = (AtomicUsize::new(0), AtomicUsize::new(0));
-    // The largest first, so that no core waits long for the last one.
+    // Run the largest scenarios first, so that no core idles while a long one finishes.
     let mut order: Vec<_> = worlds.iter().enumerate().collect();
     order.sort_by_key(|(_, world)| Reverse(world.agents + world.rate as usize / 5));
     let work = || {

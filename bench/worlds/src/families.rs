@@ -1,5 +1,5 @@
-//! Families of worlds, with the figures that Rampmeter had in them when they were last recorded. One run scatters by
-//! ten points and more, so only a family's mean is judged.
+//! Groups of related scenarios (families), with Rampmeter's last recorded scores in them. The score
+//! of a single run varies by ten points or more, so tests compare only a family's mean.
 
 use std::fmt;
 
@@ -7,16 +7,18 @@ use anyhow::Context;
 
 use crate::{compare, gateways::Side, score::mean, world::World};
 
-/// Paragraphs: a name with its figures, then one world on each line.
+/// The recorded families. Each paragraph has a line with the family's name and scores, followed by
+/// one scenario per line.
 pub(crate) const RECORDED: &str = include_str!("../families.txt");
 
-/// A family has so many runs at least, each with another seed.
+/// The minimum number of runs for a family, each with a different seed.
 const RUNS: usize = 10;
 
 #[derive(Debug, Clone)]
 pub(crate) struct Family<'a> {
     pub(crate) name: &'a str,
-    /// Means of a [`Score`](crate::score::Score)'s figures.
+    /// The family's mean percentage of good responses. This field and the next two are means of
+    /// [`Score`](crate::score::Score) values.
     pub(crate) good: f64,
     pub(crate) critical: f64,
     pub(crate) waited: f64,
@@ -42,7 +44,8 @@ impl<'a> Family<'a> {
         })
     }
 
-    /// The same with the figures that one side has now.
+    /// Runs the family's scenarios through one gateway, and returns a copy of the family with the
+    /// measured scores.
     pub(crate) fn measure(&self, side: Side) -> anyhow::Result<Self> {
         let runs = self
             .worlds

@@ -1,4 +1,5 @@
-//! The gateways that are compared, and one run of each in virtual time.
+//! The kinds of gateway that are compared, and how to run a scenario through each one in virtual
+//! time.
 
 mod envoy;
 pub(crate) mod links;
@@ -26,7 +27,8 @@ use crate::{
     world::AgentKind,
 };
 
-/// Seconds from a fleet's start to the first request: a thousand agents have connected by then.
+/// The seconds between starting a fleet and its first request, which is enough for a thousand
+/// agents to connect.
 pub(crate) const LEAD: f64 = 4.0;
 
 /// A kind of gateway.
@@ -50,7 +52,8 @@ impl Side {
         }
     }
 
-    /// Runs a world in virtual time, on this thread. The same world has the same result.
+    /// Runs a scenario in virtual time on the current thread. The same scenario always gives the
+    /// same result.
     pub(crate) fn simulate(self, stage: &Arc<Stage>, log: Option<&Log>) -> anyhow::Result<Run> {
         fastrand::seed(stage.world.seed);
         paused_runtime()?.block_on(async {
@@ -95,12 +98,13 @@ impl Side {
     }
 }
 
-/// A runtime in virtual time.
+/// Builds a tokio runtime with a paused clock, so that tasks run in virtual time.
 pub(crate) fn paused_runtime() -> io::Result<Runtime> {
     Builder::new_current_thread()
         .enable_time()
         .start_paused(true)
-        // The control plane's tasks all run before the others, in whatever order they woke.
+        // Make all of the control plane's tasks run before the other tasks, regardless of the order
+        // in which they woke.
         .event_interval(u32::MAX)
         .build()
 }

@@ -1,4 +1,5 @@
-//! What the control plane and the agents log during a run, in the world's time.
+//! Records what the control plane and the agents log during a run, with timestamps in simulation
+//! time.
 
 use std::{
     fmt::{self, Write},
@@ -17,32 +18,33 @@ use tracing_subscriber::{
 
 use crate::model::Clock;
 
-/// The span around all that an agent does. Its one field is the agent's name.
+/// The name of the tracing span around all of an agent's work. The span's only field is the agent's
+/// name.
 pub(crate) const AGENT: &str = "agent";
 
-/// Fields that tell a reader of one run nothing.
+/// The log fields that are omitted because they do not help someone reading a single run.
 const LEFT_OUT: [&str; 5] = ["epoch", "revision", "kind", "instance", "address"];
 
-/// One line.
+/// One log line.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Line {
     pub(crate) at: f64,
-    /// `None`: the control plane.
+    /// The name of the agent that logged the line, or `None` for the control plane.
     pub(crate) agent: Option<String>,
     pub(crate) message: String,
-    /// As ` key=value`.
+    /// The line's fields, each formatted as ` key=value`.
     pub(crate) fields: String,
 }
 
-/// The lines of one run, from its first request on.
+/// The log lines of one run, starting at its first request.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Log(Arc<Mutex<Vec<Line>>>);
 
 impl Log {
     /// Records what this thread logs, until the guard is dropped.
     pub(crate) fn record(&self, clock: Clock) -> DefaultGuard {
-        // While there is only one subscriber, tracing disables a line for all threads if a thread without
-        // one reaches it first.
+        // Register a second subscriber. With only one, tracing disables a log statement for all
+        // threads if a thread without a subscriber reaches it first.
         static SECOND: OnceLock<Dispatch> = OnceLock::new();
         SECOND.get_or_init(|| Dispatch::new(NoSubscriber::new()));
         let recorder = Recorder(self.clone(), clock).with_filter(LevelFilter::from(Level::INFO));

@@ -1,6 +1,7 @@
-//! Do callers fare better behind Rampmeter than behind a plain proxy? Runs the real control plane and
-//! agents in simulated worlds, in virtual time, beside models of nginx and Envoy; or as processes
-//! beside nginx itself. docs/worlds.md is the manual.
+//! A simulator that checks whether clients get better service behind Rampmeter than behind a plain
+//! proxy. It runs the real control plane and agents through simulated scenarios ("worlds") in
+//! virtual time, and compares them with models of nginx and Envoy. It can also run a scenario with
+//! real processes, against nginx itself. docs/internals/simulator.md is the manual.
 
 mod compare;
 mod families;
@@ -36,85 +37,89 @@ use crate::{
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// How this program is run from a clone.
+/// The command that runs this program from a clone of the repository.
 const COMMAND: &str = "cargo run --release -p worlds --";
 
-/// Callers that are so many seconds late show that the machine was too busy.
+/// The delay in sending a request, in seconds, at which a real-time run is invalid because the
+/// machine was too busy.
 const TOO_LATE: f64 = 0.5;
 
-/// Runs Rampmeter, a plain proxy, one with Envoy's outlier detection and one that is told the workers
-/// through the same troubles, and compares their callers' good answers and waits.
+/// Compare Rampmeter with other proxies in simulated failure scenarios (worlds), by successful
+/// responses and client waiting time. The other proxies are a plain proxy, one with Envoy's outlier
+/// detection, and one (`told`) that is configured with the backend's true capacity.
 #[derive(Debug, Parser)]
 #[command(name = "worlds", version)]
 enum Command {
-    /// Draws worlds from seeds, and lists those in which Rampmeter does worst
+    /// Generate random scenarios from seeds, and list those in which Rampmeter does worst
     Run {
-        /// How many worlds
+        /// The number of scenarios
         #[arg(long, default_value_t = 1000, value_parser = value_parser!(u32).range(1..=1_000_000))]
         count: u32,
-        /// The seed of the first; the others follow
+        /// The seed of the first scenario; the others use the following seeds
         #[arg(long, default_value_t = 1)]
         first: u32,
-        /// How many of the worst to list
+        /// The number of worst scenarios to list
         #[arg(long, default_value_t = 10)]
         worst: usize,
-        /// Skips worlds whose fleet file sets `capacity_rps`
+        /// Skip scenarios whose fleet file sets `capacity_rps`
         #[arg(long)]
         defaults: bool,
-        /// Skips worlds with more than 6 agents or 40 requests a second
+        /// Skip scenarios with more than 6 agents or 40 requests/s
         #[arg(long)]
         small: bool,
-        /// What Rampmeter's agents are
+        /// The kind of agent that Rampmeter controls
         #[arg(long, value_enum, default_value_t = AgentKind::Gateway)]
         kind: AgentKind,
     },
-    /// Shows one world: a timeline, and the reasons of control plane and agents
+    /// Show one scenario as a timeline, with the log lines of the control plane and the agents
     Replay(One),
-    /// Runs one named world with many seeds
+    /// Run one named scenario with many seeds
     #[command(after_help = World::KEYS)]
     Repeat {
-        /// Names of `list`, joined by +, then settings
+        /// Scenario names from `list` joined by +, followed by settings
         #[arg(required = true, value_name = "WORLD [KEY=VALUE]")]
         world: Vec<String>,
-        /// How many seeds, from 1 on
+        /// The number of seeds, starting at 1
         #[arg(long, default_value_t = 21, value_parser = value_parser!(u32).range(1..=100_000))]
         seeds: u32,
     },
-    /// Prints a table of everyday worlds
+    /// Print a table of results for common scenarios
     Table {
-        /// How many seeds of each, from 1 on
+        /// The number of seeds for each scenario, starting at 1
         #[arg(long, default_value_t = 9, value_parser = value_parser!(u32).range(1..=10_000))]
         seeds: u32,
     },
-    /// Runs the families that tests judge, and prints bench/worlds/families.txt with today's figures
+    /// Run the scenario families that the tests check, and print bench/worlds/families.txt with
+    /// current scores
     Families {
-        /// Whose figures
+        /// The gateway to score
         #[arg(long, value_enum, default_value_t = Side::Rampmeter)]
         side: Side,
     },
-    /// Reads worlds from standard input, one on each line, and prints one side's figures with tabs between them: good %,
-    /// critical %, waited s, busy %, the world
+    /// Read one scenario per line from standard input, and print one gateway's scores separated by
+    /// tabs: good %, critical %, waited s, busy %, and the scenario
     Score {
-        /// Whose figures
+        /// The gateway to score
         #[arg(long, value_enum, default_value_t = Side::Rampmeter)]
         side: Side,
-        /// The seed of named worlds
+        /// The seed for named scenarios
         #[arg(long, default_value_t = 1)]
         seed: u64,
     },
-    /// Runs one world in real time: the programs that are built beside this one, and nginx
+    /// Run one scenario in real time, with nginx and the Rampmeter executables in this program's
+    /// directory
     Real(One),
-    /// Lists the named worlds
+    /// List the named scenarios
     List,
 }
 
 #[derive(Debug, Args)]
 #[command(after_help = World::KEYS)]
 struct One {
-    /// A seed, or names of `list` joined by +; then settings
+    /// A seed, or scenario names from `list` joined by +, followed by settings
     #[arg(required = true, value_name = "WORLD [KEY=VALUE]")]
     world: Vec<String>,
-    /// The seed of a named world
+    /// The seed for a named scenario
     #[arg(long, default_value_t = 1)]
     seed: u64,
 }
@@ -218,7 +223,7 @@ impl Command {
 }
 
 impl One {
-    /// Prints the world.
+    /// Parses the scenario, prints its settings to `out`, and prepares it to run.
     fn stage(&self, out: &mut impl Write) -> anyhow::Result<Arc<Stage>> {
         let world = World::parse(&self.world, self.seed)?;
         write!(out, "{world}")?;
@@ -235,7 +240,7 @@ fn with_seeds(words: &[impl AsRef<str>], seeds: u32) -> anyhow::Result<Vec<World
     Ok((1..=seeds).map(with).collect())
 }
 
-/// Compares worlds, and counts them on a terminal meanwhile.
+/// Compares the gateways in each scenario, showing progress if standard error is a terminal.
 fn compare(worlds: &[World]) -> anyhow::Result<Vec<compare::Compared>> {
     let is_shown = io::stderr().is_terminal();
     let compared = compare::all(worlds, |done| {

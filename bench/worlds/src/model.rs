@@ -1,5 +1,5 @@
-//! What is modelled: backends and callers. The same code runs in virtual time and, beside real
-//! processes, in the host's.
+//! The models of backends and clients. The same code runs in virtual time and, with real gateway
+//! processes, in real time.
 
 pub(crate) mod backends;
 pub(crate) mod callers;
@@ -16,7 +16,7 @@ use crate::world::{
     map::Map,
 };
 
-/// A world with all that is drawn from its seed.
+/// A scenario together with the network map and the requests generated from its seed.
 #[derive(Debug)]
 pub(crate) struct Stage {
     pub(crate) world: World,
@@ -33,22 +33,23 @@ impl Stage {
         }
     }
 
-    /// The regions as an agent prefers them.
+    /// Returns the regions in the agent's order of preference.
     pub(crate) fn order(&self, agent: usize) -> &[usize] {
         self.map.order(self.world.pop_of(agent))
     }
 }
 
-/// A world's time: seconds from its first request, negative while gateways start.
+/// A scenario's clock. Times are seconds since the first request, and are negative while the
+/// gateways start.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Clock {
     start: Instant,
-    /// Seconds from the start to the first request.
+    /// The seconds from `start` to the first request.
     lead: f64,
 }
 
 impl Clock {
-    /// The first request is due in `lead` seconds.
+    /// Starts a clock on which the first request is due in `lead` seconds.
     pub(crate) fn start(lead: f64) -> Self {
         Self {
             start: Instant::now(),
@@ -60,15 +61,17 @@ impl Clock {
         self.start.elapsed().as_secs_f64() - self.lead
     }
 
-    /// The runtime's time at `at`; `None` for never.
+    /// Converts the scenario time `at` to a runtime `Instant`. Returns `None` if `at` is infinite.
     pub(crate) fn instant(self, at: f64) -> Option<Instant> {
-        // Whole microseconds, or rounding errors would cost a tick of the runtime's timer.
+        // Round to whole microseconds, because a floating-point error could otherwise add a whole
+        // timer tick.
         let micros = ((at + self.lead) * 1e6).round();
         at.is_finite()
             .then(|| self.start + Duration::from_micros(micros as u64))
     }
 
-    /// Waits until `at`, which may be never. The runtime rounds up to whole milliseconds.
+    /// Waits until the scenario time `at`, or forever if `at` is infinite. The runtime rounds up to
+    /// whole milliseconds.
     pub(crate) async fn reach(self, at: f64) {
         match self.instant(at) {
             Some(at) if at <= Instant::now() => {}

@@ -1,4 +1,4 @@
-//! Results as text.
+//! Formats simulation results as text tables and timelines.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,14 +16,16 @@ use crate::{
     world::{AgentKind, World},
 };
 
-/// Seconds of one row of a timeline.
+/// The seconds that one row of a timeline covers.
 const STEP: f64 = 2.5;
 
-/// Points by which a world counts as clearly behind or ahead, and as far behind.
+/// The difference in percentage points beyond which Rampmeter counts as behind or ahead in a
+/// scenario. Beyond `FAR`, it counts as far behind.
 const CLEARLY: f64 = 3.0;
 const FAR: f64 = 12.0;
 
-/// A column: its heading, its figure and its decimals.
+/// A table column: the heading, a function that extracts the value, and the number of decimal
+/// places.
 type Column = (&'static str, fn(&Score) -> f64, usize);
 
 const COLUMNS: [Column; 12] = [
@@ -41,7 +43,7 @@ const COLUMNS: [Column; 12] = [
     ("to the dead", |score| score.reached_dead, 0),
 ];
 
-/// One row of figures for each name.
+/// Prints a table with one row of scores for each name.
 pub(crate) fn scores(out: &mut impl Write, rows: &[(&str, Score)]) -> io::Result<()> {
     write!(out, "{:10}", "")?;
     for (heading, ..) in COLUMNS {
@@ -56,13 +58,13 @@ pub(crate) fn scores(out: &mut impl Write, rows: &[(&str, Score)]) -> io::Result
     writeln!(out)
 }
 
-/// Least, median and most of one side's figure.
+/// Returns the minimum, median and maximum of one statistic for one gateway.
 fn spread(runs: &[Compared], side: usize, figure: fn(&Score) -> f64) -> [f64; 3] {
     let mut values: Vec<_> = runs.iter().map(|run| figure(&run.scores[side])).collect();
     [0.0, 0.5, 1.0].map(|share| quantile(&mut values, share))
 }
 
-/// Every figure of one world over its seeds.
+/// Prints the median and range of every statistic of one scenario across its seeds.
 pub(crate) fn seeds(out: &mut impl Write, runs: &[Compared]) -> io::Result<()> {
     write!(
         out,
@@ -84,7 +86,7 @@ pub(crate) fn seeds(out: &mut impl Write, runs: &[Compared]) -> io::Result<()> {
     writeln!(out)
 }
 
-/// A Markdown table of named worlds, each over its seeds.
+/// Prints a Markdown table with one row for each named scenario, summarised across its seeds.
 pub(crate) fn table<'a>(
     out: &mut impl Write,
     rows: impl Iterator<Item = (&'a str, &'a [Compared])>,
@@ -110,7 +112,8 @@ pub(crate) fn table<'a>(
     Ok(())
 }
 
-/// Means over drawn worlds by their troubles, and the worst ones with the command that replays each.
+/// Prints the mean scores of random scenarios, grouped by fault. Then prints the worst scenarios,
+/// each with the command that replays it.
 pub(crate) fn summary(
     out: &mut impl Write,
     all: &[Compared],
@@ -143,7 +146,8 @@ pub(crate) fn summary(
         out,
         "trouble    worlds  rampmeter   plain   envoy    told   behind  far behind  trades   ahead   worst"
     )?;
-    // A file with `capacity_rps` asks for refusals that the plain proxy is not asked for.
+    // Summarise the scenarios without `capacity_rps` separately. That setting tells Rampmeter to
+    // reject requests, which the plain proxy is not told to do.
     let by_default = Vec::from_iter(all.iter().filter(|run| !run.world.tell));
     let sums = [("defaults", by_default), ("all", all.iter().collect())];
     let rows = groups.into_iter().chain(sums);
@@ -239,8 +243,8 @@ fn typical(all: &[Compared], side: usize) -> Score {
     }
 }
 
-/// What callers got in each step, with what Rampmeter logged in it, and the scores. The first run is
-/// Rampmeter's.
+/// Prints a timeline of client results with Rampmeter's log lines, followed by the overall scores.
+/// The first entry of `runs` must be Rampmeter's.
 pub(crate) fn timeline(
     out: &mut impl Write,
     stage: &Stage,
@@ -284,7 +288,8 @@ pub(crate) fn timeline(
     scores(out, &rows.collect::<Vec<_>>())
 }
 
-/// Lines of the log. One that begins like an earlier one is only counted.
+/// Prints log lines. A line that differs from an earlier one only in its numbers or its `why` field
+/// is counted instead of printed.
 fn reasons<'a>(out: &mut impl Write, lines: impl Iterator<Item = &'a Line>) -> io::Result<()> {
     let mut folded: Vec<(String, &Line, usize)> = Vec::new();
     for line in lines {
@@ -308,7 +313,7 @@ fn reasons<'a>(out: &mut impl Write, lines: impl Iterator<Item = &'a Line>) -> i
     {
         let who = agent.as_deref().unwrap_or("control plane");
         write!(out, "        {at:7.3} {who}: {message}")?;
-        // The control plane's sentences name their backend.
+        // Omit the fields if a control plane message already names its backend.
         if agent.is_some() || !message.contains('/') {
             write!(out, "{fields}")?;
         }

@@ -1,4 +1,4 @@
-//! What users got of a run.
+//! Scores a run by the responses that users received.
 
 use std::ops::Range;
 
@@ -10,42 +10,46 @@ use crate::{
     world::calls::{Call, Caller, PRIORITIES},
 };
 
-/// An answer is good within so many seconds beyond [`TIMES_USUAL`] times its usual latency.
+/// The latency allowance in seconds. A successful response counts as good if it arrives within this
+/// time plus [`TIMES_USUAL`] times the request's baseline latency.
 const BEARABLE: f64 = 10.0;
 const TIMES_USUAL: f64 = 3.0;
 
-/// Shares are in % of the users' calls.
+/// The statistics of one run. Shares are percentages of the users' requests.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(crate) struct Score {
     pub(crate) calls: usize,
-    /// Good answers within the deadline and a bearable time: the score itself.
+    /// The main score: the percentage of requests that succeeded within both the client's deadline
+    /// and the latency allowance.
     pub(crate) good: f64,
-    /// The same of each priority's calls, the most important first.
+    /// The percentage of good responses for each priority, highest priority first.
     pub(crate) by_priority: [f64; 4],
-    /// A caller's mean seconds until any end: an answer, a refusal, or giving up.
+    /// The mean seconds that a client waited until a response, a rejection or its own timeout.
     pub(crate) waited: f64,
-    /// The share of their first region's workers that were busy when calls were refused.
+    /// The mean percentage of workers in the gateway's first region that were busy when a request
+    /// was rejected.
     pub(crate) busy: f64,
-    /// The gateway's own 503s.
+    /// The percentage of requests that the gateway itself rejected with 503.
     pub(crate) refused: f64,
-    /// No answer within the deadline.
+    /// The percentage of requests that got no response before the client's deadline.
     pub(crate) late: f64,
-    /// Answered by another region than the gateway's first.
+    /// The percentage of requests that were served by a region other than the gateway's first.
     pub(crate) moved: f64,
-    /// Latencies of good answers, in milliseconds.
+    /// The median latency of successful responses, in milliseconds.
     pub(crate) p50: f64,
     pub(crate) p99: f64,
-    /// Requests of the whole run that were sent to an endpoint that could serve none.
+    /// The number of requests in the whole run that were sent to an endpoint that was completely
+    /// down.
     pub(crate) reached_dead: f64,
 }
 
 impl Score {
-    /// Of the calls after the warm-up.
+    /// Scores the requests that began after the warm-up.
     pub(crate) fn of(stage: &Stage, run: &Run) -> Self {
         Self::during(stage, run, stage.world.warm..stage.world.end)
     }
 
-    /// Of the calls that began in this time.
+    /// Scores the requests that began within `span`.
     pub(crate) fn during(stage: &Stage, run: &Run, span: Range<f64>) -> Self {
         let [first, end] =
             [span.start, span.end].map(|at| stage.calls.partition_point(|c| c.at < at));
@@ -100,13 +104,13 @@ fn percent(all: impl Iterator<Item = bool>) -> f64 {
     100.0 * mean(all.map(f64::from))
 }
 
-/// 0 of nothing.
+/// Returns the mean of the values, or 0 if there are none.
 pub(crate) fn mean(all: impl Iterator<Item = f64>) -> f64 {
     let (sum, count) = all.fold((0.0, 0), |(sum, count), value| (sum + value, count + 1));
     sum / f64::from(u32::max(count, 1))
 }
 
-/// The value that this share of the values, 0 to 1, is below; 0 of none.
+/// Returns the quantile `share` (0 to 1) of `values`, or 0 if there are none.
 pub(crate) fn quantile(values: &mut [f64], share: f64) -> f64 {
     values.sort_unstable_by(f64::total_cmp);
     let at = (values.len() as f64 * share) as usize;

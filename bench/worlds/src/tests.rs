@@ -1,4 +1,4 @@
-//! The models do what they say, and the product runs in them.
+//! Tests that the models behave as documented, and that Rampmeter runs in them.
 
 mod detection;
 mod distance;
@@ -38,7 +38,7 @@ fn score(side: Side, words: &str) -> Score {
     Score::of(&stage, &side.simulate(&stage, None).unwrap())
 }
 
-/// Rampmeter's score with one more line in the service's file.
+/// Returns Rampmeter's score with the line `yaml` added to the service's configuration.
 fn score_with(world: &str, yaml: &str) -> Score {
     let mut world = parse(world).unwrap();
     world.yaml = yaml.into();
@@ -105,7 +105,8 @@ fn distance_and_work_add_up_to_the_latency() {
 fn an_endpoint_with_a_short_queue_serves_its_capacity_and_less_if_refusing_costs_work() {
     let world = "flash cap=100 peak=200 queue=5 scale=1 lasts=inf";
     assert_near(score(Plain, world).good, 50.0, 3.0);
-    // s + 0.25 × (200 − s) = 100.
+    // Each rejection costs a quarter of a request, so the served rate s satisfies s + 0.25 × (200 −
+    // s) = 100.
     let costly = score(Plain, &format!("{world} refusal_cost=0.25"));
     assert_near(costly.good, 33.3, 3.0);
 }

@@ -1,5 +1,6 @@
-//! A world: a fleet, its backends, its callers and their troubles. Plain data; times are seconds
-//! from the first request, rates are requests a second.
+//! Describes a simulation scenario (a "world"): a fleet, its backends, its clients and the faults
+//! that occur. A scenario is plain data. Times are in seconds since the first request, and rates
+//! are in requests per second.
 
 pub(crate) mod calls;
 mod draw;
@@ -18,10 +19,10 @@ use self::{
     trouble::{Fault, Trouble},
 };
 
-/// Names of regions; most troubles hit the first.
+/// The names of the regions. Most faults affect only the first region.
 pub(crate) const REGIONS: [&str; 3] = ["east", "west", "south"];
 
-/// The service that is scored.
+/// The name of the service whose requests are scored.
 pub(crate) const SERVICE: &str = "shop";
 
 /// One endpoint of one region.
@@ -31,7 +32,8 @@ pub(crate) struct Place {
     pub(crate) endpoint: usize,
 }
 
-/// Everything that a run depends on. `settings.rs` explains each field to users.
+/// A simulation scenario, which contains everything that a run depends on. `settings.rs` documents
+/// each field for users.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct World {
     pub(crate) seed: u64,
@@ -45,11 +47,11 @@ pub(crate) struct World {
     pub(crate) plane: bool,
     pub(crate) control: f64,
     pub(crate) endpoints: usize,
-    /// Of each region, as a share of the first.
+    /// The capacity of each region, relative to the first region.
     pub(crate) sizes: [f64; 3],
-    /// Further services on the same endpoints.
+    /// The number of additional services that run on the same endpoints.
     pub(crate) neighbours: u32,
-    /// Of the first region; 0: workers are ample.
+    /// The capacity of the first region in requests per second. 0 means unlimited workers.
     pub(crate) capacity: f64,
     pub(crate) queue: usize,
     pub(crate) cancel: bool,
@@ -73,7 +75,7 @@ pub(crate) struct World {
     pub(crate) troubles: Vec<Trouble>,
 }
 
-/// What Rampmeter's agents are.
+/// The kind of proxy that acts as Rampmeter's agent in a scenario.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum AgentKind {
     Gateway,
@@ -123,8 +125,9 @@ impl Default for World {
 }
 
 impl World {
-    /// The world that a command line names: a number, which draws one, or names joined by `+`; then
-    /// settings as `key=value`. `seed` is for named worlds.
+    /// Parses a scenario from command-line words. The first word is either a seed, which generates
+    /// a random scenario, or scenario names joined by `+`. The remaining words are `key=value`
+    /// settings. `seed` applies only to named scenarios.
     pub(crate) fn parse(words: &[impl AsRef<str>], seed: u64) -> anyhow::Result<Self> {
         let (name, settings) = words.split_first().context("no world is named")?;
         let mut world = match name.as_ref().parse() {
@@ -141,14 +144,15 @@ impl World {
         Ok(world)
     }
 
-    /// The troubles that last at `now`, with the time since each began.
+    /// Returns the faults that are active at `now`, each with the seconds since it began.
     pub(crate) fn troubles_at(&self, now: f64) -> impl Iterator<Item = (&Trouble, f64)> {
         let aged = move |trouble| (trouble, now - self.start_of(trouble));
         let all = self.troubles.iter().map(aged);
         all.filter(|(trouble, age)| (0.0..trouble.lasts).contains(age))
     }
 
-    /// Those of them that hit a region.
+    /// Returns the faults that are active in `region` at `now`, each with the seconds since it
+    /// began.
     pub(crate) fn troubles_in(
         &self,
         region: usize,
@@ -162,7 +166,7 @@ impl World {
         self.warm + trouble.after
     }
 
-    /// What its users ask at `now`.
+    /// Returns the users' request rate at `now`.
     pub(crate) fn demand(&self, now: f64) -> f64 {
         let troubles = self.troubles_at(now);
         let peaks = troubles.filter_map(|(trouble, age)| match &trouble.fault {
@@ -174,12 +178,12 @@ impl World {
         peaks.reduce(f64::max).unwrap_or(self.rate)
     }
 
-    /// Whether it runs in about a second.
+    /// Returns whether the scenario is small enough to simulate in about a second.
     pub(crate) fn is_small(&self) -> bool {
         self.agents <= 6 && self.rate <= 40.0
     }
 
-    /// The mean work of a request in calm times.
+    /// Returns the mean seconds of work per request when there are no faults.
     pub(crate) fn mean_work(&self) -> f64 {
         self.scale * self.profile.mean()
     }
@@ -188,12 +192,12 @@ impl World {
         agent % self.pops
     }
 
-    /// The endpoints of one region.
+    /// Returns the endpoints of one region.
     pub(crate) fn places(&self, region: usize) -> impl Iterator<Item = Place> + use<> {
         (0..self.endpoints).map(move |endpoint| Place { region, endpoint })
     }
 
-    /// The endpoints of all regions, in the order of [`index`](Self::index).
+    /// Returns the endpoints of all regions, in the order of [`index`](Self::index).
     pub(crate) fn all_places(&self) -> impl Iterator<Item = Place> {
         (0..self.regions).flat_map(|region| self.places(region))
     }
@@ -202,8 +206,8 @@ impl World {
         place.region * self.endpoints + place.endpoint
     }
 
-    /// The fleet file: defaults, but for what the world names. `address` is an endpoint's host and
-    /// port.
+    /// Returns the scenario's fleet file, which uses defaults for everything that the scenario does
+    /// not set. `address` returns an endpoint's host and port.
     pub(crate) fn fleet_file(&self, map: &Map, address: impl Fn(Place) -> String) -> String {
         let mut text = "pops:\n".to_owned();
         for pop in 0..self.pops {

@@ -49,7 +49,7 @@ async fn a_hello_that_cannot_be_is_refused_with_what_is_allowed() {
                 pop: "nowhere".into(),
                 ..good()
             },
-            "known are fra1, iad1",
+            "the POPs are fra1, iad1",
         ),
         (
             v1::Hello {
@@ -63,7 +63,7 @@ async fn a_hello_that_cannot_be_is_refused_with_what_is_allowed() {
                 agent: "a b".into(),
                 ..good()
             },
-            "has the character ' '",
+            "contains the invalid character ' '",
         ),
         (
             v1::Hello {
@@ -301,7 +301,7 @@ async fn an_agent_that_leaves_without_a_word_is_listed_as_lost_and_is_an_event()
     let problems = summary.problems.join("; ");
     assert!(problems.contains("POP fra1 has no agent"), "{problems}");
     assert!(
-        problems.contains("agent a of POP fra1 is lost"),
+        problems.contains("agent a in POP fra1 has lost its connection"),
         "{problems}"
     );
     let _back = replica.agent("a", "fra1").await;

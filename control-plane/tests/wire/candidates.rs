@@ -198,7 +198,7 @@ async fn one_that_is_wrong_is_refused_like_any_file_and_nothing_changes() {
                 ..candidate(FLEET)
             },
             Code::Aborted,
-            "revision 1, not 7",
+            "the active revision is 1, not 7",
         ),
     ];
     for (request, code, why) in cases {

@@ -134,7 +134,7 @@ async fn a_file_that_would_cut_agents_off_gets_a_warning() {
     });
     let warnings = warnings.await;
     assert!(
-        warnings.len() == 1 && warnings[0].starts_with("1 connected agent is of POP fra1, "),
+        warnings.len() == 1 && warnings[0].starts_with("1 connected agent is in POP fra1, "),
         "{warnings:?}"
     );
     assert_eq!(check(&without_west()).await, [""; 0]);
@@ -169,7 +169,7 @@ async fn an_operator_sees_what_would_change_before_it_does() {
     };
     let refused = operator.apply_config(stale).await.expect_err("stale");
     assert_eq!(refused.code(), Code::Aborted);
-    assert!(refused.message().contains("revision 1, not 7"), "{refused}");
+    assert!(refused.message().contains("the active revision is 1, not 7"), "{refused}");
     let answer = operator
         .apply_config(apply(&without_west()))
         .await
@@ -238,7 +238,7 @@ async fn changes_are_kept_with_actor_and_reason_and_so_are_earlier_files() {
     for (event, words) in [
         (
             applied[0],
-            "revision 3, which is revision 1 again, was applied by ben: ~ ",
+            "revision 3, which is the same as revision 1, was applied by ben: ~ ",
         ),
         (
             applied[1],
@@ -321,13 +321,13 @@ async fn an_old_file_at_a_start_does_not_undo_a_newer_configuration() {
     assert_eq!((running.revision, running.yaml), (2, without_west()));
     // The outdated file is rejected, and this is reported in events, status and metrics.
     let problem =
-        "is revision 1, which was replaced since: `rampctl apply --revision 1` goes back to it";
+        "is revision 1, which has since been replaced: `rampctl apply --revision 1` restores it";
     let event = soon("it is an event", async || {
         let events = second.events("").await.into_iter();
         let mut refused = events.filter(|e| e.kind() == EventKind::ConfigRefused);
         refused.next().map(|event| event.summary)
     });
-    let stays = format!("{problem}; revision 2 stays in force");
+    let stays = format!("{problem}; revision 2 stays active");
     assert!(event.await.contains(&stays));
     soon("status and metric show it", async || {
         let problems = second.summary().await.problems;
@@ -348,7 +348,7 @@ async fn an_old_file_at_a_start_does_not_undo_a_newer_configuration() {
         .await;
     }
     let events = first.events("").await;
-    let undone = "(in place of revision 2, which unnamed operator applied by hand)";
+    let undone = "(replacing revision 2, which unnamed operator applied manually)";
     let is_undone =
         |e: &v1::Event| e.kind() == EventKind::ConfigApplied && e.summary.contains(undone);
     assert!(events.iter().any(is_undone), "{events:?}");
@@ -389,7 +389,7 @@ async fn a_service_with_callers_goes_only_if_an_operator_confirms_or_drains_it()
         answer.into_inner().warnings.into_iter().next()
     });
     let warned = warned.await;
-    assert!(warned.starts_with("callers use pay ("), "{warned}");
+    assert!(warned.starts_with("the file removes pay ("), "{warned}");
     let small = fleet(true, "1s").replace("8080\"]", "8080\"], capacity_rps: 2");
     let small = v1::ApplyConfigRequest {
         validate_only: true,
@@ -398,7 +398,7 @@ async fn a_service_with_callers_goes_only_if_an_operator_confirms_or_drains_it()
     soon("too small a capacity is a warning", async || {
         let answer = operator.apply_config(small.clone()).await.expect("valid");
         let warnings = answer.into_inner().warnings;
-        let expected = "and its capacity_rps add up to 3: the rest is shed";
+        let expected = "but its capacity_rps values add up to 3: the excess will be shed";
         warnings.iter().any(|w| w.ends_with(expected)).then_some(())
     })
     .await;
@@ -423,8 +423,8 @@ async fn a_service_with_callers_goes_only_if_an_operator_confirms_or_drains_it()
             .iter()
             .find(|e| e.kind() == EventKind::ConfigRefused)?;
         let problems = replica.summary().await.problems;
-        let shown = problems.iter().any(|p| p.contains("drops pay ("));
-        (shown && refused.summary.contains("drops pay (")).then_some(())
+        let shown = problems.iter().any(|p| p.contains("removes pay ("));
+        (shown && refused.summary.contains("removes pay (")).then_some(())
     })
     .await;
 

@@ -29,7 +29,7 @@ async fn moving(replica: &Replica, name: &str, pop: &str) -> impl Sized + use<> 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_replica_says_who_moves_how_many_requests_and_why() {
     const SENTENCE: &str = "2 agents at fra1 and iad1 move 20 requests/s away from pay/us-east: \
-                            it is much slower than usual from there.";
+                            the backend's latency from there is far above its baseline.";
     let pair = pair_of(FLEET).await;
     let agents = [
         pair.one.agent("f1", "fra1").await,
@@ -39,7 +39,7 @@ async fn every_replica_says_who_moves_how_many_requests_and_why() {
     for replica in [&pair.one, &pair.two] {
         soon("all is planned for the east", async || {
             let summary = replica.service("pay").await.summary;
-            summary.contains("go to their first region").then_some(())
+            summary.contains("go to their preferred region").then_some(())
         })
         .await;
     }
@@ -56,7 +56,7 @@ async fn every_replica_says_who_moves_how_many_requests_and_why() {
         })
         .await;
         for text in [service.summary, service.plan.expect("a plan").summary] {
-            assert!(text.contains("planned for their first region"), "{text}");
+            assert!(text.contains("planned for their preferred region"), "{text}");
         }
         let summary = replica.explained(EAST).await.summary;
         assert!(summary.contains(SENTENCE), "{summary}");

@@ -73,12 +73,12 @@ async fn a_drained_region_is_empty_at_once_and_comes_back_when_the_drain_is_clea
     assert_eq!(decision.drains[0].actor, "ada");
     let shown = replica.service("pay").await;
     assert!(
-        shown.summary.contains("ada drains us-west"),
+        shown.summary.contains("us-west is drained by ada"),
         "{}",
         shown.summary
     );
     let summary = replica.explained(WEST).await.summary;
-    assert!(summary.contains("ada drains us-west"), "{summary}");
+    assert!(summary.contains("us-west is drained by ada"), "{summary}");
     assert!(!summary.contains("admits 100 %"), "{summary}");
     let drain = replica.backend(WEST).await.drain.expect("readers see it");
     assert_eq!(drain.actor, "ada");
@@ -116,8 +116,8 @@ async fn renaming_a_service_warns_that_its_drain_is_left_behind() {
         ..v1::ApplyConfigRequest::default()
     };
     let checked = operator.apply_config(renamed).await.expect("valid");
-    let warning = "ada drains us-west, but payments/us-west is new and gets requests: \
-                   `rampctl drain us-west --service payments` stops that";
+    let warning = "ada has drained us-west, but payments/us-west is new and will get requests: \
+                   drain it too with `rampctl drain us-west --service payments`";
     assert_eq!(checked.into_inner().warnings, [warning]);
 }
 
@@ -135,7 +135,7 @@ async fn a_drain_ends_by_itself() {
         let ended = events
             .iter()
             .find(|e| e.kind() == EventKind::DrainCleared)?;
-        assert!(ended.summary.contains("ran out"), "{}", ended.summary);
+        assert!(ended.summary.contains("expired"), "{}", ended.summary);
         replica.service("pay").await.drains.is_empty().then_some(())
     })
     .await;
@@ -195,7 +195,7 @@ async fn a_drain_that_cannot_be_is_refused_by_field_and_changes_nothing() {
         (
             with(|r| r.actor = "x".repeat(501)),
             Code::InvalidArgument,
-            "at most 500",
+            "the limit is 500",
         ),
     ];
     for (request, code, sentence) in cases {
@@ -274,7 +274,7 @@ async fn a_region_that_is_held_open_leaves_the_other_as_the_last() {
         .await
         .expect_err("the last");
     assert!(
-        refused.message().contains("us-east is held open by eve"),
+        refused.message().contains("us-east is forced open by eve"),
         "{refused}"
     );
     let forced = v1::OverrideBackendRequest {
@@ -304,7 +304,7 @@ async fn a_drain_and_an_override_that_contradict_each_other_are_refused() {
         .expect_err("held closed");
     assert_eq!(refused.code(), Code::FailedPrecondition);
     assert!(
-        refused.message().contains("held closed by eve"),
+        refused.message().contains("forced closed by eve"),
         "{refused}"
     );
     assert!(replica.service("pay").await.drains.is_empty());
@@ -336,7 +336,7 @@ async fn a_region_is_drained_for_all_services_or_for_none() {
         .await
         .expect_err("media has no other");
     assert!(
-        refused.message().contains("last admitted region of media"),
+        refused.message().contains("last region of media that admits requests"),
         "{refused}"
     );
     for service in ["pay", "media"] {
@@ -353,7 +353,7 @@ async fn a_region_is_drained_for_all_services_or_for_none() {
         .drain_region(elsewhere)
         .await
         .expect_err("not there");
-    assert!(refused.message().contains("it is in us-west"), "{refused}");
+    assert!(refused.message().contains("its regions are us-west"), "{refused}");
     let one = v1::DrainRegionRequest {
         service: "pay".into(),
         ..drain("us-west")

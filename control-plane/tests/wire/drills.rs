@@ -184,7 +184,7 @@ async fn a_guard_ends_a_drill_within_a_second_and_says_so() {
     assert_eq!(ended.state(), DrillState::GuardTripped);
     assert!(took < Duration::from_secs(1), "{took:?}");
     let summary = ended.report.expect("set").summary;
-    assert!(summary.contains("the guard needs 90.0 %"), "{summary}");
+    assert!(summary.contains("below the minimum of 90.0 %"), "{summary}");
     crew.west.steered("pay", |d| d.drill.is_none()).await;
 }
 
@@ -208,7 +208,7 @@ async fn a_drill_is_stopped_at_any_replica_and_its_breaker_closes_at_once() {
     .await;
     let another = start(&two, dead(60)).await.expect_err("one at a time");
     assert_eq!(another.code(), Code::FailedPrecondition, "{another}");
-    let said = format!("pay has a drill already, {}", drill.id);
+    let said = format!("pay already has a running drill, {}", drill.id);
     assert!(another.message().contains(&said), "{another}");
     let stopped = stop(&two, &drill.id).await.expect("it runs");
     assert_eq!(stopped.state(), DrillState::Stopped);
@@ -250,23 +250,23 @@ async fn what_makes_no_sense_is_refused_by_field_and_changes_nothing() {
         (with(|r| r.reason.clear()), "reason: must say why"),
         (
             with(|r| r.fault = 0),
-            "fault: is 0: allowed are DRILL_FAULT_ERROR",
+            "fault: is 0, but must be DRILL_FAULT_ERROR",
         ),
         (
             with(|r| r.share = 1.5),
-            "share: is 1.5: allowed is above 0, at most 1",
+            "share: is 1.5, but must be above 0 and at most 1",
         ),
         (with(|r| r.share = f64::NAN), "share: is NaN"),
         (
             with(|r| r.duration = None),
-            "duration: must be set: allowed are 5 s to 1 h",
+            "duration: must be set to a duration from 5 s to 1 h",
         ),
-        (dead(1), "duration: is 1 s: allowed are 5 s to 1 h"),
+        (dead(1), "duration: is 1 s, but must be 5 s to 1 h"),
         (dead(3601), "duration: is 3601 s"),
         (with(|r| r.success_rate = -0.5), "success_rate: is -0.5"),
         (
             delayed(None),
-            "delay: must be set: allowed are 1 ms to 60 s",
+            "delay: must be set to a duration from 1 ms to 60 s",
         ),
         (delayed(of(61_000)), "delay: is 61 s"),
         (
@@ -274,7 +274,7 @@ async fn what_makes_no_sense_is_refused_by_field_and_changes_nothing() {
                 delay: of(100),
                 ..dead(10)
             },
-            "delay: is 100 ms: only DRILL_FAULT_DELAY",
+            "delay: is 100 ms, but only DRILL_FAULT_DELAY",
         ),
         (
             guarded(v1::DrillGuard {
@@ -288,14 +288,14 @@ async fn what_makes_no_sense_is_refused_by_field_and_changes_nothing() {
                 max_latency_p99: of(0),
                 ..Default::default()
             }),
-            "guard.max_latency_p99: is 0 s: allowed are 1 ms to 60 s",
+            "guard.max_latency_p99: is 0 s, but must be 1 ms to 60 s",
         ),
         (
             guarded(v1::DrillGuard {
                 grace: of(10_000),
                 ..Default::default()
             }),
-            "guard.grace: is 10 s: it must be shorter than the drill",
+            "guard.grace: is 10 s, but must be shorter than the drill",
         ),
     ];
     for (request, said) in invalid {
@@ -351,7 +351,7 @@ async fn a_drill_that_would_hurt_or_show_nothing_is_refused() {
     };
     operator.drain_region(drain("us-west")).await.expect("fine");
     refused(&[
-        "us-east is the last admitted region of pay",
+        "us-east is the last region of pay that admits requests",
         "us-west is drained by ada",
     ])
     .await;
@@ -389,7 +389,7 @@ async fn a_drill_that_would_hurt_or_show_nothing_is_refused() {
         (replica.backend(EAST).await.state() != BreakerState::Closed).then_some(())
     })
     .await;
-    refused(&["a drill starts from a CLOSED breaker"]).await;
+    refused(&["a drill can only start while the breaker is CLOSED"]).await;
     assert_untouched(&replica).await;
 }
 

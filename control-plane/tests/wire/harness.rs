@@ -186,7 +186,7 @@ impl Replica {
         loop {
             match self.try_agent(hello(name, pop)).await {
                 Err(status)
-                    if status.message().contains("connect at once")
+                    if status.message().contains("connecting at once")
                         && std::time::Instant::now() < deadline =>
                 {
                     let asked = status

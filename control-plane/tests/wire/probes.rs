@@ -215,7 +215,7 @@ async fn findings_of_all_pops_decide_where_an_endpoint_takes_no_requests() {
     assert!(status[0].probes_per_second > 0.0);
     assert!(status[1].healthy && status[1].error.is_empty());
     let summary = replica.explained(EAST).await.summary;
-    let wanted = format!("{ONE} takes no requests at every POP (status 503)");
+    let wanted = format!("{ONE} gets no requests at every POP (status 503)");
     assert!(summary.contains(&wanted), "{summary}");
 
     found(&mut fra, ONE, "", true).await;
@@ -235,7 +235,7 @@ async fn findings_of_all_pops_decide_where_an_endpoint_takes_no_requests() {
     assert_eq!(oldest.kind(), EventKind::EndpointUnhealthy);
     assert_eq!(
         oldest.summary,
-        format!("{ONE} of {EAST} takes no requests at fra1: health checks of f1 fail: status 503")
+        format!("{ONE} of {EAST} gets no requests at fra1, because health checks by f1 fail: status 503")
     );
     // A newly connected agent receives the current health check results.
     let mut late = replica.agent("i2", "iad1").await;
@@ -394,7 +394,7 @@ async fn no_users_request_is_a_trial_while_every_endpoint_is_unhealthy() {
     }
     let explained = soon("it says what it waits for", async || {
         let explained = replica.explained(EAST).await;
-        let waits = explained.next.contains("waits for a health check");
+        let waits = explained.next.contains("waiting for a health check");
         waits.then_some(explained)
     })
     .await;

@@ -252,7 +252,7 @@ async fn an_override_outlives_the_only_replica_with_its_actor_and_reason() {
     let summaries: Vec<_> = set.map(|e| e.summary.as_str()).collect();
     assert_eq!(summaries.len(), 1, "{summaries:?}");
     assert!(
-        summaries[0].contains("taken over from agents"),
+        summaries[0].contains("restored from agents"),
         "{summaries:?}"
     );
 }

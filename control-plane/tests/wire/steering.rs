@@ -180,7 +180,7 @@ async fn a_region_that_opens_loses_its_traffic_at_once_and_no_more_moves_than_fi
     let plan = shown.plan.as_ref().expect("set");
     assert!((1900.0..2300.0).contains(&plan.shed_per_second), "{plan:?}");
     assert!(
-        shown.summary.contains("us-east admits nothing"),
+        shown.summary.contains("us-east admits no requests"),
         "{shown:?}"
     );
     let events = soon("the events are listed", async || {
@@ -238,7 +238,7 @@ async fn readers_see_where_traffic_goes_and_why() {
     let mut crew = Crew::of(&replica).await;
     let calm = replica.service("pay").await;
     assert!(
-        calm.summary.contains("go to their first region"),
+        calm.summary.contains("go to their preferred region"),
         "{calm:?}"
     );
     let traffic = calm.traffic.expect("set");
@@ -250,8 +250,8 @@ async fn readers_see_where_traffic_goes_and_why() {
     for part in [
         "By plan r.",
         "us-east gets 0 % of its",
-        "us-west takes",
-        "/s shed",
+        "us-west takes over",
+        "/s are shed",
     ] {
         assert!(summary.contains(part), "no {part:?} in {summary}");
     }
@@ -281,7 +281,7 @@ async fn in_manual_mode_a_plan_waits_until_that_very_plan_is_approved() {
         Some((shown.proposed_plan?, shown.summary))
     })
     .await;
-    assert!(summary.contains("waits for approval"), "{summary}");
+    assert!(summary.contains("is waiting for approval"), "{summary}");
     let version = proposed.version.expect("set");
     let mut operator = replica.operator().await;
     let approve = |version| v1::ApprovePlanRequest {
@@ -296,7 +296,7 @@ async fn in_manual_mode_a_plan_waits_until_that_very_plan_is_approved() {
     };
     for (request, sentence) in [
         (approve(None), "version"),
-        (approve(Some(wrong)), "waits now has version"),
+        (approve(Some(wrong)), "has changed to version"),
         (
             v1::ApprovePlanRequest {
                 reason: String::new(),

@@ -137,7 +137,7 @@ async fn a_backend_that_takes_half_is_metered_at_every_agent_and_it_ends() {
     assert!((0.4..0.7).contains(&throttle), "settled at {throttle}");
     assert_eq!(backend.admission(), throttle);
     assert!(
-        backend.shedding.starts_with("LOW wholly, NORMAL "),
+        backend.shedding.starts_with("all LOW, ") && backend.shedding.ends_with(" % of NORMAL"),
         "{}",
         backend.shedding
     );
@@ -146,9 +146,9 @@ async fn a_backend_that_takes_half_is_metered_at_every_agent_and_it_ends() {
     assert!((mix.normal / mix.low - 3.0).abs() < 0.01, "{mix:?}");
     let summary = summary(&replica).await;
     for part in [
-        "the throttle lets ",
-        "pay/us-east took ",
-        "it sheds LOW wholly",
+        "the throttle admits ",
+        "pay/us-east accepted ",
+        "shedding all LOW",
     ] {
         assert!(summary.contains(part), "{part:?} is missing in {summary:?}");
     }

@@ -14,16 +14,18 @@ pub use self::{
     sentinel_server::Sentinels,
 };
 
-/// Longer than any condition takes that a test waits for: a test that reaches it has failed.
+/// The default time to wait for a condition. Every condition normally holds much sooner, so a test
+/// that reaches this deadline has failed.
 pub const SOON: Duration = Duration::from_secs(15);
 
-/// Between two looks at a condition: well below anything a test measures.
+/// The interval between two checks of a condition. It is much shorter than anything that a test
+/// measures.
 const POLL: Duration = Duration::from_millis(5);
 
-/// Waits until `look` finds something.
+/// Calls `look` repeatedly until it returns `Some`, and returns that value.
 ///
 /// # Panics
-/// It finds nothing `within` this time; the message names the condition.
+/// Panics if that does not happen `within` the given time. The message includes `what`.
 pub async fn eventually<T>(
     what: &str,
     within: Duration,
@@ -39,26 +41,26 @@ pub async fn eventually<T>(
     }
 }
 
-/// [`eventually`], within [`SOON`].
+/// Calls [`eventually`] with a deadline of [`SOON`].
 ///
 /// # Panics
-/// It finds nothing.
+/// Panics if `look` returns nothing in time.
 pub async fn soon<T>(what: &str, look: impl AsyncFnMut() -> Option<T>) -> T {
     eventually(what, SOON, look).await
 }
 
-/// Waits until something holds, for [`SOON`] at most.
+/// Waits until `holds` returns true, for at most [`SOON`].
 ///
 /// # Panics
-/// It does not.
+/// Panics if the condition does not hold in time.
 pub async fn until(what: &str, mut holds: impl FnMut() -> bool) {
     soon(what, async || settled(holds())).await;
 }
 
-/// Waits for a result, for [`SOON`] at most.
+/// Waits for `work` to finish, for at most [`SOON`].
 ///
 /// # Panics
-/// It does not come.
+/// Panics if `work` does not finish in time.
 pub async fn within<T>(what: &str, work: impl Future<Output = T>) -> T {
     match timeout(SOON, work).await {
         Ok(done) => done,
@@ -66,7 +68,7 @@ pub async fn within<T>(what: &str, work: impl Future<Output = T>) -> T {
     }
 }
 
-/// `Some(())` if the condition holds: for [`eventually`].
+/// Returns `Some(())` if the condition holds, which is the form that [`eventually`] expects.
 pub fn settled(condition: bool) -> Option<()> {
     condition.then_some(())
 }

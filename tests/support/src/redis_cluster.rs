@@ -2,13 +2,14 @@
 
 use crate::{RedisServer, free_port, soon};
 
-/// One master with all slots, until others get some. It ends with the test.
+/// A Redis Cluster whose first master owns all hash slots until a test moves some. The cluster
+/// stops when dropped.
 #[derive(Debug)]
 pub struct RedisCluster {
     first: RedisServer,
 }
 
-/// A node that knows no other, and has no slots.
+/// Starts a cluster node that has no peers and no hash slots.
 fn node() -> RedisServer {
     let bus = free_port().to_string();
     let more = [
@@ -29,7 +30,7 @@ impl RedisCluster {
     /// Starts the first node.
     ///
     /// # Panics
-    /// It does not start.
+    /// Panics if the node does not start.
     pub async fn start() -> Self {
         let first = node();
         let _: String = first.run(&["CLUSTER", "ADDSLOTSRANGE", "0", "16383"]);
@@ -41,20 +42,20 @@ impl RedisCluster {
         Self { first }
     }
 
-    /// For `--store`.
+    /// Returns the URL to pass to `--store`.
     pub fn url(&self) -> String {
         format!("redis+cluster://127.0.0.1:{}", self.first.port())
     }
 
-    /// The node that had all slots at first.
+    /// Returns the node that initially owned all hash slots.
     pub fn first(&self) -> &RedisServer {
         &self.first
     }
 
-    /// Starts another node, without slots, and waits until it is known.
+    /// Starts another node without hash slots, and waits until it has joined the cluster.
     ///
     /// # Panics
-    /// It does not join.
+    /// Panics if the node does not join.
     pub async fn join(&self) -> RedisServer {
         let node = node();
         let port = self.first.port().to_string();
@@ -74,7 +75,7 @@ impl RedisCluster {
     /// Starts a replica of `master`.
     ///
     /// # Panics
-    /// It does not join.
+    /// Panics if the replica does not join the cluster.
     pub async fn replica_of(&self, master: &RedisServer) -> RedisServer {
         let replica = self.join().await;
         let id = id(master);
@@ -89,7 +90,7 @@ impl RedisCluster {
         replica
     }
 
-    /// Moves the slot of a key from the first node to another, with all that is in it.
+    /// Moves the hash slot of `key`, with all keys in that slot, from the first node to `to`.
     pub fn move_slot(&self, key: &str, to: &RedisServer) {
         let (from, to_id) = (id(&self.first), id(to));
         let slot: u16 = self.first.run(&["CLUSTER", "KEYSLOT", key]);
@@ -99,7 +100,8 @@ impl RedisCluster {
         let _: String = self
             .first
             .run(&["CLUSTER", "SETSLOT", &slot, "MIGRATING", &to_id]);
-        // New keys of a slot that moves are made at its new node.
+        // This loop terminates because Redis creates new keys of a migrating slot on the
+        // destination node.
         loop {
             let keys: Vec<String> = self.first.run(&["CLUSTER", "GETKEYSINSLOT", &slot, "100"]);
             if keys.is_empty() {

@@ -10,10 +10,10 @@ use tempfile::TempDir;
 
 use crate::free_port;
 
-/// To start: a server without data takes some 20 ms.
+/// The maximum time to wait for the server to start. An empty server takes about 20 ms.
 const START: Duration = Duration::from_secs(10);
 
-/// A running `redis-server`. It ends with the test.
+/// A running `redis-server`, which is killed when this value is dropped.
 #[derive(Debug)]
 pub struct RedisServer {
     child: Child,
@@ -23,7 +23,7 @@ pub struct RedisServer {
 }
 
 impl RedisServer {
-    /// Starts an empty server that keeps nothing on disk, with more `args`.
+    /// Starts an empty server without persistence, passing it the additional `args`.
     pub fn start(args: &[&str]) -> Self {
         let dir = TempDir::new().expect("a temporary directory");
         let args: Vec<_> = args.iter().map(|arg| (*arg).to_owned()).collect();
@@ -42,35 +42,36 @@ impl RedisServer {
         panic!("redis-server does not start: its log is above");
     }
 
-    /// For `--store`.
+    /// Returns the URL to pass to `--store`.
     pub fn url(&self) -> String {
         format!("redis://127.0.0.1:{}/0", self.port)
     }
 
-    /// On 127.0.0.1.
+    /// Returns the server's port on 127.0.0.1.
     pub fn port(&self) -> u16 {
         self.port
     }
 
-    /// Kills it as `kill -9` does.
+    /// Kills the server with SIGKILL.
     pub fn kill(&mut self) {
         self.child.kill().expect("kill redis-server");
         self.child.wait().expect("reap redis-server");
     }
 
-    /// Starts it again, empty, on the same port.
+    /// Kills the server and starts it again on the same port. Data that was not saved to disk is
+    /// lost.
     pub fn restart(&mut self) {
         self.kill();
         self.child = spawn(self.port, &self.args, &self.dir);
         assert!(listens(&mut self.child, self.port), "redis-server is back");
     }
 
-    /// Freezes it: it accepts connections and answers nothing.
+    /// Suspends the server with SIGSTOP, so that it accepts connections but never responds.
     pub fn freeze(&self) {
         self.signal("-STOP");
     }
 
-    /// And lets it go on.
+    /// Resumes a server that `freeze` suspended.
     pub fn thaw(&self) {
         self.signal("-CONT");
     }
@@ -81,10 +82,10 @@ impl RedisServer {
         assert!(done.expect("run kill").success(), "kill {signal} {pid}");
     }
 
-    /// Commands it has processed so far.
+    /// Returns the number of commands that the server has processed.
     ///
     /// # Panics
-    /// It does not answer.
+    /// Panics if the server does not respond.
     pub fn commands_processed(&self) -> u64 {
         let info: String = self.run(&["INFO", "stats"]);
         let mut lines = info.lines();
@@ -94,7 +95,7 @@ impl RedisServer {
             .expect("a count")
     }
 
-    /// Runs a command on a connection of its own.
+    /// Runs a Redis command on a new connection.
     pub fn run<T: FromRedisValue>(&self, command: &[&str]) -> T {
         run(self.port, command)
     }
@@ -133,7 +134,7 @@ fn spawn(port: u16, args: &[String], dir: &TempDir) -> Child {
         })
 }
 
-/// Waits until it takes connections; false if it ended instead.
+/// Waits until the server accepts connections. Returns false if it exits or times out instead.
 pub(crate) fn listens(child: &mut Child, port: u16) -> bool {
     let start = Instant::now();
     while start.elapsed() < START {

@@ -16,7 +16,7 @@ use crate::{
 /// The master's name.
 const MASTER: &str = "main";
 
-/// Running sentinels. They end with the test.
+/// A group of running sentinels, which are killed when this value is dropped.
 #[derive(Debug)]
 pub struct Sentinels {
     children: Vec<Child>,
@@ -25,11 +25,11 @@ pub struct Sentinels {
 }
 
 impl Sentinels {
-    /// Starts `number` of them for `master`. Most of them agree on a failover, half a second after
-    /// it stopped answering.
+    /// Starts `number` sentinels that monitor `master`. A majority of them starts a failover half a
+    /// second after the master stops responding.
     ///
     /// # Panics
-    /// One does not start.
+    /// Panics if a sentinel does not start.
     pub fn start(master: &RedisServer, number: usize) -> Self {
         let dir = TempDir::new().expect("a temporary directory");
         let mut sentinels = Self {
@@ -67,14 +67,15 @@ impl Sentinels {
         sentinels
     }
 
-    /// For `--store`.
+    /// Returns the URL to pass to `--store`.
     pub fn url(&self) -> String {
         let hosts = self.ports.iter().map(|port| format!("127.0.0.1:{port}"));
         let hosts: Vec<_> = hosts.collect();
         format!("redis+sentinel://{}/{MASTER}/0", hosts.join(","))
     }
 
-    /// Whether each of them knows all others, and a replica of the master.
+    /// Returns whether every sentinel has discovered all other sentinels and a replica of the
+    /// master.
     pub fn are_ready(&self) -> bool {
         let others = (self.ports.len() - 1).to_string();
         self.ports.iter().all(|port| {

@@ -1,4 +1,4 @@
-//! Agents without a control plane.
+//! Tests agents that run without a control plane.
 
 use std::time::{Duration, Instant};
 

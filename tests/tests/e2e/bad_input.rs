@@ -1,5 +1,5 @@
-//! Invalid input to a running fleet, from garbage on a port to a bad fleet file, gives a clear
-//! message; nothing is lost or crashes.
+//! Tests that invalid input to a running fleet, from garbage on a port to a bad fleet file,
+//! produces a clear message and causes no crash or data loss.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -153,7 +153,7 @@ async fn absurd_reports_are_cut_and_counted_and_convict_nobody() {
         (count >= 1.0).then_some(count)
     })
     .await;
-    // More than 256 KiB in one report ends the stream, with the limit named.
+    // A report larger than 256 KiB closes the stream with an error that names the limit.
     let backends = vec![report("pay/us-east"); 30];
     say(Message::Report(Report {
         sequence: 9,
@@ -242,7 +242,7 @@ async fn a_bad_change_of_a_running_file_is_refused_and_the_old_one_stays() {
             .status,
         200
     );
-    // A good one is taken, by every agent.
+    // Every agent accepts a valid fleet file afterwards.
     file(&backend)
         .service("new", &[("us-east", backend.address())])
         .write(&fleet.file)
@@ -266,10 +266,10 @@ async fn fleet() -> (Fleet, ScriptedBackend) {
     (fleet, backend)
 }
 
-/// Sends bytes and reads the answer until the other side closes the connection.
+/// Sends `bytes`, and reads the response until the server closes the connection.
 async fn throw(address: SocketAddr, bytes: &[u8]) {
     let mut stream = TcpStream::connect(address).await.expect("a connection");
-    // The other side may close before it has read all.
+    // Ignore write errors, because the server may close the connection before reading everything.
     let _ = stream.write_all(bytes).await;
     let _ = stream.shutdown().await;
     let mut sink = Vec::new();

@@ -1,5 +1,5 @@
-//! Programs with invalid settings: each ends with a message that names the error and the allowed
-//! values.
+//! Tests that programs with invalid settings exit with a message that names the error and the
+//! allowed values.
 
 use std::{net::TcpListener, process::Command, time::Duration};
 
@@ -9,12 +9,12 @@ use tempfile::TempDir;
 
 const SOON: Duration = Duration::from_secs(20);
 
-/// The smallest fleet file.
+/// A minimal valid fleet file.
 const GOOD: &str = r#"{"pops":{"pop0":{"region_order":["us-east"]}},
     "services":{"pay":{"routes":[{"path_prefix":"/"}],
     "backends":{"us-east":{"endpoints":["http://127.0.0.1:8080"]}}}}}"#;
 
-/// The good file with one thing replaced.
+/// Returns the valid fleet file with the text `good` replaced by `bad`.
 fn with(good: &str, bad: &str) -> String {
     assert!(GOOD.contains(good), "{good:?} is part of the file");
     GOOD.replace(good, bad)
@@ -236,7 +236,7 @@ fn good_file() -> TempDir {
     dir
 }
 
-/// Runs a program that must end by itself with an error; returns its output.
+/// Runs a program that must exit with an error, and returns its output.
 async fn refused(program: &str, flags: &[&str]) -> String {
     let mut command = Command::new(binary(program).expect("built"));
     let mut process = Process::start(program, command.args(flags)).expect("it starts");

@@ -1,5 +1,5 @@
-//! One backend takes requests and never answers: other services of the same gateway must not
-//! notice, with breakers or without.
+//! Tests that a backend which accepts requests and never responds does not affect other services on
+//! the same gateway, whether breakers are enabled or not.
 
 use std::time::{Duration, Instant};
 
@@ -12,10 +12,10 @@ use rampmeter_demo::{
 const SECOND: Duration = Duration::from_secs(1);
 const SOON: Duration = Duration::from_secs(60);
 
-/// How long each part is looked at.
+/// The duration of each measured phase of the test.
 const LONG: Duration = Duration::from_secs(12);
 
-/// Resident memory in MiB.
+/// Returns the agent's resident memory in MiB.
 fn memory(agent: &Agent) -> u64 {
     let path = format!("/proc/{}/status", agent.process.id());
     let status = std::fs::read_to_string(path).expect("it runs");
@@ -49,7 +49,7 @@ async fn a_black_hole_is_nobody_else_s_trouble(mode: &str) {
         .service("pay", &[("us-east", pay.address())])
         .service("hole", &[("us-east", hole.address())])
         .breaker("mode", mode)
-        // Below the connections that one client address may have.
+        // Keep the concurrency limit below the agent's connection limit for one client address.
         .setting("limits", "max_concurrency", 400);
     let folder = tempfile::tempdir().expect("a folder");
     let config = folder.path().join("fleet.yaml");
@@ -90,7 +90,8 @@ async fn a_black_hole_is_nobody_else_s_trouble(mode: &str) {
         "{} lost, first {lost:?}",
         beside.len() - served
     );
-    // A busy machine is late now and then; figures of a quiet one are in docs/benchmarks.md.
+    // The bound is loose because a busy machine is sometimes slow. docs/reference/benchmarks.md has
+    // the results on an idle machine.
     assert!(now < SECOND, "{now:?} after {baseline:?}");
     assert!(after <= before + 128, "{after} MiB after {before} MiB");
 }

@@ -1,4 +1,4 @@
-//! Rehearsed failures, from the operator's command line.
+//! Tests drills (rehearsed failures) started with `rampctl`.
 
 use std::{process::Output, time::Duration};
 
@@ -30,7 +30,8 @@ struct Scene {
     west: ScriptedBackend,
 }
 
-/// Two regions with these capacities under 200 requests a second for us-east.
+/// Starts two regions, gives us-west the capacity `capacity_west`, and sends 200 requests/s that
+/// prefer us-east.
 async fn scene(capacity_west: f64) -> Scene {
     let local = async |name| ScriptedBackend::local(name).await.expect("a free port");
     let (east, west) = (local("us-east").await, local("us-west").await);
@@ -80,7 +81,8 @@ async fn one_command_kills_the_primary_and_shows_that_traffic_flows_to_the_secon
     for word in ["us-west", "passed", "detected"] {
         assert!(said.to_lowercase().contains(word), "{word} in the report");
     }
-    // And the traffic is home again at once: the backend was never ill.
+    // Traffic returns to us-east immediately after the drill, because the backend was never
+    // unhealthy.
     let api = plane.api().await.expect("a replica");
     eventually("us-east is closed", Duration::from_secs(3), || async {
         settled(api.breaker("payments/us-east").await.ok()? == BreakerState::Closed)
@@ -98,7 +100,7 @@ async fn one_command_kills_the_primary_and_shows_that_traffic_flows_to_the_secon
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_guard_ends_a_drill_that_hurts_within_a_second() {
-    // Next to nothing fits into us-west.
+    // us-west has capacity for only a small part of the traffic.
     let scene = scene(25.0).await;
     let plane = &scene.fleet.control_planes[0];
     let started = std::time::Instant::now();
@@ -129,7 +131,7 @@ async fn a_guard_ends_a_drill_that_hurts_within_a_second() {
         took < Duration::from_secs(6),
         "the guard needed {took:?}, 3 s of it grace"
     );
-    assert!(said.to_lowercase().contains("guard"), "and says so");
+    assert!(said.contains("aborted by its safety limit"), "and says so");
     let api = plane.api().await.expect("a replica");
     let drill = api
         .service("payments")
@@ -138,7 +140,7 @@ async fn a_guard_ends_a_drill_that_hurts_within_a_second() {
         .drill
         .expect("the drill");
     assert_eq!(drill.state(), DrillState::GuardTripped);
-    // Callers are served again.
+    // Clients are served again after the drill is stopped.
     eventually("everyone is served", Duration::from_secs(5), || async {
         let since = std::time::Instant::now() - Duration::from_millis(500);
         let records = scene.traffic.since(since);
@@ -201,7 +203,8 @@ async fn drills_overrides_and_drains_that_make_no_sense_are_refused_and_change_n
     )
     .await;
     assert!(ok.status.success(), "{}", text(&ok.stderr));
-    // The other one is the last: neither drained, nor opened, nor drilled.
+    // us-west is the last available region, so it cannot be drained, forced open or used for a
+    // drill.
     refused(
         &["drain", "us-west", "--for", "10m", "--reason", "x"],
         &["us-west", "last"],

@@ -1,4 +1,5 @@
-//! The agent as the only proxy in front of an application: routes, filters, access and splits.
+//! Tests the agent as the only proxy in front of an application: routes, filters, access rules and
+//! splits.
 
 mod access;
 mod fields;

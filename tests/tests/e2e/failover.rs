@@ -1,4 +1,4 @@
-//! Region order: when one region is out, the next one serves.
+//! Tests that when one region fails, traffic moves to the next region in the POP's order.
 
 use std::time::{Duration, Instant};
 
@@ -47,7 +47,8 @@ async fn when_us_east_dies_us_west_serves_everyone() {
     })
     .await;
     let records = traffic.since(moved);
-    // A trial of us-east may meet a client's request, once every two seconds.
+    // A few failures are allowed, because one client request every two seconds may be used as a
+    // trial request to us-east.
     let unserved: Vec<_> = records
         .iter()
         .filter(|record| !record.is_served())

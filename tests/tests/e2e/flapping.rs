@@ -1,4 +1,4 @@
-//! A backend that comes and goes does not drag the fleet along.
+//! Tests that a backend which repeatedly fails and recovers does not make the fleet flap with it.
 
 use std::time::{Duration, Instant};
 
@@ -22,7 +22,7 @@ async fn a_flapping_backend_is_left_alone_for_longer_each_time() {
         settled(backend.receipts().count() >= 1000)
     })
     .await;
-    // A second up, a second down, for a minute.
+    // Alternate between one second of failing and one second of health, for a minute.
     let start = Instant::now();
     for half in 0..60_u32 {
         backend.behave(match half % 2 {
@@ -59,7 +59,7 @@ async fn a_flapping_backend_is_left_alone_for_longer_each_time() {
         .collect();
     println!("{} openings", openings.len());
     assert!(!openings.is_empty());
-    // One transition to OPEN for each open period, and the periods grow.
+    // Each open period has exactly one transition to OPEN, and the periods grow longer.
     let periods: Vec<f64> = openings
         .iter()
         .filter_map(|e| {

@@ -1,4 +1,4 @@
-//! `fleet-sim` still works with the control plane that it measures.
+//! Tests that the `fleet-sim` benchmark works with the current control plane.
 
 use std::process::Command;
 

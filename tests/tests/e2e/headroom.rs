@@ -1,5 +1,5 @@
-//! Failover by headroom: traffic that fits goes to the surviving region at once, the rest is shed
-//! lowest priority first, and traffic comes home slowly.
+//! Tests capacity-aware failover. Traffic that fits moves to the surviving region immediately, the
+//! rest is shed starting with the lowest priority, and traffic fails back gradually.
 
 use std::time::{Duration, Instant};
 
@@ -10,13 +10,14 @@ use rampmeter_demo::{
     load::{Caller, Load, Pacing, Record, Running},
 };
 
-/// Requests a second that each region takes, and how much of it is filled.
+/// The capacity of each region, in requests per second. `TARGET` is the share of that capacity that
+/// failover may fill.
 const CAPACITY: f64 = 400.0;
 const TARGET: f64 = 0.8;
 const SECOND: Duration = Duration::from_secs(1);
 const SOON: Duration = Duration::from_secs(30);
 
-/// A tenth of the requests is critical, two tenths may be lost first.
+/// Returns a mix of clients: 20 % CRITICAL, 20 % HIGH, 30 % NORMAL and 30 % LOW.
 fn callers() -> Vec<Caller> {
     let caller =
         |priority: &str, weight| Caller::new(priority, "x-priority", priority).weighing(weight);
@@ -33,17 +34,18 @@ struct Scene {
     west: ScriptedBackend,
     fleet: Fleet,
     api: Api,
-    /// From the POP that prefers us-east.
+    /// The traffic from the POP that prefers us-east.
     eastern: Running,
-    /// From the POP that prefers us-west, at 40 %.
+    /// The traffic from the POP that prefers us-west, at 40 % of that region's capacity.
     western: Running,
-    /// Requests a second of both.
+    /// The total requests per second from both POPs.
     wanted: f64,
 }
 
 impl Scene {
-    /// `eastern_share`: the demand for us-east, as a share of its capacity. Without callers,
-    /// every request is as important as the next, and shares are exact.
+    /// Starts the fleet and its traffic. `eastern_share` is the demand for us-east as a share of
+    /// its capacity. If `callers` is empty, all requests have the same priority, and the traffic
+    /// shares are exact.
     async fn set(eastern_share: f64, callers: &[Caller]) -> Self {
         let local = async |name| ScriptedBackend::local(name).await.expect("a free port");
         let (east, west) = (local("us-east").await, local("us-west").await);
@@ -83,7 +85,7 @@ impl Scene {
         }
     }
 
-    /// Both regions serve their own, and the control plane knows the demand.
+    /// Waits until each region serves its own POP and the control plane has measured the demand.
     async fn is_calm(&self) {
         eventually("the demand is known", SOON, || async {
             let demand = self.api.service("pay").await.ok()?.traffic?.demand?;
@@ -116,7 +118,7 @@ impl Scene {
     }
 }
 
-/// Requests of one POP that reached a backend from `start` on, before `end`.
+/// Counts the requests from one POP that reached a backend between `start` and `end`.
 fn marks(backend: &ScriptedBackend, start: Instant, end: Instant, pop: &str) -> usize {
     let receipts = backend.receipts().since(start);
     let of_pop = receipts
@@ -126,7 +128,8 @@ fn marks(backend: &ScriptedBackend, start: Instant, end: Instant, pop: &str) -> 
     of_pop.count()
 }
 
-/// The most requests that reached a backend in any second, from tenth to tenth.
+/// Returns the highest number of requests that reached a backend in any one-second window, sliding
+/// the window in steps of 100 ms.
 fn busiest_second(backend: &ScriptedBackend, start: Instant, end: Instant) -> usize {
     let tenths = (end - start).as_millis() as u32 / 100;
     let seen = |tenth| {
@@ -156,8 +159,8 @@ async fn traffic_that_fits_fails_over_and_the_rest_is_shed_lowest_priority_first
     .await;
     let end = Instant::now();
 
-    // The survivor is not overrun, in any second since the death of the other; requests delayed
-    // by a pause of this machine come on top.
+    // The surviving region must not be overloaded in any second after the other one fails. The
+    // margin allows for requests that were delayed by a pause of this machine.
     let most = busiest_second(&scene.west, killed, end) as f64;
     let limit = TARGET * CAPACITY;
     println!("us-west: {most} requests in its busiest second, u·C is {limit}");
@@ -166,7 +169,7 @@ async fn traffic_that_fits_fails_over_and_the_rest_is_shed_lowest_priority_first
         "us-west got {most} in a second, u·C is {limit}"
     );
 
-    // Half a second in, everything that fits flows.
+    // From half a second after the failure, all traffic that fits must reach the surviving region.
     let settled_at = killed + Duration::from_millis(500);
     let flowing = scene.west.receipts().between(settled_at, end) as f64;
     let flowing = flowing / (end - settled_at).as_secs_f64();
@@ -184,14 +187,16 @@ async fn traffic_that_fits_fails_over_and_the_rest_is_shed_lowest_priority_first
     assert!(served(&records, "CRITICAL") >= 0.995, "{shares:?}");
     assert!(served(&records, "LOW") <= 0.02, "{shares:?}");
     for record in records.iter().filter(|r| !r.is_served()) {
-        // But for a trial that us-east failed.
+        // Every unserved request is a rejection with Retry-After, except for trial requests that
+        // failed at us-east.
         if record.is_refused() {
             assert!(record.retry_after.is_some_and(|s| s >= 1), "{record:?}");
         }
     }
     let failed = records.iter().filter(|r| r.is_failed()).count();
     assert!(failed <= 5, "{failed} requests failed after the failover");
-    // Those of the surviving region's own POP never suffer.
+    // The surviving region's own POP must keep most of its traffic, and practically all of its
+    // CRITICAL requests.
     let western = scene.western.since(killed);
     let lost = western.iter().filter(|r| !r.is_served()).count();
     assert!(
@@ -218,7 +223,8 @@ async fn traffic_that_fits_fails_over_and_the_rest_is_shed_lowest_priority_first
 
 #[tokio::test(flavor = "multi_thread")]
 async fn traffic_comes_home_slowly_and_nothing_is_lost_on_the_way() {
-    // All of it fits into us-west, so only the failback says how fast it comes home.
+    // All traffic fits into us-west, so only the failback rate determines how fast it returns to
+    // us-east.
     let eastern = 0.4;
     let scene = Scene::set(eastern, &[]).await;
     scene.is_calm().await;
@@ -235,8 +241,9 @@ async fn traffic_comes_home_slowly_and_nothing_is_lost_on_the_way() {
     .await;
     let home = Instant::now();
     println!("home after {:.1} s", (home - closed).as_secs_f64());
-    // At most a tenth of the traffic a second, plus a little for the spacing of plans. A share,
-    // so that a pause of the machine and the burst after it change nothing.
+    // At most a tenth of the traffic may move back per second, plus a margin for the interval
+    // between plans. Compare shares instead of counts, so that a pause of the machine and the burst
+    // after it have no effect.
     let share = |at: Instant| {
         let got = |backend| marks(backend, at, at + SECOND, "iad1") as f64;
         got(&scene.east) / (got(&scene.east) + got(&scene.west))

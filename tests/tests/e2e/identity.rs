@@ -1,4 +1,5 @@
-//! Agents join, renew and are refused over TLS, as real processes.
+//! Tests how real agent processes join the fleet over TLS, renew their certificates, and are
+//! rejected.
 
 use std::{
     path::{Path, PathBuf},
@@ -17,7 +18,7 @@ use tempfile::TempDir;
 const SOON: Duration = Duration::from_secs(20);
 const DAY: Duration = Duration::from_hours(24);
 
-/// A control plane with an authority, and what agents keep.
+/// A control plane with its own CA, and a directory for the agents' state.
 struct Place {
     control_plane: ControlPlane,
     backend: ScriptedBackend,
@@ -37,7 +38,8 @@ impl Place {
         Self::start_with(|_| {}).await
     }
 
-    /// As [`start`](Self::start), with files put into the control plane's folder before.
+    /// Like [`start`](Self::start), but first calls `prepare` to put files into the control plane's
+    /// PKI directory.
     async fn start_with(prepare: impl FnOnce(&Folder)) -> Self {
         let dir = tempfile::tempdir().expect("a folder");
         let backend = ScriptedBackend::start(([127, 0, 0, 1], 0).into(), "us")
@@ -79,7 +81,7 @@ impl Place {
         command.output().expect("it runs")
     }
 
-    /// The arguments of the command that `rampctl join create` prints.
+    /// Runs `rampctl join create`, and returns the arguments of the agent command that it prints.
     fn invitation(&self, arguments: &[&str]) -> Vec<String> {
         let output = self.rampctl(&[&["join", "create", "--pop", "pop0"], arguments].concat());
         let command = String::from_utf8(output.stdout).expect("text");
@@ -88,7 +90,7 @@ impl Place {
         words.take_while(|word| word != "--state-dir").collect()
     }
 
-    /// Starts an agent by such arguments.
+    /// Starts an agent with the arguments `join` and the state directory `state`.
     fn launch(&self, join: &[String], state: &Path) -> Process {
         let mut command = Command::new(binary("gateway-agent").expect("built"));
         command.args(join).arg("--state-dir").arg(state);
@@ -114,18 +116,18 @@ impl Place {
         edge
     }
 
-    /// Waits until an agent is listed as refused for such a reason.
+    /// Waits until `rampctl agents` lists a rejected agent with a reason that contains `reason`.
     async fn refuses(&self, reason: &str) {
         eventually("the agent is refused", SOON, || async {
             let listed = self.rampctl(&["agents"]);
             let listed = String::from_utf8_lossy(&listed.stdout).into_owned();
-            settled(listed.contains("REFUSED") && listed.contains(reason))
+            settled(listed.contains("REJECTED") && listed.contains(reason))
         })
         .await;
     }
 }
 
-/// What `/metrics` says of a new certificate.
+/// Asserts that the metrics `page` reports a certificate that expires in a week, as a new one does.
 fn expires_in_a_week(page: &str, program: &str) {
     let name = format!("{program}_certificate_expires_seconds ");
     let expires = page.lines().find_map(|line| line.strip_prefix(&name));
@@ -146,7 +148,7 @@ fn certificate(by: &Authority, holder: &Holder, validity: Validity) -> String {
     certificate.expect("signed") + &request.key
 }
 
-/// An authority as a team may have one, which knows nothing of Rampmeter.
+/// An external CA such as a team might run, which is independent of Rampmeter.
 struct OwnAuthority {
     issuer: rcgen::CertifiedIssuer<'static, rcgen::KeyPair>,
 }
@@ -166,7 +168,7 @@ impl OwnAuthority {
         }
     }
 
-    /// Puts the three files for the holder of `uri` into a folder.
+    /// Writes a certificate for `uri`, its key and the CA certificate into `folder`.
     fn equip(&self, folder: &Folder, uri: &str) {
         let key = rcgen::KeyPair::generate().expect("a key");
         let mut params = rcgen::CertificateParams::new(["127.0.0.1".to_owned()]).expect("a name");
@@ -225,24 +227,25 @@ async fn a_revoked_agent_goes_and_returns_with_a_new_token() {
     let join = place.invitation(&[]);
     let state = place.state("one");
     let mut agent = place.connected(place.launch(&join, &state)).await;
-    // Tokens count in seconds, and these three commands take less than one.
+    // Token times have a resolution of one second, and these three commands together take less than
+    // that.
     let before = place.invitation(&[]);
     let revoked = place.rampctl(&["revoke", "agent", &agent.id, "--reason", "INC-42"]);
     let after = place.invitation(&[]);
     assert!(revoked.status.success());
     agent
         .process
-        .line("INC-42; a new join token")
+        .line("INC-42; the agent needs a new join token")
         .await
         .expect("it says why");
     place.refuses("INC-42").await;
     drop(agent);
-    // The token from before does not help, not even with an empty folder.
+    // A token created before the revocation is rejected, even with an empty state directory.
     let id = revoked_agent(&state);
     let again = [&before[..], &["--id".to_owned(), id]].concat();
     let mut agent = place.launch(&again, &place.state("two"));
     agent
-        .line("INC-42; make a new token")
+        .line("INC-42; create a new token")
         .await
         .expect("it says why");
     drop(agent);
@@ -303,7 +306,7 @@ async fn a_foreign_certificate_and_another_agents_name_are_refused_at_both_ends(
             "foreign",
             &stranger,
             "edge-1",
-            "not signed by this fleet's authority",
+            "not signed by this fleet's CA",
         ),
         (
             "other",
@@ -322,7 +325,7 @@ async fn a_foreign_certificate_and_another_agents_name_are_refused_at_both_ends(
         let mut agent = place.launch(&arguments.map(str::to_owned), &state);
         agent.line(why).await.expect("it says why");
     }
-    place.refuses("not signed by this fleet's authority").await;
+    place.refuses("not signed by this fleet's CA").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -331,7 +334,7 @@ async fn the_authority_is_replaced_under_load_and_no_request_fails() {
     let join = place.invitation(&[]);
     let state = place.state("one");
     let agent = place.connected(place.launch(&join, &state)).await;
-    // Another is off meanwhile.
+    // A second agent joins and then stays offline while the CA is replaced.
     drop(
         place
             .connected(place.launch(&join, &place.state("off")))
@@ -369,7 +372,7 @@ async fn the_authority_is_replaced_under_load_and_no_request_fails() {
     assert_eq!((failed.count(), records.len() > 100), (0, true));
     assert!(place.backend.receipts().count() > 100);
     drop(agent);
-    // Its certificate is of the new authority.
+    // The agent can reconnect because its certificate is from the new CA.
     let url = place.control_plane.url().replace("http:", "https:");
     let arguments = ["--control-plane", &url, "--pki"].map(str::to_owned);
     let pki = state.join("pki").display().to_string();
@@ -431,7 +434,7 @@ async fn a_team_with_its_own_authority_needs_no_tokens() {
     assert_eq!(place.connected(agent).await.id, "edge-1");
 
     let mut other = launch("two", "spiffe://test.example/pop/pop0/agent/edge-2");
-    let why = "the certificate is of trust domain prod.example, and this fleet is test.example";
+    let why = "the certificate is for trust domain prod.example, but this fleet uses test.example";
     other.line(why).await.expect("it says why");
 
     let folder = Folder::open(&place.state("ana")).expect("made");

@@ -1,4 +1,4 @@
-//! Agents of other kinds: real Envoys, real HAProxys, and services with the tower layer.
+//! Tests the other kinds of agent: real Envoys, real HAProxys, and services with the tower layer.
 
 #![allow(clippy::unwrap_used, reason = "all of it is test code")]
 

@@ -1,4 +1,5 @@
-//! All end-to-end tests. They are one program, so that those that wait run side by side.
+//! All end-to-end tests. They form a single executable, so that tests which mostly wait can run in
+//! parallel.
 
 mod alone;
 mod bad_input;

@@ -1,4 +1,5 @@
-//! docs/metrics.md lists the metrics that the programs have. `UPDATE_DOCS=1` writes its tables.
+//! Tests that docs/reference/metrics.md lists the metrics that the programs export. Set
+//! `UPDATE_DOCS=1` to regenerate its tables.
 
 use std::{fmt::Write, sync::Arc};
 
@@ -56,7 +57,7 @@ async fn the_docs_list_every_metric() {
         table("Control plane", &plane, "rampmeter_control_"),
         table("Both", &plane, "process_"),
     ];
-    let file = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/metrics.md");
+    let file = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/metrics.md");
     let stored = std::fs::read_to_string(file).unwrap();
     let page = stored.split(FIRST_TABLE).next().unwrap().to_owned() + &tables.join("\n");
     if std::env::var_os("UPDATE_DOCS").is_some() {

@@ -1,4 +1,4 @@
-//! What somebody who is paged, or who deploys, does with `rampctl`.
+//! Tests the `rampctl` commands that an engineer uses during an incident or a deployment.
 
 use std::{net::SocketAddr, process::Command, time::Duration};
 
@@ -11,7 +11,7 @@ use serde_json::Value;
 
 const SOON: Duration = Duration::from_secs(40);
 
-/// What a command prints; its error if it fails.
+/// Runs `rampctl` and returns its output, or its error message if it fails.
 fn rampctl(at: &ControlPlane, args: &[&str]) -> Result<String, String> {
     let mut command = Command::new(binary("rampctl").expect("it is built"));
     let output = command
@@ -32,7 +32,7 @@ fn as_json(at: &ControlPlane, args: &[&str]) -> Value {
     })
 }
 
-/// JSON has 64-bit numbers as text.
+/// Parses a 64-bit count, which protobuf JSON encodes as a string.
 fn count(value: &Value) -> u64 {
     value
         .as_str()
@@ -113,7 +113,8 @@ async fn an_outage_keeps_its_start_cause_and_counts_over_replicas_and_restarts()
         count(&ended["failedTrials"]) > count(&first["failedTrials"]),
         "{ended:#}"
     );
-    // What agents moved while no control plane ran is estimated.
+    // The bounds are wide because the requests that agents moved while no control plane was running
+    // are estimated.
     let moved = count(&ended["movedRequests"]) as f64 / west.receipts().count() as f64;
     assert!((0.5..1.5).contains(&moved), "{moved}: {ended:#}");
     let text = rampctl(&fleet.control_planes[1], &["outage", "pay/east"]).expect("Markdown");
@@ -174,7 +175,7 @@ async fn a_drained_endpoint_gets_nothing_from_any_replicas_agents_until_its_drai
     one.behave(Behaviour::all(Answer::Refuse));
     let error = drain(&fleet, &two, "1m").expect_err("the last one");
     assert!(
-        error.contains("is the last endpoint of pay/east"),
+        error.contains("is the last undrained endpoint of pay/east"),
         "{error}"
     );
     let error = drain(&fleet, &one, "3d").expect_err("too long");
@@ -198,7 +199,7 @@ async fn a_drained_endpoint_gets_nothing_from_any_replicas_agents_until_its_drai
     rampctl(&fleet.control_planes[1], &undrain).expect("it is put back");
     serves(&one, 10).await;
 
-    // It ends by itself, also without a control plane.
+    // An endpoint drain expires on time, even when no control plane is running.
     drain(&fleet, &one, "6s").expect("it is drained");
     is_drained_everywhere(&fleet).await;
     for replica in &mut fleet.control_planes {
@@ -238,7 +239,7 @@ async fn an_agent_is_listed_with_its_machine_and_its_refused_file_until_it_is_re
         })
         .await
     };
-    listed(&|text| text.contains("refused its host file")).await;
+    listed(&|text| text.contains("rejected its host file")).await;
     let host = &as_json(plane, &["agents"])["hosts"][0];
     let machine = std::fs::read_to_string("/proc/sys/kernel/hostname").expect("a name");
     assert_eq!(

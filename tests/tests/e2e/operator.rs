@@ -1,4 +1,4 @@
-//! The API through the real grpcurl, as operators use it.
+//! Tests the gRPC API through the real grpcurl, as operators use it.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -113,7 +113,7 @@ async fn grpcurl_watches_a_backend_open() {
     let fleet = Fleet::start(&file, 1).await.expect("a fleet");
     let address = fleet.control_planes[0].address;
     let watching = tokio::spawn(async move {
-        // A stream has no end: grpcurl stops it after these seconds.
+        // The watch stream never closes, so make grpcurl stop after six seconds.
         grpcurl(
             address,
             &["-max-time", "6"],

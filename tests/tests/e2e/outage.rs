@@ -1,6 +1,7 @@
-//! A backend dies: how many requests still reach it, for how long, and how long clients wait for
-//! a refusal. Twenty agents in four POPs, 200 requests a second in all; each figure is the median
-//! of five runs, each run against a backend of its own.
+//! Measures what happens when a backend fails: how many requests still reach it, for how long, and
+//! how long clients wait for a rejection. The fleet has twenty agents in four POPs, with 200
+//! requests/s in total. Each result is the median of five runs, and each run uses a different
+//! backend.
 
 use std::{
     collections::BTreeSet,
@@ -14,26 +15,29 @@ use rampmeter_demo::{
 };
 
 const RUNS: usize = 5;
-/// Three times the backends that break: opening more than half of a fleet in a
-/// minute is something else, and limited.
+/// The number of backends in the fleet, about three times the number that fail. The control plane
+/// limits openings if more than half of a fleet's backends open within a minute.
 const BACKENDS: usize = 16;
 const RATE: f64 = 200.0;
-/// Requests before the outage: two calm reports of every agent.
+/// The number of requests sent before the outage: enough for two steady-state reports from every
+/// agent.
 const CALM: u64 = 500;
 
-/// How long a refusal takes on the machine that the limits are for. On a slower one, more
-/// requests arrive before every agent has the decision. It depends on the optimisation of the profile `dev`.
+/// The time that a rejection takes on the machine for which the test's limits were calibrated. On a
+/// slower machine, more requests arrive before every agent has the decision. The value depends on
+/// the optimisation level of the `dev` profile.
 const REFUSAL: Duration = Duration::from_micros(400);
 
 /// The results of one run.
 #[derive(Debug)]
 struct Outage {
-    /// Requests that reached the dead backend before every agent refused.
+    /// The number of requests that reached the failed backend before every agent was rejecting
+    /// them.
     reached: usize,
-    /// From the first of them to the last.
+    /// The time from the first to the last request that reached the failed backend.
     lasted: Duration,
     refusals: Vec<Record>,
-    /// See [`one_by_one`].
+    /// How long clients waited for a rejection, as measured by [`one_by_one`].
     waits: Vec<Duration>,
 }
 
@@ -43,7 +47,8 @@ async fn a_backend_that_answers_503_is_refused_everywhere_after_a_handful() {
     check("503", &runs, 15, 25);
 }
 
-/// All agents have to report first, as an overloaded backend may still serve some of them.
+/// With the overload throttle enabled, all agents must report before the breaker opens, because an
+/// overloaded backend may still be serving some of them.
 #[tokio::test(flavor = "multi_thread")]
 async fn one_that_answers_503_where_overload_is_metered_costs_a_few_requests_more() {
     let runs = five_outages(&Behaviour::status(503), Counted::FromFirstFailure, true).await;
@@ -64,17 +69,18 @@ async fn a_backend_that_hangs_is_refused_everywhere_after_the_first_time_outs() 
     check("time-outs", &runs, 15, 25);
 }
 
-/// Which requests count as having reached the dead backend.
+/// Which requests count as having reached the failed backend.
 #[derive(Clone, Copy)]
 enum Counted {
-    /// Every one that failed.
+    /// Every request that failed.
     FromFirstFailure,
-    /// Those sent after the first had timed out, which is the first sign of the outage.
+    /// Only the requests sent after the first timeout, which is the first sign of the outage.
     FromFirstTimeOut,
 }
 
-/// `typical` and `worst`: how many requests may reach it. One run may exceed `worst`, as a machine that
-/// stalls for half a second adds a hundred; seeded fleets bound every run.
+/// Asserts that at most `typical` requests reached the failed backend in the median run, and at
+/// most `worst` in the others. One run may exceed `worst`, because a half-second stall of the
+/// machine adds a hundred requests. The seeded fleet simulations check the bound for every run.
 fn check(what: &str, runs: &[Outage], typical: usize, worst: usize) {
     let reached: Vec<_> = runs.iter().map(|run| run.reached).collect();
     let lasted: Vec<_> = runs.iter().map(|run| run.lasted.as_millis()).collect();
@@ -98,7 +104,7 @@ fn check(what: &str, runs: &[Outage], typical: usize, worst: usize) {
         median(&lasted) <= allowed(250) as u128,
         "{what}: median of {lasted:?} ms from first to last"
     );
-    // A refusal waits for no other request, even on a very busy machine.
+    // A rejection never waits for another request, so it is fast even on a very busy machine.
     assert!(
         share(50) < Duration::from_millis(20),
         "{what}: refusals took {:?}",
@@ -115,7 +121,7 @@ fn check(what: &str, runs: &[Outage], typical: usize, worst: usize) {
 async fn five_outages(fault: &Behaviour, counted: Counted, metered: bool) -> Vec<Outage> {
     let mut file = FleetFile::new(4, &["us-east"])
         .timeout("response_headers", "500ms")
-        // No trial comes between the refusals.
+        // Use a long open period, so that no trial request is mixed in with the rejections.
         .breaker("open_duration", "30s")
         .breaker("overload_throttle", metered);
     let mut backends = Vec::new();
@@ -197,8 +203,8 @@ async fn outage(
     }
 }
 
-/// How long a hundred clients in turn wait for a refusal: the quickest of three
-/// tries each, because the slower ones waited for one of this machine's cores.
+/// Measures how long each of a hundred sequential clients waits for a rejection. Each result is the
+/// fastest of three attempts, because the slower ones were waiting for a CPU core.
 async fn one_by_one(load: Load) -> Vec<Duration> {
     let mut waits = Vec::new();
     for target in load.targets.iter().cycle().take(100) {

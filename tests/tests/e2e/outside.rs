@@ -1,5 +1,5 @@
-//! The programs beside what companies run: proxies, identity providers, certificate issuers, rented
-//! Redis, DNS and Kubernetes.
+//! Tests Rampmeter with the infrastructure that companies already run: proxies, identity providers,
+//! certificate issuers, managed Redis, DNS and Kubernetes.
 
 mod certificates;
 pub(crate) mod discovery;

@@ -1,8 +1,8 @@
-//! Health checks of a large fleet: the number of probes, and their reassignment when agents
+//! Tests health checks in a large fleet: how many are sent, and how they are reassigned when agents
 //! leave.
 //!
-//! The agents are real but for their data plane: two hundred control sides with
-//! their streams and probers, in one thread.
+//! The two hundred agents run their real control streams and health checkers in one thread, but
+//! have no data plane.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -39,14 +39,14 @@ const AGENTS: usize = 200;
 const ENDPOINTS: usize = 50;
 const INTERVAL: Duration = Duration::from_secs(4);
 
-/// Two hundred agents start, are let in and are assigned.
+/// The maximum time for two hundred agents to start, connect and be assigned health checks.
 const START: Duration = Duration::from_secs(60);
 
-/// Between two looks at the assignment of probes. The states of two hundred agents take a while
-/// to put together, in the thread that they all live in.
+/// The interval at which the test reads the assignment of health checks. Collecting the state of
+/// two hundred agents is slow, and blocks the thread that they share.
 const LOOK: Duration = Duration::from_millis(200);
 
-/// Endpoints that count their probes.
+/// Endpoints that count the health checks they receive.
 struct Endpoints(Vec<(SocketAddr, Arc<AtomicU64>)>);
 
 impl Endpoints {
@@ -81,7 +81,7 @@ async fn answer(mut stream: TcpStream, count: Arc<AtomicU64>) {
     }
     count.fetch_add(1, SeqCst);
     let answer = b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
-    // A prober that has gone needs no answer.
+    // Ignore write errors, because the checking agent may have disconnected.
     let _ = stream.write_all(answer).await;
 }
 
@@ -108,7 +108,7 @@ services:
     )
 }
 
-/// An agent without a data plane. Dropping it kills it: its stream breaks.
+/// An agent without a data plane. Dropping the agent breaks its stream, as a crash would.
 struct Prober {
     pop: usize,
     control: Shared,
@@ -144,7 +144,7 @@ impl Prober {
         }
     }
 
-    /// Endpoints that it has probed and still probes.
+    /// Returns the endpoints that this agent has checked and is still assigned to check.
     fn probes(&self) -> BTreeSet<String> {
         let state = state(&self.control.lock());
         let endpoints = state["probing"]["endpoints"].as_array().cloned();
@@ -154,7 +154,7 @@ impl Prober {
     }
 }
 
-/// By endpoint: the POP of each agent that probes it.
+/// Returns, for each endpoint, the POP of every agent that checks it.
 fn probers(agents: &[Prober]) -> BTreeMap<String, Vec<usize>> {
     let mut probers = BTreeMap::<_, Vec<_>>::new();
     for agent in agents {
@@ -166,7 +166,7 @@ fn probers(agents: &[Prober]) -> BTreeMap<String, Vec<usize>> {
     probers
 }
 
-/// Waits until every endpoint was probed from each POP by exactly one agent.
+/// Waits until every endpoint has been checked by exactly one agent in each POP.
 async fn shared_out(agents: &[Prober], within: Duration) {
     let each: Vec<_> = (0..POPS).collect();
     eventually("one prober in each POP", within, || async {
@@ -213,7 +213,7 @@ async fn four_probes_an_interval() {
         (3.0..=4.4).contains(&mean),
         "{mean:.2} an interval; {counts:?}"
     );
-    // Each of the four may have had one more or one less within the time.
+    // Each of the four POPs may have sent one check more or fewer within the measured time.
     let bounds = (intervals.floor() as u64 - 1) * 4..=(intervals.ceil() as u64 + 1) * 4;
     assert!(
         counts.iter().all(|n| bounds.contains(n)),

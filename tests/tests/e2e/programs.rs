@@ -1,4 +1,5 @@
-//! Programs and their host: the environment, signals, ports in use, open files.
+//! Tests how the programs interact with their host: environment variables, signals, ports in use
+//! and open file limits.
 
 use std::{
     io::Write,
@@ -59,7 +60,7 @@ async fn variables_are_read_as_people_write_them() {
         let mut command = control_plane(dir.path());
         command.args(["--listen", "127.0.0.1:0"]);
         command.env("RAMPMETER_INSECURE", yes);
-        // Set to nothing is not set.
+        // An empty environment variable counts as unset.
         command.env("RAMPMETER_STORE", "").env("RAMPMETER_NAME", "");
         let mut process = Process::start(yes, &mut command).expect("it starts");
         process.line(" listening on ").await.expect("it listens");
@@ -96,7 +97,7 @@ async fn flags_take_precedence_over_the_environment() {
     let status = process.exit(SOON).await.expect("it ends");
     let said = process.last_words();
     assert_eq!(status.code(), Some(2), "{said}");
-    assert!(said.contains("exclude each other"), "{said}");
+    assert!(said.contains("cannot be used together"), "{said}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -189,7 +190,8 @@ async fn a_control_plane_has_room_for_more_than_the_usual_limit_of_open_files() 
     program::raise_open_files();
     let connections = (0..1_500).map(|_| {
         let mut stream = TcpStream::connect(grpc)?;
-        // The preface and empty settings: an HTTP/2 client that is yet to ask.
+        // Send the preface and empty settings, like an HTTP/2 client that has not sent a request
+        // yet.
         stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0")?;
         Ok(stream)
     });

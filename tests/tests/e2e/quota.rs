@@ -1,4 +1,5 @@
-//! A quota holds for the sum of all gateways, also when some start, stop or are cut off.
+//! Tests that a quota limits the total across all gateways, even when some of them start, stop or
+//! are partitioned.
 
 use std::time::{Duration, Instant};
 
@@ -9,13 +10,13 @@ use rampmeter_demo::{
 };
 use tempfile::TempDir;
 
-/// Low enough that a slow machine keeps up with twice as many requests.
+/// The quota in requests per second. It is low enough that a slow machine can send twice as many.
 const QUOTA: f64 = 100.0;
 const SECOND: Duration = Duration::from_secs(1);
 const SOON: Duration = Duration::from_secs(30);
 
-/// Requests let through in any five seconds of a stretch of time, from half
-/// second to half second: least and most, a second.
+/// Returns the lowest and highest rate of admitted requests per second over any five-second window
+/// between `start` and `end`. The window slides in steps of half a second.
 fn extremes(backend: &ScriptedBackend, start: Instant, end: Instant) -> (f64, f64) {
     let halves = (end - start).as_millis() as u32 / 500;
     let rates: Vec<f64> = (0..halves.saturating_sub(10))
@@ -38,7 +39,7 @@ async fn the_sum_over_eight_agents_holds_while_one_dies_and_one_is_cut_off() {
         .setting("throttle", "rate", QUOTA)
         .setting("throttle", "burst", 10);
     let mut fleet = Fleet::start(&file, 7).await.expect("a fleet");
-    // The eighth reaches the control plane through a cable.
+    // The eighth agent reaches the control plane through a relay that the test can cut.
     let cable = Cable::to(fleet.control_planes[0].address)
         .await
         .expect("a free port");
@@ -47,7 +48,8 @@ async fn the_sum_over_eight_agents_holds_while_one_dies_and_one_is_cut_off() {
     fleet.agents.push(start.launch().await.expect("an agent"));
     fleet.in_sync(SOON).await;
 
-    // Skewed: the first wants ten times what the last does; twice the quota in all.
+    // The load is skewed: the busiest agent gets ten times the traffic of the quietest. The total
+    // is twice the quota.
     let weights = [10.0, 6.0, 4.0, 3.0, 2.0, 1.5, 1.0, 4.0];
     let targets = fleet.targets().into_iter().zip(weights);
     let targets: Vec<_> = targets.map(|(t, weight)| Target { weight, ..t }).collect();
@@ -68,7 +70,8 @@ async fn the_sum_over_eight_agents_holds_while_one_dies_and_one_is_cut_off() {
         let start = Instant::now();
         eventually(what, SOON, || async { settled(start.elapsed() >= time) }).await;
     };
-    // Requests from before the demand was known leave the five seconds.
+    // Wait, so that the five-second windows exclude requests from before the control plane knew the
+    // demand.
     pass("a settled quota", 3 * SECOND).await;
     let start = Instant::now();
     pass("eight agents", 8 * SECOND).await;

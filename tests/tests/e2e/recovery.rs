@@ -1,5 +1,5 @@
-//! After the heal the backend gets the share that the ramp allows, no more and not much less,
-//! over any second.
+//! Tests that in every second after recovery, a backend gets the share of traffic that the ramp
+//! allows: no more, and not much less.
 
 use std::time::{Duration, Instant, SystemTime};
 
@@ -13,7 +13,7 @@ use rampmeter_demo::{
 const PAY: &str = "pay/us-east";
 const RATE: f64 = 500.0;
 const RAMP: Duration = Duration::from_secs(8);
-/// Admission at which every ramp starts.
+/// The share of requests admitted at the start of every ramp.
 const FLOOR: f64 = 0.1;
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -72,7 +72,7 @@ async fn a_healed_backend_gets_the_share_of_traffic_that_the_ramp_allows() {
             "{since} s after closing the backend saw {seen} requests in a second, {most:.0} allowed"
         );
     }
-    // And not much less than allowed, over the whole ramp.
+    // Over the whole ramp, the backend must not get much less than the ramp allows.
     let offered: f64 = (0..RAMP.as_secs() * 10)
         .map(|tenth| {
             let start = closed + Duration::from_millis(tenth * 100);
@@ -92,7 +92,7 @@ async fn a_healed_backend_gets_the_share_of_traffic_that_the_ramp_allows() {
     assert_eq!(failed, 0, "requests that failed after closing");
 }
 
-/// The ramp's admission so many seconds after closing.
+/// Returns the share of requests that the ramp admits `seconds` after the breaker closed.
 fn admission(seconds: f64) -> f64 {
     (seconds / RAMP.as_secs_f64()).clamp(FLOOR, 1.0)
 }

@@ -1,10 +1,10 @@
-//! Every public item of commit f72f49e, which counts as released, is still found under its path.
-//! The compiler checks it, so this file has no test to run. `.ci/promise` compares more than
-//! names, with commit e8bd73a.
+//! Checks that every public item of commit f72f49e, which counts as released, still exists at the
+//! same path. The compiler does the checking, so this file has no test to run. `.ci/promise` makes
+//! a fuller comparison, against commit e8bd73a.
 
 #![expect(unused_imports, reason = "that they can be imported is the test")]
 
-/// Imports each list in a scope of its own, as names repeat.
+/// Puts each `use` item in its own scope, because the same names occur in several of them.
 macro_rules! released {
     ($($list:item)*) => { $(const _: () = { $list };)* };
 }

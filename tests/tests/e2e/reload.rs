@@ -1,8 +1,7 @@
-//! Everything that can change while an agent runs does, under traffic of every
-//! kind, and no request fails: every two seconds another fleet file, another host
-//! file and a new certificate, and SIGHUP.
+//! Tests that no request fails while everything reloadable changes under every kind of traffic.
+//! Every two seconds, the agent gets a new fleet file, host file and certificate, and SIGHUP.
 //!
-//! It takes ten seconds. `RAMPMETER_RELOAD_SECONDS=60` makes it a minute:
+//! The test runs for ten seconds. To run it for a minute, set `RAMPMETER_RELOAD_SECONDS=60`:
 //!
 //! ```sh
 //! RAMPMETER_RELOAD_SECONDS=60 tests/run.sh --test e2e reload:: -- --nocapture
@@ -30,13 +29,13 @@ use tokio_rustls::rustls::pki_types::CertificateDer;
 
 use crate::traffic::{Traffic, grpc_backend, websocket};
 
-/// From one change to the next.
+/// The interval between configuration changes.
 const EVERY: Duration = Duration::from_secs(2);
 
-/// For a change to be in force, on a busy machine.
+/// The maximum time for a change to take effect on a busy machine.
 const SOON: Duration = Duration::from_secs(20);
 
-/// Exchanges of each kind before, between and after changes.
+/// The number of requests that each kind of client completes before, between and after changes.
 const ENOUGH: u64 = 20;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -89,7 +88,7 @@ async fn no_request_fails_while_files_and_certificates_change() {
             log_is_in_force(&traffic, &files, round),
         );
         slowest = slowest.max(changed.elapsed());
-        // It stays what it is.
+        // Later connections must keep getting the new certificate.
         for _ in 0..4 {
             let shown = clients::shown(tls, &files).await.expect("a good one");
             assert!(shown == certificate, "of round {round}");
@@ -129,7 +128,7 @@ fn duration() -> Duration {
     Duration::from_secs(seconds)
 }
 
-/// New connections get this certificate.
+/// Waits until new connections are served `certificate`.
 async fn certificate_is_in_force(
     address: SocketAddr,
     files: &Files,
@@ -142,8 +141,8 @@ async fn certificate_is_in_force(
     .await;
 }
 
-/// The round's route is there and the one before is not, the endpoints are the
-/// round's, and so is the time-out.
+/// Waits until this round's fleet file is active: its route has replaced the previous round's, and
+/// its endpoints and timeout apply.
 async fn fleet_is_in_force(agent: &Agent, files: &Files, round: usize) {
     let status = async |path: String| agent.get(&path).await.expect("an answer").status;
     eventually("the new route", SOON, || async {
@@ -172,7 +171,8 @@ async fn fleet_is_in_force(agent: &Agent, files: &Files, round: usize) {
     .await;
 }
 
-/// A header between the two limits fits only under the larger.
+/// Waits until this round's limit on the number of headers is active, using a request that only the
+/// larger limit allows.
 async fn limit_is_in_force(agent: &Agent, round: usize) {
     let expected = if round % 2 == 1 { 200 } else { 431 };
     let fields = (MAX_HEADERS[0] + MAX_HEADERS[1]) / 2;
@@ -188,7 +188,8 @@ async fn limit_is_in_force(agent: &Agent, round: usize) {
     .await;
 }
 
-/// Requests that succeed are in the log, or are not. Failures always are.
+/// Waits until this round's access log sampling is active: successful requests are either all
+/// logged or not at all. Failures are always logged.
 async fn log_is_in_force(traffic: &Traffic, files: &Files, round: usize) {
     let read = || fs::read(files.access_log()).unwrap_or_default();
     eventually("the new sampling", SOON, || async {

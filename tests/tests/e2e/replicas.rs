@@ -1,4 +1,5 @@
-//! Replicas and Redis are killed and hang. These tests run side by side: none measures milliseconds.
+//! Tests replicas and Redis servers that are killed or hang. None of these tests measures short
+//! times, so they can run in parallel.
 
 use std::{
     collections::BTreeSet,
@@ -19,8 +20,8 @@ use tokio::task::JoinHandle;
 
 const SOON: Duration = Duration::from_secs(20);
 
-/// Two replicas on one Redis, three agents each, a healthy service and one
-/// that is dead for good.
+/// A fleet of two replicas that share one Redis, with three agents each. One service is healthy,
+/// and the other fails permanently.
 struct Shared {
     redis: RedisServer,
     fleet: Fleet,
@@ -133,7 +134,7 @@ async fn a_minute_without_redis_fails_no_request() {
     failed.extend(shared.serves(&traffic, 200).await);
     assert!(failed.is_empty(), "{failed:?}");
     assert_eq!(witness.went_back(), Vec::<String>::new());
-    // And it decides again.
+    // The control plane makes new decisions again.
     shared.pay.behave(Behaviour::status(503));
     shared.everywhere("pay/us-east", BreakerState::Open).await;
 }
@@ -241,7 +242,7 @@ async fn a_cluster_that_moves_a_slot_and_fails_over_fails_no_request() {
         dead,
     } = shared;
     redis.kill();
-    // With one master left, the others cannot vote.
+    // Force the failover with TAKEOVER, because the remaining masters cannot form a majority.
     let _: String = third.run(&["CLUSTER", "FAILOVER", "TAKEOVER"]);
     let shared = Shared {
         redis: third,
@@ -450,7 +451,7 @@ impl Shared {
         }
     }
 
-    /// Sends enough to a dead backend for every replica to know it as open.
+    /// Sends traffic to the failing backend until every replica sees its breaker as open.
     async fn open_the_dead_one(&self) {
         self.dead.behave(Behaviour::status(503));
         let traffic = self.fleet.load("dead", 50.0).start();
@@ -458,8 +459,8 @@ impl Shared {
         drop(traffic);
     }
 
-    /// Watches so many more requests to the healthy service and returns those that it did not
-    /// serve.
+    /// Waits for `count` more requests to the healthy service, and returns those that were not
+    /// served.
     async fn serves(&self, traffic: &Running, count: usize) -> Vec<Record> {
         let (_, cursor) = traffic.next(usize::MAX);
         eventually("requests answered", SOON, || async {
@@ -515,7 +516,7 @@ impl Shared {
         true
     }
 
-    /// Agents whose stream this replica serves.
+    /// Returns the number of agents that are connected to `replica`.
     async fn agents_of(&self, replica: &ControlPlane) -> Option<usize> {
         let agents = replica.api().await.ok()?.agents().await.ok()?;
         Some(
@@ -527,7 +528,7 @@ impl Shared {
     }
 }
 
-/// The version every replica and every agent holds, if it is one.
+/// Returns the decision version for `backend` if all replicas and agents have the same one.
 async fn common_version(fleet: &Fleet, backend: &str) -> Option<(u64, u64)> {
     let mut versions = BTreeSet::new();
     for replica in &fleet.control_planes {
@@ -547,8 +548,8 @@ async fn common_version(fleet: &Fleet, backend: &str) -> Option<(u64, u64)> {
     (versions.len() == 1).then(|| versions.into_iter().next())?
 }
 
-/// Looks at every agent's applied versions again and again, from its start to
-/// its end: none may ever go back.
+/// A background task that polls every agent's applied decision version, and records each time a
+/// version decreases, which must never happen.
 struct Witness {
     watching: JoinHandle<()>,
     went_back: Arc<Mutex<Vec<String>>>,
@@ -587,7 +588,7 @@ impl Witness {
         }
     }
 
-    /// The versions that went back.
+    /// Stops polling, and returns a description of each version decrease that was seen.
     fn went_back(self) -> Vec<String> {
         self.watching.abort();
         self.went_back.lock().expect("no panic holds it").clone()

@@ -1,5 +1,5 @@
-//! A restart that no client notices: a new agent takes over from the one that
-//! runs, under traffic of every kind.
+//! Tests restarts that no client notices: a new agent takes over from the running one, under every
+//! kind of traffic.
 
 use std::{path::Path, sync::Arc, time::Duration};
 
@@ -14,13 +14,13 @@ use crate::traffic::{Traffic, grpc_backend, websocket};
 
 const SOON: Duration = Duration::from_secs(20);
 
-/// A drain's deadline, and some.
+/// The maximum time for the old agent to exit: its drain deadline plus a margin.
 const DRAIN: Duration = Duration::from_secs(40);
 
-/// Exchanges of each kind before, between and after restarts.
+/// The number of requests that each kind of client completes before, between and after restarts.
 const ENOUGH: u64 = 100;
 
-/// Backends of every kind, and a fleet file with them.
+/// Backends of every kind, and a fleet file that lists them.
 struct Behind {
     pay: ScriptedBackend,
     dir: TempDir,
@@ -90,7 +90,7 @@ async fn no_request_fails_while_an_agent_is_replaced_under_mixed_load() {
             (agent.address, agent.admin)
         );
         if stop_the_old_one {
-            // It drains already; its supervisor may send the signal again.
+            // The old agent is already draining, but its supervisor may still send it SIGTERM.
             agent.process.signal("TERM").expect("it drains");
         }
         traffic.more(ENOUGH).await;
@@ -145,7 +145,7 @@ async fn a_successor_takes_the_place_in_the_fleet_without_a_long_gap() {
     let since = tokio::time::Instant::now();
     took.await.expect("it is let in");
     let gap = since.elapsed();
-    // One attempt that is refused would cost a second and its jitter.
+    // A rejected connection attempt would add a second of backoff plus jitter.
     assert!(gap < Duration::from_secs(3), "{gap:?}");
     let said = successor.process.output();
     assert!(!said.contains("in use by another"), "{said}");

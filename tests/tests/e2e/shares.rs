@@ -1,5 +1,5 @@
-//! Agents of two replicas share a backend: its slots, its room while it sheds, the load that it reports, and a
-//! quota.
+//! Tests limits that the agents of two replicas share: a backend's concurrency slots, its capacity
+//! while it sheds load, the load that it reports, and a quota.
 
 use std::{
     net::SocketAddr,
@@ -20,7 +20,7 @@ use tokio::{
 const SOON: Duration = Duration::from_secs(40);
 const SECOND: Duration = Duration::from_secs(1);
 
-/// A backend that answers after 50 ms, and is fully used at 100 requests a second.
+/// A backend that responds after 50 ms, and is fully utilised at 100 requests/s.
 #[derive(Default)]
 struct Backend {
     in_flight: AtomicU32,
@@ -63,7 +63,7 @@ impl Backend {
         Ok(())
     }
 
-    /// Requests a second over the last `span`.
+    /// Returns the requests per second that arrived during the last `span`.
     fn rate(&self, span: Duration) -> f64 {
         let arrivals = self.arrivals.lock().expect("no panic");
         let recent = arrivals.iter().rev().take_while(|at| at.elapsed() < span);
@@ -77,7 +77,7 @@ async fn two_replicas(file: &FleetFile) -> (Fleet, RedisServer) {
     (fleet.expect("a fleet"), redis)
 }
 
-/// Waits for four seconds in which the traffic is as it should be.
+/// Waits until `holds` is true for the last four seconds of traffic.
 async fn until(what: &str, traffic: &Running, holds: impl Fn(&[Record]) -> bool) {
     let start = Instant::now();
     eventually(what, SOON, || async {
@@ -102,7 +102,7 @@ async fn the_fleet_keeps_a_limit_on_requests_in_flight_and_its_slots_follow_the_
             ..fleet.load("db", 70.0)
         };
         let traffic = load.start();
-        // Two slots serve 40 a second at most.
+        // Two concurrency slots serve at most 40 requests/s.
         let least = if targets.len() == 1 { 44.0 } else { 30.0 };
         until("the slots are used", &traffic, |_| {
             backend.rate(4 * SECOND) > least
@@ -110,7 +110,8 @@ async fn the_fleet_keeps_a_limit_on_requests_in_flight_and_its_slots_follow_the_
         .await;
         traffic.stop().await;
     }
-    // A small excess only waits for some seconds; a lasting one is refused.
+    // A small excess of requests is only queued for a few seconds, so send a sustained excess that
+    // gets rejected.
     let traffic = fleet.load("db", 150.0).start();
     until("an outage names the limit", &traffic, |_| {
         let mut rampctl = std::process::Command::new(e2e::binary("rampctl").unwrap());

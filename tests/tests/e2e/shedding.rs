@@ -1,4 +1,4 @@
-//! Shedding of a part of the requests: the same users pass at every gateway, and metering finds a
+//! Tests partial load shedding: every gateway admits the same users, and the throttle finds a
 //! backend's capacity.
 
 use std::{
@@ -22,7 +22,7 @@ async fn a_user_gets_one_answer_at_every_gateway() {
     let backend = ScriptedBackend::local("us-east")
         .await
         .expect("a free port");
-    // Half of the demand fits.
+    // The backend has capacity for half of the demand.
     let file = FleetFile::new(2, &["us-east"])
         .service("pay", &[("us-east", backend.address())])
         .capacity("pay", "us-east", 250.0)
@@ -38,7 +38,8 @@ async fn a_user_gets_one_answer_at_every_gateway() {
     }
     .start();
     let api = fleet.control_planes[0].api().await.expect("a replica");
-    // The same users pass for as long as the plan is the same, and the hour.
+    // The set of admitted users stays the same only while the plan's version and the hour of the
+    // day are unchanged.
     let decided = || async {
         let plan = api.service("pay").await.ok()?.plan?;
         let share = plan.origins.first()?.regions.first()?.share;
@@ -57,7 +58,7 @@ async fn a_user_gets_one_answer_at_every_gateway() {
         settled(since.get().0.elapsed() >= 11 * SECOND)
     })
     .await;
-    // Every gateway has it within a second.
+    // Skip the first second, in which the plan is still reaching the gateways.
     let (start, end) = (since.get().0 + SECOND, Instant::now());
     let mut answers: BTreeMap<String, (u64, u64)> = BTreeMap::new();
     let records = traffic.stop().await;
@@ -86,8 +87,8 @@ async fn a_user_gets_one_answer_at_every_gateway() {
     assert_eq!(torn, 0, "users get both answers");
 }
 
-/// A backend loses capacity under 400 requests a second: it takes so many a second
-/// and answers 503 to the excess. Returns what it served in each second after that.
+/// Reduces a backend's capacity to `capacity` requests/s under a load of 400 requests/s, so that it
+/// responds to the excess with 503. Returns how many requests it served in each following second.
 async fn less_capacity(capacity: u32, throttle: bool) -> (Vec<usize>, Fleet) {
     let backend = ScriptedBackend::local("us-east")
         .await
@@ -96,7 +97,8 @@ async fn less_capacity(capacity: u32, throttle: bool) -> (Vec<usize>, Fleet) {
         .service("pay", &[("us-east", backend.address())])
         .breaker("overload_throttle", throttle)
         .breaker("open_duration", "2s")
-        // A ramp that failures keep cutting would meter the backend, too.
+        // Disable the ramp when the throttle is off, because a ramp that failures keep cutting back
+        // would also throttle the backend.
         .breaker("ramp_duration", if throttle { "2s" } else { "0s" });
     let fleet = Fleet::start(&file, 3).await.expect("a fleet");
     let traffic = Load {

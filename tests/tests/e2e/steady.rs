@@ -1,4 +1,4 @@
-//! A few failures are ordinary.
+//! Tests that a low, steady failure rate does not change any breaker.
 
 use std::time::{Duration, Instant};
 

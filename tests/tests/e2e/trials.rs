@@ -1,4 +1,5 @@
-//! Half-open: one request at a time in the whole fleet, also when an agent or a replica crashes.
+//! Tests that a half-open breaker allows only one trial request at a time across the fleet, even
+//! when an agent or a replica crashes.
 
 use std::time::{Duration, Instant};
 
@@ -12,13 +13,13 @@ use rampmeter_demo::{
 const PAY: &str = "pay/us-east";
 const SOON: Duration = Duration::from_secs(15);
 
-/// A fleet whose only backend is dead, with traffic that wants it.
+/// A fleet whose only backend has failed, with continuous traffic for that backend.
 struct Dead {
     fleet: Fleet,
     backend: ScriptedBackend,
-    /// Stops when dropped.
+    /// The load generator, which stops when dropped.
     _traffic: Running,
-    /// When every agent had stopped sending.
+    /// The time by which every agent had stopped sending requests to the backend.
     quiet: Instant,
 }
 
@@ -33,9 +34,10 @@ async fn each_round_sends_a_dead_backend_one_request() {
             .filter(|event| event.to_state() == BreakerState::HalfOpen)
             .count()
     };
-    // On a busy machine a round may be over before all was quiet.
+    // On a busy machine, a half-open round may finish before all agents have stopped sending, so
+    // count rounds from here.
     let before = rounds().await;
-    // Four rounds and the quiet after the last.
+    // Wait for four half-open rounds, and for the breaker to open again after the last one.
     eventually("four half-open rounds", Duration::from_secs(30), || async {
         settled(rounds().await >= before + 4)
     })
@@ -81,7 +83,7 @@ async fn killing_the_replica_that_granted_the_lease_leaves_one_trial_and_a_way_o
     dead.next_trial(0).await;
     let granted_by = dead.granting_replica().await;
     dead.fleet.control_planes[granted_by].process.kill();
-    // The trial times out after the replica that granted it has died.
+    // The trial request times out after the replica that granted it has been killed.
     dead.backend.behave(Behaviour::ok());
     dead.closes_with_one_trial_at_a_time(1 - granted_by).await;
 }
@@ -140,12 +142,13 @@ impl Dead {
             .expect("a replica")
     }
 
-    /// Requests that reached the backend since it was open everywhere.
+    /// Returns the requests that reached the backend after every agent had stopped sending ordinary
+    /// traffic.
     fn trials(&self) -> Vec<Receipt> {
         self.backend.receipts().since(self.quiet)
     }
 
-    /// The trial after the first `known`, once it has arrived.
+    /// Waits for the trial request that follows the first `known` ones, and returns it.
     async fn next_trial(&self, known: usize) -> Receipt {
         eventually("a trial", Duration::from_secs(20), || async {
             self.trials().get(known).cloned()
@@ -153,7 +156,7 @@ impl Dead {
         .await
     }
 
-    /// Index of the replica that granted the newest lease.
+    /// Returns the index of the replica that granted the latest trial lease.
     async fn granting_replica(&self) -> usize {
         let granted = eventually("the grant is known", SOON, || async {
             let events = self.api(0).await.events(PAY).await.ok()?;
@@ -170,7 +173,8 @@ impl Dead {
         named.unwrap_or_else(|| panic!("no replica is called {:?}", granted.actor))
     }
 
-    /// Until the healed backend is closed, its trials come one at a time.
+    /// Waits until the recovered backend's breaker closes, and asserts that its trial requests
+    /// arrived one at a time.
     async fn closes_with_one_trial_at_a_time(&self, replica: usize) {
         let api = self.api(replica).await;
         eventually("closed", Duration::from_secs(30), || async {

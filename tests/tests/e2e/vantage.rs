@@ -1,4 +1,5 @@
-//! Evidence that convicts a backend: neither one agent nor one POP is enough.
+//! Tests the evidence needed to open a breaker for the whole fleet: failures from a single agent or
+//! a single POP are not enough.
 
 use std::{
     collections::BTreeSet,
@@ -18,8 +19,9 @@ const SOON: Duration = Duration::from_secs(15);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_agent_with_a_broken_path_and_most_of_the_traffic_convicts_nobody_but_itself() {
-    // Its own breaker stops it at the least evidence that convicts, which is too little for the
-    // control plane if a served request lands in the same slot there. Its trials add the rest.
+    // Use short open periods, so that the broken agent sends frequent trial requests. Its local
+    // breaker opens on the minimum number of failures, which is too few for the control plane if a
+    // successful request falls into the same time slot. The failed trial requests supply the rest.
     let often = |file: FleetFile| {
         file.breaker("open_duration", "1s")
             .breaker("max_open_duration", "1s")
@@ -31,7 +33,7 @@ async fn an_agent_with_a_broken_path_and_most_of_the_traffic_convicts_nobody_but
         .iter_mut()
         .filter(|target| &*target.name == broken_agent)
     {
-        // 30 of 49: three fifths of all requests.
+        // A weight of 30 out of 49 gives this agent three fifths of all requests.
         target.weight = 30.0;
     }
     let traffic = Load {
@@ -178,7 +180,7 @@ async fn break_after_calm(
     broken
 }
 
-/// Scope and subject of every transition.
+/// Returns the scope and subject of every breaker transition.
 async fn transitions(fleet: &Fleet) -> Vec<String> {
     let api = fleet.control_planes[0].api().await.expect("a replica");
     let events = api.events(PAY).await.expect("events");

@@ -19,26 +19,28 @@ use crate::{
     traffic::Phase,
 };
 
-/// Agents hear of a fault this long before it begins, so that it finds them at work.
+/// How long in advance a fault is announced to the simulated agents, so that they are running
+/// normally when the fault begins.
 const NOTICE: Micros = 2 * SECOND;
 
-/// How long to wait for a decision at all agents.
+/// The maximum time to wait for a decision to reach all agents.
 const DECIDED_WITHIN: Micros = 30 * SECOND;
 
-/// How long to wait until a backend that recovered gets all its requests again.
+/// The maximum time to wait until a recovered backend receives all its traffic again.
 const CLOSED_WITHIN: Micros = 90 * SECOND;
 
-/// Flapping: how often, and the bounds of the time in which the backend fails or serves.
+/// The number of failures in the flapping scenario. Each failing or healthy period lasts between
+/// `MIN_FLAP` and `MAX_FLAP`.
 const FLAPS: usize = 8;
 const MIN_FLAP: Micros = 500 * MS;
 const MAX_FLAP: Micros = 3 * SECOND;
 
-/// How often a quiet backend gets many requests at once, and how long they last.
+/// The number of traffic bursts in a scenario. Each burst lasts for `BURST_FOR`.
 const BURSTS: usize = 5;
 const BURST_FOR: Micros = 3 * SECOND;
 
 impl Lab {
-    /// The target's traffic while it serves.
+    /// Returns a phase in which the target service is busy and healthy.
     fn busy_target(&self) -> Phase {
         let agents = f64::from(self.options.agents);
         Phase {
@@ -134,7 +136,7 @@ impl Lab {
         section.add("messages_up", "messages of all agents meanwhile", up);
         section.add("messages_down", "messages to all agents meanwhile", down);
         before.lateness(world, &mut section);
-        // A look at the open breaker, too.
+        // Keep the fault going for a while, so that the scenario also covers an open breaker.
         sleep(Duration::from_secs(2)).await;
         self.announce(vec![serving]);
         let closed = self.closed(world.now()).await?;
@@ -148,7 +150,8 @@ impl Lab {
         Ok(section)
     }
 
-    /// When each agent shut the target's first region; waits until all have.
+    /// Waits until all agents have stopped traffic to the target's first region, and returns the
+    /// time at which each one did.
     async fn shut_everywhere(&self, begin: Micros) -> Vec<Micros> {
         loop {
             let marks = self.world.marks.iter();
@@ -221,7 +224,8 @@ impl Lab {
         self.count_openings(title, self.busy_target(), 0.1).await
     }
 
-    /// Goes from `before` to a busy backend with this share `failing`, several times.
+    /// Switches several times from the phase `before` to a busy backend whose failure ratio is
+    /// `failing`, and counts how often the breaker opens.
     async fn count_openings(
         &self,
         title: &str,
@@ -258,7 +262,8 @@ impl Lab {
         Ok(FleetServiceClient::new(channel))
     }
 
-    /// When the fleet decided to open the target's first region, since `begin`.
+    /// Returns the times since `begin` at which the control plane opened the breaker of the
+    /// target's first region.
     async fn openings(&self, begin: Micros) -> Result<Vec<Micros>, String> {
         let request = v1::ListEventsRequest {
             backend: self.world.names.backends[0].clone(),
@@ -282,8 +287,8 @@ impl Lab {
         Ok(self.openings(begin).await?.into_iter().min())
     }
 
-    /// Waits until the target's first region gets all its requests. Returns the seconds since
-    /// `begin`.
+    /// Waits until the target's first region receives all its traffic again. Returns the seconds
+    /// since `begin`.
     async fn closed(&self, begin: Micros) -> Result<f64, String> {
         let mut client = self.client().await?;
         let name = self.world.names.backends[0].clone();

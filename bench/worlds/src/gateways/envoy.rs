@@ -1,5 +1,6 @@
-//! A proxy with Envoy's default outlier detection: least request, one priority for each region, no
-//! retries. Only `max_ejection_percent` is 100, as the default of 10 ejects none of a few endpoints.
+//! A model of Envoy with default outlier detection, least-request load balancing, one priority for
+//! each region and no retries. The one exception is `max_ejection_percent`, which is 100 because
+//! the default of 10 ejects nothing when there are few endpoints.
 
 use std::{cell::Cell, rc::Rc, time::Duration};
 
@@ -12,31 +13,32 @@ use crate::{
     world::{Place, calls::Call},
 };
 
-/// `consecutive_5xx`.
+/// Envoy's default for `consecutive_5xx`.
 const IN_A_ROW: u32 = 5;
 
-/// `interval`, `base_ejection_time` and `max_ejection_time`, in seconds.
+/// Envoy's defaults for `interval`, `base_ejection_time` and `max_ejection_time`, in seconds.
 const INTERVAL: f64 = 10.0;
 const BASE_EJECTION: f64 = 30.0;
 const MAX_EJECTION: f64 = 300.0;
 
-/// `success_rate_minimum_hosts`, `success_rate_request_volume` and `success_rate_stdev_factor`.
+/// Envoy's defaults for `success_rate_minimum_hosts`, `success_rate_request_volume` and
+/// `success_rate_stdev_factor`.
 const MINIMUM_HOSTS: usize = 5;
 const REQUEST_VOLUME: u32 = 100;
 const STDEV_FACTOR: f64 = 1.9;
 
-/// `overprovisioning_factor` and `healthy_panic_threshold`.
+/// Envoy's defaults for `overprovisioning_factor` and `healthy_panic_threshold`.
 const OVERPROVISIONED: f64 = 1.4;
 const PANIC_BELOW: f64 = 0.5;
 
-/// `connect_timeout`, and a route's `timeout` that is longer than any caller waits.
+/// Envoy's `connect_timeout`. The route's `timeout` below is longer than any client's timeout.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const ROUTE_TIMEOUT: Duration = Duration::from_secs(65);
 
 pub(super) struct Envoy {
     upstream: Upstream,
     hosts: ByEndpoint<Host>,
-    /// When each gateway looks at its hosts next.
+    /// The time of each gateway's next outlier detection sweep.
     sweeps: Vec<Cell<f64>>,
 }
 
@@ -44,7 +46,7 @@ pub(super) struct Envoy {
 struct Host {
     in_flight: Cell<u32>,
     in_a_row: Cell<u32>,
-    /// Good answers and all answers since the last sweep.
+    /// The numbers of successful responses and of all responses since the last sweep.
     answers: Cell<(u32, u32)>,
     ejected_until: Cell<Option<f64>>,
     ejections: Cell<u32>,
@@ -75,7 +77,8 @@ impl Host {
     }
 }
 
-/// A request in flight at a host, also if its caller leaves.
+/// A guard that counts a request as in flight at a host. Dropping the guard decrements the count,
+/// even if the client disconnects.
 struct InFlight<'a>(&'a Host);
 
 impl Drop for InFlight<'_> {
@@ -94,7 +97,8 @@ impl Envoy {
         }
     }
 
-    /// Takes hosts back whose time is over, and ejects those that succeed clearly less than others.
+    /// Restores hosts whose ejection has expired, and ejects hosts whose success rate is well below
+    /// the mean.
     fn sweep(&self, gateway: usize, now: f64) {
         let mut rates = Vec::new();
         for place in self.upstream.backends.stage.world.all_places() {
@@ -126,7 +130,8 @@ impl Envoy {
         }
     }
 
-    /// A region by its health, then the less busy of two of its hosts.
+    /// Picks a region according to its health, and then the less busy of two random hosts in that
+    /// region.
     pub(super) fn pick(&self, gateway: usize, order: &[usize]) -> Place {
         let (backends, sweep) = (&self.upstream.backends, &self.sweeps[gateway]);
         while sweep.get() <= backends.now() {

@@ -1,7 +1,7 @@
-//! Streams between agents and the control plane, with their delays.
+//! Simulates the streams between agents and the control plane, including network delay.
 //!
-//! The control plane wakes its streams in a random order. So one task delivers all messages, by time
-//! and then by agent, and a run repeats.
+//! The control plane wakes its streams in a random order. To make runs reproducible, a single task
+//! delivers all messages, ordered by time and then by agent.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -24,17 +24,17 @@ use crate::{
     world::map::plane_is_back,
 };
 
-/// Seconds that a message takes at least: one tick of the runtime's timer.
+/// The minimum delay of a message, in seconds: one tick of the runtime's timer.
 const LEAST: f64 = 0.001;
 
-/// A message on its way.
+/// A message in transit.
 struct Letter {
     due: Instant,
     agent: usize,
     deliver: Box<dyn FnOnce() + Send>,
 }
 
-/// The way of all agents to one replica.
+/// The simulated network between all agents and one replica.
 #[derive(Clone)]
 pub(crate) struct Links {
     stage: Arc<Stage>,
@@ -55,17 +55,18 @@ impl Links {
         }
     }
 
-    /// The replica that runs now.
+    /// Returns the replica that is currently running.
     pub(super) fn replica(&self) -> Arc<Replica> {
         self.replica.borrow().clone()
     }
 
-    /// Ends the agents' streams, and leads new ones to this replica.
+    /// Closes the agents' streams, and routes new streams to `replica`.
     pub(super) fn replace(&self, replica: Arc<Replica>) {
         self.replica.send_replace(replica);
     }
 
-    /// Starts an agent's stream. While the control plane is away, nobody answers.
+    /// Opens an agent's stream. While the control plane is unreachable, the stream never receives
+    /// anything.
     pub(crate) fn call(
         &self,
         agent: usize,
@@ -80,7 +81,8 @@ impl Links {
         })
     }
 
-    /// Starts one of an Envoy's two streams.
+    /// Opens one of an Envoy's two streams: runtime discovery if `is_runtime` is set, and otherwise
+    /// load reporting.
     pub(super) fn call_as_envoy(
         &self,
         agent: usize,
@@ -118,7 +120,8 @@ impl Links {
         UnboundedReceiverStream::new(at_agent).boxed()
     }
 
-    /// Passes on messages, and then their end.
+    /// Forwards each message from `from` to `to` after the network delay, and then closes `to` in
+    /// the same way.
     async fn carry<T: Send + 'static>(
         self,
         agent: usize,
@@ -127,19 +130,20 @@ impl Links {
     ) {
         while let Some(message) = from.next().await {
             let to = to.clone();
-            // The other end may have closed.
+            // Ignore send errors, because the receiver may have closed the stream.
             self.post(agent, move || drop(to.send(message)));
         }
         self.post(agent, move || drop(to));
     }
 
-    /// Delivers a message, in either direction.
+    /// Schedules `deliver` to run after the network delay between `agent` and the control plane, in
+    /// either direction.
     pub(super) fn post(&self, agent: usize, deliver: impl FnOnce() + Send + 'static) {
         let (Stage { world, map, .. }, now) = (&*self.stage, self.clock.now());
         let arrival = map.arrival_at_plane(world, world.pop_of(agent), now);
         if let Some(due) = self.clock.instant(arrival.max(now + LEAST)) {
             let deliver = Box::new(deliver);
-            // Delivery ends with the runtime only.
+            // Sending fails only when the runtime shuts down, which stops the delivery task.
             let _ = self.letters.send(Letter {
                 due,
                 agent,

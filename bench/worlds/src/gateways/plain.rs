@@ -1,6 +1,6 @@
-//! A plain proxy, as nginx is by default: round robin over the first region, the other regions as
-//! `backup`. An endpoint that fails a connection is left out for ten seconds, and the request goes to
-//! the next. Statuses count for nothing.
+//! A model of a plain proxy with nginx's defaults: round robin over the first region, with the
+//! other regions as `backup` servers. After a connection failure, the endpoint is skipped for ten
+//! seconds and the request goes to the next endpoint. HTTP error statuses do not count as failures.
 
 use std::{cell::Cell, rc::Rc, time::Duration};
 
@@ -13,17 +13,18 @@ use crate::{
     world::{Place, calls::Call},
 };
 
-/// `fail_timeout`, in seconds.
+/// nginx's `fail_timeout`: the seconds for which a failed endpoint is skipped.
 const LEFT_OUT: f64 = 10.0;
 
-/// `proxy_connect_timeout` and `proxy_read_timeout`.
+/// nginx's default for `proxy_connect_timeout` and `proxy_read_timeout`.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) struct Plain {
     upstream: Upstream,
-    /// When an endpoint that has failed is tried again.
+    /// The time at which each failed endpoint may be tried again.
     left_out: ByEndpoint<Cell<Option<f64>>>,
-    /// Each gateway's next endpoint, of its first region and of the backups.
+    /// Each gateway's round-robin positions: one for its first region, and one for the backup
+    /// regions.
     turns: Vec<[Cell<usize>; 2]>,
 }
 
@@ -40,7 +41,7 @@ impl Plain {
         let (stage, now) = (&self.upstream.backends.stage, self.upstream.backends.now());
         let (first, backups) = order.split_at(1);
         let endpoints = stage.world.endpoints;
-        // The only endpoint is never left out.
+        // nginx never skips an endpoint if it is the only one.
         let is_only = backups.is_empty() && endpoints == 1;
         let may_use = |place: &Place| {
             let until = self.left_out.get(gateway, *place).get();
@@ -58,13 +59,15 @@ impl Plain {
             });
             places.into_iter().find(may_use)
         })?;
-        // One request tries an endpoint that has failed; the others wait for its answer.
+        // Only one request retries a failed endpoint. Other requests keep skipping the endpoint
+        // until that request gets a response.
         let left_out = self.left_out.get(gateway, place);
         left_out.update(|until| until.map(|_| now + LEFT_OUT));
         Some(place)
     }
 
-    /// With the regions in this order. `last` is set to each endpoint that is tried.
+    /// Sends a request, trying the regions in the given order. `last` is set to each endpoint as it
+    /// is tried.
     pub(super) async fn ask_in(
         &self,
         call: &Call,

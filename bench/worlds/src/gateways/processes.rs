@@ -1,6 +1,6 @@
-//! The same world with real processes, in real time: Rampmeter's programs beside nginx, each before
-//! backends of its own. All listen on 127.0.0.1, so connecting takes no time; requests, answers and the
-//! control plane's streams are delayed.
+//! Runs a scenario with real processes in real time: Rampmeter's programs and nginx, each in front
+//! of its own backends. Everything listens on 127.0.0.1, so connecting takes no time. Requests,
+//! responses and the control plane's streams get simulated delays.
 
 use std::{
     cell::RefCell, collections::BTreeMap, fmt::Write, net::SocketAddr, path::Path,
@@ -32,24 +32,27 @@ use crate::{
     world::{calls::Call, map::plane_is_back},
 };
 
-/// Most agents, each a process, and most requests a second that one thread makes and answers on time.
+/// The maximum number of agents, each of which is a process. `MOST_RATE` is the highest request
+/// rate that one thread can generate and serve on time.
 const MOST_AGENTS: usize = 50;
 const MOST_RATE: f64 = 2000.0;
 
-/// Seconds until the first request: while processes start, and after that.
+/// The seconds until the first request while processes are still starting. Once they have started,
+/// the clock is reset to `LEAD` seconds before the first request.
 const STARTING: f64 = 3600.0;
 const LEAD: f64 = 2.0;
 
-/// Time for an agent to connect.
+/// The maximum time for an agent to connect to the control plane.
 const CONNECTED_WITHIN: Duration = Duration::from_secs(30);
 
-/// Seconds for which a caller keeps an idle connection: less than any gateway does.
+/// The seconds for which a client keeps an idle connection. This is shorter than every gateway's
+/// idle timeout.
 const KEPT: f64 = 40.0;
 
-/// Pieces of a control stream on their way.
+/// The maximum number of chunks in transit in one direction of a control plane connection.
 const PIECES: usize = 1024;
 
-/// Runs a world through Rampmeter and nginx at the same time.
+/// Runs a scenario through Rampmeter and nginx at the same time.
 pub(crate) fn run(stage: &Arc<Stage>) -> anyhow::Result<[Run; 2]> {
     let world = &stage.world;
     let (agents, rate) = (world.agents, stage.calls.len() as f64 / world.end);
@@ -80,7 +83,7 @@ pub(crate) fn run(stage: &Arc<Stage>) -> anyhow::Result<[Run; 2]> {
     }))
 }
 
-/// Running gateways, and their callers' idle connections.
+/// A set of running gateways, and the clients' idle connections to them.
 struct Running {
     backends: Rc<Backends>,
     addresses: Vec<SocketAddr>,
@@ -145,7 +148,7 @@ async fn listen<F: Future + 'static>(
     Ok(address)
 }
 
-/// The addresses of all endpoints, by their index.
+/// Starts all backend endpoints, and returns their addresses in index order.
 async fn start_endpoints(backends: &Rc<Backends>) -> anyhow::Result<Vec<SocketAddr>> {
     let mut addresses = Vec::new();
     for place in backends.stage.world.all_places() {
@@ -190,7 +193,7 @@ async fn start_rampmeter(backends: &Rc<Backends>, folder: &Path) -> anyhow::Resu
     Ok(Running::new(backends, addresses, processes))
 }
 
-/// Joins an agent's connection to the control plane, at its POP's distance.
+/// Relays an agent's connection to the control plane, adding the network delay of the agent's POP.
 async fn relay(
     backends: Rc<Backends>,
     pop: usize,
@@ -238,7 +241,8 @@ async fn delay(
     tokio::try_join!(read, write).map(drop)
 }
 
-/// One process, with an upstream for each gateway, as separate gateways do not share what fails.
+/// Starts one nginx process with a separate `upstream` block for each gateway, because separate
+/// gateways do not share failure state.
 async fn start_nginx(backends: &Rc<Backends>, folder: &Path) -> anyhow::Result<Running> {
     let stage = &backends.stage;
     let endpoints = start_endpoints(backends).await?;

@@ -1,5 +1,5 @@
-//! Rampmeter itself: the control plane's and the agents' own code, from a request's routing to the
-//! store. Left out are clients' connections, TLS and the gRPC transport.
+//! Runs the real code of the control plane and the agents in the simulation, from request routing
+//! to the store. Client connections, TLS and the gRPC transport are left out.
 
 use std::{cell::RefCell, io, rc::Rc, sync::Arc};
 
@@ -34,16 +34,17 @@ use crate::{
     world::{REGIONS, SERVICE, calls::Call, trouble::Fault},
 };
 
-/// When the first request is due, in Unix milliseconds.
+/// The simulated wall-clock time of the first request, in Unix milliseconds.
 const UNIX_ZERO: f64 = 1.7e12;
 
-/// The port of the first endpoint; the others follow.
+/// The port of the first endpoint. The other endpoints use the ports that follow.
 const FIRST_PORT: usize = 9000;
 
-/// Bytes on their way in one direction of a connection: more than a request or an answer.
+/// The buffer size for each direction of a simulated connection, in bytes. Any request or response
+/// fits.
 const CONNECTION_BYTES: usize = 4096;
 
-/// Seconds between two explanations in the log.
+/// The interval between `rampctl explain` summaries in the log, in seconds.
 const EXPLAINED_EVERY: f64 = 10.0;
 
 pub(super) struct Fleet {
@@ -51,7 +52,7 @@ pub(super) struct Fleet {
     agents: RefCell<Vec<Rc<Agent>>>,
 }
 
-/// Starts a control plane with the world's fleet file.
+/// Starts a control plane with the scenario's fleet file.
 pub(super) async fn start_replica(backends: &Backends) -> anyhow::Result<(Arc<Replica>, Links)> {
     let (stage, clock) = (&backends.stage, backends.clock.get());
     let address = |place| format!("127.0.0.1:{}", FIRST_PORT + stage.world.index(place));
@@ -69,7 +70,7 @@ impl Fleet {
         Ok(Self { links, agents })
     }
 
-    /// Makes the world's restarts, each at its time.
+    /// Restarts the control plane or replaces the agents at the times that the scenario specifies.
     pub(super) async fn restart(&self, backends: &Rc<Backends>) -> anyhow::Result<()> {
         let (world, clock) = (&backends.stage.world, backends.clock.get());
         for (nth, trouble) in world.troubles.iter().enumerate() {
@@ -87,7 +88,7 @@ impl Fleet {
         Ok(())
     }
 
-    /// They start within a second, so that they report at different times.
+    /// Starts the agents at random times within one second, so that they report at different times.
     fn start_agents(
         backends: &Rc<Backends>,
         links: &Links,
@@ -124,7 +125,7 @@ impl Fleet {
         Ok(agents)
     }
 
-    /// Logs what `rampctl explain` would say of each region.
+    /// Periodically logs the summary that `rampctl explain` would print for each region.
     pub(super) fn explain_at_times(&self, backends: &Backends) {
         let (stage, clock) = (backends.stage.clone(), backends.clock.get());
         let links = self.links.clone();
@@ -161,7 +162,7 @@ impl Gateways for Fleet {
     }
 }
 
-/// A caller's connection: closing it ends its request.
+/// A client's connection. Dropping it cancels the request.
 struct Connection(AbortHandle);
 
 impl Drop for Connection {
@@ -170,7 +171,7 @@ impl Drop for Connection {
     }
 }
 
-/// The network as one agent sees it.
+/// The simulated network between one agent and the backends and control plane.
 struct Uplink {
     agent: usize,
     backends: Rc<Backends>,

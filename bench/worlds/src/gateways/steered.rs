@@ -1,10 +1,10 @@
-//! The models of Envoy and of a plain proxy, as agents of the real control plane: through its adapters for Envoy and
-//! for HAProxy.
+//! Connects the Envoy and plain proxy models to the real control plane as agents, through its Envoy
+//! and HAProxy adapters.
 
 pub(super) mod envoy;
 pub(super) mod haproxy;
 
-/// Draws a place by these weights; `None` if all are 0.
+/// Picks a random index in proportion to `weights`. Returns `None` if all weights are 0.
 fn draw(weights: &[f64]) -> Option<usize> {
     let mut point = fastrand::f64() * weights.iter().sum::<f64>();
     weights.iter().position(|weight| {
@@ -13,7 +13,7 @@ fn draw(weights: &[f64]) -> Option<usize> {
     })
 }
 
-/// The order with the region at this place first.
+/// Returns `order` with the region at index `at` moved to the front.
 fn starting_with(order: &[usize], at: usize) -> Vec<usize> {
     let mut order = order.to_vec();
     order[..=at].rotate_right(1);

@@ -1,5 +1,6 @@
-//! A proxy that an expert has tuned, as HAProxy with `maxconn`, `leastconn` and `timeout queue 1s`: it is told the
-//! workers of its first region, and keeps the other requests in a queue by priority.
+//! A model of an expertly tuned proxy, such as HAProxy with `maxconn`, `leastconn` and
+//! `timeout queue 1s`. The proxy is given the true number of workers in its first region, and
+//! queues excess requests by priority.
 
 use std::{
     cell::{Cell, RefCell},
@@ -29,21 +30,21 @@ const QUEUE_TIMEOUT: Duration = Duration::from_secs(1);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const SERVER_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Waiting calls by priority and number.
+/// The queued requests, ordered by priority and then by arrival.
 type Queue = BTreeMap<(Option<usize>, usize), oneshot::Sender<()>>;
 
 pub(super) struct Told {
     upstream: Upstream,
-    /// Takes the requests whose connections fail.
+    /// The plain proxy that retries requests whose connection failed.
     redispatch: Plain,
     in_flight: ByEndpoint<Cell<usize>>,
-    /// Of each gateway.
+    /// The request queue of each gateway.
     queues: Vec<RefCell<Queue>>,
     /// How many gateways prefer each region.
     gateways: [f64; 3],
 }
 
-/// A gateway's request at an endpoint.
+/// A concurrency slot that one gateway's request occupies at an endpoint.
 struct Slot<'a>(&'a Told, usize, Place);
 
 impl Told {
@@ -63,7 +64,7 @@ impl Told {
         }
     }
 
-    /// A slot of the least busy endpoint, if that has one.
+    /// Acquires a concurrency slot at the least busy endpoint, if that endpoint has one free.
     fn free_slot(&self, call: &Call) -> Option<Slot<'_>> {
         let backends = &self.upstream.backends;
         let (world, region) = (&backends.stage.world, backends.stage.order(call.agent)[0]);

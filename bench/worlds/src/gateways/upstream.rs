@@ -1,4 +1,5 @@
-//! The connections of modelled proxies: kept between requests, and a round trip to make.
+//! The backend connections of the modelled proxies. Connections are reused between requests, and a
+//! new one costs one round trip.
 
 use std::{cell::Cell, rc::Rc, time::Duration};
 
@@ -9,12 +10,12 @@ use crate::{
     world::{Place, calls::Call},
 };
 
-/// Why there is no answer.
+/// The reason why a request got no response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Failure {
-    /// Nothing was sent.
+    /// Connecting timed out, so the request was not sent.
     Connect,
-    /// The connection was reset, or the time-out ran out.
+    /// The request was sent, but the connection was reset or the response timed out.
     Sent,
 }
 
@@ -58,7 +59,7 @@ impl Upstream {
         }
     }
 
-    /// One attempt; returns its status.
+    /// Makes one attempt at a request, and returns the response's status.
     pub(super) async fn send(&self, call: &Call, place: Place) -> Result<u16, Failure> {
         let idle = self.idle.get(call.agent, place);
         if idle.get() == 0 {

@@ -1,5 +1,5 @@
-//! Endpoints with workers and a queue, and the network to them. They keep exact times, so a late
-//! timer delays an answer but costs no capacity.
+//! Models backend endpoints, each with workers and a queue, and the network that leads to them. The
+//! model tracks exact times, so a late timer delays a response but does not reduce capacity.
 
 use std::{
     cell::{Cell, RefCell, RefMut},
@@ -21,29 +21,31 @@ use crate::{
     },
 };
 
-/// Seconds that an error takes.
+/// The seconds that an endpoint takes to produce an error response.
 const ERROR_TAKES: f64 = 0.003;
 
-/// A cache hit takes this share of a miss.
+/// The work for a cache hit, as a fraction of the work for a miss.
 const HIT_TAKES: f64 = 0.025;
 
-/// Requests a second that a region's own limiter allows each abuser.
+/// The requests per second that a region's own rate limiter allows each abusive client.
 const ALLOWED: u32 = 2;
 
-/// Seconds over which a region's latency follows its load, and the largest factor.
+/// The window in seconds over which a region's load is measured to model congestion.
+/// `MOST_CONGESTED` is the largest resulting slowdown factor.
 const LOAD_SPAN: f64 = 2.0;
 const MOST_CONGESTED: f64 = 60.0;
 
-/// The largest factor on work by the requests that wait.
+/// The largest factor by which queued requests slow down an endpoint's work.
 const MOST_THRASHING: f64 = 10.0;
 
-/// Refusals delay an endpoint's next answer by at most this many answers' work.
+/// The most by which the work of rejecting requests delays an endpoint's next response, as a
+/// multiple of the mean work per request.
 const MOST_OWED: f64 = 20.0;
 
 /// What an endpoint does with a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Reply {
-    /// A status, with a Retry-After in seconds unless that is 0.
+    /// An HTTP status and a Retry-After value in seconds. A value of 0 omits the header.
     Status(u16, u32),
     Reset,
 }
@@ -62,18 +64,19 @@ pub(crate) struct Backends {
     pub(crate) stage: Arc<Stage>,
     pub(crate) clock: Cell<Clock>,
     state: RefCell<State>,
-    /// Requests that were sent to an endpoint that could serve none.
+    /// The number of requests that were sent to an endpoint that was completely down.
     pub(crate) reached_dead: Cell<u32>,
 }
 
 #[derive(Default)]
 struct State {
     endpoints: Vec<Endpoint>,
-    /// When each region lately started requests.
+    /// The recent start times of requests in each region.
     started: [VecDeque<f64>; 3],
-    /// By region and abuser: a second, and its requests.
+    /// The rate limiter's state for each region and abusive client: the current second, and the
+    /// number of requests in that second.
     limiter: BTreeMap<(usize, u32), (u32, u32)>,
-    /// How often each call has arrived.
+    /// The number of attempts of each request that have reached an endpoint.
     arrivals: Vec<u8>,
 }
 
@@ -81,7 +84,8 @@ struct State {
 struct Endpoint {
     busy: f64,
     waiting: VecDeque<Job>,
-    /// Seconds of work on refusals, which its next worker does first.
+    /// The seconds of work spent on rejecting requests, which is added to the next request that
+    /// starts.
     owed: f64,
     event_loop: EventLoop<Job>,
 }
@@ -124,14 +128,14 @@ impl Backends {
         self.clock.get().now()
     }
 
-    /// Waits for a new connection from an agent to a region.
+    /// Waits for the time that it takes an agent to open a new connection to a region.
     pub(crate) async fn connect(&self, agent: usize, region: usize) {
         let Stage { world, map, .. } = &*self.stage;
         let connected = map.connected(world, world.pop_of(agent), region, self.now());
         self.clock.get().reach(connected).await;
     }
 
-    /// Sends a call's request from its gateway to an endpoint. Dropping the receiver closes the
+    /// Sends a request from its gateway to an endpoint. Dropping the receiver closes the
     /// connection.
     pub(crate) fn ask(self: &Rc<Self>, call: &Call, place: Place) -> oneshot::Receiver<Reply> {
         let (reply, replied) = oneshot::channel();
@@ -147,7 +151,7 @@ impl Backends {
         replied
     }
 
-    /// Whether an endpoint can serve nothing, and so fails a health check.
+    /// Returns whether an endpoint is completely down, and so fails health checks.
     pub(crate) fn is_dead(&self, place: Place, now: f64) -> bool {
         let mut troubles = self.stage.world.troubles_in(place.region, now);
         troubles.any(|(trouble, _)| match trouble.fault {
@@ -159,7 +163,7 @@ impl Backends {
         })
     }
 
-    /// The share of a region's workers that are busy.
+    /// Returns the share of a region's workers that are busy.
     pub(crate) fn busy(&self, region: usize) -> f64 {
         let (world, state) = (&self.stage.world, self.state.borrow());
         let share =
@@ -198,16 +202,17 @@ impl Backends {
     async fn reply(&self, place: Place, job: Job, reply: Reply, sent: f64) {
         let arrival = self.arrival(&self.stage.calls[job.call], place, sent);
         self.clock.get().reach(arrival).await;
-        // The gateway may have closed the connection.
+        // Ignore send errors, because the gateway may have closed the connection.
         let _ = job.reply.send(reply);
     }
 
-    /// The error that a trouble makes of a request.
+    /// Returns the error response for a request, if an active fault makes the request fail.
     fn failure(&self, call: &Call, place: Place, now: f64) -> Option<Reply> {
         let (world, state) = (&self.stage.world, &mut *self.state.borrow_mut());
         let nth = &mut state.arrivals[call.number];
         *nth = nth.wrapping_add(1);
-        // The same attempt of the same call has the same luck behind every gateway.
+        // Seed by request and attempt, so that the same attempt has the same random outcome behind
+        // every gateway.
         let attempt = (call.number as u64) << 8 | u64::from(*nth);
         let mut luck = Rng::with_seed(world.seed.rotate_left(40) ^ attempt).fork();
         let mut troubles = world.troubles_in(place.region, now);
@@ -228,7 +233,7 @@ impl Backends {
         })
     }
 
-    /// A 503 if the endpoint's queue is full.
+    /// Returns a 503 response if the endpoint's queue is full.
     fn overflow(&self, place: Place) -> Option<Reply> {
         let world = &self.stage.world;
         let endpoint = &mut self.endpoint(place);
@@ -284,7 +289,8 @@ impl Backends {
         self.reply(place, job, reply, end).await;
     }
 
-    /// An endpoint's workers, and the factor on their work that makes up for rounding their number.
+    /// Returns an endpoint's number of workers, and a factor on each request's work that
+    /// compensates for rounding that number.
     pub(crate) fn workers(&self, place: Place, now: f64) -> (f64, f64) {
         let world = &self.stage.world;
         if world.capacity == 0.0 {
@@ -299,7 +305,7 @@ impl Backends {
         (workers, workers / exact)
     }
 
-    /// Seconds of work on a call that starts now.
+    /// Returns the seconds of work for a request that starts at `now`.
     fn work(&self, call: &Call, place: Place, now: f64) -> f64 {
         let world = &self.stage.world;
         let mut hits = if world.profile == Profile::Cached {
@@ -322,7 +328,8 @@ impl Backends {
         }
     }
 
-    /// The factor on work by a region's load: 1 up to its knee, 20 at two and a half times that.
+    /// Returns the factor by which a region's load slows its work. The factor is 1 up to the
+    /// request rate `knee`, and 20 at two and a half times that rate.
     fn congestion(&self, place: Place, started: &mut VecDeque<f64>, now: f64) -> f64 {
         let world = &self.stage.world;
         if world.knee == 0.0 {
@@ -334,7 +341,7 @@ impl Backends {
         (2.0 * (load - 1.0)).exp().clamp(1.0, MOST_CONGESTED)
     }
 
-    /// Seconds for which an endpoint still stands still.
+    /// Returns the seconds for which an endpoint will remain hung or paused.
     fn pause(&self, place: Place, now: f64) -> f64 {
         let world = &self.stage.world;
         let left = world

@@ -1,4 +1,5 @@
-//! Callers: each makes its call on time, waits until its deadline, and may try again.
+//! Models clients. Each client sends its request at the scheduled time, waits until its deadline,
+//! and may retry.
 
 use std::{cell::Cell, rc::Rc, time::Duration};
 
@@ -13,22 +14,23 @@ use crate::world::calls::Call;
 
 /// All gateways of one kind.
 pub(crate) trait Gateways: 'static {
-    /// Sends a request to the call's gateway. Dropping the future closes the connection.
+    /// Sends a request to the gateway named in `call`. Dropping the future closes the connection.
     async fn ask(&self, call: &Call) -> Answer;
 }
 
-/// What a caller got.
+/// The result of a request, as the client sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Answer {
-    /// A region's answer.
+    /// A response from a backend in `region`.
     From { region: usize, status: u16 },
-    /// The gateway's own 503.
+    /// A 503 response from the gateway itself.
     Refused,
-    /// Another error of the gateway, or a broken connection.
+    /// Any other error from the gateway, or a broken connection.
     Broken,
-    /// Nothing within the deadline.
+    /// No response arrived before the client's deadline.
     Late,
-    /// It was not made, as all callers of a closed loop were waiting.
+    /// The request was never sent, because all clients in the closed loop were waiting for
+    /// responses.
     Unsent,
 }
 
@@ -38,29 +40,29 @@ impl Answer {
     }
 }
 
-/// How a call ended.
+/// The outcome of a request, after any retries.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct Outcome {
-    /// Of its last attempt.
+    /// The result of the last attempt.
     pub(crate) answer: Answer,
-    /// Seconds of all attempts.
+    /// The total duration of all attempts, in seconds.
     pub(crate) took: f64,
-    /// The share of its first region's workers that were busy at its end.
+    /// The share of workers in the gateway's first region that were busy when the request finished.
     pub(crate) busy: f64,
 }
 
-/// What came of a world behind one kind of gateway.
+/// The results of running one scenario through one kind of gateway.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Run {
-    /// One for each call.
+    /// The outcome of each request.
     pub(crate) outcomes: Vec<Outcome>,
     /// See [`Backends::reached_dead`].
     pub(crate) reached_dead: u32,
-    /// Seconds by which the latest call began after its time.
+    /// The longest delay between a request's scheduled time and its actual start, in seconds.
     pub(crate) lag: f64,
 }
 
-/// Makes all calls, and waits for their ends.
+/// Sends all of the scenario's requests, and waits for them to finish.
 pub(crate) async fn run(
     backends: &Rc<Backends>,
     gateways: Rc<impl Gateways>,
@@ -103,7 +105,8 @@ pub(crate) async fn run(
     })
 }
 
-/// Retries after any failure, with exponential back-off and full jitter, whatever Retry-After says.
+/// Sends a request, and retries after any failure with exponential backoff and full jitter.
+/// Retry-After is ignored.
 async fn attempts(gateways: &impl Gateways, call: &Call, retries: u32) -> Answer {
     let mut rng = Rng::with_seed(call.number as u64);
     let deadline = Duration::from_secs_f64(call.deadline);

@@ -1,12 +1,13 @@
-//! A server like Node: each turn of its loop serves the requests on open connections, and accepts one new connection.
+//! Models a server like Node.js: each turn of the event loop serves the requests on open
+//! connections, and accepts one new connection.
 
 use std::collections::VecDeque;
 
-/// Seconds after which it closes an idle connection.
+/// The seconds after which the server closes an idle connection.
 const KEEP_ALIVE: f64 = 5.0;
 
 pub(super) struct EventLoop<Job> {
-    /// Since when each open connection is idle.
+    /// The time at which each idle connection became idle.
     idle: VecDeque<f64>,
     readable: VecDeque<Job>,
     unaccepted: VecDeque<Job>,
@@ -31,12 +32,12 @@ impl<Job> EventLoop<Job> {
         }
     }
 
-    /// It has answered on a connection that is still open.
+    /// Records that the server has responded on a connection that stays open.
     pub(super) fn keep_alive(&mut self, now: f64) {
         self.idle.push_back(now);
     }
 
-    /// The jobs of its next turn.
+    /// Returns the requests that the next turn of the event loop serves.
     pub(super) fn turn(&mut self) -> VecDeque<Job> {
         self.readable.extend(self.unaccepted.pop_front());
         std::mem::take(&mut self.readable)

@@ -1,5 +1,6 @@
-//! Callers and endpoints in HTTP/1.1, for gateways that are not models. Requests have no body; one
-//! names its call, and an answer its region.
+//! Lets the modelled clients and endpoints speak HTTP/1.1, for gateways that run real code.
+//! Requests have no body. A request header identifies the simulated request, and a response header
+//! identifies the region.
 
 use std::{io, rc::Rc};
 
@@ -15,10 +16,10 @@ use crate::world::{Place, SERVICE, calls::Call};
 const CALL: &str = "x-call";
 const REGION: &str = "x-region";
 
-/// More fields than any gateway sends.
+/// The maximum number of headers to parse. No gateway sends this many.
 const FIELDS: usize = 32;
 
-/// A call's request.
+/// Builds the HTTP request for `call`.
 pub(crate) fn request(call: &Call) -> http::Result<Request<()>> {
     Request::builder()
         .method(&call.kind.method)
@@ -30,7 +31,7 @@ pub(crate) fn request(call: &Call) -> http::Result<Request<()>> {
         .body(())
 }
 
-/// What an answer means for its caller.
+/// Classifies a response by its status and headers. `field` looks up a header by name.
 pub(crate) fn answer<'a>(status: u16, field: impl Fn(&str) -> Option<&'a [u8]>) -> Answer {
     match field(REGION).and_then(number) {
         Some(region) => Answer::From { region, status },
@@ -39,7 +40,7 @@ pub(crate) fn answer<'a>(status: u16, field: impl Fn(&str) -> Option<&'a [u8]>) 
     }
 }
 
-/// Sends a call's request on a connection. Also returns whether the connection stays open.
+/// Sends a request on `stream`. Returns the result, and whether the connection stays open.
 pub(crate) async fn exchange(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     call: &Call,
@@ -68,7 +69,7 @@ pub(crate) async fn exchange(
     }
 }
 
-/// Answers the requests of one connection to an endpoint, until either side closes it.
+/// Serves the requests on one connection to an endpoint, until either side closes the connection.
 pub(crate) async fn serve(
     backends: Rc<Backends>,
     place: Place,
@@ -81,10 +82,11 @@ pub(crate) async fn serve(
             Some(call) => tokio::select! {
                 biased;
                 reply = backends.ask(call, place) => reply.unwrap_or(Reply::Reset),
-                // Gateways do not pipeline, so this is the connection's end.
+                // Gateways do not pipeline requests, so a completed read means that the connection
+                // has closed.
                 closed = read_more(&mut stream, &mut read) => return closed,
             },
-            // A health check.
+            // A request without a call number is a health check.
             None if backends.is_dead(place, backends.now()) => Reply::Status(503, 0),
             None => Reply::Status(200, 0),
         };
@@ -103,7 +105,7 @@ pub(crate) async fn serve(
     }
 }
 
-/// Reads a request; returns the number of its call, if it names one.
+/// Reads a request, and returns the call number from its `x-call` header, if there is one.
 async fn read_request(
     stream: &mut (impl AsyncRead + Unpin),
     read: &mut Vec<u8>,

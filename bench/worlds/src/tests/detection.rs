@@ -1,4 +1,5 @@
-//! How soon the fleet opens a backend that is down, and that it opens none for a moment of refusals.
+//! Tests how quickly the breaker of a failed backend opens, and that a brief burst of 503s does not
+//! open it.
 
 use std::sync::Arc;
 
@@ -11,7 +12,8 @@ use crate::{
     world::World,
 };
 
-/// Rampmeter's mean `figure` over so many seeds, with two near regions that answer in a millisecond.
+/// Returns Rampmeter's mean of `figure` over `seeds` seeds, with two nearby regions that respond in
+/// a millisecond.
 fn mean(world: &str, seeds: u32, figure: fn(&Score) -> f64) -> f64 {
     let near = "regions=2 endpoints=1 control=0.004 requests=fixed scale=0.05";
     let world = parse(&format!("{world} {near}")).unwrap();
@@ -59,7 +61,7 @@ fn a_backend_that_hangs_opens_within_an_eighth_of_a_second_of_its_first_time_out
 fn a_pop_votes_with_one_witness_if_many_pops_see_failures() {
     let world = "dead agents=100 pops=20 rate=400 warm=2.5 end=3";
     let reached = mean(world, 2, |score| score.reached_dead);
-    // Without the rule 48.
+    // Without the detection rule under test, 48 requests reach the failed backend.
     assert!(reached < 36.0, "{reached:.0}");
 }
 
@@ -67,7 +69,7 @@ fn a_pop_votes_with_one_witness_if_many_pops_see_failures() {
 fn an_onset_within_a_slot_does_not_delay_the_opening() {
     let world = "dead agents=40 pops=20 rate=2000 warm=2.517 end=3";
     let reached = mean(world, 10, |score| score.reached_dead);
-    // Without the rule 63.
+    // Without the detection rule under test, 63 requests reach the failed backend.
     assert!(reached < 56.0, "{reached:.0}");
 }
 
@@ -76,7 +78,7 @@ fn everyday_503s_do_not_delay_the_opening_of_a_backend_that_refuses_everything()
     let world = "errors+dead status=503 1.share=0.01 1.lasts=inf 2.after=2 agents=20 pops=4 \
                  rate=400 warm=2 end=5.5";
     let reached = mean(world, 2, |score| score.reached_dead);
-    // Without the rule 251.
+    // Without the detection rule under test, 251 requests reach the failed backend.
     assert!(reached < 60.0, "{reached:.0}");
 }
 
@@ -84,7 +86,7 @@ fn everyday_503s_do_not_delay_the_opening_of_a_backend_that_refuses_everything()
 fn a_part_of_hundreds_of_agents_shows_that_a_backend_refuses_everything() {
     let world = "dead status=503 agents=400 pops=4 rate=800 warm=2 end=3";
     let reached = mean(world, 1, |score| score.reached_dead);
-    // Without the rule 147.
+    // Without the detection rule under test, 147 requests reach the failed backend.
     assert!(reached < 90.0, "{reached:.0}");
 }
 
@@ -93,6 +95,7 @@ fn bursts_of_503s_that_last_40_ms_move_few_requests() {
     let world = "errors+errors status=503 share=1 lasts=0.04 2.after=0.6 agents=8 pops=4 rate=400 \
                  warm=2 end=4";
     let moved = mean(world, 10, |score| score.moved);
-    // Without the rule one seed opens the region, which makes 14 %.
+    // Without the rule under test, one seed opens the breaker, which raises the mean share of moved
+    // requests to 14 %.
     assert!(moved < 8.0, "{moved:.1}");
 }

@@ -1,4 +1,4 @@
-//! POPs on four continents act as one, and come back from everything.
+//! Tests that POPs on four continents act together, and recover from any sequence of faults.
 
 use super::*;
 use crate::world::trouble::{Fault, Trouble};
@@ -45,7 +45,8 @@ fn a_longer_route_moves_nobody_to_a_region_that_is_farther_still() {
 
 #[test]
 fn every_agent_returns_to_its_first_region_after_any_sequence_of_faults() {
-    // An open period, a ramp, and the plan's return by a tenth a second.
+    // The seconds needed to recover: the longest open period, the ramp, and the failover plan
+    // moving traffic back at 10 % per second.
     const BACK_WITHIN: f64 = 10.0 + 5.0 + 10.0;
     for seed in 0..12 {
         let mut rng = fastrand::Rng::with_seed(seed);

@@ -1,4 +1,5 @@
-//! Callers fare no worse than recorded, and seldom worse than behind a plain proxy.
+//! Tests that scores are no worse than the recorded ones, and rarely worse than behind a plain
+//! proxy.
 
 use crate::{
     compare,
@@ -26,7 +27,7 @@ fn no_family_does_worse_than_recorded() {
 
 #[test]
 fn callers_of_drawn_worlds_seldom_fare_worse_than_behind_a_plain_proxy() {
-    // Small ones, to keep the test short.
+    // Use only small scenarios, to keep the test short.
     let is_small = |world: &World| world.agents <= 3 && world.rate <= 12.0 && !world.tell;
     let worlds = (200_001..).map(World::draw).filter(is_small).take(30);
     let compared = compare::all(&Vec::from_iter(worlds), |_| {}).unwrap();

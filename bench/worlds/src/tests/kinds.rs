@@ -1,4 +1,4 @@
-//! Envoys and HAProxys as agents.
+//! Tests scenarios in which the agents are Envoys or HAProxys.
 
 use super::score;
 use crate::{
@@ -22,7 +22,8 @@ fn callers_of_envoys_and_haproxys_seldom_fare_worse_than_without_us_and_never_mu
             leads.iter().all(|(_, lead)| *lead >= -12.0),
             "{kind:?}: {leads:.1?}"
         );
-        // One run scatters by more than three points.
+        // A single run varies by more than three points, so repeat each losing scenario with four
+        // more seeds.
         let behind = compared
             .iter()
             .filter(|run| run.lead() < -3.0)

@@ -1,4 +1,5 @@
-//! What the fleet file says about the learned limit, and what operators are told.
+//! Tests the fleet file's settings for the learned concurrency limit, and how overload is explained
+//! to operators.
 
 use super::{output, score, score_with};
 use crate::gateways::Side::Rampmeter;
@@ -75,10 +76,11 @@ fn explain_names_the_limit_who_is_refused_and_the_expensive_route() {
         .rfind(|line| line.contains("explain: "))
         .unwrap();
     for part in [
-        "It is slow: requests wait ",
-        " at once, serves ",
-        "LOW is refused",
-        "; /reports/* asks for ",
+        "The backend is slow: responses take ",
+        "; it has a concurrency limit of ",
+        " and serves ",
+        " LOW priority requests",
+        "; /reports/* accounts for ",
     ] {
         assert!(said.contains(part), "{part}: {said}");
     }
@@ -92,7 +94,7 @@ fn callers_that_give_up_during_a_stall_count_as_not_served() {
         .rfind(|line| line.contains("explain: "))
         .unwrap();
     assert!(
-        text.contains("overload: the throttle lets") && said.contains("callers leave after "),
+        text.contains("overload: the throttle admits") && said.contains("clients give up after "),
         "{said}"
     );
 }

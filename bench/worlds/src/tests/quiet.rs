@@ -1,4 +1,5 @@
-//! Quiet services fail over, learn from their region, and return. The death of one endpoint moves nobody.
+//! Tests that low-traffic services fail over, use evidence from other services in their region, and
+//! fail back. The failure of a single endpoint must not cause a failover.
 
 use std::sync::Arc;
 
@@ -14,7 +15,7 @@ const EAST: Answer = Answer::From {
     status: 200,
 };
 
-/// What users got after the warm-up.
+/// Returns the results of the users' requests after the warm-up.
 fn answers(world: &str, seed: u64) -> Vec<Answer> {
     let stage = Arc::new(Stage::new(World {
         seed,

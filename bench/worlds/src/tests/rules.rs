@@ -1,9 +1,10 @@
-//! Rules of breakers, ejection and failover that a family's mean would not show.
+//! Tests individual breaker, ejection and failover rules whose effect is too small to show in the
+//! mean score of a scenario family.
 
 use super::{output, score, score_with, stage};
 use crate::{compare, gateways::Side::Rampmeter, log::Log, score::Score, with_seeds};
 
-/// Points by which callers fare better than behind the plain proxy, over so many seeds.
+/// Returns Rampmeter's mean lead over the plain proxy across `seeds` seeds, in percentage points.
 fn mean_lead(world: &str, seeds: u32) -> f64 {
     let worlds = with_seeds(&Vec::from_iter(world.split(' ')), seeds).unwrap();
     let compared = compare::all(&worlds, |_| {}).unwrap();
@@ -17,7 +18,7 @@ fn callers_that_leave_an_older_queue_end_no_ejection() {
     let (stage, log) = (stage(world), Log::default());
     Rampmeter.simulate(&stage, Some(&log)).unwrap();
     let lines = log.lines().into_iter();
-    let ended = lines.filter(|line| line.message.contains("its siblings do no better"));
+    let ended = lines.filter(|line| line.message.contains("other endpoints do no better"));
     let ended = Vec::from_iter(ended.map(|line| line.at));
     let is_apart = ended.windows(2).all(|two| two[1] - two[0] >= 3.0);
     assert!(!ended.is_empty() && is_apart, "{ended:.1?}");
@@ -34,8 +35,8 @@ fn a_backend_that_still_serves_a_quarter_is_not_opened_again_and_again() {
 #[test]
 fn a_request_that_moves_out_of_a_hang_is_no_caller_that_left() {
     let text = output("replay hang regions=2 agents=2 deadline=30 end=21");
-    assert!(text.contains("It is slow: requests wait "), "{text}");
-    assert!(!text.contains("callers leave after"), "{text}");
+    assert!(text.contains("The backend is slow: responses take "), "{text}");
+    assert!(!text.contains("clients give up after"), "{text}");
 }
 
 #[test]
@@ -67,7 +68,7 @@ fn a_backend_with_a_queue_and_a_retry_after_causes_no_flood_of_decisions() {
     let log = Log::default();
     Rampmeter.simulate(&stage(world), Some(&log)).unwrap();
     let lines = log.lines().into_iter();
-    let events = lines.filter(|line| line.message.contains("the throttle lets"));
+    let events = lines.filter(|line| line.message.contains("the throttle admits"));
     let events = events.count();
     assert!((1..20).contains(&events), "{events}");
 }
@@ -75,8 +76,8 @@ fn a_backend_with_a_queue_and_a_retry_after_causes_no_flood_of_decisions() {
 #[test]
 fn requests_that_wait_for_packets_show_that_most_callers_are_patient() {
     let text = output("replay hole agents=2 pops=1 rate=20 deadline=30 impatient=0.25 end=32");
-    assert!(text.contains("It is slow: "), "{text}");
-    assert!(!text.contains("callers leave after"), "{text}");
+    assert!(text.contains("The backend is slow: "), "{text}");
+    assert!(!text.contains("clients give up after"), "{text}");
 }
 
 #[test]

@@ -1,4 +1,5 @@
-//! Quotas, slots and learned limits: in a large fleet, during stalls, and without the store.
+//! Tests quotas, fleet-wide concurrency limits and learned limits in a large fleet, during stalls,
+//! and while the store is unreachable.
 
 mod fleet;
 mod store;
@@ -7,7 +8,8 @@ use fleet::{Fleet, Part, TROUBLE};
 
 const QUOTA: &str = "quota: {rate: 50, key: 'header:x-key'}";
 
-/// Each slot serves five requests a second.
+/// A fleet-wide limit of six concurrent requests. Each concurrency slot serves five requests per
+/// second.
 const SLOTS: &str = "limits: {fleet_concurrency: 6}";
 
 #[test]
@@ -20,7 +22,7 @@ fn a_hundred_agents_serve_a_caller_below_its_quota_and_limit_one_above_it() {
     };
     let [modest, greedy] = fleet.run([(40.0, 0..100), (150.0, 0..100)]);
     assert_eq!(modest.refused(), 0);
-    // The first ten seconds include the burst.
+    // The first ten seconds include the quota's burst allowance.
     let (first, last) = (greedy.served(0.0..10.0), greedy.served(10.0..20.0));
     println!("above its quota: {first}, then {last}");
     assert!(first <= 605 && (350..=550).contains(&last));
@@ -91,7 +93,8 @@ fn the_limit_on_requests_in_flight_holds_in_a_long_absence_of_the_store_and_afte
         ..without_store(SLOTS, [2, 1])
     };
     let [caller] = fleet.run([(36.0, 0..3)]);
-    // The queues are full by then. Five slots would serve 250, and seven 350.
+    // The queues are full by these times. In ten seconds, five concurrency slots would serve 250
+    // requests, and seven would serve 350.
     for from in [20.0, 68.0, 82.0] {
         let served = caller.served(from..from + 10.0);
         assert!((260..=306).contains(&served), "{served} from {from} s");

@@ -1,4 +1,4 @@
-//! Every call of a world, drawn before it runs: all gateways get the same ones.
+//! Generates all of a scenario's requests in advance, so that every gateway receives the same ones.
 
 use std::{f64::consts::TAU, net::Ipv4Addr};
 
@@ -7,22 +7,22 @@ use http::Method;
 
 use super::{AgentKind, World, trouble::Fault};
 
-/// Users of a world, each with an address of its own.
+/// The number of users in a scenario. Each user has a different IP address.
 const USERS: u32 = 40;
 
-/// An impatient user waits this share of the deadline.
+/// The timeout of an impatient user, as a fraction of the normal client timeout.
 const IMPATIENCE: f64 = 0.1;
 
-/// Requests a second of each neighbouring service.
+/// The requests per second to each additional service on the same endpoints.
 const NEIGHBOUR_RATE: f64 = 3.0;
 
-/// Seconds that a batch client waits.
+/// The minimum timeout of a batch client, in seconds.
 const BATCH_DEADLINE: f64 = 15.0;
 
-/// Share of the requests that hit the backend's cache in calm times.
+/// The share of requests that hit the backend's cache when there are no faults.
 pub(crate) const CACHE_HITS: f64 = 0.97;
 
-/// The most important first.
+/// The request priorities, highest first.
 pub(crate) const PRIORITIES: [&str; 4] = ["critical", "high", "normal", "low"];
 
 /// A kind of request.
@@ -30,14 +30,14 @@ pub(crate) const PRIORITIES: [&str; 4] = ["critical", "high", "normal", "low"];
 pub(crate) struct Kind {
     share: f64,
     pub(crate) method: Method,
-    /// Before and after an identifier.
+    /// The parts of the path before and after a numeric identifier.
     path: (&'static str, &'static str),
-    /// Median work in seconds.
+    /// The median work per request, in seconds.
     median: f64,
 }
 
 impl Kind {
-    /// Whether it is the URL that may fail alone.
+    /// Returns whether this is the search URL, which the `BadUrl` fault makes fail.
     pub(crate) fn is_search(&self) -> bool {
         self.path.0.starts_with("/search")
     }
@@ -75,29 +75,31 @@ static REPORTS: [Kind; 2] = [
 static CHAT: [Kind; 1] = [kind(1.0, Method::POST, ("/chat?n=", ""), 5.5)];
 static COMPLETIONS: [Kind; 1] = [kind(1.0, Method::POST, ("/complete?n=", ""), 0.7)];
 
-/// What a service's requests are like. Work is log-normal around each kind's median.
+/// The mix of requests that a service receives. The work per request is log-normally distributed
+/// around the median of its kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Profile {
-    /// Four kinds, of 20 to 150 ms.
+    /// Four kinds of request, taking 20 to 150 ms.
     Web,
-    /// The same, spread wider, and 3 % with a Pareto tail up to 20 s.
+    /// Like `Web` with more variance, and 3 % of requests have a Pareto tail of up to 20 s.
     Tail,
-    /// Four kinds of 100 ms.
+    /// Four kinds of request, each taking 100 ms.
     Even,
-    /// 5 ms from a cache, else 200 ms.
+    /// Requests take 5 ms on a cache hit, and 200 ms otherwise.
     Cached,
-    /// Always 20 ms.
+    /// Every request takes 20 ms.
     Fixed,
-    /// 50 ms, and 15 % of another URL with 3 s.
+    /// Most requests take 50 ms, but 15 % go to another URL and take 3 s.
     Reports,
-    /// 2 to 20 s.
+    /// Requests take 2 to 20 s.
     Chat,
-    /// About 0.7 s.
+    /// Requests take about 0.7 s.
     Completions,
 }
 
 impl Profile {
-    /// Its kinds, and the standard deviation of the logarithm of their work.
+    /// Returns the profile's kinds of request, and the standard deviation of the logarithm of their
+    /// work.
     fn kinds(self) -> (&'static [Kind], f64) {
         match self {
             Self::Web => (&WEB, 0.5),
@@ -111,19 +113,21 @@ impl Profile {
         }
     }
 
-    /// Mean work in seconds, which sizes the workers: without cache hits and the Pareto tail.
+    /// Returns the mean work per request in seconds, ignoring cache hits and the Pareto tail. The
+    /// number of workers is derived from this value.
     pub(crate) fn mean(self) -> f64 {
         let (kinds, sigma) = self.kinds();
         let median: f64 = kinds.iter().map(|kind| kind.share * kind.median).sum();
         median * (sigma * sigma / 2.0).exp()
     }
 
-    /// The same of one kind.
+    /// Returns the mean work in seconds for one kind of request, ignoring cache hits and the Pareto
+    /// tail.
     pub(crate) fn usual(self, kind: &Kind) -> f64 {
         kind.median * (self.kinds().1.powi(2) / 2.0).exp()
     }
 
-    /// Whether one of its URLs is the one that may fail alone.
+    /// Returns whether the profile includes the search URL, which the `BadUrl` fault makes fail.
     pub(crate) fn has_search(self) -> bool {
         self.kinds().0.iter().any(Kind::is_search)
     }
@@ -146,32 +150,33 @@ impl Profile {
     }
 }
 
-/// Who calls. Only users count in the score.
+/// The kind of client that sends a request. Only requests from `User` count towards the score.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Caller {
     User,
     Abuser,
     Batch,
-    /// A user of the further service with this number.
+    /// A user of the additional service with this number.
     Neighbour(u32),
 }
 
-/// One call, with all its attempts.
+/// One client request, including any retries.
 #[derive(Debug, Clone)]
 pub(crate) struct Call {
-    /// Its place among all calls.
+    /// The request's index among all requests of the scenario.
     pub(crate) number: usize,
     pub(crate) at: f64,
     pub(crate) caller: Caller,
     pub(crate) user: u32,
     pub(crate) agent: usize,
     pub(crate) kind: &'static Kind,
-    /// Seconds of a healthy worker, without a cache hit.
+    /// The seconds that a healthy worker needs for this request on a cache miss.
     pub(crate) work: f64,
-    /// Uniform in [0, 1): below the share of cache hits, it is one.
+    /// A uniform random number from 0 to 1. The request is a cache hit if this number is below the
+    /// cache's hit ratio.
     pub(crate) coldness: f64,
     pub(crate) priority: &'static str,
-    /// Seconds that each attempt may take.
+    /// The client's timeout for each attempt, in seconds.
     pub(crate) deadline: f64,
 }
 
@@ -185,13 +190,13 @@ impl Call {
         }
     }
 
-    /// Its caller's address, on the loopback network.
+    /// Returns the client's IP address, which is on the loopback network.
     pub(crate) fn address(&self) -> Ipv4Addr {
         Ipv4Addr::from_bits(Ipv4Addr::new(127, 0, 1, 1).to_bits() + self.user)
     }
 }
 
-/// All calls in the order of their times.
+/// Generates all of the scenario's requests, ordered by time.
 pub(crate) fn of(world: &World) -> Vec<Call> {
     let mut rng = Rng::with_seed(world.seed ^ u64::from_be_bytes(*b"   calls"));
     let times = arrivals(world.end, |now| world.demand(now), &mut rng);
@@ -207,7 +212,8 @@ pub(crate) fn of(world: &World) -> Vec<Call> {
             calls.extend(other(world, &trouble.fault, usual, &mut rng));
         }
     }
-    // The models of Envoy and HAProxy know one service.
+    // Generate traffic for additional services only with gateway agents, because the Envoy and
+    // HAProxy models support a single service.
     for nth in (0..world.neighbours).filter(|_| world.kind == AgentKind::Gateway) {
         for at in arrivals(world.end, |_| NEIGHBOUR_RATE, &mut rng) {
             calls.push(Call {
@@ -247,7 +253,8 @@ fn user(world: &World, at: f64, rng: &mut Rng) -> Call {
     }
 }
 
-/// The call of an abuser or a batch client.
+/// Turns the ordinary request `usual` into a request from the abusive or batch client that `fault`
+/// describes.
 fn other(world: &World, fault: &Fault, usual: Call, rng: &mut Rng) -> Option<Call> {
     match *fault {
         Fault::Abuse { callers, .. } => Some(Call {
@@ -271,7 +278,7 @@ fn other(world: &World, fault: &Fault, usual: Call, rng: &mut Rng) -> Option<Cal
     }
 }
 
-/// A Poisson process whose rate may change every tenth of a second.
+/// Returns the arrival times of a Poisson process whose rate may change every tenth of a second.
 fn arrivals(end: f64, rate: impl Fn(f64) -> f64, rng: &mut Rng) -> Vec<f64> {
     let mut times = Vec::new();
     for tenth in 0..(end * 10.0).ceil() as u32 {
@@ -288,7 +295,7 @@ fn arrivals(end: f64, rate: impl Fn(f64) -> f64, rng: &mut Rng) -> Vec<f64> {
     times
 }
 
-/// Standard normal, by Box and Muller.
+/// Draws from the standard normal distribution, using the Box-Muller transform.
 fn normal(rng: &mut Rng) -> f64 {
     (-2.0 * (1.0 - rng.f64()).ln()).sqrt() * (TAU * rng.f64()).cos()
 }

@@ -1,5 +1,5 @@
-//! Draws a world from a seed. Without its troubles a world is sound: the backends have room for the
-//! demand, and answer most calls in time.
+//! Generates a random scenario from a seed. Without its faults, every scenario is healthy: the
+//! backends have enough capacity for the demand, and respond to most requests in time.
 
 use std::ops::Range;
 
@@ -14,14 +14,17 @@ use super::{
 
 const FOR_GOOD: f64 = f64::INFINITY;
 
-/// The share of worlds that are large. One of them takes as long as twenty others.
+/// The share of scenarios that are large. A large scenario takes as long to simulate as twenty
+/// others.
 const LARGE: f64 = 0.02;
 
-/// Rates and agents: the least, the limit between usual and large worlds, and the most.
+/// The minimum request rate, the boundary between ordinary and large scenarios, and the maximum.
+/// `AGENTS` has the same three values for the number of agents.
 const RATES: [f64; 3] = [1.0, 600.0, 5000.0];
 const AGENTS: [f64; 3] = [1.0, 24.0, 1000.0];
 
-/// A fleet has an agent for so many requests in flight, and for so many a second.
+/// A fleet gets at least one agent for this many requests in flight, and one for every
+/// `RATE_PER_AGENT` requests per second.
 const IN_FLIGHT_PER_AGENT: f64 = 50.0;
 const RATE_PER_AGENT: f64 = 500.0;
 
@@ -36,12 +39,12 @@ impl Dice {
         range.start + (range.end - range.start) * self.0.f64()
     }
 
-    /// Each doubling is as likely as the next.
+    /// Draws a log-uniform value from `range`, so that each doubling is equally likely.
     fn magnitude(&mut self, range: Range<f64>) -> f64 {
         self.between(range.start.ln()..range.end.ln()).exp()
     }
 
-    /// A value of the range with this chance, else 0.
+    /// Returns a random value from `range` with probability `share`, and 0 otherwise.
     fn sometimes(&mut self, share: f64, range: Range<f64>) -> f64 {
         match self.chance(share) {
             true => self.between(range),
@@ -55,10 +58,11 @@ impl Dice {
 }
 
 impl World {
-    /// The world of this seed: every fifth has a lasting overload, every twentieth a quiet service, and as many a crash.
-    /// Of the others, one in twenty has no trouble, and a third has two.
+    /// Generates the scenario for `seed`. One in five scenarios has a sustained overload, one in
+    /// twenty has a low-traffic service, and one in twenty has a crash. Of the rest, one in twenty
+    /// has no fault, and a third have two faults.
     pub(crate) fn draw(seed: u64) -> Self {
-        // Neighbouring seeds start far apart.
+        // Fork the generator so that consecutive seeds give unrelated sequences.
         let dice = &mut Dice(Rng::with_seed(seed).fork());
         let mut world = Self {
             seed,
@@ -96,7 +100,7 @@ impl World {
         let [least, usual, most] = RATES;
         self.rate = match is_large {
             true => dice.magnitude(usual..most),
-            // The ends of the range are rarer than its middle.
+            // The geometric mean of two draws makes extreme rates rarer than middle ones.
             false => (dice.magnitude(least..usual) * dice.magnitude(least..usual)).sqrt(),
         };
         self.profile = dice.one_of(&[
@@ -153,13 +157,15 @@ impl World {
         }
     }
 
-    /// Gives the backends few workers: the busiest region is 30 to 80 % busy in calm times.
+    /// Limits the backends' workers so that the busiest region is 30 to 80 % utilised when there
+    /// are no faults.
     fn limit_capacity(&mut self, dice: &mut Dice) {
         if self.capacity > 0.0 {
             return;
         }
         self.capacity = self.rate * self.busiest() / dice.between(0.3..0.8);
-        // No endpoint has less than one worker, or else it would be slower than its profile.
+        // Keep at least one worker for each endpoint, because an endpoint with less would be slower
+        // than its profile.
         let smallest = self.sizes[..self.regions].iter().copied();
         let workers = self.capacity * smallest.fold(1.0, f64::min) * self.mean_work();
         self.endpoints = self.endpoints.min(workers.max(1.0) as usize);
@@ -172,7 +178,8 @@ impl World {
         self.tell = dice.chance(0.2);
     }
 
-    /// The largest share of the demand that a region gets in calm times, divided by its size.
+    /// Returns the highest relative load of any region without faults: the region's share of the
+    /// demand, divided by its size.
     fn busiest(&self) -> f64 {
         let map = Map::of(self);
         let mut shares = [0.0; 3];
@@ -183,7 +190,8 @@ impl World {
         shares.into_iter().fold(0.0, f64::max)
     }
 
-    /// Makes callers wait long enough for a sound backend, and worlds of slow calls last longer.
+    /// Raises the client timeout so that a healthy backend responds in time, and lengthens
+    /// scenarios whose requests are slow.
     fn allow_for_work(&mut self, dice: &mut Dice) {
         let mut answer = self.mean_work();
         if self.capacity > 0.0 {
@@ -257,7 +265,8 @@ impl World {
                 .lasting(FOR_GOOD)
             },
             12 => {
-                // Latency follows the load, whatever the workers.
+                // Model a backend whose latency grows with its load, regardless of its number of
+                // workers.
                 self.knee = (self.rate * self.busiest() * 4.0 / 3.0).max(5.0);
                 Fault::Crowd {
                     peak: self.rate * dice.between(2.0..3.5),
@@ -269,7 +278,8 @@ impl World {
         self.troubles.push(trouble.after(after));
     }
 
-    /// An outage of a service with as little as one request a minute; in short worlds, perhaps beside others.
+    /// Adds an outage of a low-traffic service, with as little as one request per minute. Short
+    /// scenarios may also get additional services on the same endpoints.
     fn draw_quiet(&mut self, dice: &mut Dice) {
         self.rate = dice.magnitude(1.0 / 60.0..5.0);
         (self.capacity, self.tell, self.agents) = (0.0, false, self.agents.min(6));
@@ -286,7 +296,7 @@ impl World {
             .push(fault.lasting((self.end - self.warm) * dice.between(0.3..1.0)));
     }
 
-    /// A crowd or a slowdown of minutes at backends with few workers.
+    /// Adds a traffic spike or a slowdown that overloads backends with limited workers for minutes.
     fn draw_lasting_overload(&mut self, dice: &mut Dice) {
         self.limit_capacity(dice);
         let (lasts, peak) = (
@@ -297,7 +307,7 @@ impl World {
         self.deadline = dice.one_of(&[3.0, 10.0, 30.0, 60.0]);
         self.priorities = dice.chance(0.6);
         self.thrash = dice.sometimes(0.25, 0.01..0.1);
-        // Enough of them for a queue of some seconds.
+        // If clients run in a closed loop, use enough of them to build a queue of several seconds.
         self.loops = (peak * (1.0 + self.mean_work()) * dice.sometimes(0.2, 1.0..5.0)) as usize;
         let everywhere = dice.chance(0.5);
         self.troubles.push(match dice.chance(0.5) {
@@ -321,7 +331,7 @@ impl World {
         }
     }
 
-    /// The troubles of backends with few workers.
+    /// Draws a fault that overloads backends with limited workers.
     fn draw_overload(&mut self, which: u8, after: f64, dice: &mut Dice) -> Trouble {
         self.limit_capacity(dice);
         let full = self.capacity / self.busiest();
@@ -341,7 +351,7 @@ impl World {
                 crowd(dice.between(1.2..1.8)).lasting(FOR_GOOD)
             }
             _ => {
-                // A retry storm.
+                // A short hang, combined with retries and short timeouts, causes a retry storm.
                 self.retries = self.retries.max(2);
                 self.deadline = self.deadline.min(3.0);
                 Fault::Hang.lasting(dice.between(2.0..6.0))

@@ -1,11 +1,12 @@
-//! How far POPs are from regions and from the control plane, and when a packet arrives.
+//! Models network latency from POPs to regions and to the control plane, and computes when packets
+//! arrive.
 
 use fastrand::Rng;
 
 use super::{World, trouble::Fault};
 
-/// Round trips in milliseconds from Virginia, Frankfurt, Tokyo and Perth to regions in America,
-/// Europe and Asia.
+/// Round-trip times in milliseconds from Virginia, Frankfurt, Tokyo and Perth (rows) to regions in
+/// America, Europe and Asia (columns).
 const CONTINENTS: [[f64; 3]; 4] = [
     [2.0, 85.0, 220.0],
     [90.0, 10.0, 160.0],
@@ -13,18 +14,20 @@ const CONTINENTS: [[f64; 3]; 4] = [
     [300.0, 260.0, 50.0],
 ];
 
-/// Where POPs and regions are.
+/// The geographic arrangement of POPs and regions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Layout {
-    /// Each POP is beside its first region and the control plane; other regions are `far` away.
+    /// Each POP is next to its first region and to the control plane. The round trip to other
+    /// regions is `far` seconds.
     Home,
-    /// Four sites on four continents; the control plane is in the first region.
+    /// POPs are at four sites on four continents, and the control plane is in the first region.
     Continents,
-    /// Everything is at a random point of a circle, on which opposite points are `far` apart.
+    /// POPs, regions and the control plane are at random points on a circle. The round trip between
+    /// opposite points is `far` seconds.
     Globe,
 }
 
-/// Distances as round trips in seconds, by POP.
+/// The round-trip times in seconds from each POP to the regions and to the control plane.
 #[derive(Debug)]
 pub(crate) struct Map(Vec<Pop>);
 
@@ -70,13 +73,13 @@ impl Map {
         Self((0..world.pops).map(pop).collect())
     }
 
-    /// The regions as a POP prefers them.
+    /// Returns the regions in the POP's order of preference.
     pub(crate) fn order(&self, pop: usize) -> &[usize] {
         &self.0[pop].order
     }
 
-    /// When a packet between a POP and a region arrives. One that is lost is sent again until it
-    /// does, which may be never.
+    /// Returns when a packet sent between a POP and a region arrives. A lost packet is
+    /// retransmitted until it arrives, so the result may be infinite.
     pub(crate) fn arrival(&self, world: &World, pop: usize, region: usize, sent: f64) -> f64 {
         let (mut leaves, mut round_trip) = (sent, self.0[pop].to_regions[region]);
         for (trouble, age) in world.troubles_in(region, sent) {
@@ -89,19 +92,19 @@ impl Map {
         leaves + round_trip / 2.0
     }
 
-    /// When a POP has a new connection to a region.
+    /// Returns when a connection from a POP to a region, started at `now`, is established.
     pub(crate) fn connected(&self, world: &World, pop: usize, region: usize, now: f64) -> f64 {
         let there = self.arrival(world, pop, region, now);
         self.arrival(world, pop, region, there)
     }
 
-    /// When a packet between a POP and the control plane arrives.
+    /// Returns when a packet sent between a POP and the control plane arrives.
     pub(crate) fn arrival_at_plane(&self, world: &World, pop: usize, sent: f64) -> f64 {
         plane_is_back(world, sent) + self.0[pop].to_plane / 2.0
     }
 }
 
-/// When the control plane can be reached: `now`, unless it is away.
+/// Returns the earliest time from `now` at which the control plane is reachable.
 pub(crate) fn plane_is_back(world: &World, now: f64) -> f64 {
     if !world.plane {
         return f64::INFINITY;

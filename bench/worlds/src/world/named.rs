@@ -1,4 +1,4 @@
-//! Everyday situations by name.
+//! Named scenarios for common situations.
 
 use anyhow::Context;
 
@@ -9,7 +9,8 @@ use super::{
 
 const FOR_GOOD: f64 = f64::INFINITY;
 
-/// Names, what happens, and the settings that differ from the defaults.
+/// The named scenarios: each has a name, a description, and the settings that differ from the
+/// defaults.
 pub(crate) const NAMED: [(&str, &str, &str); 30] = [
     ("healthy", "nothing happens", ""),
     (
@@ -202,7 +203,8 @@ fn troubles(name: &str) -> Vec<Trouble> {
     }
 }
 
-/// The troubles of all names, which are joined by `+`. Where their settings differ, the first counts.
+/// Builds a scenario that combines the faults of all `names`, which are joined by `+`. Where their
+/// settings conflict, the first name wins.
 pub(super) fn world(names: &str) -> anyhow::Result<World> {
     let mut world = World::default();
     for name in names.rsplit('+') {
@@ -217,8 +219,8 @@ pub(super) fn world(names: &str) -> anyhow::Result<World> {
     Ok(world)
 }
 
-/// The rows of `worlds table`: where a gateway may harm its callers, where it should not matter, and
-/// where it should help.
+/// The scenarios that `worlds table` prints: first those in which a gateway might harm clients,
+/// then those in which it should make no difference, and last those in which it should help.
 pub(crate) const TABLE: &[&str] = &[
     "pod status=503",
     "abuse abusers=1 retry_after=0",

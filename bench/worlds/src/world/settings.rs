@@ -1,4 +1,4 @@
-//! A world's settings as people type and read them.
+//! Parses and prints a scenario's `key=value` settings.
 
 use std::{fmt, ops::RangeInclusive, str::FromStr};
 
@@ -10,7 +10,7 @@ use super::{
     trouble::{Fault, Trouble},
 };
 
-/// Most calls of one world, which are all in memory.
+/// The maximum number of requests in one scenario, because all of them are kept in memory.
 const MOST_CALLS: f64 = 5e6;
 
 const SECONDS: RangeInclusive<f64> = 0.0..=3600.0;
@@ -19,30 +19,35 @@ const RATE: RangeInclusive<f64> = 0.0..=1_000_000.0;
 const FACTOR: RangeInclusive<f64> = 0.01..=100.0;
 
 impl World {
-    /// Every key, for `--help`.
+    /// The description of all settings, shown by `--help`.
     pub(crate) const KEYS: &str = "\
-Settings (key=value; times in seconds, rates in requests a second, switches 0 or 1):
-  fleet     agents, pops, regions; plane=0: no control plane; tell=1: the fleet file has the capacities;
-            yaml: one more line for the service, such as 'yaml=breaker: {mode: SHADOW}';
-            kind (gateway, envoy, haproxy): what Rampmeter's agents are
-  map       layout (home, continents, globe); far: the longest round trip; active=1: POPs prefer the
-            nearest region, not the first; control: more round trip to the control plane
-  backends  endpoints of a region; cap: what east serves, 0 for ample workers; west, south: their sizes
-            beside east; queue: waiting requests of an endpoint, more get 503; cancel=1: it skips requests
-            whose callers left; refusal_cost: the work of a 503, as a share of an answer's; knee: the rate
-            beyond which latency grows with load; thrash: how much longer work takes for each
-            request that waits for a worker; event_loop=1: it serves open connections before new ones;
-            neighbours: further services on the same endpoints, with 3 requests a second each
-  callers   rate; requests (web, tail, even, cached, fixed, reports, chat, completions); scale: factor on work;
-            deadline; retries; priorities=1; heavy: one user's share; impatient: the share of users who
-            wait a tenth of the deadline; loops: so many callers in a closed loop, 0 for an open one
-  time      warm: until troubles begin and calls count; end
-  troubles  after: from the warm-up's end; lasts; both=1: in every region; and where a trouble has it:
-            share, status (0: a reset), pause, who (one, all, turn), times, hits, peak, each, abusers,
-            abuse (their rate), retry_after, batch (its rate), takes, extra, rates (a file of numbers).
-            2.lasts=5 sets only the second trouble";
+Settings (key=value; times are in seconds, rates in requests per second, and switches are 0 or 1):
+  fleet     agents, pops, regions: how many of each; plane=0: run without a control plane;
+            tell=1: put the regions' capacities in the fleet file;
+            yaml: an extra line for the service, such as 'yaml=breaker: {mode: SHADOW}';
+            kind (gateway, envoy, haproxy): the kind of agent that Rampmeter controls
+  map       layout (home, continents, globe); far: the longest round-trip time; active=1: POPs prefer the
+            nearest region instead of the first; control: extra round-trip time to the control plane
+  backends  endpoints: how many each region has; cap: the request rate that east can serve, or 0 for
+            unlimited; west, south: their capacity relative to east; queue: the queue length of an
+            endpoint, beyond which it responds with 503; cancel=1: skip requests whose clients have left;
+            refusal_cost: the work for a 503, as a share of a normal response; knee: the rate beyond
+            which latency grows with load; thrash: the slowdown caused by each queued request per worker;
+            event_loop=1: serve open connections before accepting new ones;
+            neighbours: additional services on the same endpoints, with 3 requests/s each
+  callers   rate: the clients' request rate; requests (web, tail, even, cached, fixed, reports, chat,
+            completions): the request mix; scale: a factor on the work per request; deadline: the client
+            timeout; retries; priorities=1: use request priorities; heavy: the share of requests from a
+            single user; impatient: the share of users whose timeout is a tenth of the deadline;
+            loops: the number of clients in a closed loop, or 0 for an open loop
+  time      warm: the length of the warm-up, after which faults begin and requests are scored; end
+  troubles  after: the delay from the end of the warm-up to the fault; lasts: its duration; both=1: affect
+            every region. Some faults also have: share, status (0 means a connection reset), pause,
+            who (one, all, turn), times, hits, peak, each, abusers, abuse (the abusers' rate),
+            retry_after, batch (the batch client's rate), takes, extra, rates (a file of numbers).
+            Prefix a key with a number to set only that fault, as in 2.lasts=5";
 
-    /// Applies one `key=value`. A key of troubles applies to all that have it.
+    /// Applies one `key=value` setting. A fault's setting applies to every fault that has that key.
     pub(crate) fn set(&mut self, setting: &str) -> anyhow::Result<()> {
         let split = setting.split_once('=');
         let (key, value) = split.with_context(|| format!("{setting:?} is no key=value"))?;
@@ -98,7 +103,7 @@ Settings (key=value; times in seconds, rates in requests a second, switches 0 or
         Ok(())
     }
 
-    /// Checks the settings that depend on each other.
+    /// Validates the settings that depend on each other.
     pub(super) fn check(&self) -> anyhow::Result<()> {
         let Self { agents, pops, .. } = self;
         ensure!(
@@ -129,7 +134,7 @@ Settings (key=value; times in seconds, rates in requests a second, switches 0 or
 }
 
 impl Trouble {
-    /// Returns whether it has this key.
+    /// Applies a setting to this fault. Returns whether the fault has a setting named `key`.
     fn set(&mut self, key: &str, value: &str) -> anyhow::Result<bool> {
         use Fault::*;
         match (key, &mut self.fault) {
@@ -195,7 +200,7 @@ fn name(value: &impl ValueEnum) -> String {
     value.map_or_else(String::new, |value| value.get_name().to_owned())
 }
 
-/// Its settings by their keys, rounded, and its troubles.
+/// Prints the scenario's settings as rounded `key=value` pairs, followed by its faults.
 impl fmt::Display for World {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let on = u8::from;

@@ -1,85 +1,87 @@
-//! What goes wrong in a world.
+//! The faults that can occur in a scenario.
 
 use std::fmt;
 
-/// Seconds from one spike to the next.
+/// The seconds from the start of one traffic spike to the start of the next.
 pub(crate) const SPIKES_EVERY: f64 = 10.0;
 
-/// Seconds from one pause of an endpoint to its next.
+/// The seconds from the start of one endpoint pause to the start of the next.
 pub(crate) const PAUSES_EVERY: f64 = 20.0;
 
-/// One fault for a while.
+/// A fault, together with when and where it occurs.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Trouble {
     pub(crate) fault: Fault,
-    /// Seconds from the end of the warm-up to its start.
+    /// The seconds from the end of the warm-up to the start of the fault.
     pub(crate) after: f64,
-    /// Seconds; may be infinite.
+    /// The duration of the fault in seconds, which may be infinite.
     pub(crate) lasts: f64,
-    /// It hits every region, not only the first.
+    /// Whether the fault affects every region instead of only the first.
     pub(crate) everywhere: bool,
 }
 
-/// A status of 0 means that the connection is reset.
+/// A kind of fault. In variants with a `status`, 0 means that the connection is reset.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Fault {
-    /// A share of the requests fails at once.
+    /// A share of the requests fails immediately.
     Errors { share: f64, status: u16 },
     /// The first endpoint fails a share of its requests.
     BadEndpoint { share: f64, status: u16 },
-    /// The first endpoint dies with its requests in flight, and resets new ones.
+    /// The first endpoint crashes, resetting its requests in flight and all new ones.
     Crash,
-    /// One URL fails.
+    /// Requests to the search URL fail.
     BadUrl { status: u16 },
-    /// The workers stand still.
+    /// All workers hang.
     Hang,
-    /// Workers stand still for `pause` seconds, again and again.
+    /// Workers periodically pause for `pause` seconds.
     Pauses { pause: f64, who: Who },
-    /// Work takes so many times as long.
+    /// Each request takes `times` times as long.
     Slow { times: f64 },
-    /// Only this share of the requests hits the backend's cache.
+    /// The backend's cache hit ratio falls to `hits`.
     CacheMisses { hits: f64 },
-    /// The workers double.
+    /// The number of workers doubles.
     Growth,
-    /// Users ask at this rate.
+    /// A traffic spike: users send `peak` requests per second.
     Crowd { peak: f64 },
-    /// Users ask at this rate for `each` seconds, again and again.
+    /// Repeated traffic spikes: users periodically send `peak` requests per second for `each`
+    /// seconds.
     Spikes { peak: f64, each: f64 },
-    /// Users ask at recorded rates, one for each second.
+    /// Users follow a recorded trace with one request rate for each second, multiplied by `times`.
     Trace { rates: Vec<f64>, times: f64 },
-    /// A few callers exceed the backend's own limit for each caller, and get 429.
+    /// A few abusive clients exceed the backend's own per-client rate limit and get 429 responses.
     Abuse {
         callers: u32,
         rate: f64,
         retry_after: u32,
     },
-    /// A batch client sends requests of `takes` seconds to the URL that users ask most.
+    /// A batch client sends requests that take `takes` seconds to the most popular URL.
     Batch { rate: f64, takes: f64 },
-    /// The round trips of the first POP grow by `extra` seconds.
+    /// The round-trip time from the first POP to the region grows by `extra` seconds.
     Route { extra: f64 },
-    /// No packet reaches the region or leaves it.
+    /// All packets to and from the region are lost.
     BlackHole,
-    /// No packet reaches the control plane or leaves it.
+    /// All packets to and from the control plane are lost.
     PlaneAway,
     /// The control plane restarts, with an empty store.
     PlaneRestart,
-    /// New agents take over from all that run.
+    /// All running agents are replaced by new ones.
     NewAgents,
 }
 
 /// Which endpoints pause.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Who {
-    /// The first.
+    /// Only the first endpoint pauses.
     One,
-    /// All at once.
+    /// All endpoints pause at the same time.
     All,
-    /// One after the other.
+    /// The endpoints pause one after another.
     Turn,
 }
 
 impl Fault {
-    /// From the end of the warm-up on, in the first region.
+    /// Schedules this fault in the first region for `lasts` seconds, starting at the end of the
+    /// warm-up.
     pub(crate) fn lasting(self, lasts: f64) -> Trouble {
         Trouble {
             fault: self,
@@ -89,7 +91,7 @@ impl Fault {
         }
     }
 
-    /// A word to group worlds by.
+    /// Returns the name by which reports group scenarios with this fault.
     pub(crate) fn name(&self) -> &'static str {
         match self {
             Self::Errors { share, .. } if *share >= 1.0 => "outage",

@@ -1,4 +1,4 @@
-//! Address lists, tokens and forward authentication.
+//! Tests access rules: IP address lists, JWTs and forward authentication.
 
 use std::{net::TcpListener, time::UNIX_EPOCH};
 
@@ -20,7 +20,8 @@ impl Issuer {
         json!({"keys": [{"kty": "OKP", "crv": "Ed25519", "x": BASE64.encode(self.0.public_key_raw())}]}).to_string()
     }
 
-    /// A request with a token that is right but for `claims`.
+    /// Returns a request line with a signed token. The token's claims are valid defaults,
+    /// overridden by `claims`.
     pub(crate) fn request(&self, path: &str, claims: &Value) -> String {
         let expiry = UNIX_EPOCH.elapsed().expect("after 1970").as_secs() + 600;
         let mut all = json!({"iss": "id", "aud": "shop", "exp": expiry, "sub": "ana"});
@@ -34,7 +35,8 @@ impl Issuer {
         format!("{path} | authorization: Bearer {text}.{signature}")
     }
 
-    /// A service with these keys, whose tokens are this issuer's.
+    /// Starts a gateway with one service that requires this issuer's tokens and has the additional
+    /// configuration `keys`.
     async fn gateway(&self, keys: &str) -> Gateway {
         let jwt = "issuer: id, audience: shop, jwks_file: DIR/keys, claims_to_headers: {sub: x-user, org.roles: x-roles}";
         let service = format!(

@@ -1,4 +1,4 @@
-//! Changes of header fields, request ids, CORS and gzip.
+//! Tests header modification, request IDs, CORS and gzip.
 
 use std::{fs, io::Read};
 

@@ -1,4 +1,4 @@
-//! One agent without a control plane, in front of backends that tell what they get.
+//! A test fixture: one standalone agent in front of backends that echo the requests they receive.
 
 use std::{
     collections::BTreeMap,
@@ -25,12 +25,14 @@ use tokio::{
     net::{TcpListener, TcpStream},
 };
 
-/// Answers with `x-backend`, `x-target`, and each field of the request as `got-NAME`. The request's fields script it:
-/// `x-status`, `x-statuses` (one for each request so far), `x-delay-ms`, `x-bytes` of text, `answer-NAME`, `x-fails-at` (502 if its
-/// name ends so) and `x-grpc-status` (in trailers). After an upgrade it echoes.
+/// A backend that echoes each request in its response headers: `x-backend`, `x-target`, and each
+/// request header as `got-NAME`. Request headers control the response: `x-status`, `x-statuses`
+/// (one status for each request so far), `x-delay-ms`, `x-bytes` (the length of a text body),
+/// `answer-NAME`, `x-fails-at` (502 if the backend's name ends with the value) and `x-grpc-status`
+/// (sent in trailers). After a protocol upgrade, the backend echoes the bytes it receives.
 pub(crate) struct Echo {
     pub(crate) address: SocketAddr,
-    /// The bodies that it has got.
+    /// The request bodies that this backend has received.
     pub(crate) bodies: Arc<Mutex<Vec<Bytes>>>,
 }
 
@@ -127,13 +129,15 @@ pub(crate) struct Gateway {
 }
 
 impl Gateway {
-    /// Each service with its keys, as in a YAML map in braces, and an echo of its name unless they have `backends`. The
-    /// regions are `r` and `second`.
+    /// Starts a gateway with the given services, each a name and the contents of its YAML map. A
+    /// service without `backends` gets an echo backend of the same name. The regions are `r` and
+    /// `second`.
     pub(crate) async fn start(services: &[(&str, &str)]) -> Self {
         Self::with_files(services, &[]).await.expect("it starts")
     }
 
-    /// `DIR` in the keys is the folder of the files. `host.yaml` is its host file.
+    /// Starts a gateway like `start`, and also writes `files`. `DIR` in a service's configuration
+    /// stands for the directory of those files, and `host.yaml` becomes the agent's host file.
     pub(crate) async fn with_files(
         services: &[(&str, &str)],
         files: &[(&str, &str)],
@@ -174,14 +178,16 @@ impl Gateway {
         })
     }
 
-    /// Sends `[METHOD ][HOST]/PATH[ | NAME: VALUE]…`.
+    /// Sends the request that `line` describes, in the form
+    /// `[METHOD ][HOST]/PATH[ | NAME: VALUE]…`.
     pub(crate) async fn ask(&self, line: &str) -> Reply {
         e2e::send(self.agent.address, request(line))
             .await
             .expect(line)
     }
 
-    /// What comes back for some bytes after an upgrade, or the status that refuses it.
+    /// Upgrades a connection, sends `sent` and returns the bytes that come back. Returns the HTTP
+    /// status as an error if the upgrade is rejected.
     pub(crate) async fn upgraded<const N: usize>(
         &self,
         line: &str,
@@ -205,7 +211,7 @@ impl Gateway {
         Ok(got)
     }
 
-    /// The header of the answer over HTTP/2, and its body.
+    /// Sends a request over HTTP/2, and returns the response headers and body.
     pub(crate) async fn over_http2(&self, line: &str) -> (HeaderMap, Bytes) {
         let stream = TcpStream::connect(self.agent.address)
             .await
@@ -222,7 +228,8 @@ impl Gateway {
         (parts.headers, body.collect().await.expect(line).to_bytes())
     }
 
-    /// Each request with the backend that gets it, or else its status.
+    /// Asserts that each request reaches the expected backend, or gets the expected status if it
+    /// reaches none.
     pub(crate) async fn routes(&self, cases: &[(&str, &str)]) {
         for (line, expected) in cases {
             let reply = self.ask(line).await;
@@ -234,7 +241,7 @@ impl Gateway {
         }
     }
 
-    /// Each request with all values of one field of its answer.
+    /// Asserts that the response to each request has the expected values for the header `name`.
     pub(crate) async fn answers(&self, name: &str, cases: &[(&str, &str)]) {
         for (line, expected) in cases {
             assert_eq!(
@@ -262,20 +269,20 @@ pub(crate) fn request(line: &str) -> Request<Full<Bytes>> {
     request.body(Full::default()).expect(line)
 }
 
-/// The values of a field, joined by commas.
+/// Returns all values of a header, joined by commas.
 pub(crate) fn all(headers: &HeaderMap, name: &str) -> String {
     let values = headers.get_all(name).iter();
     Vec::from_iter(values.map(|value| value.to_str().expect("text"))).join(", ")
 }
 
-/// The field in which a browser returns an answer's cookies.
+/// Returns the `cookie` header that a browser would send after receiving `reply`.
 pub(crate) fn cookies(reply: &Reply) -> String {
     let set = reply.headers.get_all("set-cookie").into_iter();
     let pairs = set.filter_map(|value| value.to_str().ok()?.split(';').next());
     format!("cookie: {}", Vec::from_iter(pairs).join("; "))
 }
 
-/// The key `endpoints` for these.
+/// Returns an `endpoints` configuration entry that lists `pods`.
 pub(crate) fn endpoints(pods: &[Echo]) -> String {
     format!(
         "endpoints: {:?}",

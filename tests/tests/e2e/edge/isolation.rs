@@ -1,5 +1,6 @@
-//! Sites drawn at random, each with two users: neither gets the other's answer, and no guarded path is reached without
-//! its check. `RAMPMETER_SEED` sets the seed of the first site.
+//! Tests randomly generated sites with two users each. Neither user may get the other's response,
+//! and no protected path may be reached without passing its access rule. `RAMPMETER_SEED` sets the
+//! seed of the first site.
 
 use fastrand::Rng;
 use serde_json::json;
@@ -15,10 +16,11 @@ const REQUESTS: usize = 50;
 const JWT: &str =
     "jwt: {issuer: id, audience: shop, jwks_file: DIR/keys, claims_to_headers: {sub: x-user}}";
 
-/// Only Ana is in the office.
+/// The users and their IP addresses. Only Ana is in the office network, 10.0.0.0/8.
 const USERS: [(&str, &str); 2] = [("ana", "10.0.0.1"), ("bob", "192.0.2.1")];
 
-/// How a site tells users apart: its keys, and the field that they send.
+/// The ways in which a site can identify users: the service's configuration, and the request header
+/// that users send.
 const LOGINS: [(&str, &str); 8] = [
     ("access: {JWT}", "authorization"),
     (
@@ -36,7 +38,7 @@ const LOGINS: [(&str, &str); 8] = [
     ("response_headers: {set: {x-site: a}}", "cookie"),
 ];
 
-/// Open routes, each with the start of its paths.
+/// Routes without an access rule, each with the prefix of its paths.
 const ROUTES: [(&str, &str); 7] = [
     ("path_prefix: /pub", "/pub"),
     ("path_prefix: /v1, strip_prefix: true", "/v1"),
@@ -53,7 +55,8 @@ const ROUTES: [(&str, &str); 7] = [
     ("path_prefix: /raw, normalize_path: false", "/raw"),
 ];
 
-/// Routes to the backend's `/admin`. The last two rename it, so a route for `/` would open it.
+/// Protected routes to the backend's `/admin`. The last two expose it under another path, so a
+/// route for `/` would leave `/admin` unprotected.
 const GUARDS: [(&str, &str); 5] = [
     (
         "path_prefix: /admin, access: {allow: [10.0.0.0/8]}",
@@ -84,7 +87,7 @@ struct Site {
     keys: String,
     canary_keys: String,
     login_field: &'static str,
-    /// Of the paths of its routes; the guard's is the first.
+    /// The path prefixes of the site's routes, starting with the protected route.
     starts: Vec<&'static str>,
 }
 
@@ -135,7 +138,7 @@ impl Site {
         }
     }
 
-    /// A request of this user, who is logged in.
+    /// Returns a request line for `path` from the given logged-in user.
     fn request(&self, issuer: &Issuer, (user, address): (&str, &str), path: &str) -> String {
         let line = format!(
             "{}{path} | x-forwarded-for: {address} | x-caller: {user}",
@@ -147,7 +150,7 @@ impl Site {
         }
     }
 
-    /// A path that some server may read as `/admin`.
+    /// Generates a random path that some servers may interpret as `/admin`.
     fn draw_path(&mut self) -> String {
         let rng = &mut self.rng;
         let mut path = format!(
@@ -197,8 +200,9 @@ async fn start() -> (Gateway, Issuer, Vec<Site>) {
     (gateway.expect("it starts"), issuer, sites)
 }
 
-/// Whether a server takes a path for one below `/admin`: one that decodes, one that cuts parameters first, or one that
-/// decodes twice and ignores case.
+/// Returns whether any of three kinds of server would treat `path` as being under `/admin`: one
+/// that decodes the path, one that first strips path parameters, or one that decodes twice and
+/// ignores case.
 fn is_admin(path: &str) -> bool {
     let escapes = [
         ("%2F", "/"),

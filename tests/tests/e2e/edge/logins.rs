@@ -1,4 +1,5 @@
-//! What a service of `forward_auth` is told, and what becomes of its fields and cookies.
+//! Tests what the agent sends to a `forward_auth` service, and how it handles that service's
+//! response headers and cookies.
 
 use super::gateway::{Echo, Gateway, all};
 
@@ -44,7 +45,7 @@ async fn a_login_cookie_reaches_its_client_on_a_private_answer() {
             format!("/ | {public} | answer-set-cookie: s=1"),
             ["s=1", "private, max-age=60", ""],
         ),
-        // The echo of the canary sets it, too.
+        // The canary's echo backend also sets the cookie, so it appears twice.
         (
             "/canary | answer-set-cookie: s=1".to_owned(),
             ["s=1, s=1", "private", ""],

@@ -1,4 +1,5 @@
-//! A wrong fleet file reaches few callers, and a right one all.
+//! Tests that a staged rollout exposes few clients to a bad fleet file, and delivers a good one to
+//! all agents.
 
 use std::{
     fs,
@@ -23,7 +24,7 @@ struct Site {
 }
 
 impl Site {
-    /// `pay` has all callers; `flags` answers 404.
+    /// Starts a fleet in which `pay` receives all traffic and `flags` responds with 404.
     async fn start(pops: usize, agents_per_pop: usize, redis: Option<&RedisServer>) -> Self {
         let (pay, flags) = (
             ScriptedBackend::local("pay").await.expect("a port"),
@@ -53,14 +54,14 @@ impl Site {
         }
     }
 
-    /// The file with another value at a path.
+    /// Returns the fleet file with `value` set at the dot-separated `path`.
     fn with(&self, path: &str, value: Value) -> String {
         let mut file = self.file.clone();
         *path.split('.').fold(&mut file, |at, key| &mut at[key]) = value;
         file.to_string()
     }
 
-    /// Its exit code, and all that it printed.
+    /// Runs `rampctl`, and returns its exit code and all its output.
     async fn rampctl(&self, arguments: &str) -> (i32, String) {
         let mut command =
             tokio::process::Command::new(e2e::binary("rampctl").expect("it is built"));
@@ -89,7 +90,7 @@ impl Site {
         .await;
     }
 
-    /// Returns the agents that serve by a rollout's file, once they are so many.
+    /// Waits until exactly `count` agents use a rollout's fleet file, and returns their names.
     async fn until_staged(&self, count: usize) -> Vec<String> {
         eventually("so many agents have the file", WITHIN, async || {
             let mut staged = Vec::new();
@@ -120,13 +121,13 @@ async fn twenty_gateways_take_back_four_wrong_files_that_hurt_only_one() {
         (
             "services.pay.routes",
             json!([{"path_prefix": "/pa"}]),
-            "would find no route",
-            "for pay found no route",
+            "would match no route",
+            "for pay matched no route",
         ),
         (
             "defaults.timeouts.total",
             json!("1ms"),
-            "would get a time-out of 1ms",
+            "would get a timeout of 1ms",
             "for pay failed",
         ),
         (
@@ -142,7 +143,7 @@ async fn twenty_gateways_take_back_four_wrong_files_that_hurt_only_one() {
             code == 6
                 && said.contains(warning)
                 && said.contains(why)
-                && said.contains("taken back in stage 1"),
+                && said.contains("rolled back in stage 1"),
             "{said}"
         );
         site.until_staged(0).await;
@@ -163,7 +164,7 @@ async fn twenty_gateways_take_back_four_wrong_files_that_hurt_only_one() {
     }
     let (_, events) = site.rampctl("events").await;
     assert!(
-        events.contains("was taken back") && !events.contains("OPEN"),
+        events.contains("was rolled back") && !events.contains("OPEN"),
         "{events}"
     );
     let metrics = e2e::get(site.fleet.control_planes[0].http, "/metrics")
@@ -198,7 +199,7 @@ async fn a_paused_rollout_survives_its_replica_and_an_emptied_store_and_then_rea
             .0,
         5
     );
-    // `rampctl` asks the other replica from here on.
+    // Reverse the replicas, so that `rampctl` queries the other one from here on.
     site.fleet.control_planes.reverse();
     site.until_says("rollout", "is paused in stage 1 of 2")
         .await;
@@ -208,7 +209,7 @@ async fn a_paused_rollout_survives_its_replica_and_an_emptied_store_and_then_rea
     assert_eq!(site.rampctl("rollout resume --reason back").await.0, 0);
     let (code, said) = site.rampctl("rollout wait").await;
     assert!(
-        code == 0 && said.contains("stage 2 of 2") && said.contains("in force as revision 2"),
+        code == 0 && said.contains("stage 2 of 2") && said.contains("active as revision 2"),
         "{said}"
     );
     for agent in &site.fleet.agents {
@@ -235,9 +236,9 @@ async fn a_watched_file_that_was_taken_back_is_not_applied_by_a_restart_without_
         site.with("services.pay.routes", json!([{"path_prefix": "/pa"}])),
     )
     .unwrap();
-    site.until_says("status", "is not in force, as its rollout")
+    site.until_says("status", "is not active, because its rollout")
         .await;
-    // By then the agent has its backup, too.
+    // Wait for some traffic to be served, by which time the agent has also stored its backup.
     let (began, load) = (Instant::now(), &site.load);
     until("callers are served", || {
         load.since(began)
@@ -249,11 +250,11 @@ async fn a_watched_file_that_was_taken_back_is_not_applied_by_a_restart_without_
     .await;
     let restarted = Instant::now();
     site.fleet.control_planes[0].restart().await.unwrap();
-    site.until_says("status", "is not in force, as its rollout")
+    site.until_says("status", "is not active, because its rollout")
         .await;
     site.file["rollout"]["stage_time"] = "3s".into();
     fs::write(&site.fleet.file, site.with("defaults.gzip", true.into())).unwrap();
-    site.until_says("rollout", "not proven (too little traffic): flags")
+    site.until_says("rollout", "not verified (too little traffic): flags")
         .await;
     assert!(site.load.since(restarted).iter().all(|one| one.is_served()));
 }
@@ -271,20 +272,20 @@ async fn a_file_is_taken_back_if_its_agent_rejects_it_or_dies_or_nobody_calls() 
         )
         .await;
     assert!(
-        code == 6 && said.contains("rejects it: /no/such/key"),
+        code == 6 && said.contains("rejected the file: /no/such/key"),
         "{said}"
     );
     site.apply(&site.with("defaults.gzip", true.into()), " --no-wait")
         .await;
     let staged = site.until_staged(1).await;
     site.fleet.agent(&staged[0]).process.kill();
-    site.until_says("rollout", "1 of 1 agents vanished").await;
+    site.until_says("rollout", "1 of 1 agents with the new configuration disconnected").await;
     site.file["rollout"]["stage_time"] = "3s".into();
     let (code, said) = site
         .apply(&site.with("services.flags.gzip", true.into()), "")
         .await;
     assert!(
-        code == 6 && said.contains("too little traffic to judge it, 0 of 20"),
+        code == 6 && said.contains("too little traffic to evaluate the change (0 of 20"),
         "{said}"
     );
 }
@@ -303,9 +304,9 @@ async fn what_an_urgent_change_breaks_is_shown_and_reverted() {
         (
             "services.pay.routes",
             json!([{"path_prefix": "/pa"}]),
-            "have no route and get 404, such as 127.0.0.1/pay",
+            "match no route and get 404, such as 127.0.0.1/pay",
         ),
-        ("defaults.timeouts.total", json!("1ms"), "after revision 4"),
+        ("defaults.timeouts.total", json!("1ms"), "after configuration revision 4"),
     ] {
         assert_eq!(
             site.apply(&site.with(path, value), " --skip-stages")

@@ -1,5 +1,5 @@
-//! Which requests go where, under which name, and for how long. The cases follow the rules of Gateway API's HTTPRoute
-//! and GRPCRoute.
+//! Tests route matching, rewriting and timeouts. The cases follow the rules of the Gateway API's
+//! HTTPRoute and GRPCRoute.
 
 use std::process::Command;
 

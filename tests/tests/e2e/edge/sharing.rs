@@ -1,10 +1,10 @@
-//! Which requests share a cached answer.
+//! Tests which requests may share a cached response.
 
 use super::gateway::Gateway;
 
 const FRESH: &str = "fallback: {serve_fresh: true}";
 
-/// Whether the second request gets the answer to the first.
+/// Returns whether the second request gets the cached response to the first.
 async fn shares(gateway: &Gateway, first: &str, second: &str) -> bool {
     gateway
         .ask(&format!(

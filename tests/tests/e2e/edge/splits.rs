@@ -1,4 +1,4 @@
-//! A fleet gives the users of a bad version back.
+//! Tests that the fleet rolls back a traffic split whose new version is bad.
 
 use std::{
     collections::BTreeSet,
@@ -24,7 +24,7 @@ struct Canary {
 }
 
 impl Canary {
-    /// Two replicas, and four POPs of so many agents.
+    /// Starts two replicas, and four POPs with `agents_per_pop` agents each.
     async fn start(share: &str, agents_per_pop: usize) -> Self {
         let old = ScriptedBackend::local("old").await.expect("a port");
         let new = ScriptedBackend::local("new").await.expect("a port");
@@ -72,7 +72,7 @@ impl Canary {
         }
     }
 
-    /// Which of a hundred users an agent sends to the new version.
+    /// Returns which of a hundred users the given agent sends to the new version.
     async fn new_users(&self, agent: usize) -> BTreeSet<u32> {
         let mut users = BTreeSet::new();
         for user in 0..100 {
@@ -116,7 +116,7 @@ async fn twenty_gateways_take_a_failing_canary_back_until_somebody_resumes_it() 
     println!("{failed:?}; the canary's last request came after {last:?}");
     assert!(failed.failed + failed.refused <= 20 && last < Duration::from_secs(2));
     let events = canary.rampctl("events");
-    assert!(events.contains("requests failed, against 0 of"), "{events}");
+    assert!(events.contains("requests failed, compared with 0 of"), "{events}");
 
     canary.new.behave(Behaviour::ok());
     let kept = canary.fleet.agents[0].start.state_dir.join("rollbacks");
@@ -136,7 +136,8 @@ async fn twenty_gateways_take_a_failing_canary_back_until_somebody_resumes_it() 
         canary.rampctl("split list").contains("ROLLED_BACK")
     })
     .await;
-    // The target's breaker has opened too. Its refusals must not roll the split back again.
+    // The target's breaker has also opened. The requests that it rejects must not cause another
+    // rollback after the split resumes.
     canary.rampctl("split resume pay-v2 --reason fixed");
     canary.until_rolled_back(false).await;
     soon("its users return", async || {
@@ -166,7 +167,7 @@ async fn a_canary_that_fails_like_its_sibling_stays_and_a_slow_one_goes() {
     let _load = canary.load(200.0).start();
     canary.until_rolled_back(true).await;
     let list = canary.rampctl("split list");
-    assert!(list.contains("three times as long"), "{list}");
+    assert!(list.contains("three times the median latency"), "{list}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

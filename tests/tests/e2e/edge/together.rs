@@ -1,4 +1,4 @@
-//! Each feature keeps its promise beside each other one.
+//! Tests that each feature works correctly in combination with every other feature.
 
 use std::{collections::BTreeSet, fs, process::Command};
 
@@ -12,7 +12,8 @@ use super::{
 };
 use crate::outside::{discovery::dnsmasq, site::Site};
 
-/// Each feature, the part of the file that has its keys, and those. `/BASE` is the case's own path.
+/// The features under test: each has a name, the section of the fleet file that configures it, and
+/// its configuration. `/BASE` stands for the test case's own path.
 const FEATURES: [(&str, &str, &str); 26] = [
     ("regex", "", ""),
     ("rewrite", "", ""),
@@ -78,10 +79,11 @@ const FEATURES: [(&str, &str, &str); 26] = [
     ),
 ];
 
-/// A route has at most one of these.
+/// The path-matching features, of which a route can have at most one.
 const ONE_PATH: [&str; 2] = ["regex", "exact"];
 
-/// A service with some features. It and its canary have three endpoints each.
+/// A test case: a service with a set of features. The service and its canary have three endpoints
+/// each.
 #[derive(Debug)]
 struct Case {
     name: String,
@@ -89,7 +91,7 @@ struct Case {
 }
 
 impl Case {
-    /// Draws cases until each pair of features is in one.
+    /// Generates random cases until every pair of features appears together in at least one case.
     fn draw(seed: u64) -> Vec<Self> {
         let (mut random, mut cases, names) = (
             fastrand::Rng::with_seed(seed),
@@ -130,7 +132,8 @@ impl Case {
         used.flat_map(|(.., keys)| [", ", keys]).collect()
     }
 
-    /// Adds the SRV records that it needs to `records`.
+    /// Starts the endpoints of one version of the service and returns its configuration. Any SRV
+    /// records that it needs are appended to `records`.
     async fn version(&self, name: &str, records: &mut String) -> String {
         let pod = async |nth| Echo::start(&format!("{name}{nth}")).await;
         let pods = [pod(1).await, pod(2).await, pod(3).await];
@@ -184,11 +187,12 @@ impl Case {
     }
 }
 
-/// Checks one case's promises.
+/// A client that checks the expected behaviour of each feature in one case.
 struct Visitor<'a> {
     case: &'a Case,
     gateway: &'a Gateway,
-    /// A request that fits all features; `NONCE` is new each time.
+    /// A request line that matches every feature's conditions. `NONCE` is replaced by a random
+    /// number in each request.
     line: String,
 }
 
@@ -202,7 +206,8 @@ impl Visitor<'_> {
         );
     }
 
-    /// Asks with one part of the request replaced, and checks what holds for every answer.
+    /// Sends the request with the text `from` replaced by `to`, and checks the properties that
+    /// every response must have.
     async fn ask(&self, from: &str, to: &str) -> Reply {
         let line = self
             .line
@@ -239,7 +244,8 @@ impl Visitor<'_> {
         reply
     }
 
-    /// The values of a field in the answers to so many requests, which must be served.
+    /// Sends `count` requests, which must all succeed, and returns the distinct values of the
+    /// response header `name`.
     async fn values(&self, name: &str, count: usize, fields: &str) -> BTreeSet<String> {
         let mut values = BTreeSet::new();
         for _ in 0..count {

@@ -1,4 +1,4 @@
-//! Real Envoys report and obey.
+//! Tests that real Envoys send load reports and apply the control plane's decisions.
 
 use std::time::{Duration, Instant};
 
@@ -87,7 +87,7 @@ async fn shadow_sends_nothing_and_shows_what_would_have_happened() {
     site.east.behave(Behaviour::status(500));
     site.says(
         &["explain", EAST],
-        "at pop0 would, without SHADOW, get the weights east 0 %, west 100 %",
+        "at pop0 are in SHADOW mode, and would otherwise get the weights east 0 %, west 100 %",
     )
     .await;
     site.reached(&site.east, 100).await;
@@ -131,7 +131,7 @@ async fn one_envoy_with_a_broken_uplink_convicts_nobody() {
     let _traffic = traffic(targets, 200.0);
     site.reached(&site.east, 400).await;
     site.east.behave(Behaviour::broken_path(["a"]));
-    site.says(&["agents"], "suspect vantage for payments/east")
+    site.says(&["agents"], "sees unconfirmed failures of payments/east")
         .await;
     site.reached(&site.east, 400).await;
     assert_eq!(
@@ -149,7 +149,8 @@ fn resident_mib(envoy: &Envoy) -> f64 {
     line.trim().trim_end_matches(" kB").parse::<f64>().unwrap() / 1024.0
 }
 
-/// A site whose Envoy refuses, and whose control plane then gets a signal for a minute.
+/// Makes an Envoy reject requests, then stops the control plane with `signal` for a minute and
+/// checks that the Envoy recovers.
 async fn lose_the_control_plane(signal: &str) {
     let mut site =
         Site::start_with(&["east"], |file| file.breaker("open_duration", "5m"), []).await;
@@ -160,7 +161,7 @@ async fn lose_the_control_plane(signal: &str) {
 
     let (before, lost) = (resident_mib(&envoy), Instant::now());
     site.control_plane.process.signal(signal).unwrap();
-    // The TTL is 3 s.
+    // The runtime layer that makes Envoy reject requests has a TTL of 3 s.
     until_refusing(&envoy, false, Duration::from_millis(3500)).await;
     let mut grown = 0.0_f64;
     while lost.elapsed() < Duration::from_secs(60) {
@@ -197,7 +198,8 @@ async fn envoys_that_cannot_obey_or_be_mapped_are_listed_with_the_reason_and_ref
             .breaker("ramp_duration", "0s")
     })
     .await;
-    // The four lines of docs/envoy.md, with clusters of other names.
+    // Use the minimal bootstrap from docs/guides/envoy.md, with clusters that do not follow the
+    // naming convention.
     let target = site.control_plane.address;
     let lines = format!(
         "node: {{locality: {{region: pop1}}}}\ncluster_manager:\n  load_stats_config:\n    api_type: GRPC\n    \
@@ -211,7 +213,8 @@ async fn envoys_that_cannot_obey_or_be_mapped_are_listed_with_the_reason_and_ref
     let traffic = traffic([envoy.target()], 100.0);
     site.says(
         &["agents"],
-        "reports only: it asks for no runtime layer; unmapped clusters: search",
+        "reports only: this Envoy has not requested a runtime layer, so it applies no decisions; \
+         unmapped clusters: search",
     )
     .await;
 
@@ -238,7 +241,7 @@ async fn envoys_that_cannot_obey_or_be_mapped_are_listed_with_the_reason_and_ref
             &site.rampctl(&["envoy", "bootstrap", "--pop", "pop7"]),
         )
         .await;
-    site.says(&["agents"], "\"pop7\" is no POP of the configuration")
+    site.says(&["agents"], "\"pop7\" is not a POP in the configuration")
         .await;
 }
 
@@ -269,7 +272,7 @@ async fn over_tls_an_envoy_needs_a_join_token_and_its_revocation_ends_the_stream
     let _stranger = site.envoy_with("stranger", &without).await;
     site.says(&["agents"], "needs TLS and a join token").await;
 
-    // The token decides the POP.
+    // The join token determines the POP, even if the bootstrap names another one.
     let envoy = site
         .envoy_with("a", &bootstrap.replace("pop1", "pop0"))
         .await;
@@ -294,11 +297,11 @@ async fn bootstrap_names_what_is_wrong() {
     let site = Site::start(|file| file).await;
     for (words, error) in [
         (&[][..], "--pop <POP>"),
-        (&["--pop", "a b"], "has the character ' '"),
+        (&["--pop", "a b"], "contains the invalid character ' '"),
         (&["--join", "rmj1.x"], "--trusted-ca <FILE>"),
         (
             &["--join", "secret", "--trusted-ca", "ca.pem"],
-            "--join: it is no such token",
+            "--join: not a valid token of this kind",
         ),
     ] {
         let output = site.try_rampctl(&[&["envoy", "bootstrap"], words].concat());

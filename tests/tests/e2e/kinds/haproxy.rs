@@ -1,4 +1,5 @@
-//! A real HAProxy, set up as docs/haproxy.md says, reports and obeys.
+//! Tests that a real HAProxy, configured as in docs/guides/haproxy.md, sends log lines and applies
+//! the control plane's decisions.
 
 use std::{
     net::{Ipv4Addr, SocketAddr},
@@ -17,9 +18,9 @@ use tokio::{
 
 use super::site::{EAST, SOON, Site, next, traffic};
 
-/// A site with its ports for checks and for the log.
+/// Starts a site, and returns it with the addresses for agent checks and for HAProxy's log.
 async fn site(regions: &[&str]) -> (Site, [SocketAddr; 2]) {
-    // `free_port` holds the UDP port of 127.0.0.1.
+    // The log listens on 127.0.0.2, because `free_port` keeps this UDP port bound on 127.0.0.1.
     let port = free_port();
     let ports = [[127, 0, 0, 1], [127, 0, 0, 2]].map(|ip| SocketAddr::from((ip, port)));
     let [checks, log] = ports.map(|address| address.to_string());
@@ -38,9 +39,10 @@ async fn site(regions: &[&str]) -> (Site, [SocketAddr; 2]) {
     (Site::start_with(regions, short, flags).await, ports)
 }
 
-/// The manual's example, with this site's addresses, and without lines that have `left_out`.
+/// Starts HAProxy with the manual's example configuration, using this site's addresses and omitting
+/// lines that contain `left_out`.
 async fn haproxy(site: &Site, [checks, log]: [SocketAddr; 2], left_out: &str) -> (Process, Target) {
-    let manual = include_str!("../../../../docs/haproxy.md");
+    let manual = include_str!("../../../../docs/guides/haproxy.md");
     let example = manual
         .split("```haproxy\n")
         .nth(1)

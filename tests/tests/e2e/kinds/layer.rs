@@ -1,4 +1,5 @@
-//! Services with the tower layer, alone and beside agents and Envoys.
+//! Tests services that use the tower layer, both alone and in a fleet with gateway agents and
+//! Envoys.
 
 use std::{process::Command, time::Duration};
 
@@ -15,7 +16,7 @@ use tower::{Layer, ServiceExt};
 
 use super::site::{EAST, SOON, Site, traffic};
 
-/// Calls `payments` 50 times a second, until it is dropped.
+/// Sends 50 requests/s to `payments` until the returned task set is dropped.
 fn calls(fleet: &Fleet) -> JoinSet<()> {
     let client = fleet
         .layer("payments")
@@ -173,7 +174,7 @@ async fn the_examples_call_the_chosen_region_and_name_a_refusal() {
     ]);
     let [hyper, tonic] = both().await;
     assert!(
-        hyper.contains("refused: Override, retry after") && tonic.contains("Unavailable: Override"),
+        hyper.contains("rejected: Override, retry after") && tonic.contains("Unavailable: Override"),
         "{hyper}\n{tonic}"
     );
 }

@@ -1,4 +1,4 @@
-//! Load reports that no Envoy would send.
+//! Tests how the control plane handles invalid load reports, which a real Envoy would not send.
 
 use std::convert::Infallible;
 
@@ -22,7 +22,8 @@ fn first() -> Vec<u8> {
     request.encode_to_vec()
 }
 
-/// Sends these messages, and returns how the control plane ends the stream.
+/// Sends `messages` on a load report stream, and returns the status with which the control plane
+/// closes the stream.
 async fn send(site: &Site, messages: Vec<Vec<u8>>) -> Status {
     let mut all = Vec::new();
     for message in messages {

@@ -1,4 +1,4 @@
-//! A control plane with one service in two regions.
+//! A test fixture: a control plane with one service in two regions.
 
 use std::{
     ffi::OsStr,
@@ -30,7 +30,8 @@ impl Site {
         Self::start_with(&["east", "west"], change, []).await
     }
 
-    /// With these of the two regions. `PKI` among the flags stands for a folder.
+    /// Starts a site with the given subset of the two regions. `PKI` in `flags` is replaced by a
+    /// directory path.
     pub(crate) async fn start_with<const N: usize>(
         regions: &[&str],
         change: impl FnOnce(FleetFile) -> FleetFile,
@@ -84,7 +85,8 @@ impl Site {
         String::from_utf8(output.stdout).unwrap()
     }
 
-    /// Waits until a command's output has this part, and returns it.
+    /// Runs a `rampctl` command repeatedly until its output contains `part`, and returns the
+    /// output.
     pub(crate) async fn says(&self, words: &[&str], part: &str) -> String {
         let deadline = Instant::now() + SOON;
         loop {
@@ -105,7 +107,7 @@ impl Site {
         }
     }
 
-    /// An Envoy that the control plane lists.
+    /// Starts an Envoy and waits until the control plane lists it.
     pub(crate) async fn envoy(&self, name: &str, pop: &str) -> Envoy {
         let bootstrap = self.rampctl(&["envoy", "bootstrap", "--pop", pop]);
         let envoy = self.envoy_with(name, &bootstrap).await;
@@ -141,7 +143,7 @@ impl Site {
         .await;
     }
 
-    /// How often the breaker has opened, for the fleet or a POP.
+    /// Returns the number of times that the breaker has opened, for the whole fleet or for one POP.
     pub(crate) async fn openings(&self) -> usize {
         let events = self
             .control_plane
@@ -157,7 +159,7 @@ impl Site {
         events.iter().filter(opens).count()
     }
 
-    /// Waits until so many more requests have reached a backend.
+    /// Waits until `more` additional requests have reached a backend.
     pub(crate) async fn reached(&self, backend: &ScriptedBackend, more: u64) {
         let wanted = backend.receipts().count() + more;
         eventually(
@@ -168,7 +170,7 @@ impl Site {
         .await;
     }
 
-    /// `rampmeter_control_proxy_messages_total`.
+    /// Returns the value of `rampmeter_control_proxy_messages_total` with the given labels.
     pub(crate) async fn messages(&self, kind: &str, result: &str) -> u64 {
         let page = get(self.control_plane.http, "/metrics").await.unwrap().body;
         let name = format!(
@@ -182,7 +184,7 @@ impl Site {
     }
 }
 
-/// Even traffic over these proxies.
+/// Starts evenly paced traffic across the given proxies.
 pub(crate) fn traffic(targets: impl IntoIterator<Item = Target>, rate: f64) -> Running {
     let load = Load::new(targets.into_iter().collect());
     Load {
@@ -194,7 +196,7 @@ pub(crate) fn traffic(targets: impl IntoIterator<Item = Target>, rate: f64) -> R
     .start()
 }
 
-/// What becomes of the next so many requests.
+/// Waits for the next `count` requests to finish, and returns a tally of their outcomes.
 pub(crate) async fn next(traffic: &Running, count: usize) -> Tally {
     let start = Instant::now();
     eventually("requests end", SOON, || async {

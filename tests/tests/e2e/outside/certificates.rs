@@ -1,4 +1,4 @@
-//! Certificates that another issuer writes and renews.
+//! Tests certificates that an external issuer writes and renews.
 
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ async fn an_issuers_files_replace_an_authority_that_was_made_before_they_came() 
     Issuer::new().issue(&site, "pki", "control-plane/a", LATER);
     plane
         .process
-        .line("new certificates are in use")
+        .line("loaded new certificates")
         .await
         .unwrap();
     says(Ok(site.admin(&plane, "whoami")), "admin@a, admin");

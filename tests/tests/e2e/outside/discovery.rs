@@ -1,4 +1,5 @@
-//! Endpoints from dnsmasq, and from an API server that the test speaks for. kubernetes.rs has a real one.
+//! Tests endpoint discovery from dnsmasq and from a Kubernetes API server that the test simulates.
+//! kubernetes.rs uses a real API server.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +14,7 @@ use tokio::{
 
 use super::site::{Server, Site};
 
-/// An agent by itself, whose backend has these keys.
+/// Starts a standalone agent with the backend configuration `backend` and the host file `host`.
 async fn agent(site: &Site, backend: &str, host: &str) -> Server {
     let service = format!("{{routes: [{{path_prefix: /}}], backends: {{r: {{{backend}}}}}}}");
     site.write(
@@ -25,7 +26,7 @@ async fn agent(site: &Site, backend: &str, host: &str) -> Server {
         .await
 }
 
-/// Waits until exactly these backends get requests, and none fails.
+/// Waits until exactly the `expected` backends receive requests, and no request fails.
 pub(crate) async fn until_served_by(agent: &Server, all: &[&ScriptedBackend], expected: &[&str]) {
     soon(&format!("{expected:?} serve"), async || {
         let before = Vec::from_iter(all.iter().map(|backend| backend.receipts().count()));
@@ -48,7 +49,8 @@ pub(crate) async fn until_served_by(agent: &Server, all: &[&ScriptedBackend], ex
     .await;
 }
 
-/// Waits until `/state` has a problem with these words, or none for "".
+/// Waits until the first problem in the agent's `/state` contains `words`. If `words` is empty,
+/// waits until there is no problem.
 pub(crate) async fn until_problem(agent: &Server, words: &str) {
     soon(words, async || {
         let state = get(([127, 0, 0, 1], agent.http).into(), "/state")
@@ -69,7 +71,8 @@ async fn backends() -> [ScriptedBackend; 3] {
     [start("a").await, start("b").await, start("file").await]
 }
 
-/// On 127.0.0.2, as `free_port` holds the UDP port of 127.0.0.1.
+/// Starts dnsmasq. It listens on 127.0.0.2, because `free_port` keeps the UDP port bound on
+/// 127.0.0.1.
 pub(crate) async fn dnsmasq(site: &Site, port: u16, records: &str) -> Process {
     let alone = "-d --conf-file=/dev/null --no-resolv --no-hosts --bind-interfaces --listen-address=127.0.0.2";
     let process = site.spawn(&format!(
@@ -93,7 +96,7 @@ async fn srv_records_of_the_lowest_priority_are_used_and_kept_while_dns_is_away(
                 pod.address().port()
             )
         };
-        // dnsmasq refuses the first target's name.
+        // dnsmasq refuses to resolve the first target's name.
         "--srv-host=_http._tcp.s.test,pod.invalid-zone,1,0 --host-record=pod.test,127.0.0.1"
             .to_owned()
             + &String::from_iter([a, b].into_iter().zip(priorities).map(record))
@@ -117,7 +120,7 @@ async fn srv_records_of_the_lowest_priority_are_used_and_kept_while_dns_is_away(
         until_problem(&agent, "").await;
         until_served_by(&agent, &all, expected).await;
         drop(dns);
-        until_problem(&agent, "uses its last list").await;
+        until_problem(&agent, "uses the last discovered endpoints").await;
         until_served_by(&agent, &all, expected).await;
     }
 }
@@ -192,7 +195,7 @@ async fn a_name_is_resolved_again_when_its_ttl_ends() {
     )
     .await;
     until_served_by(&agent, &[&first, &second], &["1"]).await;
-    // Without TTLs, two changes take more than 10 s.
+    // If the agent ignored the records' TTLs, two changes would take more than 10 s.
     let start = std::time::Instant::now();
     for last in ["2", "1"] {
         dns.kill();
@@ -207,7 +210,7 @@ async fn a_name_is_resolved_again_when_its_ttl_ends() {
     assert!(start.elapsed().as_secs() < 10, "{:?}", start.elapsed());
 }
 
-/// One call of the agent.
+/// One request from the agent to the simulated API server.
 struct Call {
     stream: TcpStream,
     head: String,
@@ -244,7 +247,7 @@ impl Call {
             .expect("it is open");
     }
 
-    /// Answers a list, and returns the watch that follows.
+    /// Responds to a list request, and returns the watch request that follows it.
     async fn list(self, server: &TcpListener, version: &str, slices: &[Value]) -> Self {
         assert!(!self.head.contains("watch="), "{}", self.head);
         self.answer(200)
@@ -261,7 +264,7 @@ impl Call {
     }
 }
 
-/// A slice of the Service `s` with one pod, or without any.
+/// Returns an EndpointSlice of the Service `s` with one pod or none.
 pub(crate) fn slice(name: &str, pod: Option<(&ScriptedBackend, Value)>) -> Value {
     let metadata = json!({"name": name, "labels": {"kubernetes.io/service-name": "s"}});
     let mut slice =
@@ -299,7 +302,7 @@ async fn an_agent_serves_through_whatever_its_api_server_does() {
     );
     site.write("token", "second");
     first.answer(403).await;
-    until_problem(&agent, "needs list and watch on endpointslices").await;
+    until_problem(&agent, "needs the list and watch permissions on endpointslices").await;
     served_by(&["file"]).await;
 
     let mut watch = Call::next(&server)
@@ -347,11 +350,11 @@ async fn an_agent_serves_through_whatever_its_api_server_does() {
 
     drop(watch);
     Call::next(&server).await.answer(403).await;
-    let forbidden = "uses its last list; Service t/s: the API server answers 403";
+    let forbidden = "uses the last discovered endpoints; Service t/s: the API server responded with 403";
     until_problem(&agent, forbidden).await;
     served_by(&["a"]).await;
     let _hung = Call::next(&server).await;
-    until_problem(&agent, "uses its last list").await;
+    until_problem(&agent, "uses the last discovered endpoints").await;
     served_by(&["a"]).await;
     let [a, b, file] = backends;
     drop(a);

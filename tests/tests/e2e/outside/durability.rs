@@ -1,4 +1,5 @@
-//! What was decided stays decided, whatever loses its data. `RAMPMETER_SEED=N` draws other decisions, losses and restarts.
+//! Tests that decisions survive data loss in any component. Set `RAMPMETER_SEED=N` to get a
+//! different random sequence of decisions, losses and restarts.
 
 use std::{collections::BTreeSet, fs, time::Duration};
 
@@ -10,13 +11,13 @@ use tokio::time::sleep;
 
 use super::site::{FLEET, Site};
 
-/// Only a test that fails waits so long.
+/// The maximum time to wait for a condition. Only a failing test waits this long.
 const PATIENCE: Duration = Duration::from_secs(90);
 
-/// What can be set and undone. Each has a service of its name.
+/// The kinds of decision that can be made and undone. Each applies to a service of the same name.
 const SWITCHES: [&str; 4] = ["split", "endpoint", "region", "override"];
 
-/// The last decisions.
+/// The most recent decisions, which every component must end up with.
 #[derive(Debug, Default)]
 struct Decided {
     set: BTreeSet<&'static str>,
@@ -27,11 +28,11 @@ struct Decided {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Loss {
     Everything,
-    /// As in a failover to a server that lags.
+    /// The store loses its latest writes, as in a failover to a lagging Redis replica.
     LatestWrites,
 }
 
-/// The only one that knows the last decisions afterwards.
+/// The only component that still has the latest decisions after a data loss.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Witness {
     Replica,
@@ -45,12 +46,12 @@ enum Part {
     Agent(usize),
 }
 
-/// Two replicas with an agent each.
+/// A test fleet of two replicas with one agent each.
 struct World {
     replicas: Vec<ControlPlane>,
     agents: Vec<Agent>,
     redis: RedisServer,
-    /// Rollback and drains keep requests from the second.
+    /// The two backends. The rollback and the drains keep requests away from the second one.
     backends: [ScriptedBackend; 2],
     decided: Decided,
     site: Site,
@@ -68,7 +69,7 @@ async fn all_end_with_the_last_decisions_after_any_losses_and_restarts() {
     rng.shuffle(&mut faults);
     for (loss, witness) in faults {
         world.redis.run::<()>(&["SAVE"]);
-        // It comes back with what is undone by then.
+        // Stop one agent, so that it later returns with decisions that have since been undone.
         let absent = rng.usize(..2);
         world.agents[absent].process.kill();
         world.decide(rng).await;
@@ -157,14 +158,14 @@ services:
             commands.push(format!("revoke person {name} --reason left"));
             self.decided.revoked.push(name);
         }
-        // It may be an earlier one, or the one on disk.
+        // The chosen fleet file may be an earlier one, or the one on disk.
         self.decided.file = rng.usize(..4);
         self.site.write("next.yaml", self.file());
         commands.push("apply next.yaml --reason next".to_owned());
         rng.shuffle(&mut commands);
         for command in commands {
             let replica = &self.replicas[rng.usize(..2)];
-            // A store takes no decisions for a moment after a loss.
+            // Retry the command, because the store briefly rejects decisions after a data loss.
             until_ok(&command, async || self.rampctl(replica, &command).map(drop)).await;
         }
     }
@@ -191,7 +192,8 @@ services:
                 Part::Agent(at) => self.agents[at].process.kill(),
             }
         }
-        // As with a mounted Secret.
+        // Remove the revocation file, which does not survive a restart when the directory is a
+        // mounted Kubernetes Secret.
         let _ = fs::remove_file(self.site.path("pki/revoked"));
         if loss == Loss::Everything {
             fs::remove_file(self.site.path("dump.rdb")).expect("it is there");
@@ -200,7 +202,7 @@ services:
             fs::remove_dir_all(&self.agents[informed].start.state_dir).expect("it is there");
         }
         for part in parts {
-            // Some come after the others have settled without them.
+            // Delay some restarts, so that the other components have already settled.
             sleep(Duration::from_secs(if rng.u8(..5) == 0 { 2 } else { 0 })).await;
             match part {
                 Part::Store => self.redis.restart(),
@@ -293,7 +295,7 @@ services:
                 is_forced,
             ],
         )?;
-        // An agent that is killed knows only what it has written.
+        // Check the backup on disk too, because a killed agent keeps only what it has written.
         let backup = fs::read(agent.start.state_dir.join("backup")).map_err(text)?;
         let backup = String::from_utf8_lossy(&backup);
         self.check_switches(
@@ -311,7 +313,7 @@ services:
         )
     }
 
-    /// Checks that a text has the last file, and all who are revoked.
+    /// Checks that `text` contains the latest fleet file and the names of all revoked people.
     fn check_names(&self, who: &str, text: &str) -> Result<(), String> {
         let file = format!("{{body: file-{}}}", self.decided.file);
         let mut names = self.decided.revoked.iter().chain([&file]);
@@ -323,7 +325,7 @@ services:
     }
 }
 
-/// Prints each new reason why it has to wait.
+/// Retries `attempt` until it succeeds, printing each distinct error once.
 async fn until_ok(what: &str, attempt: impl AsyncFn() -> Result<(), String>) {
     println!("{what}");
     let mut reasons = BTreeSet::new();

@@ -1,4 +1,4 @@
-//! What users write: fleet files, reasons and requests.
+//! Tests input that users write: fleet files, reasons and requests.
 
 use control_plane::store::{self, Presence, ReplicaId};
 use e2e::{Process, RedisServer};
@@ -14,7 +14,8 @@ use super::{
     site::{FLEET, Site, refuses, says, token_in},
 };
 
-/// Two services whose routes tie, `z` first. Their backend answers with their name.
+/// Starts a backend and returns a fleet file with two services whose routes tie, with `z` first.
+/// The backend responds with the name of the service.
 async fn tied(site: &Site) -> (Process, String) {
     let port = free_port();
     let nginx = site
@@ -92,11 +93,11 @@ async fn an_older_agent_is_named_and_gets_a_file_that_closes_only_the_service_it
         .into_inner();
     says(
         site.rampctl("http", plane.port, "apply next.yaml"),
-        "answer 503 for a until they are upgraded: old\n",
+        "respond with 503 for a until they are upgraded: old\n",
     );
     says(
         site.rampctl("http", plane.port, "status"),
-        "lack route_order",
+        "do not support route_order",
     );
     let sent = soon("it gets the file", async || {
         match within("a message", down.message())
@@ -145,7 +146,7 @@ async fn secrets_and_raw_text_of_users_reach_no_viewer_and_no_log() {
             seen += &call(&site, &plane, &viewer, &format!("-o {output} {command}")).unwrap();
         }
     }
-    plane.process.line("was made for viewer").await.unwrap();
+    plane.process.line("was created for viewer").await.unwrap();
     seen += &plane.process.output();
     let feed = format!("127.0.0.1:{}/dashboard/feed", plane.http);
     seen += &site

@@ -1,4 +1,4 @@
-//! A company's certificate authority, which writes files as cert-manager does.
+//! An external CA for tests, which writes its files as cert-manager does.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -6,7 +6,7 @@ use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, 
 
 use super::site::Site;
 
-/// Ends of certificates, in Unix time.
+/// A certificate expiry in the far future, in Unix seconds. `EARLIER` is an expiry in the past.
 pub(crate) const LATER: u64 = 4_000_000_000;
 pub(crate) const EARLIER: u64 = 1_000_000_000;
 

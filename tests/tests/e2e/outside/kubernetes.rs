@@ -1,4 +1,5 @@
-//! A real API server: it judges the chart, issues tokens, and tells agents about pods. No container runs.
+//! Tests against a real Kubernetes API server, which validates the Helm chart, issues tokens and
+//! notifies agents about pods. No containers are run.
 
 use std::time::{Duration, Instant};
 
@@ -22,7 +23,7 @@ const SLICES: &str = "apis/discovery.k8s.io/v1/namespaces/t/endpointslices";
 struct Cluster {
     _etcd: Process,
     api: Process,
-    /// Starts `api`.
+    /// The command line that starts the API server.
     command: String,
     site: Site,
     url: String,
@@ -78,7 +79,7 @@ impl Cluster {
         .await;
     }
 
-    /// Makes a slice, or replaces the one of its name.
+    /// Creates an EndpointSlice, or replaces the one with the same name.
     fn apply(&self, mut slice: Value) {
         let name = slice["metadata"]["name"]
             .as_str()
@@ -192,7 +193,7 @@ async fn a_service_account_logs_in() {
         call(site, &plane, &token("rampmeter"), "whoami"),
         "system:serviceaccount:t:deploy, admin",
     );
-    refuses(call(site, &plane, &token(url), "whoami"), "is not for");
+    refuses(call(site, &plane, &token(url), "whoami"), "the token's audience is not");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -220,7 +221,8 @@ async fn no_request_fails_while_pods_are_replaced_or_scaled_to_zero_or_the_api_s
         );
     }
 
-    // An API server takes no address of loopback, so pods have this machine's, and a slice each for their ports.
+    // The API server rejects loopback addresses, so all pods use this machine's address. Each pod
+    // has its own EndpointSlice, because their ports differ.
     let site = &cluster.site;
     let addresses = site.run("hostname -I").unwrap();
     let address: std::net::Ipv4Addr = addresses
@@ -322,7 +324,7 @@ async fn no_request_fails_while_pods_are_replaced_or_scaled_to_zero_or_the_api_s
     eventually("a minute has passed", Duration::from_secs(70), is_stale).await;
     says(
         cluster.site.rampctl("http", plane.port, "status"),
-        "uses its last list",
+        "uses the last discovered endpoints",
     );
     assert_eq!(west.receipts().count(), moved);
     cluster.api = cluster.site.spawn(&cluster.command);

@@ -1,4 +1,4 @@
-//! Identity providers, and revocations of people.
+//! Tests logins through identity providers, and revoking a person's access.
 
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD as BASE64};
 use e2e::Process;
@@ -11,7 +11,8 @@ use super::{
     site::{Server, Site, refuses, says, token_in},
 };
 
-/// Serves providers' files. It wants a User-Agent, and redirects to the keys.
+/// Starts a web server for the identity providers' files. The server requires a User-Agent header,
+/// and serves the keys through a redirect.
 async fn web_server(site: &Site) -> (Process, u16) {
     let port = free_port();
     let rules = "if ($http_user_agent = '') { return 403; } rewrite ^(.*)/moved$ $1/keys redirect;";
@@ -31,7 +32,7 @@ struct Provider {
 }
 
 impl Provider {
-    /// With a new key, which has no id.
+    /// Publishes an identity provider with a new signing key that has no key ID.
     fn publish(site: &Site, port: u16, name: &str) -> Self {
         let url = format!("http://127.0.0.1:{port}/{name}");
         let keys = [(); 2].map(|()| KeyPair::generate_for(&rcgen::PKCS_ED25519).expect("a key"));
@@ -110,9 +111,9 @@ async fn a_group_can_have_its_role_for_one_owner_only() {
     for owner in ["ads", "shop"] {
         site.write(owner, format!("owner: {owner}\nservices: {{}}"));
     }
-    says(call(&site, &plane, &token, "apply ads"), "in force");
+    says(call(&site, &plane, &token, "apply ads"), "is active");
     for command in ["apply shop", "token create --name x --role admin"] {
-        refuses(call(&site, &plane, &token, command), "acts only for ads");
+        refuses(call(&site, &plane, &token, command), "is limited to the services of ads");
     }
 }
 
@@ -210,7 +211,7 @@ async fn a_token_that_is_made_while_the_store_is_away_goes_with_its_maker() {
     })
     .await;
     until("it is revoked", || {
-        call(&site, &other, &made, "whoami").is_err_and(|why| why.contains("person/ana made it"))
+        call(&site, &other, &made, "whoami").is_err_and(|why| why.contains("its creator person/ana was revoked"))
     })
     .await;
 }

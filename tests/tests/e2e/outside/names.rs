@@ -1,4 +1,4 @@
-//! Names with several addresses, from a hosts file of the test's own.
+//! Tests host names that resolve to several addresses, using a hosts file that the test writes.
 
 use std::{collections::BTreeSet, net::TcpListener};
 
@@ -6,7 +6,7 @@ use test_support::{free_port, until};
 
 use super::site::{FLEET, Server, Site, says, token_in};
 
-/// `many.test` has these addresses.
+/// Returns a site in which `many.test` resolves to `addresses`.
 fn site_with(addresses: &[String]) -> Site {
     let mut site = Site::new();
     site.write(
@@ -30,7 +30,7 @@ fn site_with(addresses: &[String]) -> Site {
 #[tokio::test]
 async fn every_agent_skips_only_the_address_that_fails_its_health_checks() {
     let pods = [1, 2, 3].map(|nth| format!("127.0.0.{nth}"));
-    // Nobody listens on IPv6, which is no news for the fleet.
+    // Nothing listens on the IPv6 address, which must not be reported to the fleet as a problem.
     let (site, port) = (
         site_with(&[&pods[..], &["::1".to_owned()]].concat()),
         free_port(),

@@ -1,4 +1,4 @@
-//! SECURITY.md's advice, behind real proxies on the same machine.
+//! Tests the advice in SECURITY.md, with real proxies on the same machine in front of Rampmeter.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ async fn haproxy(site: &Site, to: u16) -> (Process, u16) {
     (site.serve("haproxy -f haproxy.cfg", port).await, port)
 }
 
-/// Forwards connections from the address `from`.
+/// Starts an Envoy that forwards TCP connections to the port `to`, using the source address `from`.
 async fn envoy(site: &Site, to: u16, from: &str) -> (Process, u16) {
     let port = free_port();
     let at = |port| json!({"socket_address": {"address": "127.0.0.1", "port_value": port}});
@@ -64,7 +64,7 @@ async fn with_require_tls_a_tcp_proxy_lends_its_callers_nothing() {
             refuses(site.rampctl("http", port, command), "--require-tls");
             refuses(
                 site.rampctl("https", port, &format!("--ca pki/ca.pem {command}")),
-                "a token is needed",
+                "this call needs a token",
             );
         }
         says(
@@ -162,7 +162,7 @@ async fn rampctl_watch_goes_on_when_a_load_balancer_cuts_it() {
     let mut watch = site.spawn(&format!(
         "rampctl --control-plane http://127.0.0.1:{port} watch"
     ));
-    // HAProxy's word for a client's time-out.
+    // `cD` is HAProxy's termination code for a client timeout.
     balancer.line(" cD ").await.unwrap();
     let open = "override s/r --mode FORCED_OPEN --for 1m --reason x --break-glass";
     site.rampctl("http", plane.port, open).unwrap();

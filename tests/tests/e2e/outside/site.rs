@@ -1,4 +1,5 @@
-//! A folder in which commands run as an operator types them. Their words have no spaces.
+//! A temporary directory in which tests run command lines as an operator would type them. Lines are
+//! split at spaces, so an argument cannot contain one.
 
 use std::{env, fs, net::TcpStream, path::PathBuf, process::Command};
 
@@ -18,11 +19,11 @@ pub(crate) struct Site {
     pub(crate) env: Vec<(&'static str, String)>,
 }
 
-/// A control plane or an agent.
+/// A running control plane or agent.
 pub(crate) struct Server {
     pub(crate) process: Process,
     pub(crate) port: u16,
-    /// Of `--http` or `--admin`.
+    /// The port of the control plane's `--http` or the agent's `--admin`.
     pub(crate) http: u16,
 }
 
@@ -60,7 +61,7 @@ impl Site {
         command
     }
 
-    /// What it prints, as an error if it fails.
+    /// Runs a command line and returns its output, as an error if the command fails.
     pub(crate) fn run(&self, line: &str) -> Result<String, String> {
         let output = self.command(line).output().expect(line);
         let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
@@ -110,7 +111,8 @@ impl Site {
             .await
     }
 
-    /// `blocks` follow the defaults.
+    /// Starts nginx, with the configuration `blocks` added after the defaults in its `http`
+    /// section.
     pub(crate) async fn nginx(&self, port: u16, blocks: &str) -> Process {
         let temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
             .map(|kind| format!("{kind}_temp_path tmp;"))
@@ -145,13 +147,14 @@ impl Site {
         ))
     }
 
-    /// `rampctl` of whoever can read the folder `pki`.
+    /// Runs `rampctl` with the admin rights of someone who can read the `pki` directory.
     pub(crate) fn admin(&self, at: &Server, arguments: &str) -> String {
         self.rampctl("https", at.port, &format!("--local-pki pki {arguments}"))
             .expect(arguments)
     }
 
-    /// The value of the first series that begins so.
+    /// Returns the value of the first metric series that starts with `rampmeter_` followed by
+    /// `series`.
     pub(crate) fn metric(&self, of: &Server, series: &str) -> Option<u64> {
         let page = self.curl(&format!("127.0.0.1:{}/metrics", of.http)).ok()?;
         let line = page
@@ -161,7 +164,7 @@ impl Site {
     }
 }
 
-/// The token or join token that `rampctl` printed.
+/// Extracts the token or join token from the output of `rampctl`.
 pub(crate) fn token_in(output: &str) -> String {
     let mut words = output.split([' ', '\n', '@']);
     words

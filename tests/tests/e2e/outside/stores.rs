@@ -1,4 +1,4 @@
-//! Redis as it is rented.
+//! Tests Redis as managed services provide it.
 
 use std::time::Duration;
 
@@ -85,7 +85,7 @@ async fn a_missing_command_and_a_cluster_that_evicts_are_named() {
     let mut plane = site.spawn(&format!("{START} --store {}", redis.url()));
     assert!(
         plane
-            .line("lacks a command")
+            .line("lacks a required command")
             .await
             .unwrap()
             .contains("PSUBSCRIBE")
@@ -98,7 +98,8 @@ async fn a_missing_command_and_a_cluster_that_evicts_are_named() {
     plane.line("may evict").await.unwrap();
 }
 
-/// Relays one connection with a round trip of 250 ms, and two more before it, as TCP and TLS take.
+/// Relays one connection with a round-trip time of 250 ms. The first two round trips are spent
+/// waiting, to simulate the TCP and TLS handshakes.
 async fn relay_slowly(client: TcpStream, to: u16) {
     const ROUND_TRIP: Duration = Duration::from_millis(250);
     sleep(2 * ROUND_TRIP).await;

@@ -1,4 +1,4 @@
-//! Clients over TLS and HTTP/2, beside those that every test of traffic has.
+//! TLS and HTTP/2 clients, which run in addition to the clients in the shared `traffic` module.
 
 use std::{net::SocketAddr, sync::Arc};
 
@@ -31,14 +31,14 @@ const KEPT_TLS: Kind = "kept alive over TLS";
 const H2_TLS: Kind = "HTTP/2 over TLS";
 const H2C: Kind = "h2c";
 
-/// Requests on one connection, then a new one: so a connection lives through some
-/// changes, and begins between others.
+/// The number of requests sent on a connection before a new one is opened. Some connections
+/// therefore span configuration changes, and others begin between them.
 const ON_ONE: usize = 50;
 
-/// For one connection or answer, on a busy machine.
+/// The timeout for one connection attempt or response, with a margin for a busy machine.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// Two clients of each kind.
+/// Starts two clients of each kind.
 pub(crate) fn start(traffic: &Arc<Traffic>, files: &Files, plain: SocketAddr, tls: SocketAddr) {
     let http1 = Arc::new(files.client(&["http/1.1"]));
     let http2 = Arc::new(files.client(&["h2"]));
@@ -52,7 +52,7 @@ pub(crate) fn start(traffic: &Arc<Traffic>, files: &Files, plain: SocketAddr, tl
     }
 }
 
-/// The certificate that a new client is shown.
+/// Returns the certificate that the agent presents to a new client.
 pub(crate) async fn shown(
     address: SocketAddr,
     files: &Files,

@@ -1,5 +1,5 @@
-//! The files of an agent that change while it runs: its fleet file, its host file and its
-//! certificate. Each is replaced by renaming, so that no reader gets half of one.
+//! The files that change while an agent runs: its fleet file, its host file and its certificate.
+//! Each file is replaced by a rename, so that the agent never reads a partial one.
 
 use std::{
     fs,
@@ -16,25 +16,25 @@ use tokio_rustls::rustls::{ClientConfig, RootCertStore, crypto::ring, pki_types:
 /// The certificate's host name.
 pub(crate) const NAME: &str = "shop.example";
 
-/// Time-outs of the service that never answers, in turn; the duration of a request shows which
-/// one is in force.
+/// The timeouts of the service that never responds, which alternate between rounds. A request's
+/// duration shows which one is active.
 pub(crate) const PATIENCE_MS: [u64; 2] = [700, 100];
 
-/// Header fields that a request may have, in turn.
+/// The limits on the number of request headers, which alternate between rounds.
 pub(crate) const MAX_HEADERS: [usize; 2] = [60, 90];
 
-/// Backends as the fleet file has them.
+/// The addresses of the backends in the fleet file.
 #[derive(Debug)]
 pub(crate) struct Behind {
     /// Two endpoints of one backend.
     pub(crate) pay: [SocketAddr; 2],
     pub(crate) chat: SocketAddr,
     pub(crate) grpc: SocketAddr,
-    /// Takes connections and says nothing.
+    /// A backend that accepts connections and never responds.
     pub(crate) mute: SocketAddr,
 }
 
-/// The files, and the authority that signs.
+/// The agent's files, and the CA that signs its certificates.
 pub(crate) struct Files {
     dir: TempDir,
     behind: Behind,
@@ -42,7 +42,7 @@ pub(crate) struct Files {
 }
 
 impl Files {
-    /// As they are in round 0.
+    /// Creates the files for round 0.
     pub(crate) fn new(behind: Behind) -> Self {
         let mut params = CertificateParams::new([]).expect("no names");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -74,8 +74,8 @@ impl Files {
         self.dir().join("access.log")
     }
 
-    /// The endpoints of `pay/us-east` in this round: one, both, or the other. Sorted, as
-    /// their order says nothing.
+    /// Returns this round's endpoints of `pay/us-east`: the first, both, or the second. The list is
+    /// sorted because its order has no meaning.
     pub(crate) fn endpoints(&self, round: usize) -> Vec<String> {
         let [a, b] = self.behind.pay;
         let endpoints = match round % 3 {
@@ -88,7 +88,7 @@ impl Files {
         endpoints
     }
 
-    /// Another time-out, another route, other endpoints.
+    /// Writes this round's fleet file, which changes a timeout, a route and the endpoints.
     pub(crate) fn change_fleet(&self, round: usize) {
         let service = |name: &str, prefixes: &str, more: &str, endpoints: &[String]| {
             format!(
@@ -116,7 +116,8 @@ impl Files {
         replace(&self.fleet(), &text.concat());
     }
 
-    /// Another limit, and every request or none in the access log.
+    /// Writes this round's host file, which changes the header limit and whether requests are
+    /// logged.
     pub(crate) fn change_host(&self, round: usize) {
         let live = self.dir().join("live");
         let [log, cert, key] = [
@@ -135,8 +136,8 @@ impl Files {
         replace(&self.host(), &text);
     }
 
-    /// A new key and a new certificate, whose serial number is the round's. Both change
-    /// in one rename: that of a link to their folder.
+    /// Writes a new key and a certificate whose serial number identifies the round. Both change
+    /// atomically, through the rename of a symlink to their directory.
     pub(crate) fn change_certificate(&self, round: usize) -> CertificateDer<'static> {
         let mut params = CertificateParams::new([NAME.to_owned()]).expect("a good name");
         params.serial_number = Some(SerialNumber::from(round as u64 + 1));
@@ -152,7 +153,8 @@ impl Files {
         certificate.der().clone()
     }
 
-    /// A client that trusts the authority, and offers these protocols.
+    /// Returns a TLS client configuration that trusts the test CA and offers the given ALPN
+    /// protocols.
     pub(crate) fn client(&self, protocols: &[&str]) -> ClientConfig {
         let mut roots = RootCertStore::empty();
         roots
@@ -169,7 +171,7 @@ impl Files {
     }
 }
 
-/// Whether requests of this round are logged.
+/// Returns whether successful requests are logged in this round.
 pub(crate) fn is_logged(round: usize) -> bool {
     round % 2 == 1
 }

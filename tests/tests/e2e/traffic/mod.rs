@@ -1,5 +1,5 @@
-//! Clients of many kinds that do not stop, and record failures. Shared by tests of changes that
-//! clients must not notice.
+//! Clients of several protocols that send requests continuously and record failures. Tests use them
+//! to check that clients do not notice a change.
 
 pub(crate) mod websocket;
 
@@ -19,28 +19,28 @@ use tokio_stream::wrappers::TcpListenerStream;
 use tonic::transport::{Channel, Endpoint, Server};
 use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
 
-/// For so many exchanges, on a busy machine.
+/// The maximum time to wait for a number of requests to complete on a busy machine.
 const SOON: Duration = Duration::from_secs(60);
 
-/// Between two exchanges of a client.
+/// The pause between two requests of one client.
 pub(crate) const PAUSE: Duration = Duration::from_millis(5);
 
-/// A kind of clients.
+/// The name of a kind of client.
 pub(crate) type Kind = &'static str;
 
-/// A connection for each request of HTTP/1.1.
+/// Clients that open a new HTTP/1.1 connection for each request.
 const FRESH: Kind = "fresh";
 
-/// gRPC, which is HTTP/2, on both sides.
+/// gRPC clients, for which the agent uses HTTP/2 on both sides.
 const GRPC: Kind = "gRPC";
 
-/// WebSocket echo.
+/// Clients that exchange messages with a WebSocket echo server.
 pub(crate) const WEBSOCKET: Kind = "WebSocket";
 
-/// Clients of every kind.
+/// The shared counters and stop flag of all clients.
 #[derive(Debug, Default)]
 pub(crate) struct Traffic {
-    /// Exchanges by kind.
+    /// The number of completed requests for each kind of client.
     served: Mutex<BTreeMap<Kind, u64>>,
     goodbyes: AtomicU64,
     failed: Mutex<Vec<String>>,
@@ -48,7 +48,7 @@ pub(crate) struct Traffic {
 }
 
 impl Traffic {
-    /// Four clients of each kind.
+    /// Starts four clients of each kind.
     pub(crate) fn start(self: &Arc<Self>, address: SocketAddr) {
         for _ in 0..4 {
             self.client(FRESH, fresh(self.clone(), address));
@@ -57,13 +57,13 @@ impl Traffic {
         }
     }
 
-    /// One client of a kind, which stops when all are to.
+    /// Spawns one client of the given kind. The client must stop once `is_stopped` returns true.
     pub(crate) fn client(&self, kind: Kind, work: impl Future<Output = ()> + Send + 'static) {
         lock(&self.served).entry(kind).or_default();
         tokio::spawn(work);
     }
 
-    /// Waits for so many more exchanges of every kind.
+    /// Waits until every kind of client has completed `count` more requests.
     pub(crate) async fn more(&self, count: u64) {
         let before = self.served();
         eventually("traffic", SOON, || async {
@@ -89,12 +89,12 @@ impl Traffic {
         lock(&self.served).clone()
     }
 
-    /// Exchanges by kind, and the failures.
+    /// Returns the number of completed requests for each kind of client, and the failures.
     pub(crate) fn result(&self) -> (BTreeMap<Kind, u64>, Vec<String>) {
         (self.served(), lock(&self.failed).clone())
     }
 
-    /// WebSockets that were closed with GOING_AWAY.
+    /// Returns the number of WebSockets that were closed with GOING_AWAY.
     pub(crate) fn goodbyes(&self) -> u64 {
         self.goodbyes.load(Relaxed)
     }
@@ -106,7 +106,7 @@ impl Traffic {
     pub(crate) fn note(&self, kind: Kind, outcome: anyhow::Result<()>) {
         match outcome {
             Ok(()) => *lock(&self.served).entry(kind).or_default() += 1,
-            // An exchange that the end of the test cuts is no failure.
+            // A request that is interrupted by the end of the test does not count as a failure.
             Err(_) if self.is_stopped() => {}
             Err(error) => lock(&self.failed).push(format!("{kind}: {error:#}")),
         }
@@ -138,7 +138,7 @@ async fn grpc(traffic: Arc<Traffic>, address: SocketAddr) {
     }
 }
 
-/// A server of gRPC's own health service.
+/// Starts a backend that serves the standard gRPC health service, and returns its address.
 pub(crate) async fn grpc_backend() -> SocketAddr {
     let listener = TcpListener::bind(("127.0.0.1", 0)).await.expect("a port");
     let address = listener.local_addr().expect("an address");

@@ -1,4 +1,4 @@
-//! As much of WebSocket as an echo needs: short messages, and close frames.
+//! A minimal WebSocket echo client and server, supporting only short messages and close frames.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -22,7 +22,7 @@ const TEXT: u8 = 0x81;
 const CLOSE: u8 = 0x88;
 const GOING_AWAY: [u8; 2] = 1001u16.to_be_bytes();
 
-/// For one answer, on a busy machine.
+/// The timeout for one response, with a margin for a busy machine.
 const PATIENCE: Duration = Duration::from_secs(10);
 
 type Stream = BufReader<TcpStream>;
@@ -35,7 +35,7 @@ async fn head(stream: &mut Stream) -> std::io::Result<String> {
     Ok(String::from_utf8_lossy(&seen).into_owned())
 }
 
-/// First byte and payload of a frame of less than 126 bytes.
+/// Reads a frame of fewer than 126 bytes, and returns its first byte and its payload.
 async fn read(stream: &mut Stream) -> std::io::Result<(u8, Vec<u8>)> {
     let (first, second) = (stream.read_u8().await?, stream.read_u8().await?);
     let mut mask = [0; 4];
@@ -58,13 +58,13 @@ async fn write(
 ) -> std::io::Result<()> {
     let length = payload.len() as u8 | u8::from(masked) << 7;
     let mut frame = vec![first, length];
-    // A mask of zeroes changes nothing.
+    // Use an all-zero mask, which leaves the payload unchanged.
     frame.extend(masked.then_some([0; 4]).iter().flatten());
     frame.extend(payload);
     stream.write_all(&frame).await
 }
 
-/// A server that echoes messages.
+/// Starts a server that echoes messages, and returns its address.
 pub(crate) async fn echo() -> SocketAddr {
     let listener = TcpListener::bind(("127.0.0.1", 0)).await.expect("a port");
     let address = listener.local_addr().expect("an address");
@@ -87,7 +87,8 @@ pub(crate) async fn echo() -> SocketAddr {
     address
 }
 
-/// Exchanges messages until it gets GOING_AWAY; then it returns, to connect again.
+/// Exchanges messages until the test stops, reconnecting whenever the server closes with
+/// GOING_AWAY.
 pub(crate) async fn client(traffic: Arc<Traffic>, address: SocketAddr) {
     while !traffic.is_stopped() {
         if let Err(error) = conversation(&traffic, address).await {

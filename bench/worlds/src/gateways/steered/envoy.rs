@@ -1,5 +1,5 @@
-//! The model of Envoy with load reports and a runtime layer. It has a cluster for each region, with the other regions as
-//! lower priorities, and a route with weights.
+//! The Envoy model, extended with load reports and a runtime layer. Each Envoy has a weighted route
+//! and one cluster for each region, in which the other regions have lower priorities.
 
 use std::{
     cell::{Cell, RefCell},
@@ -34,7 +34,8 @@ use crate::{
     world::{REGIONS, SERVICE, calls::Call},
 };
 
-/// Until Envoy gives up a stream that is not answered, and until it tries again.
+/// How long Envoy waits for a response on a new stream, and also how long it waits before
+/// reconnecting.
 const PATIENCE: Duration = Duration::from_secs(5);
 
 pub(in crate::gateways) struct Envoys {
@@ -45,9 +46,9 @@ pub(in crate::gateways) struct Envoys {
 
 #[derive(Default)]
 struct State {
-    /// By the region that a cluster begins with.
+    /// The clusters, indexed by their highest-priority region.
     clusters: [Cluster; REGIONS.len()],
-    /// With the time at which it expires.
+    /// The runtime layer's keys and values, and the time at which the layer expires.
     layer: RefCell<(BTreeMap<String, f64>, Option<Instant>)>,
 }
 
@@ -65,7 +66,8 @@ struct Locality {
     in_progress: Cell<u64>,
 }
 
-/// A request in progress, also if its caller leaves.
+/// A guard that counts a request as in progress. Dropping the guard decrements the count, even if
+/// the client disconnects.
 struct InProgress<'a>(&'a Locality);
 
 impl Drop for InProgress<'_> {
@@ -160,7 +162,7 @@ impl Gateways for Envoys {
     }
 }
 
-/// One Envoy's streams.
+/// One Envoy's streams to the control plane.
 struct Client {
     state: Rc<State>,
     links: Links,
@@ -179,7 +181,7 @@ impl Client {
         BoxStream<'static, Result<Bytes, Status>>,
     ) {
         let (up, messages) = unbounded_channel();
-        // The receiver is right here.
+        // Sending cannot fail, because the receiver is still in scope.
         let _ = up.send(first.encode_to_vec().into());
         (
             up,

@@ -1,5 +1,6 @@
-//! The plain proxy with HAProxy's log lines and agent checks, and with the servers of docs/haproxy.md: the first region,
-//! the others as backups, and a line for ramps for each of those.
+//! The plain proxy model, extended with HAProxy's log lines and agent checks. The servers follow
+//! docs/guides/haproxy.md: the first region, the other regions as backups, and an extra server for
+//! each backup region that is used during ramps.
 
 use std::{
     cell::Cell,
@@ -25,7 +26,7 @@ use crate::{
     world::{Place, REGIONS, SERVICE, calls::Call, map::plane_is_back},
 };
 
-/// `agent-inter`.
+/// The interval between agent checks (HAProxy's `agent-inter`).
 const CHECK_EVERY: Duration = Duration::from_millis(500);
 
 pub(in crate::gateways) struct HaProxys {
@@ -38,16 +39,17 @@ struct HaProxy {
     links: Links,
     ports: HaProxyPorts,
     agent: usize,
-    /// Of each region in its order: its server, and that for ramps. 0: down.
+    /// The weights of each region's normal server and ramp server, in this proxy's region order. A
+    /// weight of 0 means that the server is down.
     weights: Vec<[Cell<f64>; 2]>,
 }
 
-/// Logs a request when it ends, also if its caller leaves.
+/// A guard that sends a request's log line when dropped, even if the client disconnects.
 struct Logged<'a> {
     haproxy: &'a HaProxy,
     began: Instant,
     last: &'a Cell<Option<Place>>,
-    /// Its status and termination state.
+    /// The HTTP status and HAProxy's termination state for the log line.
     end: (i32, &'static str),
 }
 
@@ -92,7 +94,7 @@ impl HaProxys {
 }
 
 impl HaProxy {
-    /// Its address; `None` while what it sends is lost.
+    /// Returns this HAProxy's source address, or `None` while the control plane is unreachable.
     fn sender(&self) -> Option<IpAddr> {
         let (world, now) = (&self.backends.stage.world, self.backends.now());
         let address =

@@ -1,4 +1,5 @@
-//! Two replicas and their agents in virtual time, with steady callers and parts that stall.
+//! A test fleet of two replicas and their agents in virtual time, with constant-rate clients and
+//! components that can stall.
 
 use std::{io, ops::Range, rc::Rc, sync::Arc, time::Duration};
 
@@ -33,41 +34,42 @@ use crate::{
     tests::stage,
 };
 
-/// The second at which trouble begins.
+/// The time in seconds at which the stall begins.
 pub(super) const TROUBLE: f64 = 5.0;
 
 const NEVER: Range<f64> = f64::INFINITY..f64::INFINITY;
 
-/// The backend's time for each request.
+/// The time that the backend takes for each request.
 const WORK: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) enum Part {
-    /// Requests and messages wait for them.
+    /// The agents stop running, so their requests and messages wait.
     Agents,
-    /// Messages to and from the control plane wait.
+    /// Messages to and from the control plane are delayed until the stall is over.
     Streams,
     Store,
-    /// Nothing runs, and callers catch up afterwards.
+    /// Everything stops, and clients send their overdue requests afterwards.
     Machine,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Fleet {
-    /// A line of its service's settings.
+    /// A line to add to the service's configuration.
     pub(super) yaml: &'static str,
-    /// Agents of each replica.
+    /// The number of agents connected to each replica.
     pub(super) agents: [usize; 2],
-    /// What stalls, and for how many seconds.
+    /// The component that stalls, and for how many seconds.
     pub(super) stall: Option<(Part, f64)>,
-    /// So many agents of the first replica then move to the second.
+    /// The number of agents that move from the first replica to the second when the stall
+    /// begins.
     pub(super) moving: usize,
     pub(super) seconds: f64,
-    /// Of the backend; `None`: ample.
+    /// The number of backend workers, or `None` for unlimited.
     pub(super) workers: Option<usize>,
 }
 
-/// When each request of a caller was due, and whether it was served.
+/// The scheduled time of each of one client's requests, and whether the request was served.
 pub(super) struct Answers(Vec<(f64, bool)>);
 
 impl Answers {
@@ -83,8 +85,9 @@ impl Answers {
 }
 
 impl Fleet {
-    /// Each caller has its own `x-key`, and sends so many requests a second to these agents in turn. The
-    /// first one's `x-priority` is CRITICAL, the others' LOW.
+    /// Runs the fleet with the given clients. Each client has its own `x-key`, and sends its rate
+    /// of requests per second to its range of agents in turn. The first client's `x-priority` is
+    /// CRITICAL, and the others' is LOW.
     pub(super) fn run<const N: usize>(self, callers: [(f64, Range<usize>); N]) -> [Answers; N] {
         fastrand::seed(1);
         let run = async {
@@ -177,7 +180,8 @@ impl Fleet {
     }
 }
 
-/// Agents start within a second, so that they report at different times.
+/// Runs one agent, pausing it during `stall`. Agents start at random times within one second, so
+/// that they report at different times.
 async fn run_agent(agent: Rc<Agent>, stall: Range<f64>, clock: Clock) {
     clock.reach(fastrand::f64() - LEAD).await;
     tokio::select! {
@@ -188,13 +192,13 @@ async fn run_agent(agent: Rc<Agent>, stall: Range<f64>, clock: Clock) {
     agent.run().await;
 }
 
-/// The network as one agent sees it.
+/// The simulated network between one agent and the backend and replicas.
 struct Uplink {
     number: usize,
     workers: Arc<Semaphore>,
     clock: Clock,
     replicas: [Links; 2],
-    /// From then on it reaches the second replica, and no longer the first.
+    /// The time from which the agent can reach only the second replica instead of the first.
     moves_at: f64,
 }
 

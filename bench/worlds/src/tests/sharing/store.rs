@@ -1,4 +1,4 @@
-//! A store that answers nothing for a while.
+//! A store that does not respond for a period of time.
 
 use std::{ops::Range, time::Duration};
 
@@ -13,7 +13,7 @@ use rampmeter_api::store::UsageRegister;
 
 use crate::model::Clock;
 
-/// As that of calls to Redis.
+/// The timeout of a store call, which matches the control plane's timeout for Redis.
 const TIMEOUT: Duration = Duration::from_millis(300);
 
 pub(super) struct Hanging {
