@@ -1,4 +1,4 @@
-//! The command line.
+//! The command-line options of `rampmeter-demo`. The doc comments here are the `--help` text.
 
 use std::net::SocketAddr;
 
@@ -6,74 +6,79 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 
 use crate::backend::Behaviour;
 
-/// Starts a fleet on this machine, breaks a backend, and shows what happens.
+/// Demonstrate circuit breaking, failover and recovery on a local Rampmeter fleet.
 ///
-/// A control plane, six gateway agents in three POPs and three backends, all
-/// real servers on free ports. Takes half a minute; the exit code is 0 only
-/// if the fleet kept every promise.
+/// Starts a control plane, six gateway agents in three POPs and three backends, all as real servers
+/// on free ports. The demo then makes one backend fail and shows how the fleet reacts. It takes
+/// about 30 seconds, and exits with status 0 only if all of its checks pass.
 #[derive(Debug, Parser)]
 #[command(version, args_conflicts_with_subcommands = true)]
 pub struct Cli {
-    /// Another thing to do than the demonstration.
+    /// A command to run instead of the demo.
     #[command(subcommand)]
     pub command: Option<Command>,
-    /// The demonstration.
+    /// The options of the demo.
     #[command(flatten)]
     pub demo: Demo,
 }
 
-/// The flags that came after the release: [`Cli`] gains no field.
+/// Flags that were added after the first release. They are a separate struct because a new field in
+/// the public [`Cli`] would break compatibility.
 #[derive(Debug, Args)]
 #[command(about = None, long_about = None)]
 #[non_exhaustive]
 pub struct Newer {
-    /// Tell the story with eight real Envoys as the agents; needs `envoy` in PATH, or its path in ENVOY.
+    /// Run the demo with eight real Envoy proxies as the agents. Requires `envoy` in PATH, or its
+    /// path in the ENVOY environment variable.
     #[arg(long)]
     pub envoy: bool,
-    /// Tell another story: a database slows from 100 ms to 500 ms to 2 s, and payments go first.
+    /// Demonstrate backpressure instead: a database slows from 100 ms to 2 s per request, and the
+    /// fleet serves high-priority requests first.
     #[arg(long, conflicts_with_all = ["envoy", "keep"])]
     pub overload: bool,
 }
 
-/// Options of the demonstration.
+/// The options of the demo.
 #[derive(Debug, Args)]
 pub struct Demo {
-    /// Leave everything running afterwards, with its addresses to try.
+    /// Keep the fleet running after the demo, and print addresses and commands to try.
     #[arg(long)]
     pub keep: bool,
-    /// How to show it.
+    /// The output format.
     #[arg(short, long, value_enum, default_value_t = Output::Text)]
     pub output: Output,
 }
 
-/// How the result is shown.
+/// The format of the demo's output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Output {
-    /// A timeline as it happens, and tables.
+    /// A live timeline, followed by tables of results.
     Text,
-    /// One JSON object at the end.
+    /// One JSON object with the results, printed at the end.
     Json,
 }
 
-/// Other things to do.
+/// The commands other than the demo itself.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Runs one backend whose behaviour can be changed:
-    /// `curl -X POST http://ADDR/_script/503`. `/_script/refuse:30s` closes the port for 30 s.
+    /// Run a single test backend whose behaviour can be changed over HTTP.
+    ///
+    /// For example, `curl -X POST http://ADDR/_script/503` makes the backend respond with 503, and
+    /// `/_script/refuse:30s` closes its port for 30 seconds.
     Backend(Backend),
 }
 
-/// Options of a backend.
+/// The options of the `backend` command.
 #[derive(Debug, Args)]
 pub struct Backend {
-    /// Where to listen.
+    /// The address to listen on.
     #[arg(long, env = "RAMPMETER_LISTEN", default_value = "127.0.0.1:8080")]
     pub listen: SocketAddr,
-    /// What it calls itself in its answers.
+    /// The name that the backend includes in its responses.
     #[arg(long, env = "RAMPMETER_BACKEND_NAME", default_value = "backend")]
     pub name: String,
-    /// What it does at first: ok, 503, 503:2s (with Retry-After), refuse, hang,
-    /// reset, slow:500ms, fail:5% or capacity:100.
+    /// The initial behaviour: ok, 503, 503:2s (with Retry-After), refuse, hang, reset, slow:500ms,
+    /// fail:5% or capacity:100.
     #[arg(long, default_value = "ok")]
     pub behave: Behaviour,
 }

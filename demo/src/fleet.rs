@@ -1,4 +1,5 @@
-//! Control plane and agents, in this process, over real sockets.
+//! Runs a control plane and agents inside the demo's process, so that nothing has to be installed.
+//! They communicate over real sockets, as in production.
 
 use std::{
     net::{SocketAddr, TcpListener},
@@ -27,34 +28,35 @@ use crate::{
     scene,
 };
 
-/// A free port of this machine.
+/// A loopback address with port 0, which binds to any free port.
 const ANY: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 0);
 
-/// The control plane's store: nothing to install.
+/// The control plane's store. The in-memory store is used so that the demo does not need Redis.
 const STORE: &str = "memory";
 
-/// Threads that serve requests, of each agent: six agents share the machine
-/// with their backends and their clients.
+/// The number of worker threads per agent. One is enough, because six agents share the machine with
+/// the backends and clients.
 const CORES: usize = 1;
 
-/// A control plane and its agents.
+/// A running control plane and its agents.
 #[derive(Debug)]
 pub struct Fleet {
-    /// The gRPC port.
+    /// The control plane's gRPC address.
     pub control_plane: SocketAddr,
-    /// The HTTP port.
+    /// The control plane's HTTP address, which serves the dashboard and metrics.
     pub http: SocketAddr,
-    /// The agents.
+    /// The agents that are connected to the control plane.
     pub agents: Agents,
-    /// The fleet file, which the control plane watches.
+    /// The temporary directory with the fleet file, which the control plane watches.
     _dir: TempDir,
 }
 
 impl Fleet {
-    /// Starts them and waits until every agent is ready.
+    /// Starts the control plane and the agents, and waits until every agent is ready.
     ///
     /// # Errors
-    /// One does not start.
+    ///
+    /// Fails if the control plane or an agent does not start.
     pub async fn start(fleet_file: &str) -> anyhow::Result<Self> {
         let (control_plane, http, dir) = start_control_plane(fleet_file).await?;
         let agents = Agents::of(control_plane)?;
@@ -68,7 +70,8 @@ impl Fleet {
     }
 }
 
-/// Returns its gRPC port, its HTTP port, and the folder with its fleet file.
+/// Starts a control plane. Returns its gRPC address, its HTTP address, and the directory that holds
+/// its fleet file.
 pub(crate) async fn start_control_plane(
     fleet_file: &str,
 ) -> anyhow::Result<(SocketAddr, SocketAddr, TempDir)> {
@@ -89,25 +92,26 @@ pub(crate) async fn start_control_plane(
     };
     tokio::spawn(async move {
         if let Err(error) = serve(options, listeners, std::future::pending()).await {
-            tracing::error!("the control plane ended: {error:#}");
+            tracing::error!("the control plane stopped: {error:#}");
         }
     });
     Ok((control_plane, http, dir))
 }
 
-/// The demonstration's agents; they stop when dropped.
+/// The demo's agents, which stop when this value is dropped.
 #[derive(Debug)]
 pub struct Agents {
     agents: Vec<Agent>,
-    /// The fleet file of agents that are alone.
+    /// The temporary directory with the fleet file, for agents that run without a control plane.
     _dir: Option<TempDir>,
 }
 
 impl Agents {
-    /// Agents that obey a control plane.
+    /// Starts agents that connect to the given control plane.
     ///
     /// # Errors
-    /// One does not start.
+    ///
+    /// Fails if an agent does not start.
     pub fn of(control_plane: SocketAddr) -> anyhow::Result<Self> {
         let url = format!("http://{control_plane}");
         let source = || {
@@ -121,10 +125,11 @@ impl Agents {
         })
     }
 
-    /// Agents without a control plane.
+    /// Starts agents without a control plane, so that they use only their local breakers.
     ///
     /// # Errors
-    /// One does not start.
+    ///
+    /// Fails if an agent does not start.
     pub fn alone(fleet_file: &str) -> anyhow::Result<Self> {
         let dir = TempDir::with_prefix("rampmeter-demo-")?;
         let path = dir.path().join("fleet.yaml");
@@ -145,7 +150,7 @@ impl Agents {
             {
                 anyhow::ensure!(
                     Instant::now() < deadline,
-                    "agent {} got no configuration",
+                    "agent {} did not receive its configuration in time",
                     agent.id
                 );
                 tokio::time::sleep(POLL).await;
@@ -154,12 +159,12 @@ impl Agents {
         Ok(())
     }
 
-    /// Every agent.
+    /// Returns an iterator over the agents.
     pub fn iter(&self) -> impl Iterator<Item = &Agent> {
         self.agents.iter()
     }
 
-    /// Names and addresses.
+    /// Returns each agent's name and listening address.
     pub fn addresses(&self) -> Vec<(String, SocketAddr)> {
         self.iter()
             .map(|agent| (agent.id.to_string(), agent.listen))
@@ -168,11 +173,12 @@ impl Agents {
 }
 
 impl Agents {
-    /// From `since` until the last agent stopped sending to a backend for the
-    /// first time, by their own account.
+    /// Returns the time from `since` until the last agent first opened its breaker for `backend`,
+    /// according to the agents' `/state` pages.
     ///
     /// # Errors
-    /// An agent does not answer, or never stopped.
+    ///
+    /// Fails if an agent does not respond, or never opened the breaker.
     pub async fn all_open_after(
         &self,
         backend: &str,
@@ -192,7 +198,7 @@ impl Agents {
                 .filter_map(|change| change["unix_ms"].as_u64());
             let opened = opened.filter(|at| *at >= since_ms).min();
             last = last
-                .max(opened.with_context(|| format!("agent {} never stopped sending", agent.id))?);
+                .max(opened.with_context(|| format!("agent {} never stopped sending to the failed backend", agent.id))?);
         }
         Ok(Duration::from_millis(last - since_ms))
     }
@@ -213,7 +219,7 @@ fn start(source: impl Fn() -> anyhow::Result<Source>) -> anyhow::Result<Vec<Agen
             admin: TcpListener::bind(ANY)?,
             handover: None,
         };
-        Agent::start(settings, sockets).with_context(|| format!("agent {name} does not start"))
+        Agent::start(settings, sockets).with_context(|| format!("cannot start agent {name}"))
     };
     scene::agents().map(agent).collect()
 }

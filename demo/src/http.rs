@@ -1,4 +1,5 @@
-//! One HTTP request, for tests of a single answer.
+//! A minimal HTTP client that sends one request per connection, for tests that inspect a single
+//! response.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -9,22 +10,22 @@ use http_body_util::{BodyExt, Full};
 use hyper_util::rt::TokioIo;
 use tokio::{net::TcpStream, time::timeout};
 
-/// Longer than any answer of a healthy process takes.
+/// The request timeout, which is longer than a healthy process ever needs to respond.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// An answer, read to its end.
+/// A complete HTTP response.
 #[derive(Debug)]
 pub struct Reply {
-    /// Its status code.
+    /// The HTTP status code.
     pub status: u16,
-    /// Its fields.
+    /// The response headers.
     pub headers: HeaderMap,
-    /// Its body, lossily as text.
+    /// The response body, with any invalid UTF-8 replaced.
     pub body: String,
 }
 
 impl Reply {
-    /// A field as text, empty if absent.
+    /// Returns the value of a response header, or an empty string if the header is missing.
     pub fn header(&self, name: &str) -> &str {
         self.headers
             .get(name)
@@ -32,32 +33,35 @@ impl Reply {
             .unwrap_or_default()
     }
 
-    /// The body as JSON.
+    /// Parses the response body as JSON.
     ///
     /// # Errors
-    /// It is not JSON.
+    ///
+    /// Fails if the body is not valid JSON.
     pub fn json(&self) -> anyhow::Result<serde_json::Value> {
-        serde_json::from_str(&self.body).with_context(|| format!("not JSON: {}", self.body))
+        serde_json::from_str(&self.body).with_context(|| format!("the response is not valid JSON: {}", self.body))
     }
 }
 
-/// GETs a path over a connection of its own.
+/// Sends a GET request for `path` on a new connection.
 ///
 /// # Errors
-/// No connection, no answer in 10 s, or half an answer.
+///
+/// Fails if the connection fails, or no complete response arrives within 10 s.
 pub async fn get(address: SocketAddr, path: &str) -> anyhow::Result<Reply> {
     let request = Request::get(path).header(header::HOST, address.to_string());
     send(address, request.body(Full::default())?).await
 }
 
-/// Sends a request over a connection of its own.
+/// Sends a request on a new connection.
 ///
 /// # Errors
-/// No connection, no answer in 10 s, or half an answer.
+///
+/// Fails if the connection fails, or no complete response arrives within 10 s.
 pub async fn send(address: SocketAddr, request: Request<Full<Bytes>>) -> anyhow::Result<Reply> {
     timeout(PATIENCE, exchange(address, request))
         .await
-        .with_context(|| format!("{address} did not answer in time"))?
+        .with_context(|| format!("{address} did not respond in time"))?
 }
 
 async fn exchange(address: SocketAddr, request: Request<Full<Bytes>>) -> anyhow::Result<Reply> {

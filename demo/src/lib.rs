@@ -1,5 +1,5 @@
-//! The demonstration and its parts: scripted backends, and traffic that keeps its schedule. The
-//! end-to-end tests use both.
+//! The Rampmeter demo, and its building blocks: scripted backends and a fixed-rate load generator.
+//! This is a library because the end-to-end tests use both too.
 
 pub mod backend;
 pub mod cli;

@@ -1,4 +1,5 @@
-//! The same outage with local breakers only: the same agents, without a control plane.
+//! Repeats the demo's outage with agents that have no control plane and use only their local
+//! breakers. The result is the baseline that the coordinated fleet is compared with.
 
 use std::time::{Duration, Instant, SystemTime};
 
@@ -9,28 +10,28 @@ use crate::{
     scene::{self, Backends, OPEN, PAYMENTS_RATE, VICTIM},
 };
 
-/// The cost of an outage while its backend stayed dead.
+/// The traffic that a failed backend received, and how long the agents took to react.
 #[derive(Debug, Clone, Copy)]
 pub struct Cost {
-    /// Requests that reached it before the agents stopped sending.
+    /// The number of requests that reached the failed backend before all agents stopped sending.
     pub reached: u64,
-    /// From the onset to the moment when the last agent stopped.
+    /// The time from the start of the outage until the last agent stopped sending.
     pub open_after: Duration,
-    /// Requests that reached it in the first round of trials.
+    /// The number of trial requests that reached the failed backend in the first round.
     pub trials: u64,
 }
 
-/// The moment when a backend broke, on both clocks.
+/// The moment when a backend failed, on both the monotonic clock and the wall clock.
 #[derive(Debug, Clone, Copy)]
 pub struct Onset {
-    /// For receipts and records.
+    /// The monotonic time, for comparing with backend receipts and client records.
     pub at: Instant,
-    /// For times that agents report.
+    /// The wall-clock time, for comparing with the times that agents report.
     pub wall: SystemTime,
 }
 
 impl Onset {
-    /// Now.
+    /// Returns the current time on both clocks.
     pub fn now() -> Self {
         Self {
             at: Instant::now(),
@@ -38,24 +39,26 @@ impl Onset {
         }
     }
 
-    /// By when every agent has stopped sending, and none has sent a trial: the
-    /// first open period lasts [`OPEN`] ± 20 %.
+    /// Returns a time by which every agent has stopped sending, but none has sent a trial request.
+    /// The first open period lasts [`OPEN`] ± 20 %.
     pub fn stopped_by(&self) -> Instant {
         self.at + OPEN.mul_f64(0.75)
     }
 
-    /// By when every agent that tries has tried, and none twice.
+    /// Returns a time by which the first round of trial requests is over, and the second has not
+    /// begun.
     pub fn tried_by(&self) -> Instant {
         self.at + OPEN.mul_f64(1.5)
     }
 }
 
 impl Cost {
-    /// Reads it from the backend's receipts and the agents' own account, after
-    /// the first round of trials.
+    /// Measures the cost of the outage from the backend's receipts and the agents' `/state` pages.
+    /// Must be called after the first round of trial requests.
     ///
     /// # Errors
-    /// An agent never stopped.
+    ///
+    /// Fails if an agent never stopped sending to the backend.
     pub async fn of(backends: &Backends, agents: &Agents, onset: Onset) -> anyhow::Result<Self> {
         let receipts = backends.east.receipts();
         Ok(Self {
@@ -66,19 +69,21 @@ impl Cost {
     }
 }
 
-/// Calm, outage, one round of trials.
+/// Runs normal traffic, an outage and one round of trial requests with local breakers only, and
+/// returns the cost.
 ///
 /// # Errors
-/// An agent does not start or does not serve.
+///
+/// Fails if an agent does not start or does not forward traffic.
 pub async fn outage() -> anyhow::Result<Cost> {
     let backends = Backends::start().await?;
     let agents = Agents::alone(&backends.fleet_file())?;
     let traffic = scene::load(&agents.addresses(), "payments", PAYMENTS_RATE, 1).start();
     let calm = 2 * PAYMENTS_RATE as u64;
-    until("calm traffic", || backends.east.receipts().count() >= calm).await?;
+    until("traffic to reach the backend", || backends.east.receipts().count() >= calm).await?;
     let onset = Onset::now();
     backends.east.behave(Behaviour::status(503));
-    until("a round of trials", || Instant::now() > onset.tried_by()).await?;
+    until("the first round of trial requests", || Instant::now() > onset.tried_by()).await?;
     drop(traffic);
     Cost::of(&backends, &agents, onset).await
 }

@@ -1,4 +1,4 @@
-//! The demonstration's command line.
+//! The entry point of `rampmeter-demo`, which parses the command line and runs the selected demo.
 
 use std::process::ExitCode;
 

@@ -1,5 +1,8 @@
-//! The story of a slow database: the fleet finds what the service takes, sends payments first, and tells the rest to
-//! come back later. The fleet file names only the header with the priority.
+//! The `--overload` demo, in which a service's database becomes slow.
+//!
+//! The fleet learns the service's concurrency limit, serves payments first, and tells other clients
+//! to retry later. The fleet file configures only the priority header, to show that no limit has to
+//! be set by hand.
 
 use std::time::{Duration, Instant};
 
@@ -20,14 +23,18 @@ use crate::{
 const WORKERS: u32 = 40;
 const RATE: f64 = 160.0;
 
-/// The share of the requests that are payments.
+/// The share of requests that are payments, which have CRITICAL priority.
 const PAYMENTS: f64 = 0.05;
 
-/// Each act's milliseconds of work on a request, and its seconds.
+/// The phases of the demo, as (milliseconds of work per request, length of the phase in seconds).
 const ACTS: [(u64, u32); 4] = [(100, 4), (500, 12), (2000, 20), (100, 8)];
 
-/// Between two lines about the service.
+/// The number of seconds between two status lines about the service.
 const TOLD_EVERY: u32 = 4;
+
+/// The words with which `breaker_core::explain::limit` starts. The demo quotes that part of the
+/// backend's explanation.
+const LIMIT_CLAUSE: &str = "has a concurrency limit of ";
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -45,14 +52,17 @@ pub(crate) async fn play(view: &mut View) -> anyhow::Result<Vec<Check>> {
         timeout: 30 * SECOND,
         ..scene::load(&fleet.agents.addresses(), "payments", RATE, 1)
     };
-    view.tell(format!("six agents send {RATE} requests/s to {WORKERS} workers; one in twenty is a payment (CRITICAL), the others are LOW"));
+    view.tell(format!(
+        "six agents send {RATE} requests/s to a service with {WORKERS} workers; 5 % are CRITICAL \
+         payments, the rest are LOW priority"
+    ));
     let (load, mut began) = (load.start(), Vec::new());
     for (millis, seconds) in ACTS {
         let work = Duration::from_millis(millis);
         backend.behave(Behaviour::workers(WORKERS, work));
         began.push(Instant::now());
         view.tell(format!(
-            "the database takes {}: the service can serve {:.0} a second",
+            "the database now takes {} per request, so the service can handle {:.0} requests/s",
             human(work),
             f64::from(WORKERS) / work.as_secs_f64()
         ));
@@ -66,11 +76,16 @@ pub(crate) async fn play(view: &mut View) -> anyhow::Result<Vec<Check>> {
                 .into_inner();
             let limit = explained
                 .summary
-                .split_once("; it takes ")
+                .split_once(LIMIT_CLAUSE)
                 .and_then(|(_, rest)| rest.split(". ").next());
             view.tell(limit.map_or_else(
-                || "  no request waits at an agent".to_owned(),
-                |limit| format!("  it takes {}", limit.trim_end_matches('.')),
+                || "  no requests are queued at the agents".to_owned(),
+                |limit| {
+                    format!(
+                        "  the backend {LIMIT_CLAUSE}{}",
+                        limit.trim_end_matches('.')
+                    )
+                },
             ));
         }
     }
@@ -105,22 +120,22 @@ fn checks(records: &[Record], slowest: Instant, healed: Instant) -> Vec<Check> {
             0.1,
         ),
         Check::within(
-            "wait of a refused client (median)",
+            "median response time of a rejected request",
             waits.get(waits.len() / 2).copied().unwrap_or_default(),
             SECOND,
         ),
         Check::exactly(
-            "clients that timed out or got an error",
+            "requests that timed out or failed",
             count(&Record::is_failed),
             0,
         ),
         Check::exactly(
-            "refusals without Retry-After",
+            "rejections without a Retry-After header",
             count(&|record| record.is_refused() && record.retry_after.is_none()),
             0,
         ),
         Check::exactly(
-            "clients not served from 5 s after the heal",
+            "requests not served more than 5 s after recovery",
             count(&|record| record.at >= healed + 5 * SECOND && !record.is_served()),
             0,
         ),

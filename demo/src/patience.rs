@@ -1,23 +1,24 @@
-//! Waiting for conditions, not for ever.
+//! Polls for a condition with a timeout, so that a demo that goes wrong fails instead of hanging.
 
 use std::time::{Duration, Instant};
 
-/// Longer than any act of the story takes.
+/// The timeout for one wait, which is longer than any phase of the demo takes.
 pub const PATIENCE: Duration = Duration::from_secs(30);
 
-/// Between two looks.
+/// The interval between two checks of a condition.
 pub const POLL: Duration = Duration::from_millis(10);
 
-/// Waits until `holds`.
+/// Waits until `holds` returns true. `what` describes the condition in the error message.
 ///
 /// # Errors
-/// It does not, in [`PATIENCE`].
+///
+/// Fails if the condition is not met within [`PATIENCE`].
 pub async fn until(what: &str, mut holds: impl FnMut() -> bool) -> anyhow::Result<()> {
     let deadline = Instant::now() + PATIENCE;
     while !holds() {
         anyhow::ensure!(
             Instant::now() < deadline,
-            "waited {PATIENCE:?} in vain for {what}"
+            "timed out after {PATIENCE:?} waiting for {what}"
         );
         tokio::time::sleep(POLL).await;
     }

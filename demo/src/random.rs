@@ -1,17 +1,18 @@
-//! Repeatable randomness for traffic and faults: SplitMix64 (Steele, Lea and
-//! Flood, 2014). Good enough to spread arrivals, and a seed repeats a run.
+//! Reproducible random numbers for traffic and faults, using SplitMix64 (Steele, Lea and Flood,
+//! 2014). The generator is good enough to spread request arrivals, and the same seed repeats the
+//! same sequence.
 
-/// A seeded source of numbers.
+/// A seeded random number generator.
 #[derive(Debug, Clone)]
 pub struct Random(u64);
 
 impl Random {
-    /// The same seed gives the same numbers.
+    /// Creates a generator. The same seed always produces the same numbers.
     pub fn new(seed: u64) -> Self {
         Self(seed)
     }
 
-    /// Uniform over all 64-bit numbers.
+    /// Returns a uniformly distributed 64-bit number.
     pub fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
         let mut z = self.0;
@@ -20,18 +21,19 @@ impl Random {
         z ^ (z >> 31)
     }
 
-    /// Uniform in [0, 1).
+    /// Returns a uniformly distributed number that is at least 0 and less than 1.
     pub fn unit(&mut self) -> f64 {
         (self.next_u64() >> 11) as f64 / (1u64 << 53) as f64
     }
 
-    /// Exponentially distributed with mean 1: the gap between two arrivals of
-    /// a Poisson process.
+    /// Returns an exponentially distributed number with mean 1, which models the interval between
+    /// arrivals in a Poisson process.
     pub fn exponential(&mut self) -> f64 {
         -(1.0 - self.unit()).ln()
     }
 
-    /// An index, each with the share of its weight. Weights must not all be 0.
+    /// Returns a random index into `weights`, with probability proportional to its weight. The
+    /// weights must not all be 0.
     pub fn pick(&mut self, weights: &[f64]) -> usize {
         let total: f64 = weights.iter().sum();
         let mut point = self.unit() * total;

@@ -1,4 +1,4 @@
-//! Runs the chosen command.
+//! Runs the command selected on the command line, and prints its results as text or JSON.
 
 use std::{io::Write, net::SocketAddr, process::ExitCode, time::Instant};
 
@@ -18,13 +18,14 @@ use crate::{
     view::{View, human},
 };
 
-/// Of each POP, with `--envoy`.
+/// The number of Envoys in each POP in the `--envoy` demo.
 const ENVOYS_PER_POP: usize = 2;
 
-/// Runs it.
+/// Runs the main demo or the `backend` command.
 ///
 /// # Errors
-/// Something could not be started, or an act of the story never ended.
+///
+/// Fails if a component cannot be started, or a phase of the demo times out.
 pub async fn run(cli: Cli) -> anyhow::Result<ExitCode> {
     match cli.command {
         Some(Command::Backend(options)) => backend(options).await,
@@ -32,7 +33,7 @@ pub async fn run(cli: Cli) -> anyhow::Result<ExitCode> {
     }
 }
 
-/// Serves until it is stopped by a signal.
+/// Runs a single scripted backend until the process receives SIGINT or SIGTERM.
 async fn backend(options: Backend) -> anyhow::Result<ExitCode> {
     let backend = ScriptedBackend::start_remote(options.listen, &options.name)
         .await
@@ -54,7 +55,7 @@ async fn demo(options: &Demo) -> anyhow::Result<ExitCode> {
     stage.view.end_status();
     stage
         .view
-        .tell("for comparison: the same outage, the same agents, local breakers only");
+        .tell("for comparison, repeating the outage without a control plane (local breakers only)");
     let alone = local::outage().await?;
     let checks = figures.checks(&alone);
     let passed = checks.iter().all(|check| check.passed);
@@ -72,10 +73,12 @@ async fn demo(options: &Demo) -> anyhow::Result<ExitCode> {
     })
 }
 
-/// The story with real Envoys as the agents.
+/// Runs the demo with real Envoys as the agents.
 ///
 /// # Errors
-/// There is no Envoy, something could not be started, or an act never ended.
+///
+/// Fails if Envoy is not installed, a component cannot be started, or a phase of the demo times
+/// out.
 pub async fn with_envoys(options: &Demo) -> anyhow::Result<ExitCode> {
     let (start, mut view) = (Instant::now(), view(options.output));
     let backends = scene::Backends::start().await?;
@@ -86,8 +89,10 @@ pub async fn with_envoys(options: &Demo) -> anyhow::Result<ExitCode> {
     let code = conclude(options.output, &view, &checks, start);
     if options.keep {
         eprintln!(
-            "\n  Everything keeps running, with its traffic, until Ctrl-C. Open http://{http}, and try:\n\n  \
-             rampctl --control-plane http://{control_plane} agents\n  curl -X POST http://{}/_script/503\n  curl http://{}/runtime",
+            "\n  The fleet and its traffic keep running until you press Ctrl-C.\n  Open the \
+             dashboard at http://{http}, or try:\n\n  rampctl --control-plane \
+             http://{control_plane} agents\n  curl -X POST http://{}/_script/503\n  curl \
+             http://{}/runtime",
             backends.east.address(),
             envoys[0].admin
         );
@@ -104,10 +109,11 @@ pub async fn with_envoys(options: &Demo) -> anyhow::Result<ExitCode> {
     Ok(code)
 }
 
-/// The story of a slow database.
+/// Runs the backpressure demo, in which a database becomes slow.
 ///
 /// # Errors
-/// Something could not be started.
+///
+/// Fails if a component cannot be started.
 pub async fn overload(options: &Demo) -> anyhow::Result<ExitCode> {
     let (start, mut view) = (Instant::now(), view(options.output));
     let checks = crate::overload::play(&mut view).await?;
@@ -147,11 +153,11 @@ fn show(figures: &Figures, alone: &Cost, checks: &[Check], start: Instant) {
 fn conclusion(checks: &[Check], start: Instant) -> String {
     let broken = checks.iter().filter(|check| !check.passed).count();
     let verdict = match broken {
-        0 => "the fleet kept every promise".to_owned(),
-        broken => format!("{broken} of {} promises were broken", checks.len()),
+        0 => "All checks passed".to_owned(),
+        broken => format!("{broken} of {} checks failed", checks.len()),
     };
     format!(
-        "{}\n\n  {verdict}; {} in all",
+        "{}\n\n  {verdict}. The demo took {}.",
         verdict::checks(checks),
         human(start.elapsed())
     )
@@ -162,32 +168,32 @@ fn comparison(figures: &Figures, alone: &Cost) -> String {
     let none = || "-".to_owned();
     verdict::table(&[
         row(
-            &format!("{VICTIM} answers 503"),
-            "the fleet".into(),
+            &format!("outage of {VICTIM}"),
+            "coordinated fleet".into(),
             "local breakers only".into(),
         ),
         row(
-            "requests that reached it before every agent stopped",
+            "requests sent to the failed backend",
             figures.cost.reached.to_string(),
             alone.reached.to_string(),
         ),
         row(
-            "from the onset to the last agent's opening",
+            "time until all agents stopped sending",
             human(figures.cost.open_after),
             human(alone.open_after),
         ),
         row(
-            "trials in the first half-open round",
+            "trial requests in the first round",
             figures.cost.trials.to_string(),
             alone.trials.to_string(),
         ),
         row(
-            "from the heal to the breaker's closing",
+            "time from recovery until the breaker closed",
             human(figures.heal_to_closed),
             none(),
         ),
         row(
-            "from the heal to full admission",
+            "time from recovery until full traffic",
             human(figures.heal_to_full),
             none(),
         ),
@@ -230,18 +236,18 @@ fn json(stage: &Stage, figures: &Figures, alone: &Cost, checks: &[Check]) -> Val
     })
 }
 
-/// Leaves everything running, and prints commands to try.
+/// Keeps the fleet and its traffic running until Ctrl-C, and prints commands for the user to try.
 async fn keep(stage: Stage, output: Output) -> anyhow::Result<()> {
     match output {
         Output::Text => println!("{}", to_try(&stage)),
-        // Standard output has the JSON, and nothing else.
+        // Use standard error, so that standard output contains only the JSON.
         Output::Json => eprintln!("{}", to_try(&stage)),
     }
     std::io::stdout().flush()?;
     let addresses = stage.fleet.agents.addresses();
     tokio::spawn(traffic(addresses.clone(), "payments", PAYMENTS_RATE));
     tokio::spawn(traffic(addresses, "search", SEARCH_RATE));
-    // The story's own traffic has done its part.
+    // Stop the demo's original traffic, which the loads above replace.
     let Stage {
         payments, search, ..
     } = &stage;
@@ -253,7 +259,7 @@ async fn keep(stage: Stage, output: Output) -> anyhow::Result<()> {
 fn to_try(stage: &Stage) -> String {
     let control_plane = stage.fleet.control_plane;
     let mut lines = vec![format!(
-        "\n  {:<14} {control_plane} (gRPC), http://{} (metrics)",
+        "\n  {:<14} {control_plane} (gRPC), http://{} (dashboard and metrics)",
         "control plane", stage.fleet.http
     )];
     lines.extend(stage.fleet.agents.iter().map(|agent| {
@@ -264,13 +270,13 @@ fn to_try(stage: &Stage) -> String {
     let service = "rampmeter.v1.FleetService";
     lines.push(format!(
         "
-  Everything keeps running, with its traffic, until Ctrl-C. Try:
+  The fleet and its traffic keep running until you press Ctrl-C. Inspect the fleet with:
 
   grpcurl -plaintext {control_plane} {service}/ListBackends
   grpcurl -plaintext -d '{{\"name\":\"{VICTIM}\"}}' {control_plane} {service}/ExplainBackend
   grpcurl -plaintext {control_plane} {service}/WatchBackends
 
-  and break it again, at its own address:
+  Make {VICTIM} fail again, and then recover, with:
 
   curl -X POST http://{east}/_script/503
   curl -X POST http://{east}/_script/ok"
@@ -278,7 +284,8 @@ fn to_try(stage: &Stage) -> String {
     lines.join("\n")
 }
 
-/// Traffic without end, in loads that forget what they have recorded.
+/// Generates traffic indefinitely. Each load is replaced when it finishes, so that its records do
+/// not accumulate.
 async fn traffic(agents: Vec<(String, SocketAddr)>, service: &'static str, rate: f64) {
     for seed in 3.. {
         scene::load(&agents, service, rate, seed)
@@ -288,7 +295,7 @@ async fn traffic(agents: Vec<(String, SocketAddr)>, service: &'static str, rate:
     }
 }
 
-/// Ctrl-C or SIGTERM.
+/// Waits for Ctrl-C or SIGTERM.
 async fn stopped() -> anyhow::Result<()> {
     let mut terminate = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
     tokio::select! {

@@ -1,6 +1,7 @@
-//! The demonstration's fleet: three POPs with two agents each, two services, three backends.
-//! `sin1` may not send payments out of us-east, so its clients are refused while it is dead; the
-//! other POPs fail over.
+//! Defines the demo's fleet: three POPs with two agents each, two services and three backends.
+//!
+//! The POP `sin1` may send payments only to us-east, so its clients are rejected while that backend
+//! is down. The other POPs fail over to us-west. One outage therefore shows both behaviours.
 
 use std::{io, net::SocketAddr, time::Duration};
 
@@ -11,44 +12,47 @@ use crate::{
     load::{Load, Target},
 };
 
-/// The POPs, each with its two agents.
+/// The names of the demo's POPs, each of which has two agents.
 pub const POPS: [&str; 3] = ["fra1", "iad1", "sin1"];
 
-/// The POP whose requests may not leave us-east.
+/// The POP that may use only us-east, and so cannot fail over.
 pub const BOUND_POP: &str = "sin1";
 
-/// Agents of each POP.
+/// The number of agents in each POP.
 pub const AGENTS_PER_POP: usize = 2;
 
-/// The backend that dies.
+/// The backend that the demo breaks.
 pub const VICTIM: &str = "payments/us-east";
 
-/// Requests a second for payments, and for search.
+/// The request rate for the payments service, per second.
 pub const PAYMENTS_RATE: f64 = 240.0;
-/// See [`PAYMENTS_RATE`].
+/// The request rate for the search service, per second.
 pub const SEARCH_RATE: f64 = 60.0;
 
-/// Short open periods and a short ramp: the real defaults are 30 s each.
+/// How long a breaker stays open before a trial request. The demo shortens this from the default of
+/// 30 s.
 pub const OPEN: Duration = Duration::from_secs(3);
-/// See [`OPEN`].
+/// How long traffic takes to ramp up after recovery. The demo shortens this from the default of 30
+/// s.
 pub const RAMP: Duration = Duration::from_secs(8);
 
-/// The demonstration's backends.
+/// The demo's three scripted backends.
 #[derive(Debug)]
 pub struct Backends {
-    /// `payments/us-east`, the one that dies.
+    /// The backend `payments/us-east`, which the demo breaks.
     pub east: ScriptedBackend,
-    /// `payments/us-west`.
+    /// The backend `payments/us-west`, which receives the traffic that fails over.
     pub west: ScriptedBackend,
-    /// `search/us-east`, which must not notice anything.
+    /// The backend `search/us-east`, which the outage must not affect.
     pub search: ScriptedBackend,
 }
 
 impl Backends {
-    /// Starts them on free ports.
+    /// Starts the three backends on free ports.
     ///
     /// # Errors
-    /// No port is free.
+    ///
+    /// Fails if no port is free.
     pub async fn start() -> io::Result<Self> {
         let anywhere = SocketAddr::from(([127, 0, 0, 1], 0));
         let start = async |name| ScriptedBackend::start_remote(anywhere, name).await;
@@ -59,7 +63,7 @@ impl Backends {
         })
     }
 
-    /// The fleet file that names them.
+    /// Returns the demo's fleet file, with the addresses of these backends.
     pub fn fleet_file(&self) -> String {
         let endpoint = |backend: &ScriptedBackend| json!({ "endpoints": [format!("http://{}", backend.address())] });
         let file = json!({
@@ -90,13 +94,13 @@ fn seconds(duration: Duration) -> String {
     format!("{}s", duration.as_secs())
 }
 
-/// Names and POPs of the agents.
+/// Returns the name and POP of each of the demo's agents.
 pub fn agents() -> impl Iterator<Item = (String, &'static str)> {
     POPS.into_iter()
         .flat_map(|pop| (1..=AGENTS_PER_POP).map(move |number| (format!("{pop}-{number}"), pop)))
 }
 
-/// Traffic for a service over all agents.
+/// Returns a load for `service` that is spread over all `agents`.
 pub fn load(agents: &[(String, SocketAddr)], service: &str, rate: f64, seed: u64) -> Load {
     let targets = agents
         .iter()

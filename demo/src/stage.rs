@@ -1,5 +1,5 @@
-//! The stage: the fleet with its traffic, observed from outside over the same gRPC services that
-//! grpcurl uses.
+//! Runs the demo's fleet and traffic, and displays their state. The fleet is observed only through
+//! its public gRPC API, so the demo shows what an operator would see.
 
 use std::time::{Duration, Instant};
 
@@ -19,27 +19,28 @@ use crate::{
     view::{View, bar, human},
 };
 
-/// Between two pictures.
+/// The interval between two redraws of the live status.
 const FRAME: Duration = Duration::from_millis(100);
 
-/// Events waiting to be shown: the demonstration has a few dozen.
+/// The capacity of the queue of events waiting to be displayed. The demo produces only a few dozen.
 const EVENTS_WAITING: usize = 1024;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// The fleet, its backends and traffic, and the view of them.
+/// The running demo: the fleet, its backends, the traffic and the terminal output.
 pub struct Stage {
-    /// The output.
+    /// The demo's terminal output.
     pub view: View,
     /// The scripted backends.
     pub backends: Backends,
-    /// Control plane and agents.
+    /// The control plane and its agents.
     pub fleet: Fleet,
-    /// Traffic for payments.
+    /// The traffic for the payments service.
     pub payments: Running,
-    /// Traffic for search.
+    /// The traffic for the search service.
     pub search: Running,
-    /// Events so far, oldest first, and when each arrived.
+    /// The control plane's events about the failing backend, oldest first, with their arrival
+    /// times.
     pub events: Vec<(Instant, Event)>,
     api: FleetServiceClient<Channel>,
     incoming: mpsc::Receiver<Event>,
@@ -47,10 +48,11 @@ pub struct Stage {
 }
 
 impl Stage {
-    /// Starts everything and waits until every agent is ready.
+    /// Starts the backends, the fleet and the traffic, once every agent is ready.
     ///
     /// # Errors
-    /// Something does not start.
+    ///
+    /// Fails if a component does not start.
     pub async fn set(mut view: View) -> anyhow::Result<Self> {
         let backends = Backends::start().await?;
         let fleet = Fleet::start(&backends.fleet_file()).await?;
@@ -59,11 +61,11 @@ impl Stage {
             endpoint
                 .connect()
                 .await
-                .context("the control plane is not there")?,
+                .context("cannot connect to the control plane")?,
         );
         let incoming = listen(api.clone()).await?;
         view.tell(format!(
-            "a control plane, {} agents in {} POPs, three backends: all on this machine, over real sockets",
+            "started a control plane, {} gateway agents in {} POPs and 3 backends on this machine",
             fleet.agents.iter().count(),
             scene::POPS.len(),
         ));
@@ -81,10 +83,11 @@ impl Stage {
         })
     }
 
-    /// Plays on until `holds`.
+    /// Keeps displaying events and the live status until `holds` returns true.
     ///
     /// # Errors
-    /// It does not, in [`PATIENCE`].
+    ///
+    /// Fails if the condition is not met within [`PATIENCE`].
     pub async fn until(
         &mut self,
         what: &str,
@@ -104,13 +107,13 @@ impl Stage {
             }
             anyhow::ensure!(
                 Instant::now() < deadline,
-                "waited {PATIENCE:?} in vain for {what}"
+                "timed out after {PATIENCE:?} waiting for {what}"
             );
             tokio::time::sleep(POLL).await;
         }
     }
 
-    /// When the victim's breaker first reached this state after `start`.
+    /// Returns the time when the failing backend's breaker first entered `state` after `start`.
     pub fn reached(&self, state: BreakerState, start: Instant) -> Option<Instant> {
         let mut moves = self
             .events
@@ -121,7 +124,7 @@ impl Stage {
             .map(|(at, _)| *at)
     }
 
-    /// When something of this kind first happened after `start`.
+    /// Returns the time of the first event of the given kind after `start`.
     pub fn happened(&self, kind: EventKind, start: Instant) -> Option<Instant> {
         let mut events = self.events.iter().filter(|(at, _)| *at >= start);
         events
@@ -150,13 +153,13 @@ impl Stage {
             .collect();
         refusals.sort();
         let clients = format!(
-            "served {:>4}/s   refused {:>4}/s   failed {:>4}/s",
+            "served {:>4}/s   rejected {:>4}/s   failed {:>4}/s",
             tally.served, tally.refused, tally.failed
         );
         let waited = refusals
             .get(refusals.len() / 2)
             .map_or(String::new(), |wait| {
-                format!("   a refusal takes {}", human(*wait))
+                format!("   (rejections take {})", human(*wait))
             });
         let rows: Vec<_> = backends.iter().map(|backend| self.row(backend)).collect();
         let mut lines = vec![String::new()];
@@ -165,7 +168,7 @@ impl Stage {
         let short = || {
             let rows: Vec<_> = rows.iter().map(|row| row.short.clone()).collect();
             format!(
-                "{} | clients: {} served, {} refused, {} failed",
+                "{} | clients: {} served, {} rejected, {} failed",
                 rows.join(" | "),
                 tally.served,
                 tally.refused,
@@ -187,7 +190,7 @@ impl Stage {
         let shown = bar(backend.admission());
         Row {
             long: format!(
-                "{:<18} {state:<10} {shown} {percent:>4.0} %   {rate:>4} req/s",
+                "{:<18} {state:<10} {shown} {percent:>4.0} % admitted   {rate:>4} req/s",
                 backend.name
             ),
             short: format!("{} {state} {percent:.0} % {rate}/s", backend.name),
@@ -207,7 +210,7 @@ struct Row {
     short: String,
 }
 
-/// Passes events on as they happen.
+/// Subscribes to the control plane's events, and returns a channel that receives them.
 async fn listen(mut api: FleetServiceClient<Channel>) -> anyhow::Result<mpsc::Receiver<Event>> {
     let mut stream = api
         .watch_events(v1::WatchEventsRequest::default())
@@ -225,7 +228,7 @@ async fn listen(mut api: FleetServiceClient<Channel>) -> anyhow::Result<mpsc::Re
     Ok(events)
 }
 
-/// One line of the timeline.
+/// Formats an event as a line of the timeline.
 fn line(event: &Event) -> String {
     let state = |state: BreakerState| state.word();
     match event.kind() {

@@ -1,4 +1,5 @@
-//! The story, act by act, with its measurements: calm, outage, heal, half-open, ramp, calm.
+//! The main demo and its measurements. It runs through these phases: normal traffic, outage, failed
+//! trial request, recovery, ramp-up, and normal traffic again.
 
 use std::time::{Duration, Instant};
 
@@ -14,44 +15,47 @@ use crate::{
     view::human,
 };
 
-/// A second of the ramp may hold so much more than its admission allows.
+/// The fraction by which the traffic in any second of the ramp may exceed the admitted share.
 const RAMP_TOLERANCE: f64 = 0.2;
 
-/// Admission at which every ramp starts.
+/// The share of traffic admitted at the start of every ramp.
 const RAMP_FLOOR: f64 = 0.1;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// The fleet's results.
+/// The measurements from the demo's outage with the coordinated fleet.
 #[derive(Debug, Clone)]
 pub struct Figures {
-    /// While the backend was dead.
+    /// The traffic that the backend received while it was down, and the agents' reaction time.
     pub cost: Cost,
-    /// Half-open rounds while it was dead.
+    /// The number of HALF_OPEN rounds while the backend was down.
     pub rounds: u64,
-    /// Trials it got in them.
+    /// The number of trial requests that the backend received while it was down.
     pub trials: u64,
-    /// Clients of payments that got an error from start to end.
+    /// The number of payments requests that failed, from the start of the outage to the end of the
+    /// demo.
     pub failed: u64,
-    /// The same for POPs with another region, after every agent knew.
+    /// The number of payments requests that were not served in POPs that can fail over, counted
+    /// once every agent had opened its breaker.
     pub failed_elsewhere: u64,
-    /// Clients of search that got an error.
+    /// The number of search requests that were not served.
     pub search_failed: u64,
-    /// Refusals, and their median wait.
+    /// The number of payments requests that the agents rejected.
     pub refusals: u64,
-    /// See above.
+    /// The median response time of a rejected request.
     pub refusal_wait: Duration,
-    /// Refusals without Retry-After.
+    /// The number of rejections without a `Retry-After` header.
     pub without_retry_after: u64,
-    /// From the heal to the breaker's closing.
+    /// The time from the backend's recovery until its breaker closed.
     pub heal_to_closed: Duration,
-    /// From the heal to full admission.
+    /// The time from the backend's recovery until it had all of its traffic back.
     pub heal_to_full: Duration,
-    /// The most by which a second of the ramp exceeded its admission, 0 for not at all.
+    /// The largest fraction by which the traffic in one second of the ramp exceeded the admitted
+    /// share, or 0 if it never did.
     pub ramp_excess: f64,
 }
 
-/// When things happened.
+/// The times at which the demo's phases began.
 struct Moments {
     onset: Onset,
     healed: Instant,
@@ -59,34 +63,36 @@ struct Moments {
     full: Instant,
 }
 
-/// Plays the whole story.
+/// Runs all phases of the demo, and returns the measurements.
 ///
 /// # Errors
-/// An act does not come to its end.
+///
+/// Fails if a phase times out.
 pub async fn play(stage: &mut Stage) -> anyhow::Result<Figures> {
     let calm = 3 * PAYMENTS_RATE as u64;
     stage.view.tell(format!(
-        "clients send {PAYMENTS_RATE:.0} requests/s for payments: calm"
+        "clients are sending {PAYMENTS_RATE:.0} requests/s to the payments service; all backends \
+         are healthy"
     ));
     stage
-        .until("calm traffic", |stage| {
+        .until("traffic to reach the backend", |stage| {
             stage.backends.east.receipts().count() >= calm
         })
         .await?;
 
     stage
         .view
-        .tell("payments/us-east starts to answer 503 to everything");
+        .tell("outage begins: payments/us-east now responds to every request with 503");
     let onset = Onset::now();
     let broken = onset.at;
     stage.backends.east.behave(Behaviour::status(503));
     stage
-        .until("OPEN", |stage| {
+        .until("the breaker to open", |stage| {
             stage.reached(BreakerState::Open, broken).is_some()
         })
         .await?;
     stage
-        .until("every agent refuses", |_| {
+        .until("all agents to stop sending", |_| {
             Instant::now() >= onset.stopped_by()
         })
         .await?;
@@ -96,7 +102,7 @@ pub async fn play(stage: &mut Stage) -> anyhow::Result<Figures> {
         .all_open_after(VICTIM, onset.wall)
         .await?;
     stage.view.tell(format!(
-        "the last of {} agents stopped sending {} after the onset; {} requests had reached it",
+        "all {} agents stopped sending within {}; {} requests had reached the failed backend",
         stage.fleet.agents.iter().count(),
         human(open_after),
         stage
@@ -106,22 +112,24 @@ pub async fn play(stage: &mut Stage) -> anyhow::Result<Figures> {
             .between(broken, onset.stopped_by()),
     ));
     stage
-        .until("a trial fails", |stage| {
+        .until("a trial request to fail", |stage| {
             stage.happened(EventKind::TrialFailed, broken).is_some()
         })
         .await?;
     stage
-        .until("the round is over", |_| Instant::now() > onset.tried_by())
+        .until("the trial round to end", |_| {
+            Instant::now() > onset.tried_by()
+        })
         .await?;
     let cost = Cost::of(&stage.backends, &stage.fleet.agents, onset).await?;
 
     stage
         .view
-        .tell("payments/us-east is healed, and nobody has told the fleet");
+        .tell("outage ends: payments/us-east is healthy again, but the fleet has to discover that");
     let healed = Instant::now();
     stage.backends.east.behave(Behaviour::ok());
     stage
-        .until("CLOSED", |stage| {
+        .until("the breaker to close", |stage| {
             stage.reached(BreakerState::Closed, healed).is_some()
         })
         .await?;
@@ -129,11 +137,11 @@ pub async fn play(stage: &mut Stage) -> anyhow::Result<Figures> {
         .reached(BreakerState::Closed, healed)
         .unwrap_or(healed);
     stage.view.tell(format!(
-        "admission rises from 10 % over {}, everywhere alike",
+        "all agents now ramp its traffic up together, from 10 % to 100 % over {}",
         human(RAMP)
     ));
     stage
-        .until("full admission", |stage| {
+        .until("the ramp to finish", |stage| {
             stage.happened(EventKind::RampFinished, closed).is_some()
         })
         .await?;
@@ -141,9 +149,9 @@ pub async fn play(stage: &mut Stage) -> anyhow::Result<Figures> {
         .happened(EventKind::RampFinished, closed)
         .unwrap_or(closed);
     stage
-        .until("calm again", |_| full.elapsed() >= SECOND)
+        .until("traffic to return to normal", |_| full.elapsed() >= SECOND)
         .await?;
-    stage.view.tell("calm again");
+    stage.view.tell("traffic is back to normal");
     Ok(figures(
         stage,
         cost,
@@ -193,8 +201,8 @@ fn figures(stage: &Stage, cost: Cost, moments: &Moments) -> Figures {
     }
 }
 
-/// Over every second of the ramp, a tenth apart: how much more reached the
-/// backend than the admission at the second's end allows.
+/// Returns the largest fraction by which the backend's traffic exceeded the ramp. Checks one-second
+/// windows that start 100 ms apart, each against the share admitted at its end.
 fn ramp_excess(stage: &Stage, payments: &[Record], closed: Instant) -> f64 {
     let excess = |tenth: u64| {
         let start = closed + Duration::from_millis(tenth * 100);
@@ -216,51 +224,52 @@ fn ramp_excess(stage: &Stage, payments: &[Record], closed: Instant) -> f64 {
 }
 
 impl Figures {
-    /// The promises, each with its limit. `alone` is what local breakers did.
+    /// Compares the measurements with their limits. `alone` is the result of the same outage with
+    /// local breakers only.
     pub fn checks(&self, alone: &Cost) -> Vec<Check> {
         let ms = Duration::from_millis;
         vec![
-            Check::at_most(
-                "requests that reached the dead backend",
-                self.cost.reached,
-                25,
-            ),
+            Check::at_most("requests sent to the failed backend", self.cost.reached, 25),
             Check::within(
-                "from the onset to the last agent's opening",
+                "time until all agents stopped sending",
                 self.cost.open_after,
                 ms(250),
             ),
             Check {
                 limit: format!("< {}", alone.reached),
                 ..Check::at_most(
-                    "fewer than with local breakers",
+                    "requests sent, compared with local breakers only",
                     self.cost.reached,
                     alone.reached.saturating_sub(1),
                 )
             },
             Check::exactly(
-                "trials it got while dead, one for each round",
+                "trial requests during the outage (one per round)",
                 self.trials,
                 self.rounds,
             ),
             Check::at_most(
-                "clients that noticed where another region could serve (trials)",
+                "errors in POPs that failed over (trial requests only)",
                 self.failed_elsewhere,
                 self.trials,
             ),
             Check::exactly(
-                "clients of the other service that noticed",
+                "errors in the unrelated search service",
                 self.search_failed,
                 0,
             ),
             Check::within(
-                "wait of a refused client (median)",
+                "median response time of a rejected request",
                 self.refusal_wait,
                 ms(2),
             ),
-            Check::exactly("refusals without Retry-After", self.without_retry_after, 0),
+            Check::exactly(
+                "rejections without a Retry-After header",
+                self.without_retry_after,
+                0,
+            ),
             Check::share_at_most(
-                "excess over the ramp in any second",
+                "traffic above the ramp's limit in any second",
                 self.ramp_excess,
                 RAMP_TOLERANCE,
             ),

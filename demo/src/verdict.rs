@@ -1,4 +1,5 @@
-//! The demonstration's measurements, compared with the promises.
+//! Compares the demo's measurements with their limits, and formats the results as a table. A failed
+//! check makes the demo exit with an error, so the demo also serves as a test.
 
 use std::time::Duration;
 
@@ -6,21 +7,21 @@ use serde_json::{Value, json};
 
 use crate::view::human;
 
-/// One promise, and whether it was kept.
+/// One measurement, its limit, and whether the limit was met.
 #[derive(Debug, Clone)]
 pub struct Check {
-    /// The promise.
+    /// A description of what was measured.
     pub what: &'static str,
-    /// The measured value.
+    /// The measured value, formatted for display.
     pub measured: String,
-    /// The limit.
+    /// The allowed value or range, formatted for display.
     pub limit: String,
-    /// Whether it was kept.
+    /// Whether the measured value is within the limit.
     pub passed: bool,
 }
 
 impl Check {
-    /// A count with an upper limit.
+    /// Checks that a count is at most `limit`.
     pub fn at_most(what: &'static str, measured: u64, limit: u64) -> Self {
         Self {
             what,
@@ -30,7 +31,7 @@ impl Check {
         }
     }
 
-    /// A count that must be exactly this.
+    /// Checks that a count is exactly `wanted`.
     pub fn exactly(what: &'static str, measured: u64, wanted: u64) -> Self {
         Self {
             what,
@@ -40,7 +41,7 @@ impl Check {
         }
     }
 
-    /// A time with an upper limit.
+    /// Checks that a duration is at most `limit`.
     pub fn within(what: &'static str, measured: Duration, limit: Duration) -> Self {
         Self {
             what,
@@ -50,7 +51,7 @@ impl Check {
         }
     }
 
-    /// A share of 1 with an upper limit.
+    /// Checks that a fraction is at most `limit`, and displays both as percentages.
     pub fn share_at_most(what: &'static str, measured: f64, limit: f64) -> Self {
         let percent = |share: f64| format!("{:.0} %", share * 100.0);
         Self {
@@ -61,13 +62,13 @@ impl Check {
         }
     }
 
-    /// As JSON, for scripts.
+    /// Returns the check as a JSON object, for `-o json`.
     pub fn json(&self) -> Value {
         json!({ "what": self.what, "measured": self.measured, "limit": self.limit, "passed": self.passed })
     }
 }
 
-/// Rows of a table; the first column is left-aligned, the others right-aligned.
+/// Formats rows as a table, with the first column left-aligned and the others right-aligned.
 pub fn table(rows: &[Vec<String>]) -> String {
     let width = |column: usize| {
         rows.iter()
@@ -96,13 +97,13 @@ pub fn table(rows: &[Vec<String>]) -> String {
     rows.iter().map(line).collect::<Vec<_>>().join("\n")
 }
 
-/// The checks as a table that ends with the verdict.
+/// Formats the checks as a table, with each check's result in the last column.
 pub fn checks(checks: &[Check]) -> String {
-    let header = ["promise", "measured", "allowed", ""]
+    let header = ["check", "measured", "allowed", ""]
         .map(str::to_owned)
         .to_vec();
     let row = |check: &Check| {
-        let mark = if check.passed { "ok" } else { "BROKEN" };
+        let mark = if check.passed { "ok" } else { "FAILED" };
         vec![
             check.what.to_owned(),
             check.measured.clone(),

@@ -1,39 +1,42 @@
-//! The output: a timeline that grows, and on a terminal a block below it that shows the fleet as
-//! it is now. Without a terminal the block becomes a line every other second, so that a log reads
-//! well too.
+//! Prints the demo's output: a growing timeline, and below it a live status block that shows the
+//! current state of the fleet.
+//!
+//! If the output is not a terminal, the status is printed as one line every two seconds instead, so
+//! that a log stays readable.
 
 use std::{
     io::{self, IsTerminal, Write},
     time::{Duration, Instant},
 };
 
-/// Between two lines of status without a terminal.
+/// The interval between status lines when the output is not a terminal.
 const PLAIN_STATUS: Duration = Duration::from_secs(2);
 
-/// The output of the demonstration.
+/// The demo's terminal output.
 #[derive(Debug)]
 pub struct View {
     start: Instant,
     screen: Screen,
-    /// Every line of the timeline, for `-o json`.
+    /// Every line of the timeline with its time, kept for `-o json`.
     timeline: Vec<(Duration, String)>,
 }
 
 #[derive(Debug)]
 enum Screen {
-    /// The block's lines are redrawn in place.
+    /// The output is a terminal, on which the status block is redrawn in place.
     Live {
         drawn: usize,
     },
     Plain {
         last_status: Option<Instant>,
     },
-    /// Nothing but the result: `-o json`.
+    /// Nothing is printed until the final result, as `-o json` requires.
     Silent,
 }
 
 impl View {
-    /// Live on a terminal, plain lines otherwise.
+    /// Creates a view that shows a live status block if stdout is a terminal, and plain lines
+    /// otherwise.
     pub fn on_stdout() -> Self {
         let live = io::stdout().is_terminal()
             && std::env::var_os("TERM").is_none_or(|term| term != "dumb");
@@ -44,7 +47,7 @@ impl View {
         })
     }
 
-    /// Remembers the timeline and shows nothing.
+    /// Creates a view that records the timeline without printing anything.
     pub fn silent() -> Self {
         Self::new(Screen::Silent)
     }
@@ -57,12 +60,12 @@ impl View {
         }
     }
 
-    /// Adds a line to the timeline, as of now.
+    /// Adds a line to the timeline, with the current time.
     pub fn tell(&mut self, line: impl Into<String>) {
         self.tell_at(Instant::now(), line);
     }
 
-    /// Adds a line to the timeline, as of a moment that may have passed.
+    /// Adds a line to the timeline with the time `at`, which may be in the past.
     pub fn tell_at(&mut self, at: Instant, line: impl Into<String>) {
         let (at, line) = (at.saturating_duration_since(self.start), line.into());
         self.print(&format!("{:>8.3} s  {line}", at.as_secs_f64()));
@@ -75,17 +78,19 @@ impl View {
             return;
         }
         let erase = self.erase();
-        // A closed stdout ends the show, not the run.
+        // Ignore errors, so that the demo keeps running if stdout is closed.
         let _ = writeln!(io::stdout(), "{erase}{line}");
     }
 
-    /// Shows the fleet as it is: `lines` on a terminal, `short` in a log.
+    /// Shows the current state of the fleet: `lines` on a terminal, or the single line from `short`
+    /// otherwise.
     pub fn status(&mut self, lines: &[String], short: impl FnOnce() -> String) {
         let erase = self.erase();
         match &mut self.screen {
             Screen::Live { drawn } => {
                 *drawn = lines.len();
-                // No line may wrap, or the block would be taller than counted.
+                // Disable line wrapping, or the block would be taller than the number of lines that
+                // are erased later.
                 let _ = writeln!(io::stdout(), "{erase}\x1b[?7l{}\x1b[?7h", lines.join("\n"));
                 let _ = io::stdout().flush();
             }
@@ -101,19 +106,19 @@ impl View {
         }
     }
 
-    /// Takes the block away; the timeline stays.
+    /// Erases the status block, and leaves the timeline on the screen.
     pub fn end_status(&mut self) {
         let erase = self.erase();
         let _ = write!(io::stdout(), "{erase}");
         let _ = io::stdout().flush();
     }
 
-    /// The timeline: each line with its time.
+    /// Returns each line of the timeline with its time since the start.
     pub fn told(&self) -> &[(Duration, String)] {
         &self.timeline
     }
 
-    /// Escape codes that remove the drawn block.
+    /// Returns the terminal escape codes that erase the status block.
     fn erase(&mut self) -> String {
         match &mut self.screen {
             Screen::Live { drawn } if *drawn > 0 => {
@@ -124,13 +129,13 @@ impl View {
     }
 }
 
-/// A bar of ten characters for a share of 0 to 1.
+/// Returns a progress bar of ten characters for a share from 0 to 1.
 pub fn bar(share: f64) -> String {
     let full = (share.clamp(0.0, 1.0) * 10.0).round() as usize;
     format!("{}{}", "█".repeat(full), "░".repeat(10 - full))
 }
 
-/// Milliseconds below a second, seconds above.
+/// Formats a duration in milliseconds if it is under a second, and otherwise in seconds.
 pub fn human(duration: Duration) -> String {
     match duration.as_secs_f64() {
         seconds if seconds >= 1.0 => format!("{seconds:.1} s"),

@@ -1,5 +1,6 @@
-//! The whole agent behind its listeners, on a network that the caller provides. With tokio's clock
-//! paused it runs in virtual time, and with `fastrand` seeded a run repeats.
+//! Runs a complete agent, apart from its listeners, on a simulated network that the calling code
+//! provides. With tokio's clock paused, the agent runs in virtual time. With `fastrand` seeded, a
+//! simulation is reproducible.
 
 use std::{io, net::IpAddr, rc::Rc};
 
@@ -29,20 +30,22 @@ use crate::{
     serve::{client_body::ClientBody, opening, server},
 };
 
-/// One agent with one core. It does nothing until [`run`](Self::run) is polled.
+/// A simulated agent with one core. The agent does nothing until [`run`](Self::run) is polled.
 pub struct Agent {
     network: Rc<dyn Network>,
     tasks: LocalSet,
     core: Rc<Core>,
-    /// Its tasks end when this is dropped.
+    /// Dropping this sender stops the agent's tasks.
     _stop: watch::Sender<bool>,
 }
 
 impl Agent {
-    /// An agent that starts from a saved fleet file with its revision, and calls the control plane.
+    /// Creates an agent that starts from a saved fleet file with the given revision, and connects
+    /// to the control plane.
     ///
     /// # Errors
-    /// The file is invalid, or lacks the agent's POP.
+    ///
+    /// Fails if the fleet file is invalid or does not contain the agent's POP.
     pub fn new(
         identity: Identity,
         (revision, yaml): (u64, String),
@@ -77,14 +80,15 @@ impl Agent {
         })
     }
 
-    /// Runs its tasks for ever.
+    /// Runs the agent's tasks. Never returns.
     pub async fn run(&self) {
         let tasks = self.tasks.run_until(std::future::pending::<()>());
         NETWORK.scope(self.network.clone(), tasks).await;
     }
 
-    /// Answers a client's request, and reads the answer's body to its end. Aborting the task means
-    /// that the client left. Its error: the body broke off.
+    /// Spawns a task that handles a client's request and reads the whole response body. Aborting
+    /// the task simulates a client that disconnects. The task fails if the response body is
+    /// truncated.
     pub fn serve(
         &self,
         client: IpAddr,

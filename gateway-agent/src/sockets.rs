@@ -1,4 +1,5 @@
-//! An agent's listening sockets, and their handover between agents.
+//! Opens an agent's listening sockets, or takes them over from a running agent so that a restart
+//! loses no connections.
 
 use std::{
     net::{SocketAddr, TcpListener},
@@ -10,32 +11,34 @@ use crate::serve::{
     listener::Listeners,
 };
 
-/// The sockets of an agent.
+/// The listening sockets of an agent.
 #[derive(Debug)]
 pub struct Sockets {
-    /// Sockets for requests.
+    /// The sockets that accept client connections.
     pub listen: Listeners,
-    /// Socket for `/metrics`, `/state` and the like.
+    /// The socket of the admin port, which serves `/metrics`, `/state` and similar paths.
     pub admin: TcpListener,
-    /// Their handover; `None`: off.
+    /// The settings for handing the sockets over to a new agent, or `None` if handover is disabled.
     pub handover: Option<Handover>,
 }
 
-/// A restart without a lost connection.
+/// The state needed to pass listening sockets between agents, so that a restart loses no
+/// connections.
 #[derive(Debug)]
 pub struct Handover {
-    /// Path at which the successor is awaited.
+    /// The path of the Unix socket on which this agent waits for its successor.
     pub path: PathBuf,
-    /// The agent to take over from.
+    /// The connection to the previous agent, if this agent took over from one.
     pub(crate) predecessor: Option<std::os::unix::net::UnixStream>,
 }
 
 impl Sockets {
-    /// Listens on `addresses` and `admin`, for `cores`. If an agent waits for its
-    /// successor at `handover`, takes its sockets.
+    /// Listens on `addresses`, with one socket per core, and on `admin`. If an agent is waiting for
+    /// a successor at `handover`, takes over that agent's sockets.
     ///
     /// # Errors
-    /// In a sentence that names what is wrong.
+    ///
+    /// Returns a message for the operator if an address cannot be bound or the handover fails.
     pub async fn open(
         addresses: &[SocketAddr],
         admin: SocketAddr,
@@ -85,19 +88,20 @@ impl Sockets {
 }
 
 impl Handover {
-    /// Takes over from the previous agent, and then waits for the next.
+    /// Completes the takeover from the previous agent, if there is one, and then starts listening
+    /// for a successor.
     pub(crate) async fn wait(self, copies: Copies) -> Option<Waiting> {
         if let Some(stream) = self.predecessor {
             match Predecessor::attach(stream) {
                 Ok(predecessor) => predecessor.relieve().await,
-                Err(error) => tracing::error!(%error, "the agent before cannot be told"),
+                Err(error) => tracing::error!(%error, "cannot notify the previous agent of the handover"),
             }
         }
         let waiting = Waiting::at(&self.path, copies);
         let path = self.path.display();
         waiting
             .inspect_err(|error| {
-                tracing::error!("no successor can take over at --handover {path}: {error}");
+                tracing::error!("cannot listen on --handover {path}, so no new agent can take over: {error}");
             })
             .ok()
     }

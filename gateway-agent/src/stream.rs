@@ -1,7 +1,7 @@
-//! A byte stream to a client or endpoint, with or without TLS.
+//! A byte stream to a client or an endpoint, with or without TLS.
 //!
-//! An enum, so that the layers above have one type; TLS is boxed, as it is large and often
-//! unused.
+//! The stream is an enum so that the layers above need only one type. The TLS variant is boxed
+//! because it is large and often unused.
 
 use std::{
     io,
@@ -18,25 +18,25 @@ use tokio_rustls::TlsStream;
 
 use crate::coalesce;
 
-/// A connection.
+/// A connection to a client or an endpoint.
 #[derive(Debug)]
 pub(crate) enum Stream {
-    /// Not encrypted.
+    /// A plain TCP connection.
     Plain(Socket),
-    /// Encrypted.
+    /// A TLS connection.
     Tls(Box<TlsStream<TcpStream>>),
-    /// To a simulated endpoint.
+    /// An in-memory connection to a simulated endpoint.
     #[cfg(feature = "simulation")]
     Simulated(tokio::io::DuplexStream),
 }
 
-/// A socket that avoids useless reads. hyper reads each time a connection is polled, mostly
-/// without data, and tokio registers the waker again each time.
+/// A TCP socket that skips redundant reads. hyper tries to read every time a connection is polled,
+/// usually without finding data, and tokio would register the waker again each time.
 #[derive(Debug)]
 pub(crate) struct Socket {
     inner: TcpStream,
     reader: Option<Waker>,
-    /// The next bytes wake `reader`.
+    /// Whether `reader` is registered with tokio, and so will be woken when data arrives.
     listens: bool,
 }
 
@@ -59,7 +59,8 @@ impl Socket {
             return Poll::Pending;
         }
         let polled = Pin::new(&mut self.inner).poll_read(cx, into);
-        // With the budget used up, tokio returns pending without registering the waker.
+        // If the task's cooperative budget is used up, tokio returns `Pending` without registering
+        // the waker.
         self.listens = polled.is_pending() && has_budget_remaining();
         if self.listens && !known {
             self.reader = Some(cx.waker().clone());
@@ -69,7 +70,7 @@ impl Socket {
 }
 
 impl Stream {
-    /// The TCP socket of a client's connection.
+    /// Returns the underlying TCP socket of a client's connection.
     pub(crate) fn socket(&self) -> &TcpStream {
         match self {
             Self::Plain(stream) => &stream.inner,
@@ -79,7 +80,8 @@ impl Stream {
         }
     }
 
-    /// Makes closing it a reset. If that fails, it closes as usual.
+    /// Makes the connection close with a TCP reset. If the option cannot be set, the connection
+    /// closes normally.
     pub(crate) fn reset_on_close(&self) {
         #[cfg(feature = "simulation")]
         if matches!(self, Self::Simulated(_)) {
@@ -88,7 +90,7 @@ impl Stream {
         let _ = self.socket().set_zero_linger();
     }
 
-    /// The protocol agreed on by ALPN.
+    /// Returns the protocol negotiated with ALPN, if any.
     pub(crate) fn protocol(&self) -> Option<&[u8]> {
         match self {
             Self::Plain(_) => None,
@@ -195,7 +197,7 @@ mod tests {
         (Stream::Plain(ours.into()), other)
     }
 
-    /// Reads a byte, but asks as often as hyper does before that.
+    /// Reads one byte, but first polls `asks` extra times, as hyper does.
     async fn read(stream: &mut Stream, asks: usize) -> u8 {
         let mut left = asks;
         poll_fn(|cx| {
@@ -217,7 +219,7 @@ mod tests {
     #[tokio::test]
     async fn the_last_task_to_poll_is_woken_however_often_it_polled() {
         let (mut stream, mut other) = pair().await;
-        // More than one turn's share of tokio's budget.
+        // 1000 polls exceed tokio's cooperative budget for one task poll.
         for (asks, byte) in [(0, b'a'), (3, b'b'), (1000, b'c')] {
             let send = async {
                 yield_now().await;
@@ -226,7 +228,7 @@ mod tests {
             let both = async { tokio::join!(read(&mut stream, asks), send).0 };
             assert_eq!(timeout(PATIENCE, both).await, Ok(byte));
         }
-        // Asked by one task, then by another.
+        // One task polls the socket first, and then a different task reads from it.
         let early = poll_fn(|cx| {
             let mut into = [0; 8];
             let polled = Pin::new(&mut stream).poll_read(cx, &mut ReadBuf::new(&mut into));
@@ -242,12 +244,13 @@ mod tests {
 
     #[tokio::test]
     async fn a_task_that_has_had_its_share_is_woken_by_the_next_bytes() {
-        // With the last of it, tokio sees that there is nothing, and does not register the waker.
+        // When the last unit of the budget is spent, tokio finds no data but does not register the
+        // waker.
         for used in [127, 128] {
             let (mut stream, mut other) = pair().await;
             other.write_all(b"12345678").await.expect("it is open");
             let reads = tokio::spawn(async move {
-                // As much as there was room for: more may be there.
+                // Fill the buffer exactly, so that tokio assumes that more data may be available.
                 stream.read_exact(&mut [0; 8]).await.expect("it is open");
                 yield_now().await;
                 for _ in 0..used {

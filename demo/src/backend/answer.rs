@@ -1,4 +1,5 @@
-//! Answers one request by the script.
+//! Responds to one request according to the backend's scripted behaviour, and handles the
+//! `/_script/` commands that change that behaviour.
 
 use std::{
     sync::{Arc, Mutex, PoisonError},
@@ -15,10 +16,10 @@ use tokio::sync::{Semaphore, watch};
 use super::{Affected, Answer, Behaviour, MARK, Receipt, Receipts};
 use crate::random::Random;
 
-/// Path of the remote control: `POST /_script/503`.
+/// The path prefix of commands that change the backend's behaviour, such as `POST /_script/503`.
 const SCRIPT: &str = "/_script/";
 
-/// A capacity is met over this much time.
+/// The burst that a scripted capacity allows, expressed as this much time's worth of requests.
 const BURST: Duration = Duration::from_millis(50);
 
 /// An empty gRPC message: not compressed, length 0.
@@ -26,13 +27,13 @@ const EMPTY_MESSAGE: &[u8] = &[0; 5];
 
 type Reply = Response<UnsyncBoxBody<Bytes, hyper::Error>>;
 
-/// The connection is closed without an answer.
+/// The error that makes hyper close the connection without sending a response.
 #[derive(Debug)]
 pub(super) struct Cut;
 
 impl std::fmt::Display for Cut {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("the script closes the connection")
+        f.write_str("the scripted behaviour closed the connection")
     }
 }
 
@@ -46,14 +47,15 @@ pub(super) struct Answering {
     receipts: Arc<Receipts>,
     remote: Option<Arc<watch::Sender<Behaviour>>>,
     chance: Mutex<Chance>,
-    /// The workers of [`Answer::Work`], and how many.
+    /// The number of workers for [`Answer::Work`], and the semaphore that represents them.
     pool: Mutex<Option<(u32, Arc<Semaphore>)>>,
 }
 
 #[derive(Debug)]
 struct Chance {
     random: Random,
-    /// Requests that may be served now, and as of when, for [`Affected::Beyond`].
+    /// The token bucket for [`Affected::Beyond`]: the tokens available, and when they were last
+    /// refilled.
     tokens: (f64, Instant),
 }
 
@@ -78,7 +80,7 @@ impl Answering {
         }
     }
 
-    /// The behaviour as it changes.
+    /// Returns a receiver that observes changes to the backend's behaviour.
     pub(super) fn script(&self) -> watch::Receiver<Behaviour> {
         self.behaviour.clone()
     }
@@ -129,12 +131,12 @@ impl Answering {
         })
     }
 
-    /// Waits for a worker's time. Detached: the worker does not notice that its
-    /// client has gone away.
+    /// Waits for a free worker and occupies it for `time`. The work runs in a detached task, so it
+    /// continues even if the client disconnects.
     async fn work(&self, workers: u32, time: Duration) {
         let pool = self.pool(workers);
         let work = tokio::spawn(async move {
-            // The semaphore is never closed.
+            // Acquiring cannot fail, because the semaphore is never closed.
             let _worker = pool.acquire_owned().await;
             tokio::time::sleep(time).await;
         });
@@ -164,7 +166,7 @@ impl Answering {
     }
 
     fn status(&self, code: u16, retry_after: Option<Duration>) -> Reply {
-        let text = Full::from(format!("{} answers {code}\n", self.name));
+        let text = Full::from(format!("{} responded with {code}\n", self.name));
         let mut response = Response::new(text.map_err(|never| match never {}).boxed_unsync());
         *response.status_mut() =
             StatusCode::from_u16(code).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
@@ -178,7 +180,8 @@ impl Answering {
 }
 
 impl Chance {
-    /// A token bucket: requests before a change of the capacity do not count.
+    /// Returns whether a request arriving at `now` exceeds the capacity. A token bucket is used, so
+    /// that requests from before a change of capacity do not count.
     fn is_beyond(&mut self, per_second: u32, now: Instant) -> bool {
         let rate = f64::from(per_second);
         let (left, at) = self.tokens;
@@ -190,7 +193,7 @@ impl Chance {
     }
 }
 
-/// Reads the body away; a client that stops sending ends it.
+/// Reads and discards the request body, until it ends or the client aborts.
 async fn drain(mut body: Incoming) {
     if body.is_end_stream() {
         return;
@@ -199,7 +202,7 @@ async fn drain(mut body: Incoming) {
 }
 
 async fn refuse_for(remote: Arc<watch::Sender<Behaviour>>, lasts: Duration) {
-    // The answer to the command leaves first.
+    // Let the response to this command be sent before the port closes.
     tokio::time::sleep(Duration::from_millis(10)).await;
     let before = remote.send_replace(Behaviour::all(Answer::Refuse));
     tokio::time::sleep(lasts).await;
@@ -208,24 +211,25 @@ async fn refuse_for(remote: Arc<watch::Sender<Behaviour>>, lasts: Duration) {
 
 fn control(remote: &Arc<watch::Sender<Behaviour>>, word: &str) -> Reply {
     let (code, text) = match word.replace("%25", "%").parse::<Behaviour>() {
-        // A closed port takes no further word, so `refuse:30s` ends by itself.
+        // A closed port cannot receive another command, so `refuse:30s` reopens it automatically.
         _ if let Some(lasts) = word
             .strip_prefix("refuse:")
             .and_then(super::behaviour::duration) =>
         {
             tokio::spawn(refuse_for(remote.clone(), lasts));
-            (StatusCode::OK, format!("now {word}\n"))
+            (StatusCode::OK, format!("behaviour set to {word}\n"))
         }
         Ok(behaviour) if behaviour.refuses() => {
             tokio::spawn(refuse_for(remote.clone(), Duration::MAX));
             (
                 StatusCode::OK,
-                "now refuse, until it is restarted; refuse:30s ends by itself\n".to_owned(),
+                "refusing connections until restarted; use refuse:30s to refuse for a limited \
+                 time\n".to_owned(),
             )
         }
         Ok(behaviour) => {
             remote.send_replace(behaviour);
-            (StatusCode::OK, format!("now {word}\n"))
+            (StatusCode::OK, format!("behaviour set to {word}\n"))
         }
         Err(error) => (StatusCode::BAD_REQUEST, format!("{error}\n")),
     };
@@ -275,7 +279,7 @@ fn grpc_head(body: UnsyncBoxBody<Bytes, hyper::Error>) -> Reply {
     response
 }
 
-/// The gRPC code that stands for an HTTP status, as gateways translate them.
+/// Returns the gRPC status code that gateways use for an HTTP status.
 fn grpc_code(http: u16) -> u16 {
     match http {
         200 => 0,

@@ -1,68 +1,69 @@
-//! The script of a backend: an answer, and the requests that get it. All others are served.
+//! The scripted behaviour of a demo backend: a response, and the set of requests that receive it.
+//! All other requests are served normally.
 
 use std::{str::FromStr, time::Duration};
 
-/// The script in force.
+/// What a scripted backend currently does with requests.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Behaviour {
-    /// The answer to affected requests.
+    /// The response that affected requests receive.
     pub answer: Answer,
-    /// Which requests are affected; the others get 200.
+    /// The requests that are affected. All others receive a 200 response.
     pub affected: Affected,
 }
 
-/// A scripted answer.
+/// A way in which a scripted backend responds to a request.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Answer {
-    /// 200, or gRPC status 0.
+    /// Responds with 200, or with gRPC status 0 (OK).
     Ok,
-    /// This status; to a gRPC request the code that stands for it.
+    /// Responds with the given HTTP status. A gRPC request receives the equivalent gRPC status.
     Status {
-        /// 200 to 599.
+        /// The HTTP status code, from 200 to 599.
         code: u16,
-        /// Whole seconds are sent.
+        /// The value of the `Retry-After` header, which is sent in whole seconds.
         retry_after: Option<Duration>,
     },
-    /// 200 after this long.
+    /// Responds with 200 after the given delay.
     Slow(Duration),
-    /// 200 once one of a few workers had the time: a real capacity of `workers` / `time` requests
-    /// a second, with an unbounded queue in front of it. Work for a client that has gone away is
-    /// done all the same.
+    /// Responds with 200 after one of a fixed number of workers has processed the request. This
+    /// models a real capacity of `workers` / `time` requests per second, with an unbounded queue in
+    /// front. A request is processed even if its client has disconnected.
     Work {
-        /// How many requests are worked on at a time.
+        /// The number of requests that are processed concurrently.
         workers: u32,
-        /// How long each takes.
+        /// The processing time of each request.
         time: Duration,
     },
-    /// The request is read and never answered.
+    /// Reads the request and never responds.
     Hang,
-    /// The connection is closed without an answer.
+    /// Closes the connection without responding.
     Reset,
-    /// The port is closed and every connection is cut, whichever requests are affected.
+    /// Closes the port and all open connections, regardless of which requests are affected.
     Refuse,
 }
 
-/// Which requests an answer is for.
+/// The set of requests that receive a scripted response.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Affected {
-    /// All of them.
+    /// All requests.
     Everyone,
-    /// This share of them, 0 to 1, at random.
+    /// A random share of the requests, from 0 to 1.
     Share(f64),
-    /// Those whose mark (see [`super::MARK`]) is one of these: a broken path
-    /// between some agents and the backend.
+    /// Requests whose [`super::MARK`] header has one of these values. This simulates a broken
+    /// network path between some agents and the backend.
     Marked(Vec<String>),
-    /// Those above so many in any second: a capacity.
+    /// Requests above this rate per second. This simulates a limited capacity.
     Beyond(u32),
 }
 
 impl Behaviour {
-    /// Serve everything.
+    /// Serves every request normally.
     pub fn ok() -> Self {
         Self::all(Answer::Ok)
     }
 
-    /// All requests get this answer.
+    /// Applies `answer` to all requests.
     pub fn all(answer: Answer) -> Self {
         Self {
             answer,
@@ -70,7 +71,7 @@ impl Behaviour {
         }
     }
 
-    /// All requests get this status.
+    /// Responds to all requests with the status `code`.
     pub fn status(code: u16) -> Self {
         Self::all(Answer::Status {
             code,
@@ -78,7 +79,7 @@ impl Behaviour {
         })
     }
 
-    /// This share of the requests fails with 500.
+    /// Fails a random `share` of the requests with status 500.
     pub fn flaky(share: f64) -> Self {
         Self {
             affected: Affected::Share(share),
@@ -86,7 +87,7 @@ impl Behaviour {
         }
     }
 
-    /// Requests above this rate get 503.
+    /// Responds with 503 to requests above the rate `per_second`.
     pub fn capacity(per_second: u32) -> Self {
         Self {
             affected: Affected::Beyond(per_second),
@@ -94,12 +95,12 @@ impl Behaviour {
         }
     }
 
-    /// So many workers, each with one request for this long.
+    /// Processes requests with a fixed number of workers, each of which takes `time` per request.
     pub fn workers(workers: u32, time: Duration) -> Self {
         Self::all(Answer::Work { workers, time })
     }
 
-    /// Requests with one of these marks find their connection closed.
+    /// Closes the connection of requests that came through one of the agents named in `marks`.
     pub fn broken_path<S: Into<String>>(marks: impl IntoIterator<Item = S>) -> Self {
         let marks = marks.into_iter().map(Into::into).collect();
         Self {
@@ -108,13 +109,13 @@ impl Behaviour {
         }
     }
 
-    /// The port is closed.
+    /// Returns whether this behaviour closes the backend's port.
     pub fn refuses(&self) -> bool {
         self.answer == Answer::Refuse
     }
 }
 
-/// The texts that [`Behaviour`] can be parsed from.
+/// A description of the strings that parse as a [`Behaviour`], for error messages.
 pub const WORDS: &str = "ok, a status such as 503 or 503:2s (with Retry-After), refuse, hang, reset, \
      slow:500ms, fail:5%, capacity:100 or workers:40x100ms";
 
@@ -122,7 +123,7 @@ impl FromStr for Behaviour {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = || format!("behaviour {text:?} is not known; allowed: {WORDS}");
+        let wrong = || format!("unknown behaviour {text:?}; allowed: {WORDS}");
         let (word, value) = match text.split_once(':') {
             Some((word, value)) => (word, Some(value)),
             None => (text, None),

@@ -1,5 +1,7 @@
-//! A backend that follows a script and records the requests that reach it: a real HTTP/1.1 and
-//! HTTP/2 (h2c) server on a real port.
+//! A test backend that follows a script and records the requests that reach it.
+//!
+//! The backend is a real HTTP/1.1 and HTTP/2 (h2c) server, so results are measured at the backend
+//! itself and do not depend on what the agents report.
 
 mod answer;
 mod behaviour;
@@ -22,14 +24,15 @@ pub use receipts::{Receipt, Receipts};
 
 use answer::Answering;
 
-/// Header with which a client says which agent it uses, so that a script can break the path of
-/// one agent and receipts name the forwarding one. Any gateway passes it on.
+/// The header in which a client names the agent that it sends a request through. Scripts use it to
+/// break one agent's path, and receipts use it to show which agent forwarded a request. Any gateway
+/// forwards this header.
 pub const MARK: &str = "x-demo-agent";
 
-/// Connections waiting for `accept`; the kernel's usual cap.
+/// The listen backlog, which is the usual kernel limit.
 const BACKLOG: u32 = 1024;
 
-/// A running backend. Dropping it closes its port and its connections.
+/// A running scripted backend. Dropping it closes its port and its connections.
 #[derive(Debug)]
 pub struct ScriptedBackend {
     name: String,
@@ -40,19 +43,21 @@ pub struct ScriptedBackend {
 }
 
 impl ScriptedBackend {
-    /// Serves on `listen` (port 0 for a free one) on the caller's runtime.
+    /// Starts a backend on `listen`, using the current tokio runtime. Port 0 selects a free port.
     ///
     /// # Errors
-    /// The address cannot be bound.
+    ///
+    /// Fails if the address cannot be bound.
     pub async fn start(listen: SocketAddr, name: &str) -> io::Result<Self> {
         Self::launch(listen, name, false)
     }
 
-    /// As [`Self::start`], and a `POST /_script/WORD` changes the behaviour
-    /// (see [`WORDS`]): for a backend in a process of its own.
+    /// Starts a backend like [`Self::start`], whose behaviour can also be changed with
+    /// `POST /_script/WORD` (see [`WORDS`]). This suits a backend that runs in its own process.
     ///
     /// # Errors
-    /// The address cannot be bound.
+    ///
+    /// Fails if the address cannot be bound.
     pub async fn start_remote(listen: SocketAddr, name: &str) -> io::Result<Self> {
         Self::launch(listen, name, true)
     }
@@ -80,35 +85,36 @@ impl ScriptedBackend {
         })
     }
 
-    /// A backend on a free port of this machine.
+    /// Starts a backend on a free loopback port.
     ///
     /// # Errors
-    /// No port is free.
+    ///
+    /// Fails if no port is free.
     pub async fn local(name: &str) -> io::Result<Self> {
         Self::start(SocketAddr::from(([127, 0, 0, 1], 0)), name).await
     }
 
-    /// Its name, as in its answers.
+    /// Returns the backend's name, which appears in its response bodies.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Where it serves, also while it refuses connections.
+    /// Returns the backend's address, which stays the same while the backend refuses connections.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Changes its behaviour from the next request on.
+    /// Changes the backend's behaviour, starting with the next request.
     pub fn behave(&self, behaviour: Behaviour) {
         self.behaviour.send_replace(behaviour);
     }
 
-    /// Its current behaviour.
+    /// Returns the backend's current behaviour.
     pub fn behaviour(&self) -> Behaviour {
         self.behaviour.borrow().clone()
     }
 
-    /// The requests that reached it.
+    /// Returns the record of the requests that have reached the backend.
     pub fn receipts(&self) -> &Receipts {
         &self.receipts
     }
@@ -120,8 +126,8 @@ impl Drop for ScriptedBackend {
     }
 }
 
-/// Binds so that a second socket may hold the port too: one that never listens
-/// keeps it ours while connections are refused.
+/// Binds a socket with `SO_REUSEPORT`. This lets a second socket, which never listens, keep the
+/// port reserved while the backend refuses connections.
 fn bind(address: SocketAddr) -> io::Result<TcpSocket> {
     let socket = if address.is_ipv4() {
         TcpSocket::new_v4()
@@ -134,7 +140,8 @@ fn bind(address: SocketAddr) -> io::Result<TcpSocket> {
     Ok(socket)
 }
 
-/// Accepts until dropped; while the script refuses, the port is closed.
+/// Accepts connections until the backend is dropped, and closes the port while the behaviour is
+/// `Refuse`.
 async fn accept(
     reserved: TcpSocket,
     mut listener: TcpListener,
@@ -144,7 +151,7 @@ async fn accept(
     let Ok(address) = reserved.local_addr() else {
         return;
     };
-    // Dropped with this task: cuts the connections.
+    // This sender is dropped when the task ends, which closes all open connections.
     let alive = watch::Sender::new(());
     loop {
         tokio::select! {
@@ -163,27 +170,27 @@ async fn accept(
         match bind(address).and_then(|socket| socket.listen(BACKLOG)) {
             Ok(again) => listener = again,
             Err(error) => {
-                tracing::error!(%address, %error, "the backend cannot listen again");
+                tracing::error!(%address, %error, "the backend cannot reopen its port");
                 return;
             }
         }
     }
 }
 
-/// Waits until the script closes the port; false if the script has ended.
+/// Waits until the behaviour changes to `Refuse`. Returns `false` if the backend was dropped first.
 async fn refuses(behaviour: &mut watch::Receiver<Behaviour>) -> bool {
     behaviour.wait_for(Behaviour::refuses).await.is_ok()
 }
 
 async fn serve(stream: TcpStream, mut alive: watch::Receiver<()>, answering: Arc<Answering>) {
-    // Failing to set it costs latency only.
+    // Ignore a failure, which only adds latency.
     let _ = stream.set_nodelay(true);
     let mut behaviour = answering.script();
     let service = hyper::service::service_fn(move |request| answering.clone().answer(request));
     let server = auto::Builder::new(TokioExecutor::new());
     let connection = server.serve_connection(TokioIo::new(stream), service);
     tokio::select! {
-        // The client or the script ended it: nothing to add.
+        // The client or the script closed the connection, so there is nothing to report.
         _ = connection => {}
         _ = refuses(&mut behaviour) => {}
         _ = alive.changed() => {}

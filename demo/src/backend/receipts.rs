@@ -1,4 +1,5 @@
-//! Requests that reached a backend, with their times.
+//! Records each request that reaches a scripted backend, with its arrival time. The demo and tests
+//! use these receipts to measure how much traffic a backend really received.
 
 use std::{
     sync::{
@@ -8,38 +9,38 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Receipts kept, about 100 bytes each: a quarter of an hour at 1,000 requests
-/// a second. Later requests are only counted.
+/// The maximum number of receipts kept. Each takes about 100 bytes, and this many cover a quarter
+/// of an hour at 1,000 requests per second. Later requests are only counted.
 const MAX_RECEIPTS: usize = 1_000_000;
 
-/// One request that reached the backend.
+/// The record of one request that reached the backend.
 #[derive(Debug, Clone)]
 pub struct Receipt {
-    /// When its head had been read.
+    /// The time when the request headers had been read.
     pub at: Instant,
-    /// Its method.
+    /// The request method.
     pub method: http::Method,
-    /// Its path, without the query.
+    /// The request path, without the query.
     pub path: String,
-    /// Its mark (see [`super::MARK`]), if it has one.
+    /// The name of the agent that forwarded the request, from the [`super::MARK`] header.
     pub mark: Option<String>,
-    /// It got the scripted answer, not a plain 200.
+    /// Whether the request received the scripted response instead of a plain 200.
     pub affected: bool,
-    /// Requests outstanding at the backend when it came, itself included.
+    /// The number of requests in flight at the backend when this one arrived, including this one.
     pub outstanding: usize,
 }
 
-/// Every request that reached a backend, oldest first.
+/// The receipts of all requests that reached a backend, oldest first.
 #[derive(Debug, Default)]
 pub struct Receipts {
     inner: Mutex<Kept>,
     outstanding: AtomicUsize,
 }
 
-/// A request that has not been answered yet.
+/// A guard that counts a request as in flight until it is dropped.
 #[derive(Debug)]
 pub(super) struct Outstanding {
-    /// How many there were when it came, itself included.
+    /// The number of requests in flight when this one arrived, including this one.
     pub(super) count: usize,
     receipts: Arc<Receipts>,
 }
@@ -75,20 +76,20 @@ impl Receipts {
         }
     }
 
-    /// Requests so far.
+    /// Returns the total number of requests received.
     pub fn count(&self) -> u64 {
         let kept = self.lock();
         kept.receipts.len() as u64 + kept.beyond
     }
 
-    /// Receipts from `start` on.
+    /// Returns the receipts of requests that arrived at or after `start`.
     pub fn since(&self, start: Instant) -> Vec<Receipt> {
         let kept = self.lock();
         let first = kept.receipts.partition_point(|receipt| receipt.at < start);
         kept.receipts[first..].to_vec()
     }
 
-    /// Requests from `start` on, before `end`.
+    /// Returns the number of requests that arrived at or after `start` and before `end`.
     pub fn between(&self, start: Instant, end: Instant) -> usize {
         let kept = self.lock();
         let receipts = &kept.receipts;
@@ -97,7 +98,7 @@ impl Receipts {
             .saturating_sub(receipts.partition_point(|r| r.at < start))
     }
 
-    /// Requests in each whole second from `start` on, up to `end`.
+    /// Returns the number of requests in each whole second between `start` and `end`.
     pub fn per_second(&self, start: Instant, end: Instant) -> Vec<usize> {
         let seconds = end.saturating_duration_since(start).as_secs();
         let edge = |second| start + Duration::from_secs(second);

@@ -1,4 +1,4 @@
-//! The backend keeps to its script.
+//! Tests that the scripted backend behaves as configured.
 
 use std::time::{Duration, Instant};
 
@@ -69,7 +69,7 @@ async fn it_refuses_connections_and_comes_back_on_the_same_port() {
         vec![Answered::Status(200); 2]
     );
     backend.behave(Behaviour::all(Answer::Refuse));
-    // The first may still meet the closing port.
+    // Check only the last request, because the first may arrive while the port is still closing.
     assert_eq!(
         ask(&backend, 4, &["a"]).await.pop(),
         Some(Answered::Refused)
@@ -99,7 +99,7 @@ async fn it_serves_no_more_than_its_capacity() {
         .iter()
         .filter(|answer| **answer == Answered::Status(200))
         .count();
-    // One in advance, and twenty a second.
+    // The token bucket allows one request initially, and then 20 per second.
     let most = 2 + (start.elapsed().as_secs_f64() * 20.0) as usize;
     assert!((1..=most).contains(&served), "{served} of at most {most}");
 }

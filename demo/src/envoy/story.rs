@@ -1,4 +1,5 @@
-//! A backend dies behind a fleet of Envoys, is tried, recovers, and gets its traffic back.
+//! The `--envoy` demo. A backend fails behind a fleet of Envoys, receives trial requests, recovers,
+//! and gets its traffic back gradually.
 
 use std::{
     net::SocketAddr,
@@ -23,16 +24,16 @@ use crate::{
 
 const POPS: [&str; 4] = ["fra1", "iad1", "sin1", "syd1"];
 
-/// Envoy's names of the two backends.
+/// The Envoy cluster names of the two backends.
 const CLUSTERS: [&str; 2] = ["payments-us-east", "payments-us-west"];
 
-/// Requests a second, over all Envoys.
+/// The total request rate over all Envoys, per second.
 const RATE: f64 = 200.0;
 
-/// Failed trials that are watched.
+/// The number of failed trial rounds that the demo waits for before it repairs the backend.
 const ROUNDS: usize = 2;
 
-/// The fleet file for these backends.
+/// Returns the fleet file for the Envoy demo with the given backends.
 pub fn fleet_file(backends: &Backends) -> String {
     let endpoints = |address: SocketAddr| json!({ "endpoints": [format!("http://{address}")] });
     let seconds = |time: Duration| format!("{}s", time.as_secs());
@@ -47,10 +48,11 @@ pub fn fleet_file(backends: &Backends) -> String {
     format!("{file:#}")
 }
 
-/// Starts so many Envoys in each POP, and waits until the control plane lists all.
+/// Starts `per_pop` Envoys in each POP, and waits until the control plane lists all of them.
 ///
 /// # Errors
-/// One does not start, or does not report.
+///
+/// Fails if an Envoy does not start or does not report to the control plane.
 pub async fn start(
     control_plane: SocketAddr,
     backends: &Backends,
@@ -89,7 +91,7 @@ pub async fn start(
     {
         ensure!(
             Instant::now() < deadline,
-            "not every Envoy reports: {}",
+            "not all Envoys connected to the control plane in time: {}",
             envoys[0].log()
         );
         tokio::time::sleep(10 * POLL).await;
@@ -97,7 +99,7 @@ pub async fn start(
     Ok(envoys)
 }
 
-/// Traffic over all Envoys.
+/// Returns a load that is spread evenly over all Envoys.
 pub fn load(envoys: &[Envoy]) -> Load {
     Load {
         rate: RATE,
@@ -106,10 +108,11 @@ pub fn load(envoys: &[Envoy]) -> Load {
     }
 }
 
-/// Plays it, and returns the promises with what was measured.
+/// Runs the Envoy demo, and returns its checks with the measured values.
 ///
 /// # Errors
-/// An act never ends.
+///
+/// Fails if a phase of the demo times out.
 pub async fn play(
     view: &mut View,
     backends: &Backends,
@@ -117,17 +120,17 @@ pub async fn play(
 ) -> anyhow::Result<Vec<Check>> {
     let (east, traffic) = (backends.east.receipts(), load(envoys).start());
     view.tell(format!(
-        "{} Envoys in {} POPs send {RATE} requests a second to {VICTIM}",
+        "{} Envoys in {} POPs are sending {RATE} requests/s to {VICTIM}",
         envoys.len(),
         POPS.len()
     ));
-    until("calm traffic", || east.count() >= 3 * RATE as u64).await?;
+    until("traffic to reach the backend", || east.count() >= 3 * RATE as u64).await?;
 
     let onset = Instant::now();
     backends.east.behave(Behaviour::status(503));
-    view.tell(format!("{VICTIM} answers 503 to everything"));
+    view.tell(format!("outage begins: {VICTIM} now responds to every request with 503"));
     let stopped = onset + OPEN / 2;
-    until("the outage's first second", || Instant::now() > stopped).await?;
+    until("the Envoys to fail over", || Instant::now() > stopped).await?;
     let reached = Vec::from_iter(
         east.since(onset)
             .iter()
@@ -136,11 +139,11 @@ pub async fn play(
     );
     let last = *reached
         .last()
-        .context("no request reached the dead backend")?;
+        .context("no request reached the failed backend")?;
     view.tell_at(
         last,
         format!(
-            "every Envoy has moved to us-west, after {} and {} failed requests",
+            "all Envoys have failed over to us-west, after {} and {} failed requests",
             human(last - onset),
             reached.len()
         ),
@@ -148,64 +151,68 @@ pub async fn play(
 
     let (mut since, mut most_trials) = (stopped, 0);
     for round in 1..=ROUNDS {
-        until("a trial", || !east.since(since).is_empty()).await?;
+        until("a trial request", || !east.since(since).is_empty()).await?;
         let first = east.since(since).remove(0);
         since = first.at + OPEN / 2;
-        until("the round's end", || Instant::now() > since).await?;
+        until("the trial round to end", || Instant::now() > since).await?;
         let trials = east.between(first.at, since);
         most_trials = most_trials.max(trials);
         view.tell_at(
             first.at,
             format!(
-                "round {round}: {trials} trial for the whole fleet, sent by {}; it fails",
+                "round {round}: the whole fleet sent {trials} trial request (from {}), which \
+                 failed",
                 first.mark.unwrap_or_default()
             ),
         );
     }
 
     backends.east.behave(Behaviour::ok());
-    view.tell(format!("{VICTIM} is well again"));
+    view.tell(format!("outage ends: {VICTIM} is healthy again"));
     let apart = watch_ramp(view, envoys).await?;
     let tally = Tally::of(&traffic.stop().await);
     let unserved = (tally.total() - tally.served)
         .saturating_sub((reached.len() + ROUNDS * most_trials) as u64);
     Ok(vec![
         Check::at_most(
-            "requests that reached the dead backend",
+            "requests that reached the failed backend",
             reached.len() as u64,
             40,
         ),
-        Check::exactly("trials in one round", most_trials as u64, 1),
+        Check::exactly("trial requests per round", most_trials as u64, 1),
         Check::exactly("other requests that were not served", unserved, 0),
-        Check::share_at_most("largest gap between two Envoys' ramps", apart, 0.05),
+        Check::share_at_most("largest difference between Envoys during the ramp", apart, 0.05),
     ])
 }
 
-/// Until no Envoy has weights any more. Returns the largest gap between two of them.
+/// Follows the ramp until the control plane has withdrawn its weights from all Envoys. Returns the
+/// largest difference seen between two Envoys' shares for us-east.
 async fn watch_ramp(view: &mut View, envoys: &[Envoy]) -> anyhow::Result<f64> {
     let (mut apart, mut told, deadline) = (None, 0.0, Instant::now() + PATIENCE);
     loop {
-        ensure!(Instant::now() < deadline, "the ramp does not end");
+        ensure!(Instant::now() < deadline, "the ramp did not finish in time");
         let shares = try_join_all(envoys.iter().map(|envoy| envoy.share(CLUSTERS[0]))).await?;
         if shares.iter().all(Option::is_none) {
             view.tell(format!(
-                "{VICTIM} has all its traffic back, and the Envoys' own weights stand again"
+                "{VICTIM} has all of its traffic back, and the Envoys use their configured \
+                 weights again"
             ));
-            return apart.context("there was no ramp");
+            return apart.context("traffic returned without a ramp");
         }
         let shares = shares.iter().map(|share| share.unwrap_or(1.0));
         let (least, most) = (
             shares.clone().fold(1.0, f64::min),
             shares.fold(0.0, f64::max),
         );
-        // Before that, one Envoy may be offered a trial.
+        // Compare the Envoys only once the ramp has started. Before that, one Envoy may have a
+        // different weight for a trial request.
         if least >= 0.1 {
             apart = Some(f64::max(most - least, apart.unwrap_or_default()));
         }
         if least >= told + 0.2 {
             told = least;
             view.tell(format!(
-                "ramp: the Envoys send {:.0} to {:.0} % to us-east",
+                "ramping up: the Envoys send {:.0} to {:.0} % of their traffic to us-east",
                 least * 100.0,
                 most * 100.0
             ));

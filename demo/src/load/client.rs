@@ -1,4 +1,4 @@
-//! A keep-alive HTTP/1.1 client of one target.
+//! The load generator's HTTP/1.1 client for one target. It reuses connections, as real clients do.
 
 use std::{
     net::SocketAddr,
@@ -19,14 +19,15 @@ use tokio::net::TcpStream;
 use super::{Answered, Caller, Load, Record, Target};
 use crate::backend::MARK;
 
-/// Connections kept for reuse; more than are busy at a time at 1,000 requests
-/// a second and 50 ms each.
+/// The maximum number of idle connections kept for reuse. This is more than are in use at 1,000
+/// requests per second with a latency of 50 ms.
 const MAX_IDLE: usize = 64;
 
-/// The target's answers are short; reading more is not the client's job.
+/// The maximum number of response body bytes read. The expected responses are short, so the
+/// connection is dropped if a body is longer.
 const MAX_BODY: usize = 64 * 1024;
 
-/// A target and its idle connections.
+/// An HTTP client for one target, with its pool of idle connections.
 #[derive(Debug)]
 pub(super) struct Client {
     name: Arc<str>,
@@ -38,7 +39,7 @@ pub(super) struct Client {
     idle: Mutex<Vec<SendRequest<Empty<Bytes>>>>,
 }
 
-/// Why there is no answer.
+/// The reason why a request got no response.
 enum Failed {
     Connect,
     Broken,
@@ -81,7 +82,7 @@ impl Client {
         record
     }
 
-    /// A request that was not sent.
+    /// Returns the record for a request that was not sent because too many were in flight.
     pub(super) fn overrun(&self, caller: Option<&Arc<Caller>>) -> Record {
         self.record(Instant::now(), caller, Answered::Overrun)
     }
@@ -113,7 +114,8 @@ impl Client {
             };
             let response = match connection.try_send_request(request).await {
                 Ok(response) => response,
-                // The target closed it while it was idle: nothing was sent.
+                // If the target closed an idle connection, nothing was sent, so retry on another
+                // connection.
                 Err(mut error) => match error.take_message() {
                     Some(unsent) if reused => {
                         request = unsent;
@@ -159,7 +161,7 @@ impl Client {
         let stream = TcpStream::connect(self.address)
             .await
             .map_err(|_| Failed::Connect)?;
-        // Failing to set it costs latency only.
+        // Ignore a failure, which only adds latency.
         let _ = stream.set_nodelay(true);
         let (sender, connection) = handshake(TokioIo::new(stream))
             .await
@@ -168,7 +170,8 @@ impl Client {
         Ok(sender)
     }
 
-    /// Reads the answer to its end and keeps the connection if it can be.
+    /// Reads the response body to its end, and returns the connection to the pool if it can be
+    /// reused.
     async fn finish(&self, mut connection: SendRequest<Empty<Bytes>>, mut body: Incoming) {
         let mut read = 0;
         while let Some(frame) = body.frame().await {

@@ -1,6 +1,5 @@
-//! Paced traffic: an open loop, because real clients do not wait for each
-//! other. Requests leave on their schedule however slow the answers are, and
-//! every one leaves a record.
+//! An open-loop load generator. Requests are sent on schedule however slow the responses are,
+//! because real clients do not wait for each other. The outcome of every request is recorded.
 
 mod client;
 mod record;
@@ -20,24 +19,24 @@ use crate::random::Random;
 use client::Client;
 pub use record::{Answered, Record, Tally};
 
-/// Requests outstanding; above it a request is recorded as an overrun and not
-/// sent. 4,096 are four seconds of the fastest load, and the usual limit of
-/// descriptors allows them.
+/// The maximum number of requests in flight. Further requests are recorded as overruns and not
+/// sent. 4,096 requests are four seconds of the fastest load, and fit within the usual file
+/// descriptor limit.
 const MAX_IN_FLIGHT: u32 = 4096;
 
 /// A server to send requests to.
 #[derive(Debug, Clone)]
 pub struct Target {
-    /// Named in records and in the requests' mark.
+    /// The target's name, which appears in records and in each request's `x-demo-agent` header.
     pub name: Arc<str>,
-    /// Its address.
+    /// The target's socket address.
     pub address: SocketAddr,
-    /// Its share of the requests, relative to the other targets'.
+    /// The target's share of the requests, relative to the weights of the other targets.
     pub weight: f64,
 }
 
 impl Target {
-    /// A target of weight 1.
+    /// Creates a target with a weight of 1.
     pub fn new(name: &str, address: SocketAddr) -> Self {
         Self {
             name: name.into(),
@@ -47,22 +46,23 @@ impl Target {
     }
 }
 
-/// A sender of requests: a user, or a group of users.
+/// A simulated client, which represents one user or a group of users.
 #[derive(Debug, Clone)]
 pub struct Caller {
-    /// Named in records.
+    /// The client's name, which appears in records.
     pub name: Arc<str>,
-    /// Its share of the requests, relative to the other callers'.
+    /// The client's share of the requests, relative to the weights of the other clients.
     pub weight: f64,
-    /// Header fields of its requests.
+    /// The headers added to each of this client's requests.
     pub fields: Vec<(http::HeaderName, http::HeaderValue)>,
 }
 
 impl Caller {
-    /// A caller of weight 1 whose requests have this header field.
+    /// Creates a client with a weight of 1 whose requests carry the header `field`.
     ///
     /// # Panics
-    /// The field cannot be sent.
+    ///
+    /// Panics if the header name or value is invalid.
     pub fn new(name: &str, field: &str, value: &str) -> Self {
         Self {
             name: name.into(),
@@ -72,10 +72,11 @@ impl Caller {
         .with(field, value)
     }
 
-    /// Its requests have another header field.
+    /// Adds another header to this client's requests.
     ///
     /// # Panics
-    /// The field cannot be sent.
+    ///
+    /// Panics if the header name or value is invalid.
     #[must_use]
     pub fn with(mut self, field: &str, value: &str) -> Self {
         let name = field.parse().expect("the name of a header field");
@@ -84,51 +85,53 @@ impl Caller {
         self
     }
 
-    /// Sends this share of the requests, relative to the other callers'.
+    /// Sets this client's share of the requests, relative to the weights of the other clients.
     #[must_use]
     pub fn weighing(self, weight: f64) -> Self {
         Self { weight, ..self }
     }
 }
 
-/// How gaps between requests are drawn.
+/// How the intervals between requests are chosen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Pacing {
-    /// All gaps alike, targets in turn by their weights.
+    /// Equal intervals, with targets chosen by weighted round robin.
     Even,
-    /// Poisson arrivals, targets at random by their weights.
+    /// Poisson arrivals, with targets chosen at random by weight.
     Poisson,
 }
 
-/// Traffic to send.
+/// A description of the traffic to generate.
 #[derive(Debug, Clone)]
 pub struct Load {
-    /// The servers to send to.
+    /// The servers to send requests to.
     pub targets: Vec<Target>,
-    /// The senders, chosen at random by weight; when empty, requests have none.
+    /// The simulated clients, one of which is chosen at random by weight for each request. If the
+    /// list is empty, requests carry no client headers.
     pub callers: Vec<Caller>,
-    /// Requests a second over all targets.
+    /// The total request rate over all targets, per second.
     pub rate: f64,
-    /// How they are spaced.
+    /// How the intervals between requests are chosen.
     pub pacing: Pacing,
-    /// Repeats the schedule.
+    /// The random seed. The same seed produces the same schedule.
     pub seed: u64,
-    /// Method of every request.
+    /// The HTTP method of every request.
     pub method: http::Method,
-    /// `Host` of every request; the target's address when `None`.
+    /// The `Host` header of every request, or `None` to use the target's address.
     pub host: Option<String>,
-    /// Path of every request.
+    /// The path of every request.
     pub path: String,
-    /// When a client gives up.
+    /// The time after which a client gives up on a request.
     pub timeout: Duration,
-    /// Stop after so many.
+    /// The number of requests after which the load stops, or `None` for no limit.
     pub count: Option<u64>,
-    /// Stop after so long.
+    /// The time after which the load stops.
     pub duration: Duration,
 }
 
 impl Load {
-    /// 200 GETs a second in Poisson arrivals, for five minutes at most.
+    /// Creates a load of 200 GET requests per second with Poisson arrivals, which lasts at most
+    /// five minutes.
     pub fn new(targets: Vec<Target>) -> Self {
         Self {
             targets,
@@ -145,7 +148,7 @@ impl Load {
         }
     }
 
-    /// Starts sending on the caller's runtime.
+    /// Starts sending requests on the current tokio runtime.
     pub fn start(self) -> Running {
         let records = Arc::new(Records::default());
         let stop = watch::Sender::new(false);
@@ -158,7 +161,7 @@ impl Load {
     }
 }
 
-/// Traffic on its way. Dropping it stops it.
+/// A load that is being sent. Dropping this value stops the load.
 #[derive(Debug)]
 pub struct Running {
     records: Arc<Records>,
@@ -167,7 +170,8 @@ pub struct Running {
 }
 
 impl Running {
-    /// Requests sent at or after `start` and answered by now, in sending order.
+    /// Returns the completed requests that were sent at or after `start`, in the order in which
+    /// they were sent.
     pub fn since(&self, start: Instant) -> Vec<Record> {
         let mut records = self.records.from(0).0;
         records.retain(|record| record.at >= start);
@@ -175,34 +179,36 @@ impl Running {
         records
     }
 
-    /// Requests answered at or after `start`, in order of completion. Cheap for
-    /// a recent `start`.
+    /// Returns the requests that completed at or after `start`, in order of completion. This is
+    /// cheap if `start` is recent.
     pub fn lately(&self, start: Instant) -> Vec<Record> {
         let records = self.records.lock();
         let first = records.partition_point(|record| record.at + record.latency < start);
         records[first..].to_vec()
     }
 
-    /// Records in order of completion from `cursor` on, and the next cursor.
+    /// Returns the records from position `cursor` on, in order of completion, and the cursor for
+    /// the next call.
     pub fn next(&self, cursor: usize) -> (Vec<Record>, usize) {
         self.records.from(cursor)
     }
 
-    /// Stops sending; the records stay.
+    /// Stops sending new requests. The records remain available.
     pub fn end(&self) {
         self.stop.send_replace(true);
     }
 
-    /// Stops sending, waits for the outstanding and returns all records in
-    /// sending order.
+    /// Stops sending, waits for the requests in flight, and returns all records in the order in
+    /// which they were sent.
     pub async fn stop(self) -> Vec<Record> {
         self.end();
         self.finish().await
     }
 
-    /// Waits until the count or duration is reached and all requests are answered.
+    /// Waits until the load has reached its count or duration and all requests have completed, and
+    /// returns the records.
     pub async fn finish(mut self) -> Vec<Record> {
-        // A panic of the sender shows in the records it did not make.
+        // Ignore a panic in the sending task, which shows up as missing records.
         let _ = (&mut self.sender).await;
         let mut records = std::mem::take(&mut *self.records.lock());
         records.sort_by_key(|record| record.at);
@@ -216,7 +222,8 @@ impl Drop for Running {
     }
 }
 
-/// Records so far, in order of completion. Bounded by [`Load`]'s own limits.
+/// The records of completed requests, in order of completion. Their number is bounded by the count
+/// and duration of the [`Load`].
 #[derive(Debug, Default)]
 struct Records(Mutex<Vec<Record>>);
 
@@ -253,7 +260,7 @@ async fn send_all(load: Load, records: Arc<Records>, mut stop: watch::Receiver<b
         }
         tokio::select! {
             () = tokio::time::sleep_until(due.into()) => {}
-            // Also when the handle is gone.
+            // This branch also fires if the `Running` handle has been dropped.
             _ = stop.changed() => break,
         }
         let client = clients[target].clone();
@@ -266,11 +273,11 @@ async fn send_all(load: Load, records: Arc<Records>, mut stop: watch::Receiver<b
             Err(_) => records.push(client.overrun(caller.as_ref())),
         }
     }
-    // Every client gives up by itself, so this ends.
+    // Wait for the requests in flight. This cannot hang, because every request has a timeout.
     let _ = in_flight.acquire_many(MAX_IN_FLIGHT).await;
 }
 
-/// Chooses the caller of the next request.
+/// Chooses the simulated client for each request.
 struct Callers {
     callers: Vec<Arc<Caller>>,
     weights: Vec<f64>,
@@ -282,7 +289,8 @@ impl Callers {
         Self {
             callers: load.callers.iter().cloned().map(Arc::new).collect(),
             weights: load.callers.iter().map(|caller| caller.weight).collect(),
-            // Not the schedule's: the same callers meet other gaps.
+            // Use a different seed from the schedule's, so that the choice of client is independent
+            // of the intervals.
             random: Random::new(load.seed ^ 0x0CA1_1E25),
         }
     }
@@ -295,14 +303,14 @@ impl Callers {
     }
 }
 
-/// When the next request leaves, and where to.
+/// Decides when each request is sent, and to which target.
 struct Schedule {
     due: Instant,
     gap: Duration,
     pacing: Pacing,
     random: Random,
     weights: Vec<f64>,
-    /// Requests that each target is behind its share, for even pacing.
+    /// For even pacing, how many requests each target is behind its share.
     owed: Vec<f64>,
 }
 
@@ -331,7 +339,7 @@ impl Schedule {
         (self.due, target)
     }
 
-    /// Smooth weighted round robin.
+    /// Picks the next target by smooth weighted round robin.
     fn most_owed(&mut self) -> usize {
         let mut best = 0;
         for (index, weight) in self.weights.iter().enumerate() {

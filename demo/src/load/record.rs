@@ -1,61 +1,63 @@
-//! The outcome of a request, as its client saw it.
+//! The outcome of each generated request, as its client saw it.
 
 use std::{
     sync::Arc,
     time::{Duration, Instant},
 };
 
-/// One request.
+/// The record of one generated request.
 #[derive(Debug, Clone)]
 pub struct Record {
-    /// The target's name.
+    /// The name of the target that the request was sent to.
     pub target: Arc<str>,
-    /// The caller's name; empty without one.
+    /// The name of the simulated client, or an empty string if there is none.
     pub caller: Arc<str>,
-    /// When it was sent.
+    /// The time when the request was sent.
     pub at: Instant,
-    /// From sending to the head of the answer, or to giving up.
+    /// The time from sending the request until its response headers arrived or the client gave up.
     pub latency: Duration,
-    /// How it ended.
+    /// The outcome of the request.
     pub answered: Answered,
-    /// The answer's Retry-After, in seconds.
+    /// The response's `Retry-After` header, in seconds.
     pub retry_after: Option<u64>,
-    /// The answer's `x-rampmeter`: present if the gateway made the answer.
+    /// The response's `x-rampmeter` header, which is present if the gateway generated the response.
     pub rampmeter: Option<String>,
 }
 
-/// How a request ended.
+/// The outcome of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Answered {
-    /// With this status.
+    /// A response with this HTTP status arrived.
     Status(u16),
-    /// No connection could be made.
+    /// The connection could not be established.
     Refused,
-    /// The connection ended before an answer.
+    /// The connection closed before a response arrived.
     Broken,
-    /// No answer in time.
+    /// No response arrived within the timeout.
     TimedOut,
-    /// Never sent: too many were outstanding.
+    /// The request was never sent, because too many were already in flight.
     Overrun,
 }
 
 impl Record {
-    /// It was served: any status below 500 that the gateway did not make up.
+    /// Returns whether a backend served the request: the status is below 500, and the gateway did
+    /// not generate the response.
     pub fn is_served(&self) -> bool {
         matches!(self.answered, Answered::Status(code) if code < 500) && self.rampmeter.is_none()
     }
 
-    /// The gateway refused it without asking a backend.
+    /// Returns whether the gateway rejected the request with 503, without contacting a backend.
     pub fn is_refused(&self) -> bool {
         self.answered == Answered::Status(503) && self.rampmeter.is_some()
     }
 
-    /// It reached out to a backend, or to none at all, and failed.
+    /// Returns whether the request failed, which means that it was neither served nor rejected by
+    /// the gateway.
     pub fn is_failed(&self) -> bool {
         !self.is_served() && !self.is_refused()
     }
 
-    /// A field of `x-rampmeter`: `reason`, `backend` or `decision`.
+    /// Returns one part of the `x-rampmeter` header: `reason`, `backend` or `decision`.
     pub fn field(&self, name: &str) -> Option<&str> {
         let fields = self.rampmeter.as_deref()?.split(';');
         fields
@@ -65,19 +67,19 @@ impl Record {
     }
 }
 
-/// Counts of records.
+/// The numbers of requests that were served, rejected and failed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Tally {
-    /// See [`Record::is_served`].
+    /// The number of requests that a backend served. See [`Record::is_served`].
     pub served: u64,
-    /// See [`Record::is_refused`].
+    /// The number of requests that the gateway rejected. See [`Record::is_refused`].
     pub refused: u64,
-    /// See [`Record::is_failed`].
+    /// The number of requests that failed. See [`Record::is_failed`].
     pub failed: u64,
 }
 
 impl Tally {
-    /// Counts `records`.
+    /// Counts `records` by outcome.
     pub fn of<'a>(records: impl IntoIterator<Item = &'a Record>) -> Self {
         let mut tally = Self::default();
         for record in records {
@@ -90,7 +92,7 @@ impl Tally {
         tally
     }
 
-    /// All of them.
+    /// Returns the total number of requests.
     pub fn total(&self) -> u64 {
         self.served + self.refused + self.failed
     }

@@ -1,4 +1,4 @@
-//! The traffic keeps to its schedule and its records to the truth.
+//! Tests that the load generator keeps to its schedule and records outcomes correctly.
 
 use std::time::{Duration, Instant};
 

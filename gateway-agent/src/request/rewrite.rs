@@ -1,5 +1,8 @@
-//! Rewrites host, path and fields for each backend. Regions and endpoints may have their own names, so
-//! every attempt does it again. Redirects of a backend to itself are rewritten for the client.
+//! Rewrites a request's host, path and headers for the backend that it is sent to.
+//!
+//! Each region and endpoint may expect its own host name, so the rewriting is repeated for every
+//! attempt. When a backend redirects to itself, the redirect is rewritten to the public URL that
+//! the client can reach.
 
 use std::{cell::RefCell, rc::Rc};
 
@@ -25,11 +28,11 @@ use crate::{
     },
 };
 
-/// One backend's host, path prefix and fields.
+/// The `Host` header, path prefix and header changes that one backend is configured to receive.
 #[derive(Debug, Default)]
 pub(crate) struct Naming {
     host: Host,
-    /// A prefix for every path.
+    /// The prefix added to the path of every request to this backend.
     path: Option<String>,
     fields: Option<Changes>,
 }
@@ -47,7 +50,7 @@ impl Naming {
         let host = match service.host_header_of(backend) {
             HostHeader::Client => Host::Client,
             HostHeader::Endpoint => Host::Endpoint,
-            // A host is always a value.
+            // A validated host name is always a valid header value, so the fallback is never used.
             HostHeader::Name(name) => HeaderValue::try_from(name).map_or(Host::Client, Host::Fixed),
         };
         Self {
@@ -58,7 +61,7 @@ impl Naming {
         }
     }
 
-    /// `path` as this backend is asked for it.
+    /// Returns `target` with this backend's path prefix added.
     fn target(&self, target: &PathAndQuery) -> Option<PathAndQuery> {
         match &self.path {
             Some(front) if target.path().starts_with('/') => {
@@ -77,22 +80,23 @@ impl Naming {
     }
 }
 
-/// A request's original host and path, for backends with other names.
+/// A request's original host and path, kept so that each attempt can rewrite them for its backend.
 #[derive(Debug)]
 pub(crate) struct Renamed {
-    /// The host as the client named it.
+    /// The host that the client requested.
     host: HeaderValue,
-    /// The scheme that the client speaks.
+    /// The scheme (`http` or `https`) that the client used.
     scheme: Scheme,
-    /// Path and query after the route's rewriting.
+    /// The path and query after the route's rewrite has been applied.
     target: PathAndQuery,
     rewrite: Option<Rc<Rewrite>>,
-    /// The fields that regions have changed, as they were.
+    /// The original values of the headers that earlier attempts changed for their region.
     changed: RefCell<Vec<(HeaderName, Vec<HeaderValue>)>>,
 }
 
 impl Renamed {
-    /// Reads them from a request that is ready for a backend without own names.
+    /// Saves the host and path of `request`, to which no backend-specific rewriting has been
+    /// applied yet.
     pub(crate) fn new(
         request: &Request<Upload>,
         ClientOrigin { host, scheme }: ClientOrigin,
@@ -107,7 +111,7 @@ impl Renamed {
         }))
     }
 
-    /// Sets host, path and fields for this endpoint.
+    /// Sets the request's host, path and headers to what the given backend and endpoint expect.
     pub(crate) fn ask(
         &self,
         request: &mut Request<Upload>,
@@ -126,7 +130,8 @@ impl Renamed {
         self.change_fields(request.headers_mut(), upstream.naming.fields.as_ref())
     }
 
-    /// First undoes the changes of earlier attempts: one provider must not get another's key.
+    /// Applies a backend's header changes. Changes made for earlier attempts are undone first, so
+    /// that one provider never receives another provider's API key.
     fn change_fields(
         &self,
         headers: &mut HeaderMap,
@@ -155,7 +160,8 @@ impl Renamed {
         Ok(())
     }
 
-    /// Rewrites redirects of this endpoint to itself.
+    /// Rewrites a response's `Location` and `Content-Location` headers to the public URL if they
+    /// point to the endpoint itself.
     pub(crate) fn answered(
         &self,
         answer: &mut Result<BoxedResponse, AgentError>,
@@ -181,8 +187,9 @@ impl Renamed {
         }
     }
 
-    /// Rewrites `location` if it points to the backend itself, asked under the host `asked` and
-    /// the path prefix `front`; `None`: unchanged.
+    /// Returns the public form of `location`, or `None` if `location` does not point to the backend
+    /// itself. `asked` is the host and `front` the path prefix with which the request was sent to
+    /// the backend.
     fn redirect(
         &self,
         location: &str,
@@ -202,7 +209,7 @@ impl Renamed {
                 }
                 (self.origin(scheme, endpoint.scheme)?, path)
             }
-            // Another host, or a relative reference.
+            // Leave relative references and `//host` references unchanged.
             _ if !location.starts_with('/') || location.starts_with("//") => return None,
             _ => (String::new(), location),
         };
@@ -213,7 +220,8 @@ impl Renamed {
         Some(format!("{origin}{path}{rest}"))
     }
 
-    /// The path that leads to this one of the backend's.
+    /// Maps a path on the backend to the public path that leads to it. Returns `None` if the path
+    /// is outside the backend's prefix, `front`.
     fn public(&self, path: &str, front: Option<&str>) -> Option<String> {
         let inner = match front {
             None => path.to_owned(),
@@ -229,8 +237,9 @@ impl Renamed {
         Some(outer.unwrap_or(inner))
     }
 
-    /// The client's scheme and host. A redirect from `http` to `https` is kept and drops the
-    /// port.
+    /// Returns the `scheme://host` to put in a rewritten redirect, which is normally what the
+    /// client used. If the backend redirects from `http` to `https`, the new scheme is kept and the
+    /// port is dropped.
     fn origin(&self, redirected: &str, spoken: Scheme) -> Option<String> {
         let (host, scheme) = (self.host.to_str().ok()?, self.scheme.to_string());
         let same = |other: &str| redirected.eq_ignore_ascii_case(other);
@@ -250,7 +259,7 @@ fn is_scheme(text: &str) -> bool {
         .any(|scheme| text.eq_ignore_ascii_case(scheme))
 }
 
-/// The target of an HTTP/2 request.
+/// Builds the absolute URI that an HTTP/2 request needs.
 pub(crate) fn absolute(scheme: Scheme, host: &HeaderValue, target: PathAndQuery) -> Option<Uri> {
     let scheme = match scheme {
         Scheme::Http => "http",

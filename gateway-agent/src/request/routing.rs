@@ -1,7 +1,8 @@
-//! Finds a request's route, and checks that it fits there.
+//! Finds the route for a request, and checks that the request is acceptable on that route.
 //!
-//! A route can match a field that `access` sets, such as a plan from a token. A client's own value of that field only
-//! picks whose `access` looks at the request first. Then it is routed again, by the verified value.
+//! A route can match a header that the `access` filter sets, such as a subscription plan taken from
+//! a token. If the client sends that header itself, its value only selects which route's `access`
+//! filter checks the request first. The request is then routed again using the verified value.
 
 use std::{borrow::Cow, collections::BTreeSet, rc::Rc};
 
@@ -27,17 +28,20 @@ use crate::{
     serve::client_body::ClientBody,
 };
 
-/// What one route has to do with the fields that `access` sets and that routes match. Mostly there are none.
+/// How one route treats identity headers, which are set by an `access` filter and also used for
+/// route matching. Most fleets have no such headers.
 #[derive(Debug, Default)]
 pub(crate) struct IdentityFields {
-    /// Those that it matches, and that its own `access` does not set.
+    /// The identity headers that this route matches on, but that its own `access` filter does not
+    /// set.
     unverified: Vec<String>,
-    /// Those that it takes from no client.
+    /// The identity headers that this route removes when a client sends them.
     removed: Vec<String>,
 }
 
 impl IdentityFields {
-    /// All such fields of a fleet.
+    /// Returns the names of all headers in the fleet that an `access` filter sets and a route
+    /// matches on.
     pub(crate) fn routed_by(fleet: &Fleet) -> Vec<&str> {
         let set = identity_headers::of_services(fleet.services.keys(), fleet);
         let routes = fleet.services.values().flat_map(|service| &service.routes);
@@ -71,20 +75,23 @@ impl IdentityFields {
         }
     }
 
-    /// Whether a request may have another route after this one's `access`.
+    /// Returns whether a request may match a different route after this route's `access` filter has
+    /// run.
     pub(crate) fn may_change_route(&self) -> bool {
         !self.removed.is_empty()
     }
 }
 
-/// A request's route.
+/// The result of routing a request.
 struct Routed {
     destination: Rc<Destination>,
-    /// The backend's path if it differs, and the request's offer to switch protocols.
+    /// The rewritten path, if any, and the request's offer to switch protocols, or an error if the
+    /// route does not accept the request.
     fit: Result<(Option<String>, Offer), AgentError>,
 }
 
-/// Whether a request fits its route, and if so whether it is the last on its connection.
+/// The result of checking a request against its route. `Ok(true)` means that the connection must be
+/// closed after this request.
 pub(super) type Checked = Result<bool, AgentError>;
 
 impl Routed {
@@ -99,7 +106,8 @@ impl Routed {
     }
 }
 
-/// Normalises a request and finds its route. Not an `async fn`, whose locals would enlarge every request's future.
+/// Normalises a request and finds its route. This is deliberately not an `async fn`, because its
+/// local variables would enlarge the future of every request.
 pub(super) fn route(
     core: &Core,
     table: &Table,
@@ -115,7 +123,10 @@ pub(super) fn route(
     Ok(routed.apply(asked))
 }
 
-/// The route that the request would have without the fields that `claimed` cannot verify, if that one sets any of them.
+/// Finds a route that can verify the identity headers on which the route `claimed` matched.
+///
+/// The request is routed again without those headers. The resulting route is returned only if it
+/// sets at least one of them.
 #[cold]
 fn verifier(
     claimed: &Destination,
@@ -123,7 +134,7 @@ fn verifier(
     by: impl Fn(&HeaderMap) -> Result<Routed, AgentError>,
 ) -> Option<Routed> {
     let mut names = claimed.identity.unverified.clone();
-    // Each round removes a field that a route has matched.
+    // The loop terminates because each iteration removes a header that a route matched on.
     loop {
         for name in &names {
             fields.remove(name);
@@ -141,8 +152,9 @@ fn verifier(
     }
 }
 
-/// Runs the route's filters up to `access`, and routes the request by the fields that it then has. It must pass the
-/// checks of its new route, too, and still match that afterwards.
+/// Runs the route's filters up to and including `access`, then routes the request again using the
+/// verified headers. If the route changes, the request must also pass the new route's checks, and
+/// must still match the new route afterwards.
 pub(super) async fn route_by_identity(
     context: &mut Context,
     asked: &mut ClientRequest,
@@ -173,7 +185,7 @@ pub(super) async fn route_by_identity(
     Err(AgentError::Forbidden.into())
 }
 
-/// The route of a request if it had these `fields`.
+/// Finds the route that the request would match if its headers were `fields`.
 #[inline]
 fn find(
     core: &Core,
@@ -223,8 +235,8 @@ fn find(
     })
 }
 
-/// Checks the service's limits. Returns the backend's path if it differs, and the accepted
-/// upgrade.
+/// Checks the request against the service's body size limit and allowed upgrades. Returns the
+/// normalised path if it must replace the original, and the request's offer to switch protocols.
 fn fit(
     destination: &Destination,
     parts: &Parts,
@@ -240,8 +252,8 @@ fn fit(
     Ok((path, offer))
 }
 
-/// An unchanged path must match this route however the backend treats `..` and repeated
-/// slashes.
+/// Checks that a path that is forwarded without normalisation still matches its route, however the
+/// backend treats `..` and repeated slashes.
 fn check_as_it_came(path: &str, leads_here: impl Fn(&str) -> bool) -> Result<(), AgentError> {
     let stays = |path: String| {
         leads_here(&path) && paths::normalise(&path).is_ok_and(|resolved| leads_here(&resolved))
@@ -255,7 +267,7 @@ fn check_as_it_came(path: &str, leads_here: impl Fn(&str) -> bool) -> Result<(),
     }
 }
 
-/// Refuses a body with too large a length before it is forwarded.
+/// Rejects a request whose declared body length exceeds the limit, before anything is forwarded.
 fn check_declared_length(destination: &Destination, body: &ClientBody) -> Result<(), AgentError> {
     let declared = body.size_hint().lower();
     match destination.max_request_bytes {

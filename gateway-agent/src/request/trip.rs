@@ -1,4 +1,6 @@
-//! What all attempts of one request share.
+//! State that is shared by all attempts to send one request, including retries and failovers.
+//!
+//! The request is classified once, so every attempt has the same priority, shed key and deadline.
 
 use std::{cell::Cell, fmt, ops::Deref, pin::pin, rc::Rc, slice, time::Instant};
 
@@ -22,21 +24,24 @@ use crate::{
     serve::caller::Caller,
 };
 
-/// A request's context, with what its attempts at one service share.
+/// A request's context, together with the state that its attempts at one service share.
 pub(crate) struct Trip<'a> {
     context: &'a Context,
     pub(crate) info: RequestInfo,
     pub(crate) grpc: bool,
-    /// It may be sent again although a backend may have acted on it.
+    /// Whether the request may be sent again even though a backend may already have processed it.
     pub(crate) is_repeatable: bool,
     pub(crate) caller: Caller,
-    /// When a gRPC caller gives it up.
+    /// The deadline set by a gRPC client, after which the client abandons the call.
     pub(crate) deadline: Option<&'a Deadline>,
-    /// Its client's connection, for NTLM and Negotiate.
+    /// The binding to the client's connection that NTLM and Negotiate authentication need, because
+    /// they authenticate connections instead of requests.
     pub(crate) tie: Option<Tie<'a>>,
-    /// For the next attempt: another region's permit, which it got while it hung.
+    /// A permit for another region, obtained while the current attempt was hanging. The next
+    /// attempt uses this permit.
     pub(crate) moved: Cell<Option<Permit>>,
-    /// For the next attempt: the connection that it has waited for.
+    /// A backend connection that the request had to wait for. The next attempt uses this
+    /// connection.
     pub(crate) connected: Cell<Option<Box<Connection>>>,
 }
 
@@ -49,7 +54,8 @@ impl Deref for Trip<'_> {
 }
 
 impl<'a> Trip<'a> {
-    /// Classifies a request: its priority, shed key and caller.
+    /// Creates the shared state for a request, and determines the request's priority, shed key and
+    /// client.
     #[inline]
     pub(crate) fn new(
         context: &'a Context,
@@ -79,7 +85,8 @@ impl<'a> Trip<'a> {
 }
 
 impl Trip<'_> {
-    /// Admits a request whose quota is paid to the region that the plan picks.
+    /// Admits the request to the region that the failover plan selects. The request must already
+    /// have been charged to its quota.
     #[inline]
     pub(crate) fn admit(&self, now: Instant) -> Result<Permit, Denied> {
         let left = self.deadline.map(|deadline| deadline.left());
@@ -89,7 +96,9 @@ impl Trip<'_> {
             .admit_paid(self.service(), &self.info, (now, left), &make_room)
     }
 
-    /// Lets a request that was not admitted wait, where it may. Waiting is rare, so its futures are boxed.
+    /// Queues a request that was denied because its backend is at its concurrency limit, and
+    /// rejects any other denied request. Queueing is rare, so its future is boxed to keep the
+    /// common path small.
     pub(crate) async fn wait_or_refuse(
         &self,
         denied: Denied,
@@ -118,7 +127,8 @@ impl Trip<'_> {
             .map_err(|denied| self.rejection(denied))
     }
 
-    /// The gate takes a backend without endpoints for one without a free slot.
+    /// Converts a denial by the gate into a rejection. The gate reports a backend without endpoints
+    /// as being at its concurrency limit, so that case is turned into a `NoEndpoints` error here.
     fn rejection(&self, denied: Denied) -> Rejection {
         match denied {
             Denied::Refused(refusal) | Denied::Full(refusal)
@@ -141,7 +151,7 @@ impl Trip<'_> {
         upstream.is_some_and(|upstream| upstream.endpoints.make_room())
     }
 
-    /// The context of an attempt at `pool` after `nth` retries.
+    /// Builds the context for an attempt at the endpoint `pool`, after `nth` earlier retries.
     pub(crate) fn call<'a>(
         &'a self,
         upstream: &Upstream,
@@ -162,18 +172,21 @@ impl Trip<'_> {
         }
     }
 
-    /// Whether it may be sent again after an answer that `retry:` names. For calls, `grpc_codes` is the owner's word
-    /// unless the route has its own.
+    /// Returns whether the request may be retried after a response that is listed under `retry:`.
+    /// For gRPC calls, listing a code in `grpc_codes` declares the retry safe, unless the route has
+    /// its own setting for repeatable requests.
     pub(crate) fn may_retry_answer(&self) -> bool {
         self.is_repeatable || (self.grpc && self.destination.repeatable == Repeatable::ByMethod)
     }
 
-    /// Whether its route, and not only its method, makes it repeatable.
+    /// Returns whether the route explicitly allows this request to be sent twice, as opposed to
+    /// relying on an idempotent method.
     pub(crate) fn is_declared_repeatable(&self) -> bool {
         self.is_repeatable && self.destination.repeatable != Repeatable::ByMethod
     }
 
-    /// Whether the attempt was ended for another region.
+    /// Returns whether the current attempt was cancelled so that the request can go to another
+    /// region.
     pub(crate) fn has_moved(&self) -> bool {
         let permit = self.moved.take();
         let has = permit.is_some();

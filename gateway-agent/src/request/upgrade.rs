@@ -1,8 +1,10 @@
-//! Switches protocols (RFC 9110 §7.8): only to those the service allows, and only after the
-//! backend's 101. Until then the client's further bytes wait, as a proxy that joins both sides
-//! earlier passes unseen requests (CVE-2026-2833). Requests with a body are refused, because
-//! both sides may disagree about its end (CVE-2026-58055), and after a failed attempt the
-//! connection is closed.
+//! Handles protocol upgrades such as WebSocket (RFC 9110 §7.8).
+//!
+//! A connection switches only to a protocol that the service allows, and only after the backend has
+//! responded with 101. Further bytes from the client are held back until then, because a proxy that
+//! connects both sides earlier can be used to smuggle requests (CVE-2026-2833). Upgrade requests
+//! with a body are rejected, because the two sides may disagree about where the body ends
+//! (CVE-2026-58055). The connection is closed after a failed upgrade.
 //!
 //! WebSocket over HTTP/2 (RFC 8441) is translated into the HTTP/1.1 form on arrival.
 
@@ -43,21 +45,21 @@ use crate::{
 const WEBSOCKET: HeaderValue = HeaderValue::from_static("websocket");
 const SWITCH: HeaderValue = HeaderValue::from_static("upgrade");
 
-/// Turns an HTTP/2 client's WebSocket request into the `GET` of HTTP/1.1. Other uses of
-/// `CONNECT` are left and refused later.
+/// Turns an HTTP/2 client's WebSocket request into the equivalent HTTP/1.1 `GET`. Other `CONNECT`
+/// requests are left unchanged, and are rejected later.
 pub(crate) fn translate(parts: &mut Parts) {
     if parts.method == Method::CONNECT && is_websocket_stream(parts) {
         parts.method = Method::GET;
     }
 }
 
-/// It is an extended CONNECT of HTTP/2 for WebSocket.
+/// Returns whether the request is an HTTP/2 extended CONNECT for WebSocket.
 fn is_websocket_stream(parts: &Parts) -> bool {
     let websocket = |protocol: &Protocol| protocol.as_str().eq_ignore_ascii_case("websocket");
     parts.version == Version::HTTP_2 && parts.extensions.get().is_some_and(websocket)
 }
 
-/// The server's answer to a WebSocket key (RFC 6455 §4.2.2).
+/// Computes the `Sec-WebSocket-Accept` value for a WebSocket key (RFC 6455 §4.2.2).
 pub(crate) fn accept(key: &str) -> String {
     const GUID: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
     let text = [key, GUID].concat();
@@ -67,18 +69,21 @@ pub(crate) fn accept(key: &str) -> String {
 /// A request's offer to switch protocols.
 #[derive(Debug)]
 pub(crate) enum Offer {
-    /// None, or none that the service allows; not passed on.
+    /// The request offers no upgrade that the service allows. Any `Upgrade` header is not
+    /// forwarded.
     None,
-    /// The same, on a request with a body.
+    /// The request offers only upgrades that the service does not allow, and has a body.
     WithBody,
-    /// It may switch.
+    /// The request offers an upgrade that the service allows.
     Accepted(Box<Upgrade>),
 }
 
 impl Offer {
-    /// The offer of a request to a service that allows these protocols.
+    /// Determines whether a request offers an upgrade to one of the `allowed` protocols. `empty`
+    /// says whether the request has no body.
     pub(crate) fn of(parts: &Parts, empty: bool, allowed: &[String]) -> Result<Self, AgentError> {
-        // hyper adds it for `Upgrade` and `CONNECT`, so other requests only read an empty map.
+        // hyper adds this extension only for `Upgrade` and `CONNECT`, so for other requests the
+        // check is a cheap lookup in an empty map.
         let Some(client) = parts.extensions.get::<OnUpgrade>() else {
             return Ok(Self::None);
         };
@@ -112,8 +117,8 @@ impl Offer {
         }
     }
 
-    /// Whether the connection must be closed after it, as the following bytes may belong to the
-    /// other protocol or the body.
+    /// Returns whether the connection must be closed after this request, because the following
+    /// bytes may belong to the other protocol or to the body.
     pub(crate) fn is_last_on_its_connection(&self) -> bool {
         !matches!(self, Self::None)
     }
@@ -126,7 +131,7 @@ impl Offer {
     }
 }
 
-/// The tokens of a list field, in lower case.
+/// Returns the tokens of a comma-separated header, in lower case.
 fn tokens(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = String> {
     let values = headers.get_all(name).into_iter();
     let texts = values.filter_map(|value| value.to_str().ok());
@@ -134,10 +139,11 @@ fn tokens(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = String>
     tokens.map(|token| token.trim().to_ascii_lowercase())
 }
 
-/// Marks the connection to be closed, unless the answer switches protocols.
+/// Adds `Connection: close` to a response, unless the response switches protocols.
 pub(crate) fn close_after(response: &mut BoxedResponse) {
     if response.status() != StatusCode::SWITCHING_PROTOCOLS {
-        // Of a 426, which says what to switch to.
+        // A 426 response names a protocol in its `Upgrade` header, which `Connection` must then
+        // list too.
         let close = match response.headers().contains_key(header::UPGRADE) {
             true => HeaderValue::from_static("close, upgrade"),
             false => HeaderValue::from_static("close"),
@@ -149,15 +155,17 @@ pub(crate) fn close_after(response: &mut BoxedResponse) {
 /// A request that may switch protocols.
 #[derive(Debug)]
 pub(crate) struct Upgrade {
-    /// Protocols to switch to, in lower case; at least one.
+    /// The allowed protocols that the client offered, in lower case. Never empty.
     wanted: Vec<String>,
     client: OnUpgrade,
-    /// It came as an extended CONNECT of HTTP/2, so the key of the WebSocket is ours.
+    /// The `Sec-WebSocket-Key` that the agent generated because the request arrived as an HTTP/2
+    /// extended CONNECT, which carries no key.
     key: Option<String>,
 }
 
 impl Upgrade {
-    /// Sends it on a new connection, which is not reused if the switch fails.
+    /// Sends the upgrade request on a new backend connection. The connection is not reused if the
+    /// upgrade fails.
     pub(crate) async fn forward(
         self: Box<Self>,
         mut permit: Permit,
@@ -167,7 +175,7 @@ impl Upgrade {
         call: Call<'_>,
     ) -> Attempt {
         let load = pool.enter();
-        // The upload never ends, so the connection is not reused.
+        // The upload is never marked as complete, which keeps the connection out of the pool.
         let progress = Rc::new(Progress::new(false));
         let request = self.outgoing(request.map(|_| Upload::none(progress.clone())));
         let started = Instant::now();
@@ -230,11 +238,11 @@ impl Upgrade {
     fn outgoing(&self, mut request: Request<Upload>) -> Request<Upload> {
         let wanted = HeaderValue::try_from(self.wanted.join(", "));
         let headers = request.headers_mut();
-        // Tokens joined by commas are a value.
+        // Tokens joined by commas are always a valid header value, so the fallback is never used.
         headers.insert(header::UPGRADE, wanted.unwrap_or(WEBSOCKET));
         headers.insert(header::CONNECTION, SWITCH);
         headers.remove(header::TE);
-        // HTTP/2 has no key, but an HTTP/1.1 server needs one.
+        // An HTTP/2 client sends no WebSocket key, but an HTTP/1.1 server needs one.
         let key = self.key.as_ref().map(HeaderValue::try_from);
         if let Some(Ok(key)) = key {
             headers.insert(header::SEC_WEBSOCKET_KEY, key);
@@ -287,12 +295,14 @@ impl Upgrade {
         })
     }
 
-    /// The one protocol of ours that the backend switched to.
+    /// Returns the protocol that the backend switched to, provided that the backend names exactly
+    /// one and the request offered it.
     fn chosen(&self, headers: &HeaderMap) -> Option<HeaderValue> {
         let mut named = tokens(headers, header::UPGRADE);
         let protocol = named.next().filter(|token| self.wanted.contains(token))?;
         named.next().is_none().then_some(())?;
-        // Without the right answer to its key, a client must close (RFC 6455 §4.1).
+        // A client must close the connection if `Sec-WebSocket-Accept` does not match its key (RFC
+        // 6455 §4.1).
         if let Some(key) = &self.key {
             let accepted = headers.get(header::SEC_WEBSOCKET_ACCEPT)?;
             (accepted.as_bytes() == accept(key).as_bytes()).then_some(())?;
@@ -301,23 +311,24 @@ impl Upgrade {
     }
 }
 
-/// A response's header, and what follows it.
+/// The backend's response to an upgrade request, and what follows on the connection.
 struct Answered {
     response: Box<Response<Incoming>>,
-    /// How long making the connection took.
+    /// The time spent establishing the connection.
     connecting: Duration,
     then: Then,
 }
 
-/// What follows a response's header.
+/// What follows the response headers on the backend connection.
 enum Then {
-    /// Its body.
+    /// An ordinary HTTP response body, because the backend did not switch protocols.
     Http(Connection),
-    /// Another protocol.
+    /// The bytes of the protocol that the backend switched to, and that protocol's name.
     Switched(Switched, HeaderValue),
 }
 
-/// The answer that joins the client to the backend.
+/// Builds the response that tells the client that the upgrade succeeded: 101 for HTTP/1.1, or 200
+/// for an HTTP/2 extended CONNECT.
 fn switching(
     mut response: Response<Body>,
     protocol: HeaderValue,

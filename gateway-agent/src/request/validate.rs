@@ -1,5 +1,8 @@
-//! Refuses requests whose framing, host or path could be read in two ways. hyper has refused
-//! malformed lengths, bare CR and LF and HTTP/1.0 with `Transfer-Encoding` before.
+//! Rejects requests whose framing, host or path is ambiguous, because a backend might interpret
+//! them differently from the agent.
+//!
+//! hyper has already rejected malformed lengths, bare CR and LF, and HTTP/1.0 requests with
+//! `Transfer-Encoding`.
 
 use std::borrow::Cow;
 
@@ -12,29 +15,30 @@ use crate::{
     serve::framing::CHUNKED,
 };
 
-/// Why a request is not taken.
+/// The reason why a request is rejected as invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Invalid {
-    /// It is ambiguous or invalid.
+    /// The request is ambiguous or malformed. The text explains the problem to the client, and is
+    /// also a value of the metric label `detail`, so its wording must not change.
     Ambiguous(&'static str),
-    /// The target, a field, or all of them, are longer or more than allowed.
+    /// The request target or the headers exceed a size or count limit.
     TooLarge(Excess),
-    /// `CONNECT`, which is for forward proxies.
+    /// The request uses `CONNECT`, which only forward proxies support.
     Connect,
 }
 
 /// A request's normalised target.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct RequestTarget<'a> {
-    /// Host and port as the client sent them; empty if it named none.
+    /// The host and port as the client sent them, or an empty string if the request has no host.
     pub(crate) authority: &'a str,
-    /// Host in lower case, without port or final dot.
+    /// The host in lower case, without the port or a trailing dot.
     pub(crate) host: Cow<'a, str>,
-    /// Normalised path, without query.
+    /// The normalised path, without the query.
     pub(crate) path: Cow<'a, str>,
 }
 
-/// Reads a request's target, or refuses it.
+/// Validates a request and returns its normalised target.
 pub(crate) fn inspect<'r>(
     request: &'r Parts,
     limits: &HostLimits,
@@ -59,7 +63,7 @@ pub(crate) fn inspect<'r>(
     if !path.starts_with('/') && path != "*" {
         return Err(Invalid::Ambiguous("the path must start with a slash"));
     }
-    // RFC 9112 §3.2.4.
+    // The target `*` is valid only for OPTIONS (RFC 9112 §3.2.4).
     if path == "*" && request.method != Method::OPTIONS {
         return Err(Invalid::Ambiguous("only OPTIONS has the target '*'"));
     }
@@ -78,7 +82,8 @@ fn target_length(uri: &http::Uri) -> usize {
     authority + path
 }
 
-/// For HTTP/2; HTTP/1 fields are checked before parsing.
+/// Checks the header size and count limits of an HTTP/2 request. HTTP/1 headers are checked before
+/// they are parsed.
 fn check_fields(headers: &HeaderMap, limits: &HostLimits) -> Result<(), Invalid> {
     match HeaderLimits::from(limits).exceeded_by(headers) {
         None => Ok(()),
@@ -86,7 +91,8 @@ fn check_fields(headers: &HeaderMap, limits: &HostLimits) -> Result<(), Invalid>
     }
 }
 
-/// Fields that HTTP/2 forbids. h2 refuses most of them.
+/// Rejects the connection-specific headers that HTTP/2 forbids. The h2 crate already rejects most
+/// of them.
 fn check_connection_fields(headers: &HeaderMap) -> Result<(), Invalid> {
     static NONE: [HeaderName; 5] = [
         header::CONNECTION,
@@ -106,7 +112,8 @@ fn check_connection_fields(headers: &HeaderMap) -> Result<(), Invalid> {
     }
 }
 
-/// Refuses HTTP/2 values with outer spaces, which HTTP/1 cannot express (RFC 9113 §8.2.1).
+/// Rejects HTTP/2 header values with leading or trailing whitespace, which HTTP/1 cannot represent
+/// (RFC 9113 §8.2.1).
 fn check_values(headers: &HeaderMap) -> Result<(), Invalid> {
     let blank = |byte: Option<&u8>| matches!(byte, Some(b' ' | b'\t'));
     let mut values = headers.values().map(HeaderValue::as_bytes);
@@ -118,7 +125,8 @@ fn check_values(headers: &HeaderMap) -> Result<(), Invalid> {
     }
 }
 
-/// A second check of what `serve/framing` has checked.
+/// Checks `Transfer-Encoding` and `Content-Length` again, as a second line of defence behind
+/// `serve/framing`.
 fn check_framing(headers: &HeaderMap) -> Result<(), Invalid> {
     let mut codings = headers.get_all(header::TRANSFER_ENCODING).iter();
     let Some(coding) = codings.next() else {
@@ -138,8 +146,8 @@ fn check_framing(headers: &HeaderMap) -> Result<(), Invalid> {
     Ok(())
 }
 
-/// Whether two authorities are equal, with the scheme's default port optional (RFC 9110
-/// §4.2.3).
+/// Returns whether two `host:port` values are equal, treating an omitted port as the scheme's
+/// default port (RFC 9110 §4.2.3).
 pub(crate) fn is_same_host(one: &str, other: &str, scheme: &str) -> bool {
     let port = match scheme.eq_ignore_ascii_case("https") {
         true => ":443",
@@ -149,8 +157,9 @@ pub(crate) fn is_same_host(one: &str, other: &str, scheme: &str) -> bool {
     short(one).eq_ignore_ascii_case(short(other))
 }
 
-/// A request's authority. Over HTTP/2, `Host` must agree with it; over HTTP/1, the target's
-/// replaces `Host` (RFC 9112 §3.2.2).
+/// Returns the host and port that a request is addressed to. Over HTTP/2, the `Host` header must
+/// match `:authority`. Over HTTP/1, a host in the request target overrides `Host` (RFC 9112
+/// §3.2.2).
 pub(crate) fn authority(request: &Parts) -> Result<&str, Invalid> {
     let mut hosts = request.headers.get_all(header::HOST).iter();
     let host = hosts.next();
@@ -174,11 +183,13 @@ pub(crate) fn authority(request: &Parts) -> Result<&str, Invalid> {
     }
 }
 
-/// Bits of a byte that a host may have.
+/// Flags in `HOST_BYTES`. `IN_HOST` marks a byte that is allowed in a host name, and `UPPER` an
+/// upper-case letter.
 const IN_HOST: u8 = 1;
 const UPPER: u8 = 2;
 
-/// Looked up once for each byte of each request's host.
+/// The flags for each byte value. This is a lookup table because every byte of every request's host
+/// is checked.
 static HOST_BYTES: [u8; 256] = {
     let mut table = [0; 256];
     let mut byte: u8 = 0;
@@ -204,7 +215,7 @@ fn host(authority: &str) -> Result<Cow<'_, str>, Invalid> {
     };
     let bytes = authority.as_bytes();
     let end = match bytes.strip_prefix(b"[") {
-        // An address of IPv6 has colons.
+        // An IPv6 address in brackets may also contain colons.
         Some(rest) => {
             let length = rest.iter().position(|b| *b != b':' && !is_in_host(b));
             let length = length.filter(|at| rest[*at] == b']').ok_or(WRONG)?;

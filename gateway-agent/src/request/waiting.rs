@@ -1,9 +1,10 @@
-//! A request without a connection and without another place to go waits for one: while packets
-//! are lost, and with `timeouts.wait_for_endpoint` while an instance restarts.
+//! Keeps retrying the connection for a request that cannot connect and has nowhere else to go. This
+//! bridges packet loss and, with `timeouts.wait_for_endpoint`, the restart of an instance.
 //!
-//! Nothing of it was sent, so its method does not matter. It keeps its slot in `max_concurrency`,
-//! which bounds how many wait. Its failure counts only once it gives up or its caller leaves, and
-//! a breaker that opens meanwhile does not end it. An operator who forces it open does.
+//! No part of the request has been sent, so waiting is safe for any method. The request keeps its
+//! `max_concurrency` slot, which bounds the number of waiting requests. A failure is recorded only
+//! when the request gives up or its client disconnects. The wait continues if the breaker opens in
+//! the meantime, unless an operator forces the breaker open.
 
 use std::{pin::pin, rc::Rc, time::Duration};
 
@@ -23,25 +24,27 @@ use crate::{
     request::{agent_error::AgentError, hanging::ShutWatch, rejection::Rejection, trip::Trip},
 };
 
-/// Time after a try that was refused: from this to twice as much, so that waiting requests
-/// do not all arrive at once.
+/// The minimum pause after a refused connection. The actual pause is random, up to twice as long,
+/// so that waiting requests do not all reconnect at once.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// The time for a connection doubles with each time-out, up to this. A longer try would be slow
-/// to notice that packets arrive again, as the kernel's pauses double, too.
+/// The maximum timeout for one connection attempt. The timeout doubles each time an attempt times
+/// out. A longer attempt would be slow to notice that the network has recovered, because the
+/// kernel's retransmission intervals double too.
 const LONGEST_TRY: Duration = Duration::from_secs(8);
 
-/// The end of a wait.
+/// The result of waiting for a backend connection.
 pub(crate) enum Waited {
     Connected(Rc<Pool>, Box<Connection>),
-    /// Its region has opened, and another one admits it.
+    /// The breaker of the request's region has opened, and another region has admitted the request.
     Moved(Permit),
-    /// Its time is over; this was the last error.
+    /// The wait timed out. Holds the last connection error.
     InVain(AgentError),
 }
 
 impl Trip<'_> {
-    /// How long after its start the request may wait for a connection after this error.
+    /// Returns how long the request may wait for a connection after `error`, measured from the
+    /// start of the request. Returns `None` if the request may not wait.
     pub(crate) fn may_wait(&self, error: AgentError) -> Option<Duration> {
         let destination = &self.destination;
         match error {
@@ -53,8 +56,10 @@ impl Trip<'_> {
         }
     }
 
-    /// Waits for a connection. `failed`: the last error, and how much of its total is spent. `refused`: regions that it
-    /// must not go to; `None`: all.
+    /// Waits for a connection to one of the backend's endpoints.
+    ///
+    /// `failed` holds the last error and the time that the request has already used. `refused`
+    /// lists the regions that the request must not move to, and `None` forbids moving at all.
     pub(crate) async fn wait_for_connection(
         &self,
         to: (&Upstream, Protocol),
@@ -74,7 +79,8 @@ impl Trip<'_> {
         }
     }
 
-    /// Tries the backend's endpoints in turn.
+    /// Tries to connect to the backend's endpoints in turn, until one accepts, the request moves to
+    /// another region, or the time runs out.
     async fn try_endpoints(
         &self,
         (upstream, protocol): (&Upstream, Protocol),
@@ -122,7 +128,8 @@ impl Trip<'_> {
                     wait_for_turn(end - Instant::now()).await;
                     return Waited::Connected(pool, Box::new(connection));
                 }
-                // Others that have waited may soon be done with theirs.
+                // The connection limit is reached. Keep trying, because other requests that waited
+                // may soon release their connections.
                 Ok(Err(ConnectError::Limit)) => {}
                 Ok(Err(why)) => error = Failure::Connect(why).fault(),
                 Err(_) => break,

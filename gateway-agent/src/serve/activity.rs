@@ -1,6 +1,8 @@
-//! A client connection's state: idle, in a header, in a request, or blocked because the client
-//! does not read. Reading and writing only update it; the connection's timer checks the
-//! time-outs.
+//! Tracks what a client connection is doing: idle, receiving headers, handling a request, or
+//! blocked because the client is not reading.
+//!
+//! Reads and writes only update this state. One timer per connection checks the timeouts, so
+//! requests never have to set timers.
 
 use std::{
     cell::{Cell, OnceCell, RefCell},
@@ -23,66 +25,71 @@ use crate::{
     },
 };
 
-/// What a frame of a long piece of an answer has at least: h2 cuts them to 16 KiB, and to what
-/// the client's windows have left. For each, a client may update both.
+/// The assumed minimum size of an HTTP/2 DATA frame, used to estimate how many frames a large chunk
+/// of a response becomes. h2 splits data at 16 KiB and at the client's remaining flow-control
+/// window. The client may send two window updates for each frame.
 const FRAME_BYTES: usize = 4 << 10;
 
-/// Least bytes that a connection must send or receive within the body time-out. Less counts as
-/// stalled.
+/// The minimum number of bytes that a connection must send or receive within the body timeout. A
+/// slower connection counts as stalled.
 pub(crate) const LEAST_PROGRESS: usize = 1 << 10;
 
-/// An HTTP/1 connection frees the memory for requests after idling for this long, plus a random
-/// time up to the same.
+/// The minimum idle time after which an HTTP/1 connection frees its request buffers. A random delay
+/// of up to the same length is added.
 pub(crate) const REST_AFTER: Duration = Duration::from_secs(2);
 
-// A resting connection is not checked again, so a drain must be able to close it by then.
+// Once an idle connection has freed its buffers, its timeouts are no longer checked here. A drain
+// must therefore be able to close the connection by that time.
 const _: () = assert!(LAST_REQUEST.as_millis() <= REST_AFTER.as_millis());
 
-/// Largest interval between checks of the time-outs.
+/// The longest interval between two timeout checks.
 const LOOK_AT_LEAST_EVERY: Duration = Duration::from_secs(1);
 
-/// A connection's state and when it began.
+/// The current state of a client connection, and the time when that state began.
 #[derive(Debug)]
 pub(crate) struct Activity {
     http2: bool,
     host: Arc<Host>,
     crowd: RequestLimit,
     requests: Cell<u32>,
-    /// Requests that have their whole answer.
+    /// The number of requests whose response is complete.
     answered: Cell<u64>,
-    /// Woken when another one has it.
+    /// The task to wake when the next response is complete.
     behind: RefCell<Option<Waker>>,
-    /// The first header of HTTP/1 has not come.
+    /// Whether an HTTP/1 connection is still waiting for the headers of its first request.
     in_header: Cell<bool>,
-    /// An incomplete header was received.
+    /// Whether a request's headers have been partly received.
     half_a_header: Cell<bool>,
-    /// A header is there, and waits for its small body.
+    /// Whether a request's headers are complete, but are held back until its small body has
+    /// arrived.
     small_body: Cell<bool>,
-    /// A request's body is incomplete.
+    /// Whether a request body is still being received.
     in_body: Cell<bool>,
-    /// hyper may hold body data that the backend has not read.
+    /// Whether hyper may be buffering body data that the backend has not read yet.
     holds_body: Cell<bool>,
-    /// A request has waited and is not sent whole yet, so it must end if its client has closed.
+    /// Whether the socket should check that the client is still connected. Set for a request that
+    /// had to wait and is not fully forwarded yet, so that it is cancelled if the client has left.
     pub(super) wants_close_check: Cell<bool>,
     since: Cell<Instant>,
     rest_after: Duration,
     writing: Writing,
-    /// Set when a body was polled: whether it had data for the client.
+    /// The result of the last poll of a response body: whether the body had data for the client.
+    /// `None` if no body was polled.
     turn: Cell<Option<bool>>,
-    /// Frames of answers since they were last asked for.
+    /// The number of response frames sent since the last call to `take_progress`.
     progress: Cell<u32>,
-    /// Interim responses, over HTTP/2.
+    /// The sender of interim (1xx) responses. Only HTTP/2 connections have one.
     pub(crate) interim: Option<Rc<Interim>>,
     ending: Ending,
-    /// The backend to join the client to after the 101.
+    /// The backend connection to tunnel to once the 101 response has been sent.
     tunnel: RefCell<Option<Box<Tunnel>>>,
 }
 
-/// Limit on all requests of a core.
+/// The limit on the number of concurrent requests on one core.
 #[derive(Debug, Default)]
 pub(crate) struct RequestLimit {
     running: Rc<Cell<u32>>,
-    /// Most requests, including the new one.
+    /// The maximum number of concurrent requests, including the one being checked.
     most: u32,
 }
 
@@ -92,19 +99,20 @@ impl RequestLimit {
     }
 }
 
-/// How well the client takes what we write.
+/// Tracks how long writes have been blocked, to detect a client that does not read its response.
 #[derive(Debug, Default)]
 struct Writing {
-    /// Since when writes are blocked.
+    /// The time when writes became blocked, or `None` if they are not blocked.
     stuck_since: Cell<Option<Instant>>,
-    /// Blocked time before, since the last [`LEAST_PROGRESS`].
+    /// The total length of earlier blocked periods since the client last read [`LEAST_PROGRESS`]
+    /// bytes.
     stuck_for: Cell<Duration>,
     taken: Cell<usize>,
-    /// TLS is blocked in a flush.
+    /// Whether a TLS flush is currently blocked.
     in_flush: Cell<bool>,
 }
 
-/// Why a connection takes no more requests.
+/// The reasons why a connection accepts no more requests.
 #[derive(Debug, Default)]
 struct Ending {
     refused: OnceCell<Box<Refused>>,
@@ -116,21 +124,24 @@ struct Ending {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Health {
-    /// Nothing expired; check again at this time.
+    /// No timeout has expired. Check again at the given time.
     Fine(Instant),
-    /// The same, and the connection is idle.
+    /// The connection has been idle long enough to free its buffers. Its keep-alive timeout expires
+    /// at the given time.
     Resting(Instant),
-    /// Without a request for too long.
+    /// The keep-alive timeout expired without a new request.
     Idle,
-    /// In an HTTP/1 header, or in one and its small body, for too long.
+    /// The client took too long to send its HTTP/1 headers, or a small body that is buffered with
+    /// them.
     Late,
-    /// Unread, or in the middle of a body, for too long.
+    /// The client stopped reading the response, or stalled while sending a body.
     Dead,
 }
 
 impl Activity {
-    /// For a connection accepted at that time. An HTTP/1 client has begun its header already;
-    /// an HTTP/2 client may connect in advance.
+    /// Creates the state of a connection that was accepted at `accepted`. For HTTP/1, the header
+    /// timeout starts immediately. An HTTP/2 client may connect in advance, so its connection
+    /// starts as idle.
     pub(crate) fn new(
         http2: bool,
         accepted: Instant,
@@ -161,15 +172,15 @@ impl Activity {
         }
     }
 
-    /// The activity of an HTTP/1 connection without a request since then.
+    /// Creates the state of an HTTP/1 connection that has been idle since `since`.
     pub(crate) fn resumed(since: Instant, host: Arc<Host>, crowd: RequestLimit) -> Self {
         let activity = Self::new(false, since, host, crowd);
         activity.in_header.set(false);
         activity
     }
 
-    /// Spreads the time at which idle connections free memory, as the allocator returns little
-    /// of it if thousands do so at once.
+    /// Randomises the time at which this connection frees its buffers when idle. The allocator
+    /// returns little memory to the system if thousands of connections free theirs at once.
     pub(crate) fn rests_at_random(mut self, dice: u64) -> Self {
         self.rest_after = REST_AFTER.mul_f64(1.0 + unit(dice));
         self
@@ -188,7 +199,8 @@ impl Activity {
             (limits.keep_alive_timeout, Health::Idle)
         };
         let unread = self.writing.due(limits.body_idle_timeout);
-        // An unread answer has its own time-out.
+        // The keep-alive timeout does not apply while a response is unread, because the write
+        // timeout covers that case.
         let rests = resting && !(over == Health::Idle && unread.is_some());
         let due = rests.then(|| self.since.get() + limit);
         if unread.is_some_and(|due| due <= now) {
@@ -206,7 +218,8 @@ impl Activity {
             },
             (due, _) => due,
         };
-        // Nothing that begins now can expire before the shortest time-out.
+        // Any state that begins from now on lasts at least the shortest timeout, so no earlier
+        // check is needed.
         let shortest = limits.header_read_timeout.min(limits.keep_alive_timeout);
         let shortest = shortest.min(limits.body_idle_timeout).min(REST_AFTER);
         let later = now + shortest.max(LOOK_AT_LEAST_EVERY);
@@ -214,15 +227,16 @@ impl Activity {
         Health::Fine(next.map_or(later, |due| due.min(later)))
     }
 
-    /// Whether the client has had its time for a last request since a `drain` began. Over HTTP/1
-    /// that time begins when the answer before has been written.
+    /// Returns whether the grace period for one last request has expired, for a drain that began at
+    /// `drain`. Over HTTP/1, the grace period starts only once the previous response has been
+    /// written.
     pub(crate) fn last_request_is_late(&self, drain: Instant, now: Instant) -> bool {
         let is_written = self.rests() && self.writing.stuck_since.get().is_none();
         let is_idle = is_written && self.since.get() + LAST_REQUEST <= now;
         drain + LAST_REQUEST <= now && (self.http2 || is_idle)
     }
 
-    /// Whether a new request would exceed the core's limit.
+    /// Returns whether a new request would exceed the core's limit on concurrent requests.
     pub(crate) fn is_crowded(&self) -> bool {
         self.crowd.running.get() > self.crowd.most
     }
@@ -231,56 +245,58 @@ impl Activity {
         self.http2
     }
 
-    /// When what it is doing began.
+    /// Returns the time when the connection entered its current state.
     pub(crate) fn since(&self) -> Instant {
         self.since.get()
     }
 
-    /// Whether no request runs.
+    /// Returns whether the connection has no request in progress.
     pub(crate) fn rests(&self) -> bool {
         self.requests.get() == 0
     }
 
-    /// Takes the result of the last body poll.
+    /// Returns and clears the result of the last response body poll: whether the body had data for
+    /// the client.
     pub(crate) fn take_turn(&self) -> Option<bool> {
         self.turn.take()
     }
 
-    /// Takes the backend to join the client to.
+    /// Takes the backend connection to tunnel to, if the last request switched protocols.
     pub(crate) fn take_tunnel(&self) -> Option<Box<Tunnel>> {
         self.tunnel.take()
     }
 
-    /// The limits of its host.
+    /// Returns the limits from the host file that apply to this connection.
     pub(crate) fn limits(&self) -> &HostLimits {
         &self.host.limits
     }
 
-    /// Frames of answers since the last call.
+    /// Returns the number of response frames sent since the last call.
     pub(crate) fn take_progress(&self) -> u32 {
         self.progress.take()
     }
 
-    /// Requests that have their whole answer.
+    /// Returns the number of requests whose response is complete.
     pub(crate) fn answered(&self) -> u64 {
         self.answered.get()
     }
 
-    /// Wakes this task once another request has its whole answer.
+    /// Registers `waker` to be woken when the next response on this connection is complete.
     pub(crate) fn wait_behind(&self, waker: &Waker) {
         *self.behind.borrow_mut() = Some(waker.clone());
     }
 
-    /// Sets whether an incomplete header was received.
+    /// Records whether a request's headers have been partly received.
     pub(crate) fn in_half_a_header(&self, half: bool) {
         let begins = !self.half_a_header.replace(half) && half;
-        // The time-out of the first HTTP/1 header starts with the connection.
+        // Start the header timeout, except for the first HTTP/1 request, whose timeout started when
+        // the connection was accepted.
         if begins && self.rests() && !self.in_header.get() {
             self.since.set(Instant::now());
         }
     }
 
-    /// Sets whether a body is incomplete, after receiving data.
+    /// Records whether a request body is still incomplete. Called after data has been received.
     pub(crate) fn in_body(&self, body: bool) {
         self.in_body.set(body);
         if body && self.rests() {
@@ -288,7 +304,7 @@ impl Activity {
         }
     }
 
-    /// Sets whether hyper may hold body data.
+    /// Records whether hyper may be buffering request body data.
     pub(crate) fn holds_body(&self, holds: bool) {
         self.holds_body.set(holds);
     }
@@ -297,7 +313,7 @@ impl Activity {
         self.in_body.get()
     }
 
-    /// Sets whether a header waits for its small body.
+    /// Records whether a request's headers are being held back until its small body has arrived.
     pub(crate) fn in_small_body(&self, small: bool) {
         self.small_body.set(small);
     }
@@ -306,29 +322,30 @@ impl Activity {
         self.small_body.get()
     }
 
-    /// Whether an incomplete header or small body was received.
+    /// Returns whether the connection is waiting for the rest of a request's headers or of a small
+    /// body.
     pub(crate) fn waits_for_more(&self) -> bool {
         self.half_a_header.get() || self.small_body.get()
     }
 
-    /// Records a write; `None`: it was blocked.
+    /// Records a write of `count` bytes to the client, or a blocked write if `count` is `None`.
     pub(crate) fn wrote(&self, count: Option<usize>) {
         let rest = count.is_some() && self.writing.stuck_since.get().is_some();
         if rest && self.rests() && !self.in_header.get() && !self.half_a_header.get() {
-            // After the last answer, the connection idles from now on.
+            // A blocked write of the last response has completed, so the idle time starts here.
             self.since.set(Instant::now());
         }
         self.writing.wrote(count);
     }
 
-    /// Records a flush.
+    /// Records a flush of the socket. `stuck` says whether the flush was blocked.
     pub(crate) fn flushed(&self, stuck: bool) {
         self.writing.flushed(stuck);
     }
 
-    /// Refuses the next request and reads nothing after it.
+    /// Records that the next request is rejected. Nothing after that request is passed on.
     pub(crate) fn refuse(&self, refused: Refused) {
-        // Only the first is read.
+        // Only the first rejection matters, because nothing after it is parsed.
         let _ = self.ending.refused.set(Box::new(refused));
         self.half_a_header.set(false);
     }
@@ -337,13 +354,14 @@ impl Activity {
         self.ending.refused.get().is_some()
     }
 
-    /// Why the request that this `REFUSED` request stands for is refused.
+    /// Returns the reason for the rejection if `method` is `REFUSED`, the placeholder that hyper
+    /// receives instead of a rejected request.
     pub(crate) fn refusal(&self, method: &Method) -> Option<&Refused> {
         let refused = self.ending.refused.get()?;
         (method.as_str() == REFUSED).then_some(refused)
     }
 
-    /// The body is malformed; passes nothing more on.
+    /// Records that a request body is malformed, so that no more input is passed to hyper.
     pub(crate) fn end(&self) {
         self.ending.ended.set(true);
     }
@@ -361,19 +379,20 @@ impl Activity {
         !self.http2 && self.ending.close_after_answer.get()
     }
 
-    /// Whether its client has been given up.
+    /// Returns whether the client has been abandoned because it stopped reading.
     pub(crate) fn is_dead(&self) -> bool {
         self.ending.dead.get()
     }
 
-    /// Gives up a tunnel's client that does not read, unless it is a stream of HTTP/2.
+    /// Abandons a tunnel's client that has stopped reading. Has no effect over HTTP/2, where the
+    /// tunnel is only one stream of the connection.
     pub(crate) fn give_up(&self) {
         if !self.http2 {
             self.ending.dead.set(true);
         }
     }
 
-    /// From here on, another protocol is spoken.
+    /// Records that the connection has switched from HTTP to another protocol.
     pub(crate) fn switch(&self) {
         self.ending.switched.set(true);
     }
@@ -384,7 +403,8 @@ impl Activity {
 }
 
 impl Writing {
-    /// When the write time-out `limit` expires.
+    /// Returns the time when the write timeout `limit` expires, or `None` if writes are not
+    /// blocked.
     fn due(&self, limit: Duration) -> Option<Instant> {
         let since = self.stuck_since.get()?;
         Some(since + limit.saturating_sub(self.stuck_for.get()))
@@ -422,7 +442,8 @@ impl Writing {
     }
 }
 
-/// Counts a request on its connection until its response's last byte.
+/// A guard that counts a request as in progress on its connection until the last byte of its
+/// response.
 #[derive(Debug)]
 pub(crate) struct RunningRequest(Rc<Activity>);
 
@@ -434,32 +455,33 @@ impl RunningRequest {
         Self(activity.clone())
     }
 
-    /// A further request on the same connection.
+    /// Counts one more request as in progress on the same connection.
     pub(crate) fn again(&self) -> Self {
         Self::new(&self.0)
     }
 
-    /// Sets the tunnel that follows this last request.
+    /// Stores the tunnel that takes over the connection after this request's response.
     pub(crate) fn ends_in(&self, tunnel: Box<Tunnel>) {
         *self.0.tunnel.borrow_mut() = Some(tunnel);
     }
 
-    /// The activity of its connection.
+    /// Returns the state of the request's connection.
     pub(crate) fn activity(&self) -> &Activity {
         &self.0
     }
 
-    /// Its answer begins.
+    /// Records that the response headers are being sent, which counts as one frame.
     pub(crate) fn answers(&self) {
         self.sends(1);
     }
 
-    /// Counts sent frames.
+    /// Adds `frames` to the count of response frames sent on the connection.
     pub(crate) fn sends(&self, frames: u32) {
         self.0.progress.update(|n| n.saturating_add(frames));
     }
 
-    /// Its response's body was polled, and had a piece of so many bytes, or nothing yet.
+    /// Records a poll of the response body. `piece` is the number of bytes produced, or `None` if
+    /// no data was ready.
     pub(crate) fn polled(&self, piece: Option<usize>) {
         self.0.turn.set(Some(piece.is_some()));
         if let Some(bytes) = piece {

@@ -1,5 +1,7 @@
-//! Sends what an HTTP/2 connection writes in one poll with one system call. h2 flushes after each DATA frame, which
-//! would be one call and one packet for each answer. Nothing waits for a later poll.
+//! Combines everything that an HTTP/2 connection writes during one poll into one system call.
+//!
+//! h2 flushes after each DATA frame, which would cost one system call and one packet per response.
+//! The data is sent at the end of the same poll, so batching adds no delay.
 
 use std::{
     cell::RefCell,
@@ -13,16 +15,18 @@ use hyper::rt::{Read, ReadBufCursor, Write};
 
 use crate::limits::H2_BATCH_BYTES;
 
-/// A socket, shared by hyper and by whoever calls [`poll_send`](Self::poll_send) after each poll of the connection.
+/// A socket that buffers hyper's writes. The connection's driver holds a clone, and calls
+/// [`poll_send`](Self::poll_send) after each poll of the connection.
 #[derive(Debug)]
 pub(crate) struct Batched<S>(Rc<RefCell<Batch<S>>>);
 
 #[derive(Debug)]
 struct Batch<S> {
     socket: S,
-    /// Has no memory while it is empty.
+    /// The bytes waiting to be sent. The allocation is freed whenever the buffer is empty.
     unsent: Vec<u8>,
-    /// A flush was asked for after the last write, so no frame is half written.
+    /// Whether hyper requested a flush after its last write, which means that no frame is half
+    /// written.
     is_flush_due: bool,
 }
 
@@ -41,7 +45,7 @@ impl<S: Write + Unpin> Batched<S> {
         })))
     }
 
-    /// Does the flush that hyper has asked for.
+    /// Sends the buffered bytes and flushes the socket, if hyper has requested a flush.
     pub(crate) fn poll_send(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let batch = &mut *self.0.borrow_mut();
         if batch.is_flush_due {

@@ -1,4 +1,5 @@
-//! Descriptors and memory that an agent may use on this host, logged at its start.
+//! Calculates how many connections the file descriptor limit allows, and the most memory that the
+//! agent can use for them. The agent logs both at startup, so that operators can size the host.
 
 use std::fmt;
 
@@ -14,34 +15,35 @@ use crate::{
     probe::prober,
 };
 
-/// Descriptors reserved for the admin port and health checks, and 64 for the control stream,
-/// files and name resolution.
+/// The file descriptors reserved for the admin port and health checks, plus 64 for the control
+/// plane stream, files and DNS lookups.
 const RESERVE: u64 = 64 + (port::MAX_CONNECTIONS + prober::AT_A_TIME) as u64;
 
-/// Descriptors of a core's runtime.
+/// The number of file descriptors that each core's tokio runtime uses.
 const PER_CORE: u64 = 4;
 
-/// Descriptors of a core's listening socket on each address: it, and the copy that
-/// waits for a successor.
+/// The file descriptors that each core uses per listening address: the socket itself, and a copy
+/// kept for handing over to a new agent.
 const PER_LISTENER: u64 = 2;
 
-/// Client connections that the descriptors allow, with one backend connection for each.
+/// Returns the number of client connections that the file descriptor limit allows, assuming one
+/// backend connection per client connection.
 pub(crate) fn connections(descriptors: Option<u64>, cores: usize, listeners: usize) -> usize {
     let own = RESERVE + cores as u64 * (PER_CORE + PER_LISTENER * listeners as u64);
     let left = descriptors.unwrap_or(u64::MAX).saturating_sub(own);
     usize::try_from(left / 2).unwrap_or(usize::MAX).max(1)
 }
 
-/// Upper bounds of an agent's memory for clients and backends, in bytes. The rest (tables,
-/// code) takes some ten MiB and depends on the fleet file only.
+/// Upper bounds, in bytes, on the memory that an agent uses for clients and backends. Everything
+/// else (tables and code) takes a few tens of MiB and depends only on the fleet file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Memory {
     pub(crate) connections: u64,
-    /// The read buffer and the HTTP/2 window of a connection.
+    /// The bytes per client connection, for its read buffer and HTTP/2 flow-control window.
     pub(crate) per_connection: u64,
     pub(crate) requests: u64,
-    /// A request's header, twice for retries, unsent response data, and the buffers of its
-    /// backend connection.
+    /// The bytes per request: two copies of the headers (one for retries), unsent response data,
+    /// and the buffers of the backend connection.
     pub(crate) per_request: u64,
     pub(crate) cache: u64,
 }

@@ -1,6 +1,8 @@
-//! A client's body. Over HTTP/2, the unread rest is still received for a while and discarded.
-//! Otherwise its stream would be reset right after the answer, and clients that are still
-//! sending would miss the answer. Over HTTP/1.1, the connection does this at its end.
+//! The body of a client's request.
+//!
+//! If an HTTP/2 body is dropped before its end, the rest is read and discarded for a while.
+//! Otherwise the stream would be reset right after the response, and a client that is still sending
+//! would miss the response. Over HTTP/1.1, the connection does the discarding before it closes.
 
 use std::{
     pin::Pin,
@@ -14,22 +16,23 @@ use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use tokio::time::{Duration, timeout};
 
-/// Longest time for discarding a body, like nginx's `lingering_time`.
+/// The maximum time spent discarding an unread request body, like nginx's `lingering_time`.
 pub(crate) const LINGER: Duration = Duration::from_secs(30);
 pub(crate) const LINGER_IDLE: Duration = Duration::from_secs(2);
 
-/// The body.
+/// A request body that, over HTTP/2, discards its unread remainder in the background when dropped.
 #[derive(Debug)]
 pub(crate) struct ClientBody {
-    /// `None`: it was moved to the task that discards it.
+    /// The streaming body. `None` if the whole body is in `ahead`, or was moved to the task that
+    /// discards it.
     body: Option<Incoming>,
     http2: bool,
-    /// Read already, and still to be passed on. Boxed, as few have it.
+    /// Body bytes that have been read but not yet forwarded. Boxed because few requests have any.
     ahead: Option<Box<Bytes>>,
 }
 
 impl ClientBody {
-    /// The body of a request of this version.
+    /// Wraps the body of a request that uses the given HTTP version.
     pub(crate) fn new(body: Incoming, version: Version) -> Self {
         Self {
             body: Some(body),
@@ -38,7 +41,7 @@ impl ClientBody {
         }
     }
 
-    /// One that is all there.
+    /// Creates a body whose content is already in memory.
     pub(crate) fn whole(bytes: Bytes) -> Self {
         Self {
             body: None,
@@ -47,7 +50,8 @@ impl ClientBody {
         }
     }
 
-    /// Reads a body of known length, and returns it. It is passed on all the same.
+    /// Reads a body of known length into memory and returns a copy. The body is still forwarded
+    /// afterwards.
     pub(crate) async fn read_ahead(&mut self) -> Result<Bytes, hyper::Error> {
         let mut all = BytesMut::new();
         while self.size_hint().lower() > 0

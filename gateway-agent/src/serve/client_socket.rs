@@ -1,7 +1,8 @@
-//! The socket that hyper uses: checks received bytes before passing them on, and tracks writes.
+//! Wraps a client's socket to validate received bytes before hyper sees them, and to track blocked
+//! writes.
 //!
-//! Bytes are read into a buffer shared by the core's connections, so a connection needs memory
-//! of its own only for incomplete headers.
+//! All connections of a core read into one shared buffer, so a connection needs its own memory only
+//! for incomplete headers.
 
 use std::{
     cell::RefCell,
@@ -34,22 +35,23 @@ use crate::{
     stream::Stream,
 };
 
-/// Most bytes read at once, as in hyper.
+/// The maximum number of bytes per read, the same as in hyper.
 const READ_BYTES: usize = 64 << 10;
 
-/// Most bytes that may wait after an `Upgrade`.
+/// The maximum number of bytes buffered after an `Upgrade` request while its response is pending.
 const MAX_WAITING: usize = 64 << 10;
 
-/// Most reads discarded after a refused request, so that its answer is not lost in a reset.
+/// The maximum number of reads discarded after a rejected request. Discarding input prevents a TCP
+/// reset, which could make the client lose the error response.
 const MAX_THROWN_AWAY: u32 = 16;
 
-/// A client that closes its side this soon after its request, as `nc -N` does, still gets its
-/// answer. One that closes later is taken to have left.
+/// A client that half-closes within this time after its request, as `nc -N` does, still gets its
+/// response. A client that closes later is assumed to have disconnected.
 const ENDS_WITH_REQUEST: Duration = Duration::from_millis(100);
 const HALF_CLOSED: Duration = Duration::from_millis(NOTICED.as_millis() as u64 / 2);
 
-/// The method of the request that hyper gets instead of a refused one, so that the refusal
-/// is answered after earlier requests.
+/// The method of the placeholder request that hyper receives instead of a rejected one. The
+/// placeholder makes hyper send the error in order, after the responses to earlier requests.
 pub(crate) const REFUSED: &str = "REFUSED";
 const REFUSED_REQUEST: &[u8] = b"REFUSED * HTTP/1.1\r\n\r\n";
 
@@ -57,36 +59,37 @@ thread_local! {
     static READ: RefCell<Box<[u8]>> = RefCell::new(vec![0; READ_BYTES].into());
 }
 
-/// The check of received bytes.
+/// The validator for received bytes, which depends on the HTTP version.
 #[derive(Debug)]
 enum Guard {
-    /// Boxed, as it is the larger one by far.
+    /// The HTTP/1 framing checks, boxed because they are far larger than the other variant.
     Http1(Box<Framing>),
     Http2(FrameLimit),
 }
 
-/// A socket that keeps its [`Activity`].
+/// A client's socket, which validates input and keeps the connection's [`Activity`] up to date.
 #[derive(Debug)]
 pub(crate) struct ClientSocket {
-    /// `None`: it was taken out.
+    /// The underlying stream, or `None` after `into_stream` has taken it.
     inner: Option<TokioIo<Stream>>,
-    /// Bytes ready for hyper.
+    /// Validated bytes that did not fit into hyper's buffer yet.
     passed: BytesMut,
-    /// Bytes not yet ready for hyper.
+    /// Received bytes that cannot be passed to hyper yet, such as incomplete headers.
     waiting: BytesMut,
     guard: Guard,
     thrown_away: u32,
-    /// hyper got the error for a malformed body.
+    /// Whether hyper has already been given the error for a malformed body.
     reported_malformed: bool,
-    /// Our frames, to be sent between two of hyper's.
+    /// HTTP/2 frames created by the agent (interim responses), to be written between two of hyper's
+    /// frames.
     between: Vec<u8>,
-    /// Until then, the client's close is hidden from hyper.
+    /// A timer that hides the client's half-close from hyper until it expires.
     half_closed: Option<Pin<Box<Sleep>>>,
     activity: Rc<Activity>,
 }
 
 impl ClientSocket {
-    /// `first`: bytes that were read already.
+    /// Wraps `inner`. `first` holds the bytes that were already read while detecting the protocol.
     pub(crate) fn new(inner: Stream, first: BytesMut, activity: Activity) -> Box<Self> {
         Box::new(Self {
             inner: Some(TokioIo::new(inner)),
@@ -108,7 +111,7 @@ impl ClientSocket {
         &self.activity
     }
 
-    /// Returns the bare socket.
+    /// Unwraps the socket and returns the underlying stream.
     pub(crate) fn into_stream(mut self) -> Option<Stream> {
         self.inner.take().map(TokioIo::into_inner)
     }
@@ -118,7 +121,7 @@ impl ClientSocket {
         inner.ok_or(io::ErrorKind::NotConnected.into())
     }
 
-    /// Writes our frames between two of hyper's.
+    /// Writes the agent's own pending HTTP/2 frames before hyper writes its next frame.
     fn poll_between(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while !self.between.is_empty() {
             let bytes = std::mem::take(&mut self.between);
@@ -138,12 +141,12 @@ impl ClientSocket {
         match written {
             Poll::Pending => self.activity.wrote(None),
             Poll::Ready(Ok(count)) => self.activity.wrote(Some(*count)),
-            // The connection ends.
+            // A write error closes the connection, so there is nothing to record.
             Poll::Ready(Err(_)) => {}
         }
     }
 
-    /// Passes bytes to hyper, and keeps those without room.
+    /// Copies bytes into hyper's buffer, and keeps any that do not fit for the next read.
     fn give(&mut self, bytes: &[u8], buffer: &mut ReadBufCursor<'_>) {
         let now = match self.passed.is_empty() {
             true => bytes.len().min(buffer.remaining()),
@@ -155,7 +158,8 @@ impl ClientSocket {
         }
     }
 
-    /// Passes on checked bytes, and returns how many were used.
+    /// Validates `bytes` and passes the accepted part to hyper. Returns the number of bytes
+    /// consumed.
     fn sort(&mut self, bytes: &mut [u8], buffer: &mut ReadBufCursor<'_>) -> io::Result<usize> {
         let framing = match &mut self.guard {
             Guard::Http2(meter) => {
@@ -213,7 +217,7 @@ impl ClientSocket {
         Ok(done)
     }
 
-    /// Checks waiting bytes again, together with new ones.
+    /// Validates the bytes left over from earlier reads together with the new bytes in `more`.
     fn sort_with_waiting(
         &mut self,
         more: &mut [u8],
@@ -236,7 +240,8 @@ impl ClientSocket {
         Ok(())
     }
 
-    /// Whether to yield to other connections of this core; wakes this one after them.
+    /// Returns whether this connection has used up its turn and must yield to the core's other
+    /// connections. If so, the task is scheduled to run again after them.
     fn yields(&mut self, cx: &mut Context<'_>) -> bool {
         match &mut self.guard {
             Guard::Http2(meter) if meter.turn_is_over() => {
@@ -248,15 +253,15 @@ impl ClientSocket {
         }
     }
 
-    /// Nothing more to read: starts a new turn.
+    /// Resets the connection's work budget, because it has nothing more to read and yields anyway.
     fn pauses(&mut self) {
         if let Guard::Http2(meter) = &mut self.guard {
             meter.take_turn();
         }
     }
 
-    /// The client has closed its side. Ready when hyper may see that, which ends the request as
-    /// well.
+    /// Handles the end of the client's input. Returns `Ready` once hyper may see the close, which
+    /// also cancels the current request.
     fn poll_end(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let activity = &self.activity;
         let whole = !activity.is_in_body() && !activity.waits_for_more() && self.waiting.is_empty();
@@ -266,7 +271,8 @@ impl ClientSocket {
         self.poll_left(cx)
     }
 
-    /// Fails if a request [watches its caller](super::caller), and that has left.
+    /// Returns an error if a waiting request [watches its client](super::caller) and the client has
+    /// disconnected.
     #[inline]
     fn check_caller(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         let has_closed = |inner: &TokioIo<Stream>| caller::has_closed(inner.inner().socket());
@@ -279,7 +285,7 @@ impl ClientSocket {
         }
     }
 
-    /// Ready when a client that has closed its side counts as gone.
+    /// Returns `Ready` once a client that has closed its sending side counts as disconnected.
     fn poll_left(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let activity = &self.activity;
         if self.half_closed.is_none() && activity.since().elapsed() > ENDS_WITH_REQUEST {
@@ -291,7 +297,7 @@ impl ClientSocket {
         wait.as_mut().poll(cx)
     }
 
-    /// Reads once; `false`: end of input.
+    /// Reads from the socket once. Returns `false` at the end of the input.
     fn poll_more(
         &mut self,
         cx: &mut Context<'_>,
@@ -321,13 +327,14 @@ impl ClientSocket {
 }
 
 impl Drop for ClientSocket {
-    /// After a normal close, the kernel would keep trying to send unread data from its buffers.
+    /// Resets the connection if the client has stopped reading. After a normal close, the kernel
+    /// would keep trying to send the buffered data.
     fn drop(&mut self) {
         if self.activity.is_dead()
             && let Some(inner) = &self.inner
         {
             let socket = SockRef::from(inner.inner().socket());
-            // If this fails, the kernel's own time-out applies.
+            // If this fails, the kernel's own timeout applies.
             let _ = socket.set_linger(Some(Duration::ZERO));
         }
     }
@@ -345,7 +352,7 @@ impl Read for ClientSocket {
         }
         let room = buffer.remaining();
         if this.passed.is_empty() {
-            // hyper reads again, so it has passed on earlier data.
+            // hyper reads again only after it has passed on the earlier body data.
             this.activity.holds_body(false);
         }
         if !this.waiting.is_empty() {
@@ -357,7 +364,7 @@ impl Read for ClientSocket {
                 buffer.put_slice(&this.passed[..count]);
                 this.passed.advance(count);
                 if this.passed.is_empty() {
-                    // An empty buffer would keep its memory.
+                    // Replace the empty buffer to free its allocation.
                     this.passed = BytesMut::new();
                 }
             }
@@ -365,7 +372,8 @@ impl Read for ClientSocket {
                 return Poll::Ready(Ok(()));
             }
             if this.activity.has_ended() {
-                // Reported once, so that the body's error differs from a truncation.
+                // Return an error once, so that a malformed body can be told apart from a truncated
+                // one.
                 return Poll::Ready(
                     match std::mem::replace(&mut this.reported_malformed, true) {
                         false => Err(io::ErrorKind::InvalidData.into()),
@@ -379,7 +387,8 @@ impl Read for ClientSocket {
                 return this.inner()?.poll_read(cx, buffer);
             }
             if !this.waiting.is_empty() {
-                // Wait for an answer, which hyper may not report.
+                // The buffered bytes may be waiting for a response to complete. Register a waker,
+                // because hyper may not poll the socket again then.
                 this.activity.wait_behind(cx.waker());
             }
             let enough = this.waiting.len() >= MAX_WAITING && !this.activity.waits_for_more();
@@ -425,7 +434,7 @@ impl Write for ClientSocket {
         if !self.activity.is_in_body() {
             self.activity.wants_close_check.set(false);
         }
-        // h2 flushes when it has written whole frames.
+        // h2 flushes only after whole frames, so interim responses can safely be inserted here.
         let this = &mut *self;
         if let Some(interim) = &this.activity.interim {
             interim.add_to(&mut this.between, cx);

@@ -1,7 +1,7 @@
-//! One client's connection, HTTP/1 or HTTP/2, from its first byte to its last.
+//! Serves one client connection, HTTP/1 or HTTP/2, from its first byte until it closes.
 //!
-//! hyper-util's builder can detect the protocol as well, but it waits for the first bytes
-//! without a time-out and has no setting for HTTP/1's header size.
+//! hyper-util's builder could detect the protocol too. It is not used because it waits for the
+//! first bytes without a timeout, and cannot limit the size of HTTP/1 headers.
 
 mod driver;
 
@@ -68,13 +68,13 @@ use crate::{
     stream::Stream,
 };
 
-/// Time for closing a connection.
+/// The time allowed for closing a connection gracefully.
 const GOODBYE: Duration = Duration::from_secs(1);
 
-/// Serves a connection to its end.
+/// Serves a connection until it closes.
 ///
-/// Idle connections drop the boxes that only requests need, as most connections idle most of
-/// the time.
+/// State that only requests need is boxed and is dropped while the connection is idle, because most
+/// connections are idle most of the time.
 pub(crate) fn serve(core: Rc<Core>, arrived: Arrived) -> impl Future<Output = ()> {
     let begun = Box::pin(begin(core, arrived));
     async {
@@ -86,7 +86,7 @@ pub(crate) fn serve(core: Rc<Core>, arrived: Arrived) -> impl Future<Output = ()
         }
         while let Some((mut stream, since)) = Box::pin(serve_http1(&session, io)).await {
             if !session.is_used_again(&stream, since).await {
-                // A client that does not close is gone.
+                // Limit the shutdown, because the client may have vanished.
                 let _ = timeout(GOODBYE, Box::pin(stream.shutdown())).await;
                 return;
             }
@@ -95,7 +95,7 @@ pub(crate) fn serve(core: Rc<Core>, arrived: Arrived) -> impl Future<Output = ()
     }
 }
 
-/// State of a connection for its whole life.
+/// The state that a connection keeps for its whole lifetime, including while it is idle.
 struct ConnectionState {
     core: Rc<Core>,
     client: Rc<Client>,
@@ -103,7 +103,8 @@ struct ConnectionState {
     _seat: AddressSlot,
 }
 
-/// Opens a connection; `None`: it failed.
+/// Performs a new connection's handshakes and creates its state. Returns `None` if that fails or
+/// times out.
 async fn begin(
     core: Rc<Core>,
     arrived: Arrived,
@@ -123,7 +124,7 @@ async fn begin(
     } = match opened {
         Ok(opened) => opened,
         Err(error) => {
-            tracing::debug!(%error, "a connection is of no use");
+            tracing::debug!(%error, "cannot set up a client connection");
             return None;
         }
     };
@@ -166,7 +167,8 @@ impl ConnectionState {
                 Either::Right(proxy::serve(core, client, asked))
             }
         };
-        // It reads trailers: HTTP/1.1's mostly do not get there.
+        // Errors are sent in gRPC trailers only over HTTP/2, because HTTP/1.1 trailers rarely reach
+        // the client.
         let grpc = grpc && self.http2;
         let session = self.clone();
         answer.map(move |mut response| {
@@ -183,7 +185,8 @@ impl ConnectionState {
         })
     }
 
-    /// Waits for the next request until the idle time-out.
+    /// Waits for the client's next request. Resolves to `false` if the keep-alive timeout expires
+    /// first.
     fn is_used_again<'a>(&'a self, stream: &'a Stream, since: Instant) -> Rest<'a> {
         let until = since + self.client.host.limits.keep_alive_timeout;
         Rest::until(until, stream.socket(), &self.core.drain)
@@ -197,7 +200,8 @@ impl ConnectionState {
     }
 }
 
-/// Prepares interim responses for an HTTP/2 request, if its client wants any.
+/// Prepares interim responses (100 Continue and early hints) for an HTTP/2 request whose client
+/// accepts them.
 fn before_answer(interim: &Rc<Interim>, asked: &mut ClientRequest) -> Option<Unanswered> {
     let stream = interim.next_request()?;
     let waits = !asked.body.is_end_stream() && headers::expects_continue(&asked.parts.headers);
@@ -223,8 +227,8 @@ async fn serve_http2(session: Rc<ConnectionState>, io: Box<ClientSocket>) {
     drive(connection.as_mut(), &activity, &drain, Some(&io)).await;
 }
 
-/// Serves requests until the connection idles for a while, and returns it with the time since
-/// then. `None`: it ended.
+/// Serves HTTP/1 requests until the connection has been idle for a while. Returns the stream and
+/// the time when it became idle, or `None` if the connection has closed.
 async fn serve_http1(
     session: &Rc<ConnectionState>,
     io: Box<ClientSocket>,
@@ -244,14 +248,14 @@ async fn serve_http1(
     let ended = drive(Pin::new(&mut connection), &activity, drain, None).await;
     let tunnel = activity.take_tunnel();
     match ended {
-        // Everything was answered and sent.
+        // All responses have been sent, so hyper's state can be dropped.
         Ended::Resting => {
             let stream = connection.into_parts().io.into_stream()?;
             return Some((stream, activity.since()));
         }
         Ended::Late => {
             let mut stream = connection.into_parts().io.into_stream()?;
-            // If this fails, the client is gone.
+            // Send a timeout response on a best-effort basis, since the client may already be gone.
             let (reason, response) = match activity.is_in_small_body() {
                 true => ("body_stalled", answer::BODY_TIMEOUT),
                 false => ("header_timeout", answer::HEADER_TIMEOUT),
@@ -261,7 +265,7 @@ async fn serve_http1(
         }
         Ended::Whole => {
             if let Some(tunnel) = tunnel {
-                // Bytes held back by its socket follow `read_buf`.
+                // The tunnel reads `read_buf` first, followed by any bytes that `io` held back.
                 let Parts { io, read_buf, .. } = connection.into_parts();
                 let runs = RunningRequest::new(&activity);
                 // Boxed to keep every connection's future small.
@@ -276,18 +280,19 @@ async fn serve_http1(
     None
 }
 
-/// Reads and discards the rest of a client's body. Closing with unread bytes would reset the
-/// connection, and the client could lose the answer (RFC 9112 §9.6).
+/// Reads and discards the rest of a request body. Closing with unread bytes would reset the
+/// connection, and the client could lose the response (RFC 9112 §9.6).
 async fn linger(mut stream: Stream) {
     let mut unwanted = vec![0; 16 << 10];
     while let Ok(Ok(1..)) = timeout(LINGER_IDLE, stream.read(&mut unwanted)).await {}
 }
 
-/// Joins an HTTP/2 stream to its backend after the answer.
+/// Spawns a task that tunnels an HTTP/2 stream to its backend once the response headers have been
+/// sent.
 fn run_in_stream(mut tunnel: Box<Tunnel>, runs: RunningRequest, drain: &Rc<Drain>) {
     let drain = drain.clone();
     tokio::task::spawn_local(async move {
-        // If this fails, the client left before the answer.
+        // The upgrade fails if the client disconnected before the response.
         if let Ok(stream) = (&mut tunnel.client).await {
             let stream = TokioIo::new(stream);
             tunnel.run(stream, Bytes::new(), &drain, runs).await;
@@ -295,7 +300,8 @@ fn run_in_stream(mut tunnel: Box<Tunnel>, runs: RunningRequest, drain: &Rc<Drain
     });
 }
 
-/// Ends HTTP on the connection with this answer, if it is the last one. `version` is the request's.
+/// Handles the last HTTP response on a connection: records a protocol switch, or adds
+/// `Connection: close`. `version` is the request's HTTP version.
 fn announce_end(response: &mut Response<Body>, activity: &Activity, version: Version) {
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
         activity.switch();
@@ -304,16 +310,16 @@ fn announce_end(response: &mut Response<Body>, activity: &Activity, version: Ver
         response.headers_mut().insert(header::CONNECTION, close);
     }
     if version == Version::HTTP_10 && response.headers().contains_key(header::CONNECTION) {
-        // Or hyper makes `close, keep-alive` of it.
+        // Respond with HTTP/1.0, or hyper would change the header to `close, keep-alive`.
         *response.version_mut() = version;
     }
 }
 
-/// Wraps an answer's body to track its request.
+/// Wraps a response body so that its request counts as in progress until the body ends.
 fn tracked(response: Response<Body>, runs: RunningRequest, grpc: bool) -> Response<Tracked> {
     runs.answers();
     runs.activity().wants_close_check.set(false);
-    // A body with a length has no trailers.
+    // A response with a `Content-Length` cannot have trailers.
     let trailers = grpc && !response.headers().contains_key(header::CONTENT_LENGTH);
     response.map(|body| Tracked {
         body,
@@ -322,13 +328,15 @@ fn tracked(response: Response<Body>, runs: RunningRequest, grpc: bool) -> Respon
     })
 }
 
-/// Sends the answer for a header or small body that timed out.
+/// Sends the timeout response to a client whose headers or small body did not arrive in time, and
+/// closes the connection.
 async fn say_late(stream: &mut Stream, response: &str) -> io::Result<()> {
     stream.write_all(response.as_bytes()).await?;
     stream.shutdown().await
 }
 
-/// [`ClientSocket`] enforces the limits; hyper's buffer only has to be large enough.
+/// Configures hyper for HTTP/1. [`ClientSocket`] enforces the header limits, so hyper's buffer only
+/// has to be large enough.
 fn http1_builder(limits: &HostLimits) -> http1::Builder {
     let mut builder = http1::Builder::new();
     let header = header_buffer_bytes(limits);
@@ -344,7 +352,7 @@ fn http2_builder(streams: Streams, limits: &HostLimits) -> http2::Builder<Stream
     let mut builder = http2::Builder::new(streams);
     builder
         .timer(TokioTimer::new())
-        // For WebSocket (RFC 8441).
+        // WebSocket over HTTP/2 needs extended CONNECT (RFC 8441).
         .enable_connect_protocol()
         .max_concurrent_streams(limits.max_streams)
         .initial_stream_window_size(H2_STREAM_WINDOW)
@@ -355,12 +363,12 @@ fn http2_builder(streams: Streams, limits: &HostLimits) -> http2::Builder<Stream
     builder
 }
 
-/// A body that keeps its request running.
+/// A response body that counts its request as in progress until the body is dropped.
 #[derive(Debug)]
 struct Tracked {
     body: Body,
     runs: RunningRequest,
-    /// Trailers can be sent.
+    /// Whether an error in the body can be reported to the client in gRPC trailers.
     trailers: bool,
 }
 
@@ -399,12 +407,13 @@ impl http_body::Body for Tracked {
     }
 }
 
-/// A panic ends only this body, not the connection.
+/// Calls `poll` and turns a panic into an error, so that a panic aborts only this response body and
+/// not the whole connection.
 fn contained<T>(
     poll: impl FnOnce() -> Poll<Option<Result<T, Broken>>>,
 ) -> Poll<Option<Result<T, Broken>>> {
     catch_unwind(AssertUnwindSafe(poll)).unwrap_or_else(|_| {
-        tracing::error!("a response's body panicked");
+        tracing::error!("panic while streaming a response body");
         Poll::Ready(Some(Err(Broken::Panicked)))
     })
 }

@@ -1,5 +1,7 @@
-//! Limits connections, in all and for each client address. Used when a connection begins and
-//! ends, not by requests.
+//! Limits the number of client connections, both in total and per client address.
+//!
+//! The limits are touched only when a connection opens or closes, so requests never take their
+//! locks.
 
 use std::{
     collections::HashMap,
@@ -10,10 +12,10 @@ use std::{
     },
 };
 
-/// Shards of the table of addresses.
+/// The number of separately locked shards in the table of client addresses.
 const SHARDS: usize = 64;
 
-/// ConnectionLimit for connections, shared by all cores.
+/// The counts of open client connections, shared by all cores.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ConnectionLimit {
     all: Arc<AtomicUsize>,
@@ -23,11 +25,11 @@ pub(crate) struct ConnectionLimit {
 #[derive(Debug)]
 struct Addresses(Vec<Mutex<HashMap<u128, u32>>>);
 
-/// One connection's.
+/// A guard that counts one connection against the total limit until it is dropped.
 #[derive(Debug)]
 pub(crate) struct ConnectionSlot(Arc<AtomicUsize>);
 
-/// One of an address's.
+/// A guard that counts one connection against its client address's limit until it is dropped.
 #[derive(Debug)]
 pub(crate) struct AddressSlot {
     addresses: Arc<Addresses>,
@@ -35,19 +37,20 @@ pub(crate) struct AddressSlot {
 }
 
 impl ConnectionLimit {
-    /// How many are taken.
+    /// Returns the number of open connections.
     pub(crate) fn taken(&self) -> usize {
         self.all.load(Relaxed)
     }
 
-    /// One of `most`, if one is free.
+    /// Reserves a slot for a connection, unless `most` connections are already open.
     pub(crate) fn take(&self, most: usize) -> Option<ConnectionSlot> {
         let place = ConnectionSlot(self.all.clone());
         let taken = self.all.fetch_add(1, Relaxed);
         (taken < most).then_some(place)
     }
 
-    /// One of an address's `most`, if one is free.
+    /// Reserves a slot for a connection from `address`, unless that address already has `most`
+    /// connections.
     pub(crate) fn seat(&self, address: IpAddr, most: u32) -> Option<AddressSlot> {
         let key = key(address);
         let mut shard = self.by_address.shard(key);
@@ -63,11 +66,12 @@ impl ConnectionLimit {
     }
 }
 
-/// An IPv4 address or the /64 of an IPv6 address, the smallest network given to a client.
+/// Returns the key under which a client's connections are counted: the IPv4 address, or the /64
+/// prefix of an IPv6 address. A /64 is the smallest network assigned to one client.
 fn key(address: IpAddr) -> u128 {
     match address.to_canonical() {
         IpAddr::V4(address) => u128::from(address.to_bits()),
-        // Never equal to an IPv4 key.
+        // Setting the lowest bit keeps the key distinct from IPv4 keys.
         IpAddr::V6(address) => address.to_bits() >> 64 << 64 | 1,
     }
 }
@@ -80,7 +84,8 @@ impl Default for Addresses {
 
 impl Addresses {
     fn shard(&self, key: u128) -> MutexGuard<'_, HashMap<u128, u32>> {
-        // Mixes all bits that differ between clients.
+        // Hash both halves of the key, so that IPv4 and IPv6 clients are both spread over the
+        // shards.
         let mixed = (key ^ key >> 64) as u64;
         let mixed = mixed.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 58;
         let shard = self.0[mixed as usize % SHARDS].lock();
@@ -131,7 +136,7 @@ mod tests {
         let mut taken: Vec<_> = (0..3).map_while(|_| places.seat(one, 3)).collect();
         assert_eq!(taken.len(), 3);
         assert!(places.seat(one, 3).is_none());
-        // It is the same one when it is written as IPv6.
+        // An IPv4-mapped IPv6 address counts as the same client.
         assert!(places.seat(address("::ffff:192.0.2.1"), 3).is_none());
         assert!(places.seat(address("192.0.2.2"), 3).is_some());
         taken.pop();

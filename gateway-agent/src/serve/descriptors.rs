@@ -1,4 +1,5 @@
-//! Open sockets on their way from one process to another (`SCM_RIGHTS`).
+//! Passes open sockets to another process over a Unix socket (`SCM_RIGHTS`), so that a new agent
+//! can take over the listeners of a running one.
 
 use std::{
     io::{self, IoSlice, IoSliceMut},
@@ -13,15 +14,15 @@ use rustix::net::{
 };
 use tokio::{io::Interest, net::UnixStream};
 
-/// Sockets in one message; the kernel allows 253.
+/// The number of sockets sent per message. The kernel allows at most 253.
 const BATCH: usize = 32;
 
 const SPACE: usize = rustix::cmsg_space!(ScmRights(BATCH));
 
-/// The byte that each message needs besides.
+/// A dummy payload byte, because a message cannot carry file descriptors without data.
 const MARK: u8 = b'+';
 
-/// Sends copies of `sockets`.
+/// Sends duplicates of `sockets` to the process at the other end of `to`.
 pub(super) async fn send(to: &UnixStream, sockets: &[&TcpListener]) -> io::Result<()> {
     for batch in sockets.chunks(BATCH) {
         let batch: Vec<BorrowedFd<'_>> = batch.iter().map(|socket| socket.as_fd()).collect();
@@ -59,7 +60,7 @@ pub(super) async fn receive(from: &UnixStream, count: usize) -> io::Result<Vec<T
 fn receive_batch(from: &UnixStream) -> io::Result<Vec<OwnedFd>> {
     let mut space = [MaybeUninit::uninit(); SPACE];
     let mut control = RecvAncillaryBuffer::new(&mut space);
-    // One byte at most, so that nothing of what follows is read.
+    // Read only one byte, so that the data after this message stays in the socket.
     let mut mark = [0];
     let mut into = [IoSliceMut::new(&mut mark)];
     rustix::net::recvmsg(from, &mut into, &mut control, RecvFlags::CMSG_CLOEXEC)?;

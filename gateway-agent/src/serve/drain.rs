@@ -4,7 +4,7 @@ use std::cell::Cell;
 
 use tokio::sync::{Notify, futures::Notified};
 
-/// Whether it has begun.
+/// A signal that tells a core's connections to finish their requests and close.
 #[derive(Debug, Default)]
 pub(crate) struct Drain {
     begun: Cell<bool>,
@@ -12,7 +12,7 @@ pub(crate) struct Drain {
 }
 
 impl Drain {
-    /// Begins the drain.
+    /// Starts the drain and wakes every connection that is waiting for it.
     pub(crate) fn begin(&self) {
         self.begun.set(true);
         self.bell.notify_waiters();
@@ -22,12 +22,13 @@ impl Drain {
         self.begun.get()
     }
 
-    /// Notified when it begins; never if it has begun already.
+    /// Returns a future that resolves when the drain begins. The future never resolves if the drain
+    /// has already begun.
     pub(crate) fn bell(&self) -> Notified<'_> {
         self.bell.notified()
     }
 
-    /// Waits for the drain.
+    /// Waits until the drain has begun.
     pub(crate) async fn begun(&self) {
         if !self.has_begun() {
             self.bell().await;

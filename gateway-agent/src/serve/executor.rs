@@ -1,10 +1,10 @@
-//! Runs hyper's tasks on the core that made them.
+//! Executors that run hyper's tasks on the core that spawned them, so the tasks need not be `Send`.
 
 use std::rc::Rc;
 
 use hyper::rt::Executor;
 
-/// Spawns on the current core's runtime.
+/// An executor that spawns tasks on the current core's runtime.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct LocalExecutor;
 
@@ -18,7 +18,8 @@ where
     }
 }
 
-/// The same; what it spawns holds on to this.
+/// An executor that spawns tasks on the current core, and keeps the wrapped value alive until those
+/// tasks finish.
 #[derive(Debug)]
 pub(crate) struct Holding<T>(pub(crate) Rc<T>);
 

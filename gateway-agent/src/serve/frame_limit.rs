@@ -1,10 +1,13 @@
-//! Limits floods of HTTP/2 control frames. h2 answers pings, settings and resets without limit,
-//! which costs more than sending them. A connection has points: such frames use them and
-//! answers earn them; without points it is closed. Connections to HTTP/2 backends are limited
-//! in the same way, where our requests earn points.
+//! Protects against floods of HTTP/2 control frames.
 //!
-//! A peer replies to a frame when it reads it, which may be thousands of frames later. So what
-//! our frames earn beyond the most points is saved, and pays for those replies and nothing else.
+//! h2 responds to any number of pings, settings and resets, and responding costs more than sending
+//! them. Each connection therefore has a budget of points. Control frames cost points, responses
+//! earn points, and a connection that runs out is closed. Connections to HTTP/2 backends are
+//! limited in the same way, and there the agent's requests earn the points.
+//!
+//! A peer replies to a frame only when it reads that frame, which may be thousands of frames later.
+//! Points earned above the maximum are therefore saved separately, and can pay only for such
+//! replies.
 
 use std::{io, rc::Rc};
 
@@ -12,65 +15,68 @@ use tokio::time::Instant;
 
 use crate::serve::{interim::Interim, unfinished::Unfinished};
 
-/// Most points of a connection: enough for clients that start or cancel many requests at once.
+/// The maximum budget of a connection, in points. This is enough for clients that start or cancel
+/// many requests at once.
 pub(crate) const MAX_POINTS: u32 = 4_000;
 
-/// Points for each second.
+/// The points added to a connection's budget every second.
 pub(crate) const POINTS_PER_SECOND: u32 = 400;
 
-/// Points for each frame of an answer: more than an ordinary request uses, and less than a
-/// reset, so that resets always lose points.
+/// The points earned for each response frame. This is more than an ordinary request costs, but less
+/// than a reset, so that resetting streams always loses points.
 const POINTS_PER_ANSWER: u32 = 4;
 
-/// Most frames of ours to which a peer may still reply: as many as HTTP/2's initial window holds.
-/// The reply to a frame is at most two window updates and a PING that measures the link, which
-/// together cost less than the frame earned.
+/// The maximum number of sent frames to which a peer may still reply, which is as many as fit in
+/// HTTP/2's initial window. The reply to one frame is at most two window updates and a PING that
+/// measures bandwidth. Together they cost less than the frame earned.
 const MAX_UNREPLIED: u32 = 65_535;
 
-/// Most points that are saved for replies.
+/// The maximum number of points saved to pay for a peer's replies to the agent's frames.
 const MAX_SAVED: u32 = MAX_UNREPLIED * POINTS_PER_ANSWER;
 
-/// Work for a connection before others on its core get their turn, in points: about a
-/// millisecond.
+/// The work, in points, that one connection may cause before it yields to other connections on its
+/// core. This is about a millisecond.
 const POINTS_PER_TURN: u32 = 128;
 const POINTS_OF_A_REQUEST: u32 = 14;
 const HEADER_BYTES_PER_POINT: u32 = 64;
 
-/// Bytes of a frame's header.
+/// The size of an HTTP/2 frame header, in bytes.
 const FRAME_HEADER: usize = 9;
 
-/// Bytes before the first frame.
+/// The size in bytes of the connection preface, which a client sends before its first frame.
 const PREFACE: u32 = 24;
 
-/// Bits of a frame's flags.
+/// Bits in the flags byte of an HTTP/2 frame header.
 const END_STREAM: u8 = 1;
 const ACK: u8 = 1;
 pub(crate) const END_HEADERS: u8 = 4;
 
-/// Limits the cost of one connection's frames.
+/// The budget that limits how many control frames one HTTP/2 connection may send.
 #[derive(Debug)]
 pub(crate) struct FrameLimit {
     points: u32,
-    /// Points that only replies to our frames may use.
+    /// Points that can pay only for the peer's replies to frames that the agent sent.
     saved: u32,
-    /// Points of this turn.
+    /// The points of work left before this connection must yield to others.
     turn: u32,
-    /// Time up to which points were added.
+    /// The time when the budget was last refilled.
     paid: Instant,
     frames: Frames,
-    /// The last frame is of a header, and whether it is the header's last.
+    /// `Some` if the last frame was HEADERS or CONTINUATION. The value says whether that frame ends
+    /// the header block.
     header: Option<bool>,
-    /// The last frame is of a body.
+    /// Whether the last frame was a DATA frame.
     data: bool,
-    /// PINGs allowed for bandwidth measurements.
+    /// The number of PINGs that the peer may still send at a reduced cost to measure bandwidth.
     measuring: u32,
     unfinished: Unfinished,
-    /// The client's interim responses.
+    /// The connection's interim (1xx) responses, which need to know the streams that the client
+    /// opens.
     interim: Option<Rc<Interim>>,
 }
 
 impl FrameLimit {
-    /// The limit for a client, whose preface comes first.
+    /// Creates the limit for a client connection, whose input starts with the connection preface.
     pub(crate) fn new(now: Instant, interim: Option<Rc<Interim>>) -> Self {
         Self {
             interim,
@@ -78,7 +84,7 @@ impl FrameLimit {
         }
     }
 
-    /// The limit for a backend.
+    /// Creates the limit for a connection to a backend.
     pub(crate) fn of_backend(now: Instant) -> Self {
         Self::counting(Frames::default(), now)
     }
@@ -98,11 +104,13 @@ impl FrameLimit {
         }
     }
 
-    /// Checks received bytes up to the end of the turn, and returns how many. `answers`: frames
-    /// of answers sent since the last call. Corrects the reason of streams that break off
-    /// within a body.
+    /// Charges the frames in `bytes` to the budget until this connection must yield, and returns
+    /// the number of bytes processed. `answers` is the number of response frames sent since the
+    /// last call. Also corrects the error code of a stream that is reset in the middle of a body.
     ///
-    /// # Errors Without points left: the connection must end.
+    /// # Errors
+    ///
+    /// Fails if the budget is exhausted. The connection must then be closed.
     pub(crate) fn read(
         &mut self,
         bytes: &mut [u8],
@@ -117,14 +125,16 @@ impl FrameLimit {
         {
             self.frame(frame, &mut bytes[done..])?;
         }
-        // A payload goes with its frame.
+        // Include the payload of the last frame that was charged.
         Ok(done + self.frames.skip(bytes.len() - done))
     }
 
-    /// Checks all received bytes of a backend, which got `answers` frames since the last call.
+    /// Charges all frames in `bytes`, which came from a backend, to the budget. `answers` is the
+    /// number of frames sent to the backend since the last call.
     ///
     /// # Errors
-    /// As with [`Self::read`].
+    ///
+    /// Fails if the budget is exhausted, like [`Self::read`].
     pub(crate) fn read_all(
         &mut self,
         bytes: &mut [u8],
@@ -140,8 +150,8 @@ impl FrameLimit {
         Ok(())
     }
 
-    /// The next frame that begins behind the first `done` bytes, which grow by what was
-    /// looked at.
+    /// Returns the next frame that starts after the first `done` bytes, and advances `done` past
+    /// the bytes that were examined.
     fn next(&mut self, bytes: &[u8], done: &mut usize) -> Option<Frame> {
         let mut rest = &bytes[*done..];
         let frame = self.frames.next(&mut rest);
@@ -149,22 +159,23 @@ impl FrameLimit {
         frame
     }
 
-    /// Removes a stream that this side has reset.
+    /// Stops tracking a stream that the agent has reset.
     pub(crate) fn gave_up(&mut self, stream: u32) {
         self.unfinished.forget(stream);
     }
 
-    /// Whether other connections should run first.
+    /// Returns whether this connection must yield to the core's other connections.
     pub(crate) fn turn_is_over(&self) -> bool {
         self.turn == 0
     }
 
-    /// Starts a new turn.
+    /// Resets the amount of work that this connection may do before it yields.
     pub(crate) fn take_turn(&mut self) {
         self.turn = POINTS_PER_TURN;
     }
 
-    /// Handles a frame and the received part of its payload.
+    /// Charges one frame to the budget and updates the stream tracking. `payload` starts with the
+    /// part of the frame's payload received so far.
     fn frame(&mut self, frame: Frame, payload: &mut [u8]) -> io::Result<()> {
         let measures = frame.kind == PING && self.measuring > 0;
         let cost = match measures {
@@ -189,12 +200,12 @@ impl FrameLimit {
         Ok(())
     }
 
-    /// The last bytes belong to a body.
+    /// Returns whether the last frame received was part of a body.
     pub(crate) fn in_body(&self) -> bool {
         self.data
     }
 
-    /// A header has begun, and its end has not come.
+    /// Returns whether a header block has been only partly received.
     pub(crate) fn in_head(&self) -> bool {
         match self.header {
             None => false,
@@ -209,7 +220,7 @@ impl FrameLimit {
             false => &mut self.points,
         };
         let left = purse.checked_sub(cost);
-        *purse = left.ok_or_else(|| io::Error::other("a flood of frames"))?;
+        *purse = left.ok_or_else(|| io::Error::other("too many HTTP/2 control frames"))?;
         Ok(())
     }
 
@@ -229,7 +240,7 @@ impl FrameLimit {
     }
 }
 
-/// The types of RFC 9113 §6 that are named elsewhere.
+/// The HTTP/2 frame types that the agent refers to by name (RFC 9113 §6).
 pub(crate) const DATA: u8 = 0;
 pub(crate) const HEADERS: u8 = 1;
 pub(crate) const RST_STREAM: u8 = 3;
@@ -238,40 +249,41 @@ const PING: u8 = 6;
 const WINDOW_UPDATE: u8 = 8;
 const CONTINUATION: u8 = 9;
 
-/// The beginning of a frame.
+/// The header of an HTTP/2 frame.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Frame {
     pub(crate) kind: u8,
     flags: u8,
-    /// Bytes that follow.
+    /// The length of the frame's payload, in bytes.
     pub(crate) length: u32,
     pub(crate) stream: u32,
 }
 
 impl Frame {
-    /// Nothing follows it on its stream.
+    /// Returns whether this frame ends its stream (END_STREAM).
     pub(crate) fn ends_stream(self) -> bool {
         matches!(self.kind, DATA | HEADERS) && self.flags & END_STREAM != 0
     }
 
-    /// Whether it acknowledges settings, which apply from here on.
+    /// Returns whether this frame acknowledges settings, which apply from this frame on.
     pub(crate) fn accepts_settings(self) -> bool {
         self.kind == SETTINGS && self.flags & ACK != 0
     }
 }
 
-/// Finds frames in one direction's bytes, however they are split.
+/// An incremental parser that finds HTTP/2 frame headers in one direction of a connection, however
+/// the bytes are split across reads.
 #[derive(Debug, Default)]
 pub(crate) struct Frames {
-    /// Remaining bytes of the current frame or the preface.
+    /// The number of bytes left to skip in the current payload or the connection preface.
     skip: u32,
-    /// A frame's header of which only a part was there.
+    /// The bytes received so far of a frame header that is split across reads.
     header: [u8; FRAME_HEADER],
     have: usize,
 }
 
 impl Frames {
-    /// The frames of a client, after its preface.
+    /// Creates a parser for a client's frames, which skips the connection preface.
     pub(crate) fn behind_preface() -> Self {
         Self {
             skip: PREFACE,
@@ -279,15 +291,15 @@ impl Frames {
         }
     }
 
-    /// How many of the next bytes need not be looked at, which are done with.
+    /// Skips the rest of the current payload, up to `bytes` bytes, and returns the number skipped.
     fn skip(&mut self, bytes: usize) -> usize {
         let skipped = bytes.min(self.skip as usize);
         self.skip -= skipped as u32;
         skipped
     }
 
-    /// The next frame that begins in `bytes`, which are used up as far as they
-    /// were looked at; `None`: no more of them.
+    /// Returns the next frame header in `bytes`, and advances `bytes` past it. Returns `None` once
+    /// `bytes` is exhausted.
     pub(crate) fn next(&mut self, bytes: &mut &[u8]) -> Option<Frame> {
         while !bytes.is_empty() {
             let skipped = self.skip(bytes.len());
@@ -313,25 +325,25 @@ impl Frames {
     }
 }
 
-/// What a frame costs, by the types of RFC 9113 §6.
+/// Returns the cost of a frame in points, based on its type (RFC 9113 §6).
 fn cost(frame: Frame) -> u32 {
     let has = |flag| frame.flags & flag != 0;
     match frame.kind {
-        // Only empty frames that do not end a stream.
+        // A DATA frame costs points only if it is empty and does not end its stream.
         DATA if frame.length == 0 && !has(END_STREAM) => 4,
         DATA => 0,
-        // An answer earns it back.
+        // The response to the request earns these points back.
         HEADERS => 2,
-        // PRIORITY.
+        // Type 2 is PRIORITY.
         2 => 4,
-        // The work for the stream was wasted.
+        // A reset is expensive because the work already done for the stream is wasted.
         RST_STREAM => 8,
-        // Unless they answer ours.
+        // Acknowledgements of the agent's own SETTINGS and PING frames are cheaper.
         SETTINGS | PING if has(ACK) => 1,
         SETTINGS | PING => 4,
-        // One or two come for each frame of an answer.
+        // Window updates are cheap because a client sends one or two for each response frame.
         WINDOW_UPDATE => 1,
-        // PUSH_PROMISE, GOAWAY, CONTINUATION, and what is unknown.
+        // PUSH_PROMISE, GOAWAY, CONTINUATION and unknown frame types.
         _ => 4,
     }
 }

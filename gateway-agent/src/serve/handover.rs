@@ -1,13 +1,13 @@
-//! Restarts without lost connections: a new agent takes over the listening sockets of the
-//! running one through a Unix socket that only their user can open.
+//! Restarts an agent without losing connections. The new agent takes over the listening sockets of
+//! the running one, through a Unix socket that only their shared user can open.
 //!
-//! 1. The new one connects and gets the sockets. Both listen now, and connections
-//!    wait in queues that belong to both, so none is lost whoever ends.
-//! 2. The new one serves, and says so. Until then its end changes nothing.
-//! 3. The old one leaves to it what only one of them may do (the admin port, the
-//!    state directory, the stream to the control plane), says that it has, and
-//!    drains as on SIGTERM.
-//! 4. The new one does all that, and waits for a successor of its own.
+//! 1. The new agent connects and receives the sockets. Both agents now share the same accept
+//!    queues, so no connection is lost if either one exits.
+//! 2. The new agent starts serving and notifies the old one. If it exits before that, the old agent
+//!    simply continues.
+//! 3. The old agent releases what only one agent may use (the admin port, the state directory and
+//!    the stream to the control plane). It confirms that, and drains as on SIGTERM.
+//! 4. The new agent takes those over, and waits for its own successor.
 
 use std::{
     fs, io,
@@ -27,43 +27,47 @@ use crate::serve::{
     listener::{Listeners, Port},
 };
 
-/// Start of the list of sockets, with the protocol's version.
+/// The first line of the socket list, which identifies the handover protocol and its version.
 const MAGIC: &str = "rampmeter-handover-1";
 
-/// Time for receiving the sockets.
+/// The timeout for transferring the sockets to the new agent.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// Time for a successor to serve once it has the sockets.
+/// The time allowed for the new agent to start serving once it has the sockets.
 const READY: Duration = Duration::from_secs(60);
 
-/// Time for a predecessor to leave the control plane.
+/// The time allowed for the old agent to disconnect from the control plane.
 const LEAVE: Duration = Duration::from_secs(5);
 
-/// Bytes of the list of sockets; one of 100 listeners has less.
+/// The maximum size of the socket list in bytes, which is enough for 100 listeners.
 const MAX_LIST: usize = 16 << 10;
 
-/// Sockets; 100 listeners on 1,024 cores, and the admin port.
+/// The maximum number of sockets in a handover: 100 listeners on 1,024 cores, plus the admin port.
 const MAX_SOCKETS: usize = 100 * 1024 + 1;
 
-/// Sent by the new agent once it serves, and the reply once the old one is gone.
+/// The new agent sends `SERVES` once it is serving. The old agent replies with `GONE` once it has
+/// released everything.
 const SERVES: u8 = b'!';
 const GONE: u8 = b'.';
 
 /// Everything taken over from the previous agent.
 #[derive(Debug)]
 pub struct Taken {
-    /// Sockets for requests, by address.
+    /// The sockets that accept client connections, grouped by address.
     pub(crate) ports: Vec<Port>,
-    /// The admin port.
+    /// The socket of the admin port.
     pub(crate) admin: TcpListener,
-    /// The agent to notify when this one serves.
+    /// The old agent, which must be notified once this agent is serving.
     pub(crate) predecessor: Predecessor,
 }
 
-/// Takes over from the agent that waits at `path`; `None`: there is none.
+/// Takes over the sockets of the agent that listens at `path`. Returns `None` if no agent listens
+/// there.
 ///
-/// # Errors If there is one and the takeover fails. It keeps serving, and this agent must not
-/// start.
+/// # Errors
+///
+/// Fails if an agent is listening but the handover does not succeed. That agent keeps serving, and
+/// this one must not start.
 pub async fn take(path: &Path) -> io::Result<Option<Taken>> {
     use io::ErrorKind::{ConnectionRefused, NotFound};
     let stream = match UnixStream::connect(path).await {
@@ -85,7 +89,8 @@ fn check_user(stream: &UnixStream) -> io::Result<()> {
         true => Ok(()),
         false => Err(io::Error::new(
             io::ErrorKind::PermissionDenied,
-            format!("the other agent runs as user {theirs}, this one as {ours}"),
+            format!("the other agent runs as user {theirs}, but this one runs as user {ours}; both \
+                 must use the same user"),
         )),
     }
 }
@@ -116,11 +121,12 @@ async fn receive(mut stream: UnixStream) -> io::Result<Taken> {
 }
 
 fn nonsense() -> io::Error {
-    let text = "who answers there is no agent of this version";
+    let text = "the process on the handover socket is not a compatible agent";
     io::Error::new(io::ErrorKind::InvalidData, text)
 }
 
-/// One line for each address: it, and how many sockets it has.
+/// Formats the socket list, with one line per address that gives the address and its number of
+/// sockets.
 fn write_list(ports: &[Port]) -> String {
     let line = |port: &Port| format!("\n{} {}", port.address, port.sockets.len());
     let lines: String = ports.iter().map(line).collect();
@@ -140,50 +146,53 @@ fn read_list(list: &str) -> Option<Vec<(SocketAddr, usize)>> {
     (all < MAX_SOCKETS).then_some(list)
 }
 
-/// The agent that served until now.
+/// The connection to the old agent whose sockets this agent is taking over.
 #[derive(Debug)]
 pub struct Predecessor(UnixStream);
 
 impl Predecessor {
-    /// Detaches the connection, to be awaited on another runtime.
+    /// Detaches the connection from the current tokio runtime, so that it can be used on another
+    /// one.
     pub(crate) fn detach(self) -> io::Result<std::os::unix::net::UnixStream> {
         self.0.into_std()
     }
 
-    /// Attached to this runtime again.
+    /// Attaches a detached connection to the current tokio runtime.
     pub(crate) fn attach(stream: std::os::unix::net::UnixStream) -> io::Result<Self> {
         Ok(Self(UnixStream::from_std(stream)?))
     }
 
-    /// Notifies it and waits until it has released the rest. If it died meanwhile, nothing is
-    /// left to wait for.
+    /// Notifies the old agent that this one is serving, and waits until the old agent has released
+    /// the admin port, the state directory and the control plane stream. Returns early if the old
+    /// agent has exited.
     pub(crate) async fn relieve(mut self) {
         let left = async {
             self.0.write_u8(SERVES).await?;
             self.0.read_u8().await
         };
         match timeout(LEAVE, left).await {
-            Ok(Ok(GONE)) => tracing::info!("took over from the agent before"),
-            Ok(Ok(_) | Err(_)) => tracing::warn!("the agent before has ended by itself"),
-            Err(_) => tracing::warn!("the agent before does not say that it stops"),
+            Ok(Ok(GONE)) => tracing::info!("took over from the previous agent"),
+            Ok(Ok(_) | Err(_)) => tracing::warn!("the previous agent exited before confirming the handover"),
+            Err(_) => tracing::warn!("the previous agent did not confirm the handover in time"),
         }
     }
 }
 
-/// Where an agent waits for its successor.
+/// The Unix socket on which an agent waits for its successor, and the listeners to hand over.
 #[derive(Debug)]
 pub(crate) struct Waiting {
     door: UnixListener,
-    /// Copies of the sockets, which stay open while these exist.
+    /// Duplicates of the listening sockets, which keep the sockets open for the successor.
     ports: Vec<Port>,
     admin: TcpListener,
 }
 
-/// A successor that serves and waits for the rest.
+/// The connection to a new agent that is already serving, and is waiting for this agent to release
+/// the admin port, the state directory and the control plane stream.
 #[derive(Debug)]
 pub(crate) struct Successor(UnixStream);
 
-/// Copies of the listening sockets.
+/// Duplicates of the listening sockets, kept for a later handover.
 #[derive(Debug)]
 pub(crate) struct Copies {
     ports: Vec<Port>,
@@ -208,8 +217,8 @@ impl Copies {
 }
 
 impl Waiting {
-    /// Waits at `path`, replacing an earlier socket. It is created beside it with restricted
-    /// permissions and renamed.
+    /// Listens for a successor at `path`, replacing any earlier socket there. The socket is created
+    /// under a temporary name, and renamed once its permissions have been restricted.
     pub(crate) fn at(path: &Path, Copies { ports, admin }: Copies) -> io::Result<Self> {
         let mut beside = path.as_os_str().to_owned();
         beside.push(".new");
@@ -224,22 +233,23 @@ impl Waiting {
         Ok(Self { door, ports, admin })
     }
 
-    /// Waits until another agent serves on these sockets. Failed attempts are ignored.
+    /// Waits until a new agent has taken the sockets and is serving. A failed handover is logged,
+    /// and the wait continues.
     pub(crate) async fn successor(&self) -> Successor {
         loop {
             let stream = match self.door.accept().await {
                 Ok((stream, _)) => stream,
                 Err(error) => {
-                    tracing::warn!(%error, "a successor cannot connect");
+                    tracing::warn!(%error, "cannot accept a connection on the handover socket");
                     tokio::time::sleep(crate::limits::ACCEPT_PAUSE).await;
                     continue;
                 }
             };
-            tracing::info!("a successor asks for the sockets");
+            tracing::info!("a new agent requested the listening sockets");
             match self.hand_over(stream).await {
                 Ok(successor) => return successor,
                 Err(error) => {
-                    tracing::warn!("the successor does not serve, so this agent goes on: {error}");
+                    tracing::warn!("the new agent did not start serving, so this agent continues: {error}");
                 }
             }
         }
@@ -268,7 +278,7 @@ impl Waiting {
 impl Successor {
     /// Notifies the successor that everything is released.
     pub(crate) async fn leave(mut self) {
-        // If the successor has died meanwhile, this fails without harm.
+        // The write fails harmlessly if the successor has exited in the meantime.
         let _ = self.0.write_u8(GONE).await;
     }
 }

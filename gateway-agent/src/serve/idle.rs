@@ -1,6 +1,8 @@
-//! An idle HTTP/1 connection: only a socket, as hyper's state and ours are dropped after a few
-//! seconds without a request and made again for the next one. Most connections idle most of the
-//! time, so its size matters.
+//! Waits for the next request on an idle HTTP/1 connection, while keeping only its socket.
+//!
+//! The state of hyper and the agent is dropped after a few seconds without a request, and is
+//! created again for the next one. Most connections are idle most of the time, so their size
+//! matters.
 
 use std::{
     pin::Pin,
@@ -16,15 +18,16 @@ use tokio::{
 
 use crate::serve::drain::Drain;
 
-/// How long an idle connection stays open after a drain begins, for a request that is on its
-/// way already. Its answer then closes the connection. HTTP/2 connections wait as well, as not
-/// every client repeats the requests that a GOAWAY excludes.
+/// How long an idle connection stays open after a drain begins, in case a request is already in
+/// transit. The response to that request then closes the connection. HTTP/2 connections wait too,
+/// because not every client retries the requests that a GOAWAY excludes.
 pub(crate) const LAST_REQUEST: Duration = Duration::from_secs(2);
 
 pin_project! {
-    /// Resolves when the client sends something or closes, or the time is over.
+    /// A future that resolves to `true` when the client sends data or closes, and to `false` when
+    /// the timeout expires.
     ///
-    /// Not an `async fn`, which would store its arguments twice.
+    /// This is not an `async fn`, which would store its arguments twice.
     pub(crate) struct Rest<'a> {
         socket: &'a TcpStream,
         drain: &'a Drain,
@@ -37,7 +40,7 @@ pin_project! {
 }
 
 impl<'a> Rest<'a> {
-    /// Until then, or sooner if a drain begins.
+    /// Waits for the client until `until`. A drain shortens the wait.
     pub(crate) fn until(until: Instant, socket: &'a TcpStream, drain: &'a Drain) -> Self {
         Self {
             socket,
@@ -54,7 +57,7 @@ impl Future for Rest<'_> {
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<bool> {
         let mut this = self.project();
-        // Errors are reported by reading.
+        // A socket error counts as ready too. The next read reports the error.
         if this.socket.poll_read_ready(cx).is_ready() {
             return Poll::Ready(true);
         }

@@ -1,9 +1,10 @@
-//! Interim responses over HTTP/2 (RFC 9110 §15.2): 100 Continue and a backend's early hints.
-//! hyper's server cannot send them, so they are written between two of its frames.
+//! Sends interim responses over HTTP/2 (RFC 9110 §15.2): 100 Continue, and early hints from a
+//! backend. hyper's server cannot send them, so this module writes them between two of hyper's
+//! frames.
 //!
-//! hyper does not expose a request's stream, but requests arrive in the order of their streams.
-//! If h2 refuses a stream itself, the order is lost, and no more interim responses are sent on
-//! that connection.
+//! hyper does not expose a request's stream ID. The ID is inferred, because requests arrive in the
+//! order in which their streams were opened. If h2 itself rejects a stream, streams and requests no
+//! longer match up, and the connection sends no more interim responses.
 
 use std::{
     cell::RefCell,
@@ -16,42 +17,45 @@ use http::{HeaderMap, StatusCode};
 
 use crate::serve::frame_limit::{END_HEADERS, Frame, HEADERS, SETTINGS};
 
-/// Most opened streams without a request yet.
+/// The maximum number of opened streams whose requests hyper has not delivered yet.
 const MAX_OPENED: usize = 1024;
 
-/// Most bytes of interim responses for one request: one frame (RFC 9113 §4.2).
+/// The maximum size in bytes of all interim responses for one request, which is the size of one
+/// frame (RFC 9113 §4.2).
 const MAX_BYTES: usize = 16 << 10;
 
-/// SETTINGS_HEADER_TABLE_SIZE, and what holds without it.
+/// The identifier of SETTINGS_HEADER_TABLE_SIZE, and the setting's default value.
 const TABLE_SIZE: [u8; 2] = [0, 1];
 const DEFAULT_TABLE_SIZE: u32 = 4096;
 
-/// Interim responses of one connection.
+/// The pending interim (1xx) responses of one HTTP/2 connection.
 #[derive(Debug, Default)]
 pub(crate) struct Interim {
     opened: RefCell<OpenedStreams>,
     unanswered: RefCell<Vec<Said>>,
-    /// The connection's task.
+    /// The waker of the connection's task, which writes the frames.
     writer: RefCell<Option<Waker>>,
 }
 
-/// Streams in the order in which they were opened, until their requests come.
+/// The IDs of streams whose requests hyper has not delivered yet, in the order in which they were
+/// opened.
 #[derive(Debug)]
 struct OpenedStreams {
     streams: VecDeque<u32>,
     last: u32,
     table_size: u32,
-    /// The order was lost.
+    /// Whether interim responses are disabled on this connection, because streams can no longer be
+    /// matched to requests or the client's header table may have shrunk.
     lost: bool,
 }
 
-/// One stream's interim responses.
+/// The interim responses of one stream.
 #[derive(Debug)]
 struct Said {
     stream: u32,
-    /// Frames not written yet.
+    /// The encoded frames that have not been written yet.
     frames: Vec<u8>,
-    /// Bytes of these responses in all.
+    /// The total size of this stream's interim responses so far, in bytes.
     bytes: usize,
 }
 
@@ -75,8 +79,8 @@ impl OpenedStreams {
         }
     }
 
-    /// After a reduction of the header table, the next header block must announce it, which h2
-    /// does in its own. So nothing may be sent before that.
+    /// Disables interim responses if the client's settings shrink the HPACK table. The next header
+    /// block must announce the new size, and only h2's own header blocks do that.
     fn set(&mut self, settings: &[u8]) {
         for setting in settings.chunks_exact(6) {
             if let [a, b, c, d, e, f] = *setting
@@ -90,11 +94,12 @@ impl OpenedStreams {
 }
 
 impl Interim {
-    /// Tracks a client's frame and the received part of its payload.
+    /// Inspects a frame from the client for new streams and changed settings. `payload` starts with
+    /// the part of the frame's payload received so far.
     pub(crate) fn note(&self, frame: Frame, payload: &[u8]) {
         let mut opened = self.opened.borrow_mut();
         match frame.kind {
-            // On a known stream they are trailers.
+            // A HEADERS frame on an existing stream carries trailers, not a new request.
             HEADERS if frame.stream > opened.last => opened.open(frame.stream),
             SETTINGS => match payload.get(..frame.length as usize) {
                 Some(settings) => opened.set(settings),
@@ -104,12 +109,12 @@ impl Interim {
         }
     }
 
-    /// The stream of the request that has just arrived, if known.
+    /// Returns the stream ID of the request that hyper has just delivered, if it is known.
     pub(crate) fn next_request(&self) -> Option<u32> {
         self.opened.borrow_mut().streams.pop_front()
     }
 
-    /// Appends waiting interim responses. Call it between whole frames.
+    /// Appends the pending interim responses to `frames`. Must be called only between whole frames.
     pub(crate) fn add_to(&self, frames: &mut Vec<u8>, cx: &Context<'_>) {
         let mut unanswered = self.unanswered.borrow_mut();
         if unanswered.is_empty() {
@@ -128,7 +133,7 @@ impl Interim {
     }
 }
 
-/// A request without an answer, for which interim responses may be sent.
+/// A guard that allows interim responses for a request. Dropped when the final response is ready.
 #[derive(Debug)]
 pub(crate) struct Unanswered {
     interim: Rc<Interim>,
@@ -136,7 +141,7 @@ pub(crate) struct Unanswered {
 }
 
 impl Unanswered {
-    /// Registers a stream without an answer yet.
+    /// Registers a stream that has not had its final response yet.
     pub(crate) fn new(interim: &Rc<Interim>, stream: u32) -> Self {
         interim.unanswered.borrow_mut().push(Said {
             stream,
@@ -149,7 +154,8 @@ impl Unanswered {
         }
     }
 
-    /// A sender for interim responses, valid until the answer.
+    /// Returns a sender of interim responses for this request. The sender works until the final
+    /// response is ready.
     pub(crate) fn voice(&self) -> Voice {
         Voice {
             interim: self.interim.clone(),
@@ -173,7 +179,8 @@ pub(crate) struct Voice {
 }
 
 impl Voice {
-    /// Sends one; dropped if the answer has begun or the limit is reached.
+    /// Queues an interim response. The response is dropped if the final response has begun or the
+    /// size limit is reached.
     pub(crate) fn say(&self, status: StatusCode, fields: &HeaderMap) {
         let mut unanswered = self.interim.unanswered.borrow_mut();
         let said = unanswered
@@ -198,9 +205,10 @@ impl Voice {
     }
 }
 
-/// Encodes fields without indexing (RFC 7541 §6.2.2), as h2 does not know of them.
+/// Encodes an HPACK header block without indexing (RFC 7541 §6.2.2), because h2's encoder would not
+/// know about the added table entries.
 fn block(status: StatusCode, fields: &HeaderMap) -> Vec<u8> {
-    // `:status` by its number.
+    // 8 is the index of `:status` in HPACK's static table.
     let mut block = vec![8];
     text(&mut block, status.as_str().as_bytes());
     for (name, value) in fields {
@@ -211,7 +219,8 @@ fn block(status: StatusCode, fields: &HeaderMap) -> Vec<u8> {
     block
 }
 
-/// Its length, in seven bits and, for what does not fit, seven more at a time (§5.1, §5.2).
+/// Appends an HPACK string literal: the length as an integer with a 7-bit prefix, followed by the
+/// bytes (RFC 7541 §5.1, §5.2).
 fn text(into: &mut Vec<u8>, text: &[u8]) {
     const MOST: usize = 127;
     into.push(text.len().min(MOST) as u8);

@@ -1,5 +1,8 @@
-//! Accepts connections: one listening socket for each core and address, over which the kernel
-//! spreads connections. It does so whether or not a socket is served, so every socket must be.
+//! Opens the listening sockets and accepts connections.
+//!
+//! Each core has its own socket for each address, and the kernel spreads connections over them
+//! (`SO_REUSEPORT`). The kernel does so even if nobody accepts on a socket, so every socket must be
+//! assigned to a core.
 
 use std::{
     io,
@@ -11,10 +14,10 @@ use tokio::time::sleep;
 
 use crate::limits::{ACCEPT_PAUSE, BACKLOG};
 
-/// The listening sockets of an agent: for each address one for each core.
+/// The listening sockets of an agent, with one socket per core for each address.
 #[derive(Debug)]
 pub struct Listeners {
-    /// In the order of the host file; never empty.
+    /// The sockets of each address, in the order of the host file. Never empty.
     pub(crate) ports: Vec<Port>,
 }
 
@@ -22,21 +25,22 @@ pub struct Listeners {
 #[derive(Debug)]
 pub(crate) struct Port {
     pub(crate) address: SocketAddr,
-    /// One for each core; after a hand-over from an agent with more cores, more.
+    /// One socket per core. There are more after a handover from an agent that had more cores.
     pub(crate) sockets: Vec<TcpListener>,
 }
 
 impl Listeners {
-    /// Listens on `address`, with one socket for each core; port 0 takes a free one. A port in
+    /// Listens on `address` with one socket per core. Port 0 selects a free port. A port that is in
     /// use is an error, even if the other process would share it.
     pub fn bind(address: SocketAddr, cores: usize) -> io::Result<Self> {
         Self::bind_all(&[address], cores)
     }
 
-    /// Listens on all of these, of which there is at least one.
+    /// Listens on all `addresses`, of which there must be at least one.
     ///
     /// # Errors
-    /// In a sentence that names the address.
+    ///
+    /// Fails if an address cannot be bound. The error message names the address.
     pub fn bind_all(addresses: &[SocketAddr], cores: usize) -> io::Result<Self> {
         let port = |address: &SocketAddr| {
             Port::bind(*address, cores).map_err(|error| {
@@ -46,26 +50,27 @@ impl Listeners {
         };
         let ports: Vec<_> = addresses.iter().map(port).collect::<io::Result<_>>()?;
         match ports.is_empty() {
-            true => Err(io::Error::other("there is no address to listen on")),
+            true => Err(io::Error::other("no listen address is configured")),
             false => Ok(Self { ports }),
         }
     }
 
-    /// The first listener's address.
+    /// Returns the address of the first listener.
     pub fn address(&self) -> SocketAddr {
         self.ports[0].address
     }
 
-    /// All listeners' addresses, in the order of the host file.
+    /// Returns the addresses of all listeners, in the order of the host file.
     pub fn addresses(&self) -> Vec<SocketAddr> {
         self.ports.iter().map(|port| port.address).collect()
     }
 
-    /// Uses the sockets in `taken` for configured addresses, and opens the others. Unused
-    /// sockets close with their agent.
+    /// Listens on `addresses`, reusing the previous agent's sockets in `taken` where the address
+    /// matches. Sockets that are not reused close when the previous agent exits.
     ///
     /// # Errors
-    /// As [`Listeners::bind_all`].
+    ///
+    /// Fails if an address cannot be bound, like [`Listeners::bind_all`].
     pub(crate) fn take_over(
         addresses: &[SocketAddr],
         cores: usize,
@@ -82,7 +87,8 @@ impl Listeners {
         Ok(Self { ports })
     }
 
-    /// Each core's sockets, with the index of their address in the host file.
+    /// Distributes the sockets over the cores. Each socket is paired with the index of its address
+    /// in the host file.
     pub(crate) fn by_core(self, cores: usize) -> Vec<Vec<(usize, TcpListener)>> {
         let mut by_core: Vec<Vec<_>> = (0..cores).map(|_| Vec::new()).collect();
         for (place, port) in self.ports.into_iter().enumerate() {
@@ -106,7 +112,8 @@ impl Port {
         Ok(Self { address, sockets })
     }
 
-    /// Port 0 is any port.
+    /// Returns whether these sockets listen on `wanted`. Port 0 matches any port on the same IP
+    /// address.
     fn is_for(&self, wanted: SocketAddr) -> bool {
         let any = wanted.port() == 0 && wanted.ip() == self.address.ip();
         any || wanted == self.address
@@ -140,7 +147,8 @@ fn socket(address: SocketAddr, shared: bool) -> io::Result<Socket> {
     Ok(socket)
 }
 
-/// Accepts the next connection. Errors are retried, as a lack of descriptors or memory passes.
+/// Accepts the next connection. Errors are retried, because a shortage of file descriptors or
+/// memory is usually temporary.
 pub(crate) async fn next<T>(mut accept: impl AsyncFnMut() -> io::Result<T>) -> T {
     let mut warned = false;
     loop {
@@ -149,7 +157,7 @@ pub(crate) async fn next<T>(mut accept: impl AsyncFnMut() -> io::Result<T>) -> T
             Err(error) if concerns_one_connection(&error) => {}
             Err(error) => {
                 if !warned {
-                    tracing::warn!(%error, "cannot accept connections; trying again");
+                    tracing::warn!(%error, "cannot accept connections; retrying");
                     warned = true;
                 }
                 sleep(ACCEPT_PAUSE).await;

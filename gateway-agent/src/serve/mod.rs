@@ -1,4 +1,5 @@
-//! Clients: taking their connections, and holding each to its time limits.
+//! The client-facing side of the agent. Accepts connections, handles TLS and HTTP framing, and
+//! enforces size limits and timeouts, so that slow or malicious clients cannot exhaust the agent.
 
 pub(crate) mod activity;
 mod batched;

@@ -22,38 +22,42 @@ use crate::{
     stream::Stream,
 };
 
-/// What an HTTP/2 client sends first.
+/// The connection preface, which an HTTP/2 client sends first.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// A connection as it was accepted.
+/// A newly accepted connection from which nothing has been read yet.
 #[derive(Debug)]
 pub(crate) struct Arrived {
     pub(crate) stream: TcpStream,
-    /// The other end of it; IPv4 addresses mapped into IPv6 are IPv4 ones.
+    /// The peer's IP address. An IPv4-mapped IPv6 address is converted to IPv4.
     pub(crate) peer: IpAddr,
-    /// Its listener's place in the list of listeners.
+    /// The index of the listener that accepted the connection.
     pub(crate) listener: usize,
-    /// The host that was in force.
+    /// The host configuration that was active when the connection was accepted.
     pub(crate) host: Arc<Host>,
     pub(crate) places: ConnectionLimit,
-    /// `None`: the client's address is in the PROXY header, which is read later.
+    /// The connection's slot in the per-address limit. `None` if the client's address comes from a
+    /// PROXY protocol header, which is read later.
     pub(crate) seat: Option<AddressSlot>,
 }
 
-/// A connection of which the first bytes of HTTP are there.
+/// A connection that has completed its handshakes and received its first HTTP bytes.
 #[derive(Debug)]
 pub(crate) struct Opened {
     pub(crate) stream: Stream,
     pub(crate) first: BytesMut,
     pub(crate) http2: bool,
     pub(crate) client: Client,
-    /// One of its client's connections.
+    /// The connection's slot in the limit on connections per client address.
     pub(crate) seat: AddressSlot,
 }
 
-/// Opens a connection. The caller has to set a time-out.
+/// Reads the PROXY header, performs the TLS handshake and detects the HTTP version. The calling
+/// code must apply a timeout.
 ///
-/// # Errors If the client sends invalid data or leaves.
+/// # Errors
+///
+/// Fails if the client sends invalid data or disconnects.
 pub(crate) async fn open(arrived: Arrived) -> io::Result<Opened> {
     let Arrived {
         mut stream,
@@ -64,7 +68,7 @@ pub(crate) async fn open(arrived: Arrived) -> io::Result<Opened> {
         seat,
     } = arrived;
     let listener = host.listener(listener);
-    // Boxed, as most connections do not need it.
+    // The PROXY and TLS futures below are boxed, because most connections do not need them.
     let mut speaks_tls = None;
     if listener.proxy_protocol {
         let (sender, tls) = Box::pin(proxied(&mut stream)).await?;
@@ -75,9 +79,9 @@ pub(crate) async fn open(arrived: Arrived) -> io::Result<Opened> {
     }
     let most = most_connections(&host, peer);
     let seat = seat.or_else(|| places.seat(peer, most));
-    let too_many = || io::Error::other("too many connections of its client");
+    let too_many = || io::Error::other("too many connections from this client address");
     let seat = seat.ok_or_else(too_many)?;
-    // The load balancer knows the client's scheme if it ends TLS.
+    // If a load balancer terminates TLS, only the load balancer knows the client's scheme.
     let speaks_tls = speaks_tls
         .or(listener.forwarded_proto.map(|proto| proto == Scheme::Https))
         .unwrap_or(listener.tls.is_some());
@@ -112,7 +116,8 @@ pub(crate) fn client(peer: IpAddr, scheme: &'static str, host: Arc<Host>) -> io:
     })
 }
 
-/// Reads the PROXY header, and nothing after it: the client's address and whether it uses TLS.
+/// Reads exactly the PROXY protocol header. Returns the client's address, and whether the client
+/// uses TLS if the header says so.
 async fn proxied(stream: &mut TcpStream) -> io::Result<(Sender, Option<bool>)> {
     let mut header = [0; proxy_protocol::MAX_BYTES];
     let (fixed, rest) = header.split_at_mut(proxy_protocol::FIXED_BYTES);
@@ -129,7 +134,7 @@ async fn handshake(tls: ServerTls, stream: TcpStream) -> io::Result<Stream> {
     Ok(Stream::Tls(Box::new(stream.into())))
 }
 
-/// Enough to know the protocol.
+/// Reads enough bytes to tell whether the connection starts with the HTTP/2 preface.
 async fn first_bytes(stream: &mut Stream) -> io::Result<BytesMut> {
     let mut seen = BytesMut::with_capacity(4096);
     loop {
@@ -141,7 +146,8 @@ async fn first_bytes(stream: &mut Stream) -> io::Result<BytesMut> {
     }
 }
 
-/// Most connections from one address. A trusted proxy is not one client.
+/// Returns the maximum number of connections allowed from `peer`. A trusted proxy has no limit,
+/// because it carries many clients.
 pub(super) fn most_connections(host: &Host, peer: IpAddr) -> u32 {
     match host.trusts(peer.to_canonical()) {
         true => u32::MAX,

@@ -1,52 +1,53 @@
-//! PROXY protocol, version 2: a header with which a load balancer describes a connection.
-//! <https://www.haproxy.org/download/3.2/doc/proxy-protocol.txt>
+//! Parses version 2 of the PROXY protocol, the header in which a load balancer passes on a client's
+//! address. See <https://www.haproxy.org/download/3.2/doc/proxy-protocol.txt>.
 //!
-//! Own code, because the available crates accept more than a gateway should: datagrams, Unix
-//! sockets and malformed extensions. Version 1 is a line of text that could be confused with
-//! HTTP, and is refused.
+//! The available crates are not used because they accept more than a gateway should: datagrams,
+//! Unix sockets and malformed extensions. Version 1 is rejected, because it is a line of text that
+//! could be confused with HTTP.
 
 use std::{
     io,
     net::{Ipv4Addr, Ipv6Addr, SocketAddr},
 };
 
-/// Signature, command, family and length.
+/// The size in bytes of the fixed part of a PROXY header: the signature, command, address family
+/// and length.
 pub const FIXED_BYTES: usize = 16;
 
-/// A whole header, at most: what nginx takes. Addresses need 52 bytes; a load
-/// balancer's extensions, with a client certificate's subject among them, a few
+/// The maximum size of a PROXY header in bytes, the same as in nginx. A header with addresses needs
+/// 52 bytes. A load balancer's extensions, such as a client certificate's subject, add a few
 /// hundred.
 pub const MAX_BYTES: usize = 4096;
 
 const SIGNATURE: &[u8; 12] = b"\r\n\r\n\0\r\nQUIT\n";
 
-/// The sender of a connection.
+/// The source of a connection, according to its PROXY header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Sender {
     /// A client with this address.
     Client(SocketAddr),
-    /// The load balancer itself (a health check), or an unknown client: use the socket's
-    /// address.
+    /// The load balancer itself (for a health check) or an unknown client. The socket's peer
+    /// address is used instead.
     Peer,
 }
 
-/// Why a header is not one.
+/// The reason why a PROXY protocol header is invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Malformed {
-    /// Something else comes first; version 1 as well.
+    /// The connection does not start with the version 2 signature. This includes version 1 headers.
     #[error("the connection does not begin with a PROXY protocol v2 header")]
     NoHeader,
-    /// Longer than [`MAX_BYTES`].
+    /// The header is longer than [`MAX_BYTES`].
     #[error("the PROXY protocol header is longer than {MAX_BYTES} bytes")]
     TooLong,
-    /// Its length is not what it says.
-    #[error("the PROXY protocol header is shorter or longer than it says")]
+    /// The header's size does not match its declared length.
+    #[error("the PROXY protocol header does not match its declared length")]
     Cut,
-    /// An unsupported version, command, family or transport.
-    #[error("the PROXY protocol header is not of a TCP connection over IPv4 or IPv6")]
+    /// The header has an unsupported version, command, address family or transport.
+    #[error("the PROXY protocol header does not describe a TCP connection over IPv4 or IPv6")]
     Unknown,
-    /// Extensions that run over the header's end.
-    #[error("an extension of the PROXY protocol header runs over its end")]
+    /// An extension continues past the end of the header.
+    #[error("an extension continues past the end of the PROXY protocol header")]
     Extension,
 }
 
@@ -56,9 +57,12 @@ impl From<Malformed> for io::Error {
     }
 }
 
-/// Number of bytes after the first [`FIXED_BYTES`], which `fixed` starts with.
+/// Returns the number of header bytes that follow the first [`FIXED_BYTES`], which `fixed` must
+/// start with.
 ///
-/// # Errors If it is no valid header.
+/// # Errors
+///
+/// Fails if `fixed` is not the start of a valid header.
 pub fn rest(fixed: &[u8]) -> Result<usize, Malformed> {
     let Some((fixed, _)) = fixed.split_first_chunk::<FIXED_BYTES>() else {
         return Err(Malformed::Cut);
@@ -73,9 +77,11 @@ pub fn rest(fixed: &[u8]) -> Result<usize, Malformed> {
     }
 }
 
-/// Reads a whole header, no less and no more.
+/// Parses a PROXY header. `header` must contain the complete header and nothing else.
 ///
-/// # Errors If it is malformed. The connection must be closed then.
+/// # Errors
+///
+/// Fails if the header is malformed. The connection must then be closed.
 pub fn parse(header: &[u8]) -> Result<Sender, Malformed> {
     let length = rest(header)?;
     let (fixed, body) = header.split_at(FIXED_BYTES);
@@ -83,11 +89,11 @@ pub fn parse(header: &[u8]) -> Result<Sender, Malformed> {
         return Err(Malformed::Cut);
     }
     match (fixed[12], fixed[13]) {
-        // LOCAL: family and addresses have no meaning.
+        // The LOCAL command, for which the address family and addresses are ignored.
         (0x20, _) => Ok(Sender::Peer),
-        // PROXY, of an unknown family.
+        // The PROXY command with an unspecified address family.
         (0x21, 0x00) => Ok(Sender::Peer),
-        // PROXY, TCP over IPv4: both addresses, then both ports.
+        // The PROXY command for TCP over IPv4. The body holds both addresses, then both ports.
         (0x21, 0x11) => {
             let (addresses, extensions) = body.split_first_chunk::<12>().ok_or(Malformed::Cut)?;
             skip(extensions)?;
@@ -95,7 +101,7 @@ pub fn parse(header: &[u8]) -> Result<Sender, Malformed> {
             let source = Ipv4Addr::new(a, b, c, d);
             Ok(client((source, u16::from_be_bytes([p, q]))))
         }
-        // PROXY, TCP over IPv6.
+        // The PROXY command for TCP over IPv6.
         (0x21, 0x21) => {
             let (addresses, extensions) = body.split_first_chunk::<36>().ok_or(Malformed::Cut)?;
             skip(extensions)?;
@@ -107,11 +113,13 @@ pub fn parse(header: &[u8]) -> Result<Sender, Malformed> {
     }
 }
 
-/// The extension about the client's TLS. The first bit of its first byte says that it uses TLS.
+/// The type of the extension that describes the client's TLS connection. The lowest bit of the
+/// extension's first byte is set if the client uses TLS.
 const SSL: u8 = 0x20;
 const CLIENT_SPEAKS_TLS: u8 = 1;
 
-/// Whether the client uses TLS to the load balancer, if a valid header says so.
+/// Returns whether the client connected to the load balancer with TLS, or `None` if the header does
+/// not say.
 pub fn client_speaks_tls(header: &[u8]) -> Option<bool> {
     let addresses = match header.get(12..14)? {
         [0x21, 0x11] => 12,
@@ -134,7 +142,7 @@ fn client(address: impl Into<SocketAddr>) -> Sender {
     Sender::Client(address.into())
 }
 
-/// Extensions are skipped, but must fill the header's rest exactly.
+/// Skips the header's extensions, checking only that they fill the rest of the header exactly.
 fn skip(mut extensions: &[u8]) -> Result<(), Malformed> {
     while !extensions.is_empty() {
         let ([_, high, low], rest) = extensions
@@ -238,7 +246,8 @@ mod tests {
             (with(&header(0x21, 0x11, &V4), b"G"), Malformed::Cut),
             (header(0x21, 0x11, &V4[..11]), Malformed::Cut),
             (header(0x21, 0x21, &V4), Malformed::Cut),
-            // Version 1 and 3; command 2; UDP, Unix, unknown families.
+            // Unsupported headers: versions 1 and 3, command 2, UDP, Unix sockets and unknown
+            // address families.
             (header(0x11, 0x11, &V4), Malformed::Unknown),
             (header(0x31, 0x11, &V4), Malformed::Unknown),
             (header(0x22, 0x11, &V4), Malformed::Unknown),

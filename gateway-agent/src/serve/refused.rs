@@ -1,22 +1,23 @@
-//! An HTTP/1 request that is refused before parsing, with its known parts for the access log.
+//! Describes an HTTP/1 request that was rejected before hyper parsed it. The method, host and path
+//! are extracted from the raw bytes so that the request can still appear in the access log.
 
 use crate::{
     request::validate::Invalid,
     telemetry::record::{MAX_HOST, MAX_METHOD, MAX_PATH, cut_bytes},
 };
 
-/// Why it is refused, and what it looked like.
+/// The reason why a request was rejected, and the parts of the request that could be read.
 #[derive(Debug)]
 pub(crate) struct Refused {
     pub(crate) unfit: Invalid,
     pub(crate) method: Box<str>,
-    /// Without the query.
+    /// The request path, without the query.
     pub(crate) path: Box<str>,
     pub(crate) host: Box<str>,
 }
 
 impl Refused {
-    /// Reads method, host and path from a header, which may be incomplete.
+    /// Extracts the method, host and path from a raw request head, which may be incomplete.
     pub(crate) fn new(unfit: Invalid, header: &[u8]) -> Self {
         let lines = header.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii);
         let mut lines = lines.skip_while(|line| line.is_empty());

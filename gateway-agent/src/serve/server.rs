@@ -1,5 +1,5 @@
-//! The data plane: one thread with its own runtime for each core. On the request path they
-//! share only the table of decisions.
+//! Runs the data plane, with one thread and one tokio runtime per core. On the request path, the
+//! cores share only the table of decisions, so they do not contend for locks.
 
 use std::{cell::Cell, io, net::SocketAddr, rc::Rc, sync::Arc, thread};
 
@@ -29,17 +29,19 @@ use crate::{
     },
 };
 
-/// Most polls of tasks between two looks at sockets and timers. With tokio's 61 a busy core mixes the steps of its
-/// requests; with this it does each step for many of them in a row, which takes less CPU.
+/// The maximum number of task polls between two checks of sockets and timers. With tokio's default
+/// of 61, a busy core interleaves different steps of its requests. With this value it performs the
+/// same step for many requests in a row, which uses less CPU.
 const EVENT_INTERVAL: u32 = 255;
 
-/// How often it is logged that there are too many connections.
+/// The minimum interval between log messages about too many connections.
 const LOG_EVERY: Duration = Duration::from_secs(10);
 
-/// So long before connections are cut, requests stop waiting to be sent.
+/// How long before the drain deadline queued requests stop waiting, so that their clients get a
+/// response before the connections are closed.
 const LAST_ANSWERS: Duration = Duration::from_secs(1);
 
-/// The running cores.
+/// A handle to the running worker threads, one per core.
 #[derive(Debug)]
 pub struct Server {
     addresses: Vec<SocketAddr>,
@@ -47,9 +49,11 @@ pub struct Server {
 }
 
 impl Server {
-    /// Serves on `listeners` with one core for each gate. When `drain` turns
-    /// true, it takes no more connections, asks clients to reconnect elsewhere and
-    /// ends when their requests have, at the latest after the drain's time-out.
+    /// Starts serving on `listeners`, with one core for each gate.
+    ///
+    /// When `drain` becomes true, the server stops accepting connections and asks clients to
+    /// reconnect elsewhere. It stops once all requests have finished, or when the drain timeout
+    /// expires.
     pub fn start(
         listeners: Listeners,
         gates: Vec<CoreGate>,
@@ -59,8 +63,8 @@ impl Server {
         Self::start_with(listeners, gates, edge, drain, || {})
     }
 
-    /// As [`Self::start`]. Each core first calls `prepare` in its runtime, where a test can take
-    /// over its clock.
+    /// Starts the server like [`Self::start`], but each core first calls `prepare` inside its
+    /// runtime. Tests use this to control the core's clock.
     pub(crate) fn start_with(
         listeners: Listeners,
         gates: Vec<CoreGate>,
@@ -82,7 +86,7 @@ impl Server {
             thread::Builder::new().name(name).spawn(move || {
                 let core = (gate, count, edge);
                 if let Err(error) = run_core(core, sockets, &runtime_places, drain, prepare) {
-                    tracing::error!(%error, "a core cannot run");
+                    tracing::error!(%error, "cannot start a worker thread");
                 }
                 let _ = ended.send(());
             })?;
@@ -91,7 +95,7 @@ impl Server {
         Ok(Self { addresses, cores })
     }
 
-    /// The listeners' addresses, in the order of the host file.
+    /// Returns the addresses of the listeners, in the order of the host file.
     pub fn addresses(&self) -> &[SocketAddr] {
         &self.addresses
     }
@@ -99,7 +103,7 @@ impl Server {
     /// Waits until every core has drained.
     pub async fn ended(self) {
         for core in self.cores {
-            // A core that panicked has ended, too.
+            // An error means that the core panicked, which also counts as finished.
             let _ = core.await;
         }
     }
@@ -125,7 +129,7 @@ fn run_core(
         let host = edge.host.clone();
         let core = Core::new(gate, cores, edge);
         let sweeper = tokio::task::spawn_local(sweep(core.clone()));
-        // The first core also does the work that is needed once.
+        // The first core also runs the background tasks that are needed only once per agent.
         let first = core.gate.core() == 0;
         let upkeep = first.then(|| tokio::task::spawn_local(upkeep::run(core.clone())));
         let (open, mut all_closed) = mpsc::channel::<()>(1);
@@ -140,7 +144,8 @@ fn run_core(
             taking.spawn_local(door.take_all(listener));
         }
         drop(open);
-        // Until then its tasks do everything. Without its agent it ends as well.
+        // The spawned tasks do all the work until the drain begins. An error means that the agent
+        // was dropped, which also starts the drain.
         let _ = drain.wait_for(|drain| *drain).await;
         core.drain.begin();
         while taking.join_next().await.is_some() {}
@@ -150,7 +155,7 @@ fn run_core(
             core.drain_end.begin();
         }
         if timeout(last, all_closed.recv()).await.is_err() {
-            tracing::warn!("some connections were cut at the drain deadline");
+            tracing::warn!("the drain timed out; closing the remaining connections");
         }
         sweeper.abort();
         upkeep.inspect(|upkeep| upkeep.abort());
@@ -158,7 +163,7 @@ fn run_core(
     })
 }
 
-/// Closes a core's idle connections, for ever.
+/// Periodically closes a core's idle connections. Never returns.
 pub(crate) async fn sweep(core: Rc<Core>) {
     let mut tick = interval(LOOK_FOR_IDLE);
     loop {
@@ -167,8 +172,8 @@ pub(crate) async fn sweep(core: Rc<Core>) {
     }
 }
 
-/// Accepts connections that wait in the kernel's queue, which would be reset when the socket
-/// closes.
+/// Accepts the connections still in the kernel's accept queue, which would otherwise be reset when
+/// the socket closes.
 fn waiting(listener: TcpListener) -> Vec<(TcpStream, SocketAddr)> {
     let mut waiting = Vec::new();
     if let Ok(listener) = listener.into_std() {
@@ -184,18 +189,20 @@ fn waiting(listener: TcpListener) -> Vec<(TcpStream, SocketAddr)> {
     waiting
 }
 
-/// One listener of a core.
+/// Accepts and serves the connections of one listener on one core.
 struct Door {
     core: Rc<Core>,
-    /// Its place in the list of listeners.
+    /// The index of this listener in the host file.
     listener: usize,
     places: ConnectionLimit,
-    /// Held by every connection, to detect the end of the last one.
+    /// A sender that every connection clones, so that the channel closes when the last connection
+    /// ends.
     open: mpsc::Sender<()>,
 }
 
 impl Door {
-    /// Accepts connections until the drain, and then the waiting ones.
+    /// Accepts connections until the drain begins, and then accepts those that are still in the
+    /// kernel's queue.
     async fn take_all(self, listener: TcpListener) {
         tokio::select! {
             () = self.take(&listener) => {}
@@ -206,7 +213,7 @@ impl Door {
         }
     }
 
-    /// Takes connections for ever.
+    /// Accepts connections in an endless loop.
     async fn take(&self, listener: &TcpListener) {
         loop {
             let (stream, peer) = listener::next(async || listener.accept().await).await;
@@ -220,16 +227,17 @@ impl Door {
         let most = self.core.edge.connections.unwrap_or(usize::MAX);
         let most = most.min(host.limits.max_connections as usize);
         let Some(place) = self.places.take(most) else {
-            return log_refusal(format_args!("more than {most} connections"));
+            return log_refusal(format_args!("reached the limit of {most} connections"));
         };
-        // With a PROXY header, the client's address is not known yet.
+        // With the PROXY protocol, the client's address is not known yet, so the per-address limit
+        // is checked later.
         let seat = match host.listener(self.listener).proxy_protocol {
             true => None,
             false => {
                 let most = super::opening::most_connections(&host, peer.ip());
                 let Some(seat) = self.places.seat(peer.ip(), most) else {
                     return log_refusal(format_args!(
-                        "more than {most} connections of {}",
+                        "reached the limit of {most} connections from {}",
                         peer.ip()
                     ));
                 };
@@ -246,9 +254,9 @@ impl Door {
         host: Arc<Host>,
         (place, seat): (ConnectionSlot, Option<AddressSlot>),
     ) {
-        // If this fails, answers are only slower.
+        // Ignore a failure, which only makes responses slower.
         let _ = stream.set_nodelay(true);
-        // If this fails, the kernel buffers more for slow readers.
+        // Ignore a failure, which only makes the kernel buffer more data for slow readers.
         #[cfg(any(target_os = "linux", target_os = "android"))]
         let _ = SockRef::from(&stream).set_tcp_notsent_lowat(MAX_UNSENT_BYTES);
         let arrived = Arrived {
@@ -265,7 +273,7 @@ impl Door {
     }
 }
 
-/// Logs that connections are closed at once, each core every ten seconds at most.
+/// Logs that a connection limit was reached. Each core logs at most once every ten seconds.
 fn log_refusal(what: std::fmt::Arguments<'_>) {
     thread_local! {
         static LOGGED: Cell<Option<Instant>> = const { Cell::new(None) };
@@ -273,7 +281,7 @@ fn log_refusal(what: std::fmt::Arguments<'_>) {
     let recently = |logged: Instant| logged.elapsed() < LOG_EVERY;
     if !LOGGED.get().is_some_and(recently) {
         LOGGED.set(Some(Instant::now()));
-        tracing::warn!("{what}: new ones are closed at once");
+        tracing::warn!("{what}; new connections are closed immediately");
     }
 }
 

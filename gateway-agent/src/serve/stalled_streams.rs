@@ -1,5 +1,6 @@
-//! Resets single HTTP/2 streams whose client does not read for the body time-out. Each stream
-//! has its own window, so the connection's state does not show this.
+//! Resets an individual HTTP/2 stream if its client reads nothing for the length of the body
+//! timeout. Each stream has its own flow-control window, so a stalled stream cannot be detected
+//! from the state of the connection.
 
 use std::{
     pin::Pin,
@@ -13,11 +14,12 @@ use pin_project_lite::pin_project;
 
 use crate::{backend::watchdog::Watchdog, serve::activity::Activity};
 
-/// Runs one connection's streams on the current core.
+/// An executor that runs one connection's streams on the current core, each with a timer that
+/// detects a stalled client.
 #[derive(Debug, Clone)]
 pub(crate) struct Streams {
     activity: Rc<Activity>,
-    /// How long a stream's data may wait unsent.
+    /// How long a stream's response data may stay unsent before the stream is reset.
     idle: Duration,
 }
 
@@ -42,7 +44,8 @@ where
 }
 
 pin_project! {
-    /// One stream. Not an `async` block, which would move its large future.
+    /// The task of one HTTP/2 stream. This is not an `async` block, which would move the stream's
+    /// large future.
     struct StreamFuture<F> {
         #[pin]
         stream: F,
@@ -57,7 +60,8 @@ impl<F: Future<Output = ()>> Future for StreamFuture<F> {
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         let this = self.project();
-        // While polled, a stream polls its own body and no other's.
+        // A stream polls only its own response body, so the result from `take_turn` belongs to this
+        // stream.
         let ended = this.stream.poll(cx);
         if let Some(turn) = this.activity.take_turn() {
             this.watchdog.fed();

@@ -1,8 +1,8 @@
-//! TLS towards clients, with certificates selected by SNI.
+//! Terminates TLS for clients, selecting the certificate by SNI.
 //!
-//! A configuration is never changed: when a file changes, a new one is used for new
-//! connections. Session tickets end with it, so that a client is never resumed under other
-//! rules than it was checked by.
+//! A TLS configuration is immutable. When a file changes, a new configuration is built and used for
+//! new connections. Session tickets expire with their configuration, so a client never resumes a
+//! session under different rules from those it was verified with.
 
 use std::{collections::HashMap, path::Path, sync::Arc};
 
@@ -16,7 +16,7 @@ use rustls::{
     version::{TLS12, TLS13},
 };
 
-/// HTTP/2 in ALPN.
+/// The ALPN protocol ID of HTTP/2.
 pub(crate) const H2: &[u8] = b"h2";
 
 const HTTP_1_1: &[u8] = b"http/1.1";
@@ -24,9 +24,11 @@ const HTTP_1_1: &[u8] = b"http/1.1";
 /// A listener's TLS configuration, shared by all cores.
 pub(crate) type ServerTls = Arc<ServerConfig>;
 
-/// Builds a listener's configuration. `bytes` returns a file's contents.
+/// Builds a listener's TLS configuration. `bytes` returns the contents of a file.
 ///
-/// # Errors In a sentence with the file's name.
+/// # Errors
+///
+/// Fails if a certificate or key file is unusable. The error message names the file.
 pub(crate) fn load<'f>(
     settings: &ListenerTls,
     bytes: impl Fn(&Path) -> Result<&'f [u8], String>,
@@ -36,7 +38,7 @@ pub(crate) fn load<'f>(
     let certificates = certificates(&settings.certificates, &provider, &bytes)?;
     let builder = ServerConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&TLS13, &TLS12])
-        .map_err(|error| format!("TLS cannot be set up: {error}"))?;
+        .map_err(|error| format!("cannot set up TLS: {error}"))?;
     let builder = match verifier {
         Some(verifier) => builder.with_client_cert_verifier(verifier),
         None => builder.with_no_client_auth(),
@@ -44,7 +46,7 @@ pub(crate) fn load<'f>(
     let mut config = builder.with_cert_resolver(Arc::new(certificates));
     config.alpn_protocols = vec![H2.to_vec(), HTTP_1_1.to_vec()];
     config.ticketer = ring::Ticketer::new()
-        .map_err(|error| format!("keys for session tickets cannot be made: {error}"))?;
+        .map_err(|error| format!("cannot generate keys for TLS session tickets: {error}"))?;
     Ok(Arc::new(config))
 }
 
@@ -72,11 +74,12 @@ fn verifier<'f>(
     Ok(Some(verifier))
 }
 
-/// A listener's certificates by the names they are for.
+/// A listener's certificates, indexed by the host names that they are valid for.
 #[derive(Debug)]
 struct Certificates {
     first: Arc<CertifiedKey>,
-    /// By name in lower case, wildcards included; several for one name in the file's order.
+    /// The certificates for each lower-case host name or wildcard. Several certificates for one
+    /// name are kept in the order of the host file.
     named: HashMap<Box<str>, Vec<Arc<CertifiedKey>>>,
 }
 
@@ -94,13 +97,14 @@ fn certificates<'f>(
         }
         first.get_or_insert(key);
     }
-    let first = first.ok_or("there is no certificate")?;
+    let first = first.ok_or("no TLS certificate is configured")?;
     Ok(Certificates { first, named })
 }
 
-/// Hint for unsupported keys such as P-521, which rustls reports without a reason.
+/// A hint added to key errors, because rustls rejects unsupported keys such as P-521 without giving
+/// a reason.
 pub(crate) const KEYS_THAT_WORK: &str =
-    "keys may be RSA of 2048 to 4096 bits, ECDSA P-256 or P-384, or Ed25519";
+    "supported keys are RSA with 2048 to 4096 bits, ECDSA P-256 or P-384, and Ed25519";
 
 fn certified<'f>(
     pair: &KeyPair,
@@ -110,26 +114,26 @@ fn certified<'f>(
     let (cert, key) = (pair.cert_file.display(), pair.key_file.display());
     let chain = chain(&pair.cert_file, bytes)?;
     let private = PrivateKeyDer::from_pem_slice(bytes(&pair.key_file)?);
-    let private = private.map_err(|error| format!("{key} has no private key in PEM: {error}"))?;
+    let private = private.map_err(|error| format!("{key} contains no PEM private key: {error}"))?;
     CertifiedKey::from_der(chain, private, provider)
-        .map_err(|error| format!("{cert} with {key}: {error} ({KEYS_THAT_WORK})"))
+        .map_err(|error| format!("cannot use {cert} with {key}: {error} ({KEYS_THAT_WORK})"))
 }
 
-/// All certificates of a PEM file: one at least.
+/// Reads all certificates from a PEM file. Fails if the file contains none.
 fn chain<'f>(
     file: &Path,
     bytes: &impl Fn(&Path) -> Result<&'f [u8], String>,
 ) -> Result<Vec<CertificateDer<'static>>, String> {
     let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(bytes(file)?).collect();
     let file = file.display();
-    let chain = chain.map_err(|error| format!("{file} is not PEM: {error}"))?;
+    let chain = chain.map_err(|error| format!("{file} is not a valid PEM file: {error}"))?;
     match chain.is_empty() {
-        true => Err(format!("{file} has no certificate in PEM")),
+        true => Err(format!("{file} contains no PEM certificate")),
         false => Ok(chain),
     }
 }
 
-/// The names that a certificate is for, in lower case.
+/// Returns the DNS names that a certificate is valid for, in lower case.
 fn names(key: &CertifiedKey, pair: &KeyPair) -> Result<Vec<Box<str>>, String> {
     let leaf = key.end_entity_cert().map_err(|error| error.to_string())?;
     let parsed = webpki::EndEntityCert::try_from(leaf);
@@ -150,7 +154,8 @@ impl Certificates {
 }
 
 impl ResolvesServerCert for Certificates {
-    /// The first certificate for the name that the client supports (RSA beside ECDSA).
+    /// Selects the first certificate for the requested name whose key type the client supports.
+    /// This allows a name to have both an RSA and an ECDSA certificate.
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let named = hello.server_name().and_then(|name| self.of(name));
         let named = named.unwrap_or(std::slice::from_ref(&self.first));

@@ -1,8 +1,9 @@
-//! A connection after its 101: copies bytes in both directions.
+//! Copies bytes in both directions between a client and a backend after a protocol upgrade (101).
 //!
-//! It has no buffer while the reader keeps up, so an idle tunnel is cheap; a slow reader stops
-//! the sender. For WebSocket it tracks frames, so that a drain can send a close frame between
-//! two of them. It keeps its request's slot at the backend.
+//! A tunnel allocates no buffer while the receiver keeps up, so idle tunnels are cheap. A slow
+//! receiver pauses the sender. For WebSocket, the tunnel tracks frame boundaries so that a drain
+//! can insert a close frame between two frames. A tunnel keeps its request's concurrency slot at
+//! the backend.
 
 use std::{
     fmt, io,
@@ -28,33 +29,33 @@ use crate::{
     serve::{activity::RunningRequest, drain::Drain, websocket, websocket::Frames},
 };
 
-/// Most bytes read at once, and buffered for one direction.
+/// The maximum number of bytes per read, which is also the most that is buffered for one direction.
 const CHUNK: usize = 16 << 10;
 
-/// Close frames of a drain are spread over this time, so that clients do not all reconnect at
-/// once; at most a quarter of the drain's time-out.
+/// The period over which a drain spreads its WebSocket close frames, so that clients do not all
+/// reconnect at once. Capped at a quarter of the drain timeout.
 const SPREAD: Duration = Duration::from_secs(5);
 
-/// Time for a message to end before a close frame is sent between its fragments, and then for
-/// the client's own close frame.
+/// How long a closing tunnel waits for the current WebSocket message to end before it inserts a
+/// close frame between fragments. The client then gets the same time to send its own close frame.
 const MANNERS: Duration = Duration::from_secs(2);
 
-/// A byte stream.
+/// A bidirectional byte stream.
 pub(crate) trait Io: AsyncRead + AsyncWrite + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin> Io for T {}
 
-/// A backend that has switched protocols, and its request's resources.
+/// A backend connection that has switched protocols, together with the resources of its request.
 pub(crate) struct Tunnel {
     /// The connection to the backend.
     pub(crate) backend: Box<dyn Io>,
     /// Bytes received right after the backend's 101.
     pub(crate) early: Bytes,
-    /// Its frames are WebSocket's.
+    /// Whether the new protocol is WebSocket.
     pub(crate) websocket: bool,
-    /// The client's side, if it is an HTTP/2 stream.
+    /// The client's side of the tunnel. Used only if the client is an HTTP/2 stream.
     pub(crate) client: OnUpgrade,
-    /// Resources of the request, until the tunnel ends.
+    /// Guards that keep the request and its connection counted until the tunnel closes.
     pub(crate) held: (Stay, Load, Open),
 }
 
@@ -67,8 +68,9 @@ impl fmt::Debug for Tunnel {
 }
 
 impl Tunnel {
-    /// Joins it to a client that has sent `early` already, until both sides have ended, one
-    /// fails, or the stream's idle time-out expires.
+    /// Copies data between the backend and `client` until both sides have closed, one side fails,
+    /// or the stream idle timeout expires. `early` holds the bytes that the client has already
+    /// sent.
     pub(crate) async fn run(
         self,
         client: impl Io,
@@ -91,21 +93,22 @@ impl Tunnel {
     }
 }
 
-/// Two sides and what flows between them.
+/// A running tunnel: the client's and the backend's streams, and the state of each direction.
 struct Joined<C, B> {
     runs: RunningRequest,
     client: C,
     backend: B,
-    /// Data from the client.
+    /// The data flowing from the client to the backend.
     up: Flow,
-    /// Data to the client.
+    /// The data flowing from the backend to the client.
     down: Flow,
-    /// A close frame is being sent because of a drain.
+    /// Whether the agent has started to close the tunnel, for example because of a drain.
     leaving: bool,
 }
 
 impl<C: Io, B: Io> Joined<C, B> {
-    /// `departure` is ready when it must leave its region, whatever both sides do.
+    /// Runs the tunnel until it closes. `departure` resolves when the tunnel must leave its region,
+    /// and the tunnel is then closed even if both sides are still active.
     async fn run(&mut self, drain: &Drain, departure: impl Future<Output = ()>) {
         let (mut departure, mut close) = (pin!(departure), pin!(None));
         let limits = self.limits();
@@ -115,7 +118,7 @@ impl<C: Io, B: Io> Joined<C, B> {
         loop {
             tokio::select! {
                 biased;
-                // Errors are ignored, as the outcome was recorded.
+                // Errors need no reporting, because the request's outcome was already recorded.
                 _ = std::future::poll_fn(|cx| self.poll(cx)) => return,
                 () = look.as_mut() => {
                     let now = Instant::now();
@@ -143,7 +146,8 @@ impl<C: Io, B: Io> Joined<C, B> {
         }
     }
 
-    /// Ready when both directions have ended, or either broke.
+    /// Copies the available data in both directions. Returns `Ready` when both directions have
+    /// closed, or either has failed.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         loop {
             let up = self.up.poll(cx, &mut self.client, &mut self.backend)?;
@@ -168,13 +172,13 @@ impl<C: Io, B: Io> Joined<C, B> {
         idle || self.is_stuck(&self.up, now) || self.is_stuck(&self.down, now)
     }
 
-    /// Whether the reader has not read for the body time-out.
+    /// Returns whether the receiver of `flow` has read nothing for the length of the body timeout.
     fn is_stuck(&self, flow: &Flow, now: Instant) -> bool {
         let limit = self.limits().body_idle_timeout;
         flow.stuck.is_some_and(|since| since + limit <= now)
     }
 
-    /// Gives up a client that does not read.
+    /// Abandons the client's connection if the client has stopped reading.
     fn give_up(&self, now: Instant) {
         if self.is_stuck(&self.down, now) {
             self.runs.activity().give_up();
@@ -191,13 +195,14 @@ impl<C: Io, B: Io> Joined<C, B> {
         idle.min(now + limits.body_idle_timeout)
     }
 
-    /// Sends the client a close frame after the current message.
+    /// Starts closing the tunnel by sending the client a close frame after the current message.
     fn leave(&mut self) {
         self.leaving = true;
         self.down.say(&websocket::GOING_AWAY);
     }
 
-    /// Stops waiting for the message's end or the client's close frame.
+    /// Forces the close. Sends the backend a close frame too, and allows close frames between the
+    /// fragments of a message.
     fn insist(&mut self) {
         let mask = (random() as u32).to_be_bytes();
         self.up.say(&websocket::going_away_masked(mask));
@@ -206,7 +211,7 @@ impl<C: Io, B: Io> Joined<C, B> {
     }
 }
 
-/// Waits for the drain, and then for this tunnel's turn.
+/// Waits until the drain begins, plus a random delay so that tunnels do not all close at once.
 async fn goodbye_is_due(drain: &Drain, deadline: Duration) {
     drain.begun().await;
     let spread = SPREAD.min(deadline / 4);
@@ -218,30 +223,30 @@ async fn late(timer: Pin<&mut Option<tokio::time::Sleep>>) -> Option<()> {
     Some(())
 }
 
-/// One direction.
+/// The state of one direction of a tunnel.
 struct Flow {
-    /// Read, and not written yet.
+    /// Bytes that have been read but not yet written.
     rest: BytesMut,
     end: End,
-    /// Where frames end in what was read; `None`: it has none.
+    /// The tracker of WebSocket frame boundaries, or `None` for other protocols.
     frames: Option<Frames>,
-    /// The close frame's state.
+    /// The progress of the close frame that the agent inserts into this direction.
     farewell: Farewell,
-    /// It may be sent between a message's fragments.
+    /// Whether the close frame may be inserted between the fragments of a message.
     between_fragments: bool,
-    /// When anything was last written.
+    /// The time of the last successful write.
     moved: Instant,
-    /// Writes since the last call.
+    /// The number of writes that have not been reported to the client's connection yet.
     writes: u32,
-    /// Since when writes are blocked.
+    /// The time when writes became blocked, or `None` if they are not blocked.
     stuck: Option<Instant>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum End {
-    /// The sender may say more.
+    /// The sender may send more data.
     Open,
-    /// It has ended, and the reader must still be notified.
+    /// The sender has closed, but the receiver has not been notified yet.
     Ended,
     Notified,
 }
@@ -250,7 +255,7 @@ enum End {
 enum Farewell {
     No,
     Due(Bytes),
-    /// Sent; further data of the sender is dropped.
+    /// The close frame has been queued for writing. Further data from the sender is dropped.
     Said,
 }
 
@@ -272,7 +277,8 @@ impl Flow {
         }
     }
 
-    /// Sends a close frame as soon as possible, unless the sender has sent its own.
+    /// Schedules a close frame for the next opportunity, unless the sender has already sent its
+    /// own.
     fn say(&mut self, close: &[u8]) {
         let spoken = self.frames.as_ref().is_none_or(Frames::closing);
         if !spoken && self.farewell == Farewell::No && self.end == End::Open {
@@ -280,12 +286,12 @@ impl Flow {
         }
     }
 
-    /// Whether the sender has ended.
+    /// Returns whether the sender has closed its side or sent a complete close frame.
     fn is_over(&self) -> bool {
         self.end != End::Open || self.frames.as_ref().is_some_and(Frames::closed)
     }
 
-    /// Ends it; returns whether it was open.
+    /// Marks this direction as closed, and returns whether it was still open.
     fn end(&mut self) -> bool {
         let news = self.end == End::Open;
         if news {
@@ -294,8 +300,8 @@ impl Flow {
         news
     }
 
-    /// Moves available data; ready when everything was written and the reader was notified of
-    /// the end.
+    /// Copies the available data. Returns `Ready` once everything has been written and the receiver
+    /// has been notified of the close.
     fn poll(
         &mut self,
         cx: &mut Context<'_>,
@@ -308,7 +314,8 @@ impl Flow {
                 let written = ready!(self.poll_write(cx, to, None))?;
                 self.rest.advance(written);
                 if self.rest.is_empty() {
-                    // Tunnels idle for long, and there are many.
+                    // Free the buffer, because there may be many tunnels that stay idle for a long
+                    // time.
                     self.rest = BytesMut::new();
                 }
             }
@@ -328,7 +335,7 @@ impl Flow {
                 Poll::Ready(Ok(())) => self.take(cx, read.filled(), to)?,
                 Poll::Ready(Err(error)) => return Poll::Ready(Err(error)),
                 Poll::Pending => {
-                    // TLS may hold back what was written.
+                    // Flush before waiting, because TLS may be buffering written data.
                     let _ = Pin::new(&mut *to).poll_flush(cx)?;
                     return Poll::Pending;
                 }
@@ -336,7 +343,8 @@ impl Flow {
         }
     }
 
-    /// Passes on what was read, at once if the reader takes it.
+    /// Forwards bytes that were just read, and buffers whatever the receiver does not accept
+    /// immediately.
     fn take(&mut self, cx: &mut Context<'_>, read: &[u8], to: &mut impl Io) -> io::Result<()> {
         if self.farewell == Farewell::No {
             if let Some(frames) = &mut self.frames {
@@ -370,7 +378,7 @@ impl Flow {
             false => frames.between_messages(),
         };
         if frames.closing() {
-            // The sender's own close frame came first.
+            // The sender has sent its own close frame, so the agent's is not needed.
             self.farewell = Farewell::No;
         } else if whole {
             self.rest.extend_from_slice(close);
@@ -378,7 +386,7 @@ impl Flow {
         }
     }
 
-    /// Writes `bytes`, or else what is left of earlier ones.
+    /// Writes `bytes`, or the buffered data if `bytes` is `None`.
     fn poll_write(
         &mut self,
         cx: &mut Context<'_>,

@@ -1,30 +1,33 @@
-//! Tracks unfinished bodies of an HTTP/2 connection, so that a truncated one is not taken for
-//! complete.
+//! Tracks the unfinished bodies on an HTTP/2 connection, so that a truncated body is not mistaken
+//! for a complete one.
 //!
-//! hyper treats RST_STREAM with NO_ERROR like END_STREAM. Servers may send it after a complete
-//! response (RFC 9113 §8.1), but proxies also send it within a body when their own backend
-//! fails. So a reset before the end gets another error code on its way to hyper.
+//! hyper treats RST_STREAM with NO_ERROR like END_STREAM. Servers may send such a reset after a
+//! complete response (RFC 9113 §8.1), but proxies also send it in the middle of a body when their
+//! own backend fails. So if a stream is reset before its end, this module changes the error code
+//! before hyper sees it.
 
 use crate::serve::frame_limit::{Frame, HEADERS, RST_STREAM};
 
-/// Most streams that are tracked, more than can be open at once.
+/// The maximum number of tracked streams, which is more than can be open at once.
 const MAX_STREAMS: usize = 1024;
 
-/// NO_ERROR and INTERNAL_ERROR, by the last of their four bytes.
+/// The last byte of the four-byte HTTP/2 error codes NO_ERROR and INTERNAL_ERROR.
 const NO_ERROR: u8 = 0;
 const INTERNAL_ERROR: u8 = 2;
 const REASON: usize = 4;
 
-/// Bodies that have begun.
+/// The streams whose body has started but not ended.
 #[derive(Debug, Default)]
 pub(crate) struct Unfinished {
     streams: Vec<u32>,
-    /// Bytes to the end of an error code that must be changed.
+    /// The number of bytes until the end of an RST_STREAM error code that must be changed. The code
+    /// may be split across reads.
     reason: Option<usize>,
 }
 
 impl Unfinished {
-    /// Notes a frame and the received part of its payload.
+    /// Updates the tracked streams for a received frame. `payload` starts with the part of the
+    /// frame's payload received so far.
     pub(crate) fn note(&mut self, frame: Frame, payload: &mut [u8]) {
         let ends = frame.ends_stream() || frame.kind == RST_STREAM;
         if !ends && frame.kind != HEADERS {
@@ -49,12 +52,13 @@ impl Unfinished {
         }
     }
 
-    /// Removes a stream.
+    /// Stops tracking a stream.
     pub(crate) fn forget(&mut self, stream: u32) {
         self.streams.retain(|id| *id != stream);
     }
 
-    /// Changes an error code that ends in these bytes.
+    /// Changes a pending RST_STREAM error code from NO_ERROR to INTERNAL_ERROR, if the code's last
+    /// byte is in `bytes`.
     pub(crate) fn go_on(&mut self, bytes: &mut [u8]) {
         let Some(left) = self.reason else {
             return;

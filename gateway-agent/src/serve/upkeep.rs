@@ -1,4 +1,5 @@
-//! Refreshes DNS names, files and keys of tokens while the configuration stays the same. One core does it for all;
+//! Periodically refreshes DNS records, referenced files and token verification keys, which can
+//! change while the configuration stays the same. One core does this for the whole agent, and
 //! requests only read the results.
 
 use std::{rc::Rc, sync::Arc, time::Duration};
@@ -14,22 +15,23 @@ use crate::{
     attached::Dialing, backend::discovery::names::Names, config::external::External, core::Core,
 };
 
-/// Interval of checks for a new configuration, for failed connections and for expired TTLs. So a name is looked up
-/// at most this often, however many connections fail.
+/// The interval between checks for a new configuration, failed connections and expired DNS TTLs. A
+/// name is looked up at most once per interval, however many connections fail.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// Interval of DNS look-ups and file checks, plus up to half of it at random.
+/// The interval between routine DNS lookups and file checks. Up to 50% of random jitter is added.
 const REFRESH: Duration = Duration::from_secs(10);
 
-/// Interval of checks for new sources of keys, for which requests wait.
+/// The interval between checks for newly configured sources of token keys. Requests wait for those
+/// keys, so the interval is short.
 const LOOK_FOR_KEYS: Duration = Duration::from_millis(250);
 
-/// Runs for ever.
+/// Runs the periodic refresh of DNS records, files and token keys. Never returns.
 pub(crate) async fn run(core: Rc<Core>) {
     tokio::join!(refresh(&core), keep_keys(&core));
 }
 
-/// Refreshes names and files, and at once when woken.
+/// Refreshes DNS records and files periodically, and immediately when `renew` is notified.
 async fn refresh(core: &Core) {
     let mut seen: Option<Arc<Snapshot>> = None;
     let (mut due, mut names) = (Instant::now(), Names::default());
@@ -54,7 +56,7 @@ async fn refresh(core: &Core) {
     }
 }
 
-/// Runs one task for each source of keys.
+/// Keeps one refresh task running for each configured source of token keys.
 async fn keep_keys(core: &Core) {
     let (mut tasks, mut running) = (JoinSet::new(), Vec::<(Arc<Keys>, AbortHandle)>::new());
     loop {
@@ -78,10 +80,11 @@ async fn keep_keys(core: &Core) {
     }
 }
 
-/// Reads files again that changed, away from this core's requests.
+/// Reloads the files that have changed. The reads run on blocking threads, so that they do not
+/// delay this core's requests.
 async fn reread(snapshot: &Snapshot) {
     let external = External::of(snapshot).clone();
-    // A read that panicked is tried again in its turn.
+    // If the reload panics, the next refresh tries again.
     let _ = tokio::task::spawn_blocking(move || external.reread()).await;
     for backend in snapshot.backends() {
         let dialing = Dialing::of(&backend.shared);
@@ -91,10 +94,11 @@ async fn reread(snapshot: &Snapshot) {
         let before = tls.clone();
         let next = tokio::task::spawn_blocking(move || tls.reload()).await;
         let Ok(Some(next)) = next else { continue };
-        // Unless another configuration came meanwhile.
+        // Install the reloaded TLS files only if no new configuration has replaced them in the
+        // meantime.
         let still = dialing.tls.compare_and_swap(&before, Some(Arc::new(next)));
         if still.as_ref().is_some_and(|now| Arc::ptr_eq(now, &before)) {
-            tracing::info!(backend = %backend.name, "TLS files were read again");
+            tracing::info!(backend = %backend.name, "reloaded the TLS files");
         }
     }
 }

@@ -1,33 +1,33 @@
-//! Tracks WebSocket frames in a stream of bytes (RFC 6455 §5.2) without buffering, as a close
-//! frame may only be sent between two frames.
+//! Tracks WebSocket frame boundaries in a byte stream without buffering it (RFC 6455 §5.2). The
+//! agent needs the boundaries because a close frame may only be inserted between two frames.
 
 /// A close frame that says "going away" (1001), as a server sends it.
 pub(crate) const GOING_AWAY: [u8; 4] = [0x88, 2, 0x03, 0xe9];
 
-/// The same as a client sends it: with a mask.
+/// Returns a "going away" (1001) close frame as a client sends it, masked with `mask`.
 pub(crate) fn going_away_masked(mask: [u8; 4]) -> [u8; 8] {
     let [a, b, c, d] = mask;
     [0x88, 0x82, a, b, c, d, 0x03 ^ a, 0xe9 ^ b]
 }
 
-/// Follows one direction of a connection.
+/// Tracks the WebSocket frames in one direction of a connection.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Frames {
     at: At,
-    /// A fragment of a message has gone by and its last one has not.
+    /// Whether a fragmented message has started and its final fragment has not been seen yet.
     in_message: bool,
-    /// A close frame has begun: nothing may follow it.
+    /// Whether a close frame has started. No frame may follow a close frame.
     closing: bool,
 }
 
-/// The position in a frame.
+/// The parser's position within a WebSocket frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum At {
-    /// In its header, of which this much is known.
+    /// Inside a frame header. Holds the part that has been read so far.
     Header(Header),
-    /// In its payload, of which so many bytes are left; never zero.
+    /// Inside a payload. Holds the number of bytes left, which is never zero.
     Payload(u64),
-    /// Not WebSocket: an impossible length.
+    /// A frame had an invalid length, so the stream is not WebSocket and is no longer tracked.
     Lost,
 }
 
@@ -37,21 +37,21 @@ impl Default for At {
     }
 }
 
-/// The part of a header that was seen.
+/// The part of a WebSocket frame header that has been read so far.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 struct Header {
-    /// Bytes of it, 0 to 13.
+    /// The number of header bytes read so far, from 0 to 13.
     seen: u8,
-    /// FIN, reserved bits and opcode.
+    /// The first header byte: the FIN bit, reserved bits and opcode.
     first: u8,
-    /// Mask bit and short length.
+    /// The second header byte: the mask bit and the 7-bit payload length.
     second: u8,
-    /// The longer length, as far as it came.
+    /// The extended payload length, as far as it has been read.
     long: u64,
 }
 
 impl Header {
-    /// Bytes of the longer length: 0, 2 or 8.
+    /// Returns the size of the extended payload length: 0, 2 or 8 bytes.
     const fn long_bytes(self) -> u8 {
         match self.second & 0x7f {
             126 => 2,
@@ -60,7 +60,8 @@ impl Header {
         }
     }
 
-    /// Bytes of the whole header, 2 to 14; known from the second one on.
+    /// Returns the size of the whole header, from 2 to 14 bytes. Valid once the second byte has
+    /// been read.
     const fn bytes(self) -> u8 {
         let mask = if self.second & 0x80 == 0 { 0 } else { 4 };
         2 + self.long_bytes() + mask
@@ -87,7 +88,7 @@ impl Header {
         };
         match length {
             0 => At::default(),
-            // The most significant bit must be 0.
+            // The most significant bit of a 64-bit length must be 0.
             length if length > u64::MAX >> 1 => At::Lost,
             length => At::Payload(length),
         }
@@ -95,8 +96,8 @@ impl Header {
 }
 
 impl Frames {
-    /// Advances to the end of `bytes` or of the frame, and returns the number of bytes, at
-    /// least 1 unless `bytes` is empty.
+    /// Advances to the end of `bytes` or of the current frame, whichever comes first. Returns the
+    /// number of bytes consumed, which is at least 1 unless `bytes` is empty.
     pub(crate) fn step(&mut self, bytes: &[u8]) -> usize {
         match self.at {
             At::Lost => bytes.len(),
@@ -126,42 +127,43 @@ impl Frames {
         }
     }
 
-    /// Goes on to the end of `bytes`.
+    /// Advances through all of `bytes`.
     pub(crate) fn follow(&mut self, mut bytes: &[u8]) {
         while !bytes.is_empty() {
             bytes = &bytes[self.step(bytes)..];
         }
     }
 
-    /// A header is whole: its payload begins.
+    /// Handles a complete frame header, and moves on to the frame's payload.
     fn begin(&mut self, header: Header) {
         const CLOSE: u8 = 8;
         let last = header.first & 0x80 != 0;
         match header.first & 0x0f {
             CLOSE => self.closing = true,
-            // Other control frames go between a message's fragments.
+            // Other control frames may appear between fragments, so they do not start or end a
+            // message.
             opcode if opcode > CLOSE => {}
             _data => self.in_message = !last,
         }
         self.at = header.payload();
     }
 
-    /// Whether no frame is incomplete.
+    /// Returns whether the stream is at a frame boundary.
     pub(crate) fn between_frames(&self) -> bool {
         self.at == At::default()
     }
 
-    /// Whether no message is incomplete.
+    /// Returns whether the stream is at a message boundary.
     pub(crate) fn between_messages(&self) -> bool {
         self.between_frames() && !self.in_message
     }
 
-    /// Whether a complete close frame has passed.
+    /// Returns whether a complete close frame has been seen.
     pub(crate) fn closed(&self) -> bool {
         self.closing && self.between_frames()
     }
 
-    /// Whether a close frame has begun, so that no other may follow.
+    /// Returns whether a close frame has started, in which case no other may be sent.
     pub(crate) fn closing(&self) -> bool {
         self.closing
     }
@@ -172,7 +174,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// One frame, as RFC 6455 draws it.
+    /// A WebSocket frame for tests, encoded as RFC 6455 specifies.
     #[derive(Debug, Clone)]
     struct Frame {
         last: bool,
@@ -199,7 +201,7 @@ mod tests {
             if self.masked {
                 out.extend([0xff; 4]);
             }
-            // Payload that looks like close frames.
+            // Fill the payload with bytes that look like close frames.
             out.extend(std::iter::repeat_n(0x88, self.length));
         }
     }

@@ -1,6 +1,8 @@
-//! W3C Trace Context, level 2 (<https://www.w3.org/TR/trace-context-2/>): the
-//! calling span, and whether the call is sampled. Read strictly: what the
-//! specification calls invalid counts as absent.
+//! Parses and writes the headers of W3C Trace Context level 2
+//! (<https://www.w3.org/TR/trace-context-2/>), which identify the calling span and say whether the
+//! trace is sampled.
+//!
+//! Parsing is strict: a header that the specification calls invalid is treated as absent.
 
 use std::fmt;
 
@@ -9,17 +11,17 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 pub(crate) const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 pub(crate) const TRACESTATE: HeaderName = HeaderName::from_static("tracestate");
 
-/// `00-` trace id `-` span id `-` flags.
+/// The length of a `traceparent` value, which has the form `00-TRACE_ID-SPAN_ID-FLAGS`.
 const LENGTH: usize = 55;
 
-/// Members of a `tracestate`, empty ones aside (§3.3.1.1).
+/// The maximum number of non-empty members in a `tracestate` header (§3.3.1.1).
 const MAX_MEMBERS: usize = 32;
 
-/// A trace's 16 bytes, not all zero.
+/// A 16-byte trace ID, which is never all zeros.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct TraceId(pub(crate) u128);
 
-/// A span's 8 bytes, not all zero.
+/// An 8-byte span ID, which is never all zeros.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct SpanId(pub(crate) u64);
 
@@ -35,32 +37,34 @@ impl fmt::Display for SpanId {
     }
 }
 
-/// The flags that this version knows; the others are sent as zero (§3.2.2.5).
+/// The trace flags defined by this version of the specification. Unknown flags are sent as zero
+/// (§3.2.2.5).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Flags(u8);
 
 impl Flags {
     const SAMPLED: u8 = 0b01;
-    /// The right half of the trace id is random.
+    /// The flag that says that the right half of the trace ID is random.
     const RANDOM: u8 = 0b10;
 
-    /// The flags of a trace that begins here, with a random id.
+    /// Returns the flags for a new trace that the agent starts with a random ID.
     pub(crate) fn fresh(sampled: bool) -> Self {
         Self(Self::RANDOM | if sampled { Self::SAMPLED } else { 0 })
     }
 
-    /// Callers may be keeping the trace.
+    /// Returns whether the trace is sampled, which means that upstream services may be recording
+    /// it.
     pub(crate) fn sampled(self) -> bool {
         self.0 & Self::SAMPLED != 0
     }
 
-    /// The flags as OTLP has them.
+    /// Returns the flags as the bit field that OTLP uses.
     pub(crate) fn bits(self) -> u8 {
         self.0
     }
 }
 
-/// The calling span, from `traceparent`.
+/// The calling span, as given in a `traceparent` header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Parent {
     pub(crate) trace: TraceId,
@@ -69,7 +73,8 @@ pub(crate) struct Parent {
 }
 
 impl Parent {
-    /// The span in the header; `None` also if there is more than one `traceparent`.
+    /// Reads the calling span from `headers`. Returns `None` if `traceparent` is missing, invalid
+    /// or repeated.
     pub(crate) fn of(headers: &HeaderMap) -> Option<Self> {
         let mut values = headers.get_all(TRACEPARENT).iter();
         let value = values.next()?;
@@ -79,8 +84,8 @@ impl Parent {
         }
     }
 
-    /// Reads a value. A later version may say more after a dash; what this one
-    /// knows is read all the same, and the rest is ignored.
+    /// Parses a `traceparent` value. Later versions of the format may append more after a dash. The
+    /// known fields are still read, and the rest is ignored.
     pub(crate) fn parse(value: &[u8]) -> Option<Self> {
         let (known, more) = value.split_at_checked(LENGTH)?;
         let dashes = [2, 35, 52].iter().all(|at| known[*at] == b'-');
@@ -103,7 +108,7 @@ impl Parent {
         })
     }
 
-    /// Formats a header value in the one version that we write.
+    /// Formats this span as a version `00` `traceparent` value.
     pub(crate) fn value(&self) -> HeaderValue {
         const DIGITS: &[u8; 16] = b"0123456789abcdef";
         let mut text = [b'-'; LENGTH];
@@ -116,12 +121,12 @@ impl Parent {
         put(3, 32, self.trace.0);
         put(36, 16, self.span.0.into());
         put(53, 2, self.flags.0.into());
-        // Digits and dashes always make one.
+        // Hex digits and dashes are always a valid header value, so the fallback is never used.
         HeaderValue::from_bytes(&text).unwrap_or(HeaderValue::from_static("00"))
     }
 }
 
-/// A number of at most 32 digits, in lower case.
+/// Parses a lower-case hexadecimal number of at most 32 digits.
 fn hex(digits: &[u8]) -> Option<u128> {
     let mut number = 0;
     for byte in digits {
@@ -135,8 +140,8 @@ fn hex(digits: &[u8]) -> Option<u128> {
     Some(number)
 }
 
-/// Whether the header's `tracestate` can be passed on; one that cannot is dropped
-/// whole, and the `traceparent` beside it still counts (§3.3.1.3).
+/// Returns whether the `tracestate` header is valid and can be forwarded. An invalid `tracestate`
+/// is dropped entirely, but the accompanying `traceparent` is still used (§3.3.1.3).
 pub(crate) fn is_valid_state(headers: &HeaderMap) -> bool {
     let values = headers.get_all(TRACESTATE).iter();
     let members = values.flat_map(|value| value.as_bytes().split(|byte| *byte == b','));
@@ -156,7 +161,8 @@ pub(crate) fn is_valid_state(headers: &HeaderMap) -> bool {
     true
 }
 
-/// 1 to 256 characters, a letter or a digit first.
+/// Returns whether `key` is a valid `tracestate` key: 1 to 256 allowed characters, starting with a
+/// letter or digit.
 fn is_key(key: &[u8]) -> bool {
     let starts = |part: &[u8]| matches!(part.first(), Some(b'a'..=b'z' | b'0'..=b'9'));
     let rest = |byte: &u8| {
@@ -168,8 +174,8 @@ fn is_key(key: &[u8]) -> bool {
     starts(key) && key.len() <= 256 && key.iter().all(rest)
 }
 
-/// 1 to 256 printable characters without `,` and `=`; the spaces around a member
-/// are not part of it.
+/// Returns whether `value` is a valid `tracestate` value: 1 to 256 printable characters other than
+/// `,` and `=`. Spaces around a list member must already be trimmed.
 fn is_value(value: &[u8]) -> bool {
     let printable = |byte: &u8| matches!(byte, b' '..=b'~') && !matches!(byte, b',' | b'=');
     (1..=256).contains(&value.len()) && value.iter().all(printable)
@@ -196,14 +202,14 @@ mod tests {
             (format!("00-{trace}-{span}-00"), Some(false)),
             (format!("00-{trace}-{span}-ff"), Some(true)),
             (format!("00-{trace}-{span}-fe"), Some(false)),
-            // A later version.
+            // Values from later versions of the format.
             (format!("01-{trace}-{span}-01"), Some(true)),
             (format!("cc-{trace}-{span}-01-what-ever"), Some(true)),
             (format!("cc-{trace}-{span}-01-"), Some(true)),
             (format!("cc-{trace}-{span}-01.what"), None),
             (format!("cc-{trace}-{span}-011"), None),
             (format!("cc-{trace}-{span}-0"), None),
-            // None of any version.
+            // Values that are invalid in every version.
             (String::new(), None),
             (format!("ff-{trace}-{span}-01"), None),
             (format!("00-{trace}-{span}-01-"), None),

@@ -1,11 +1,11 @@
-//! Counts of written and lost log lines and spans. Requests write them only when a record is
-//! lost.
+//! Counts the access log lines and spans that were written or lost. A request updates these shared
+//! counters only when its record is lost.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use fleet_client::admit::counts::errors::Errors;
 
-/// A number that only rises.
+/// A counter that only increases.
 #[derive(Debug, Default)]
 pub(crate) struct Count(AtomicU64);
 
@@ -19,19 +19,21 @@ impl Count {
     }
 }
 
-/// Counts since the start, of all cores together.
+/// Telemetry counters for all cores together, since the agent started.
 #[derive(Debug, Default)]
 pub(crate) struct Counts {
-    /// Lines of the access log that the system took.
+    /// The number of access log lines written successfully.
     pub(crate) lines_written: Count,
-    /// Lines that were lost: the queue was full, or the file could not be written.
+    /// The number of access log lines lost because the queue was full or the file could not be
+    /// written.
     pub(crate) lines_dropped: Count,
-    /// Failures that were not written down because there were too many.
+    /// The number of failed requests that were not logged because of the rate limit on failure
+    /// logs.
     pub(crate) lines_suppressed: Count,
-    /// Spans that the collector took.
+    /// The number of spans that the collector accepted.
     pub(crate) spans_exported: Count,
-    /// Spans that were lost: the queue was full, or the collector did not take them.
+    /// The number of spans lost because the queue was full or the collector did not accept them.
     pub(crate) spans_dropped: Count,
-    /// Requests that were answered with an error of ours before a service was found for them.
+    /// Counts of the errors that the agent generated before a request was matched to a service.
     pub(crate) errors: Errors,
 }

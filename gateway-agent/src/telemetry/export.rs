@@ -1,6 +1,7 @@
-//! Spans on their way to a collector, OTLP over gRPC, in batches. A collector
-//! that is down or slow costs spans, which are counted: this holds one batch, and
-//! what waits behind it is bounded by the queues.
+//! Exports spans to a collector in batches, using OTLP over gRPC.
+//!
+//! If the collector is down or slow, spans are dropped and counted. Memory stays bounded because
+//! the exporter holds only one batch, and other records wait in bounded queues.
 
 use std::time::{Duration, Instant};
 
@@ -29,26 +30,27 @@ use crate::{
     },
 };
 
-/// Spans of one call, as the SDKs have it.
+/// The maximum number of spans per export call, the same as in the OpenTelemetry SDKs.
 const BATCH: usize = 512;
 
-/// Intervals and time limits of an export.
+/// The intervals, timeouts and retry count for exporting spans.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Schedule {
-    /// Between looks into the queues.
+    /// The interval at which the queues are polled.
     pub(crate) look: Duration,
-    /// A batch that is not full goes out after this.
+    /// The time after which a batch is sent even if it is not full.
     pub(crate) batch: Duration,
-    /// Limit for one call.
+    /// The timeout for one export call.
     pub(crate) call: Duration,
-    /// Before the second call; before each later one it doubles. Less up to a
-    /// half, at random.
+    /// The delay before the first retry. The delay doubles for each further retry, and random
+    /// jitter shortens it by up to half.
     pub(crate) backoff: Duration,
-    /// Calls for one batch.
+    /// The maximum number of export calls for one batch, including retries.
     pub(crate) calls: u32,
 }
 
-/// A batch may take a minute and a half; a collector is restarted in less.
+/// The export schedule used in production. Retrying one batch can take a minute and a half, which
+/// is longer than a collector takes to restart.
 pub(crate) const PACE: Schedule = Schedule {
     look: Duration::from_millis(50),
     batch: Duration::from_secs(5),
@@ -57,7 +59,7 @@ pub(crate) const PACE: Schedule = Schedule {
     calls: 6,
 };
 
-/// Exports until every core has let go of its queue.
+/// The task that exports spans. It runs until every core has dropped its queue.
 pub(crate) struct Exporter {
     pub(crate) collector: Endpoint,
     pub(crate) service_name: String,
@@ -66,14 +68,15 @@ pub(crate) struct Exporter {
     pub(crate) pace: Schedule,
 }
 
-/// The collector's address.
+/// Returns the gRPC endpoint of the configured collector.
 ///
 /// # Errors
-/// In a sentence for the operator.
+///
+/// Returns a message for the operator if `otlp_endpoint` is not a valid URL.
 pub(crate) fn collector(tracing: &Tracing) -> Result<Endpoint, String> {
     let url = &tracing.otlp_endpoint;
     let endpoint = Endpoint::from_shared(url.clone());
-    let endpoint = endpoint.map_err(|error| format!("otlp_endpoint {url}: {error}"))?;
+    let endpoint = endpoint.map_err(|error| format!("invalid otlp_endpoint {url}: {error}"))?;
     Ok(endpoint.connect_timeout(Duration::from_secs(3)))
 }
 
@@ -99,15 +102,15 @@ impl Exporter {
                 let exported = self.export(&mut client, std::mem::take(&mut spans)).await;
                 if let (Err(status), false) = (&exported, lost) {
                     let (code, why) = (status.code(), status.message());
-                    tracing::warn!("the collector does not take spans: {code:?}: {why}");
+                    tracing::warn!("cannot export spans to the collector: {code:?}: {why}");
                 }
                 if exported.is_ok() && lost {
-                    tracing::info!("the collector takes spans again");
+                    tracing::info!("the collector is accepting spans again");
                 }
                 lost = exported.is_err();
                 let why = exported.unwrap_or_default();
                 if !(why.is_empty() || in_part) {
-                    tracing::warn!("the collector has something to say about spans: {why}");
+                    tracing::warn!("the collector returned a warning about exported spans: {why}");
                 }
                 in_part = !why.is_empty();
             }
@@ -120,8 +123,9 @@ impl Exporter {
         }
     }
 
-    /// Calls until the collector has them, or has had its chances; what it says about
-    /// them, if it took them but not gladly. Others wait in their queues meanwhile.
+    /// Sends a batch, retrying until the collector accepts it or the retries are used up. On
+    /// success, returns the collector's partial-success message, which is usually empty. New
+    /// records wait in their queues in the meantime.
     async fn export(&self, client: &mut Grpc<Channel>, spans: Vec<Span>) -> Result<String, Status> {
         let count = spans.len() as u64;
         let counts = &self.telemetry.counts;
@@ -129,7 +133,7 @@ impl Exporter {
         let mut wait = self.pace.backoff;
         for calls_left in (0..self.pace.calls).rev() {
             let called = timeout(self.pace.call, call(client, request.clone())).await;
-            let called = called.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer")));
+            let called = called.unwrap_or_else(|_| Err(Status::deadline_exceeded("no response")));
             match called {
                 Ok(response) => {
                     let partly = response.partial_success.unwrap_or_default();
@@ -189,16 +193,15 @@ async fn call(
     Ok(response?.into_inner())
 }
 
-/// When the collector wants to be called again, if it says so: it has too much to do, and
-/// will take them then.
+/// Returns the retry delay that an overloaded collector requested, if any.
 fn retry_after(status: &Status) -> Option<Duration> {
     let may = is_passing(status.code()) || status.code() == Code::ResourceExhausted;
     let info = status.get_details_retry_info().filter(|_| may)?;
     Some(info.retry_delay?.min(MAX_RETRY_AFTER))
 }
 
-/// The codes after which OTLP wants another call. RESOURCE_EXHAUSTED is not one of
-/// them without a word on when, and then it is as good as a drop.
+/// Returns whether OTLP defines `code` as retryable. RESOURCE_EXHAUSTED is retried only if the
+/// collector also gives a retry delay, and otherwise the batch is dropped.
 fn is_passing(code: Code) -> bool {
     matches!(
         code,

@@ -1,30 +1,30 @@
-//! How many failures are written down. In an outage every request is one, and a
-//! log with each of them fills the disk without adding information.
+//! Limits the rate at which failed requests are logged. During an outage every request fails, and
+//! logging each one would fill the disk without adding information.
 
-/// Lines about failures that an agent writes a second; enough to see which
-/// service, backend and reason it is.
+/// The maximum number of failed requests that an agent logs per second. This is enough to see the
+/// affected service, backend and reason.
 pub(crate) const MAX_FAILURES: u32 = 1000;
 
-/// Failures logged a second, such as one core's share of [`MAX_FAILURES`], in seconds
-/// of its own clock.
+/// A limit on the failures logged per second, such as one core's share of [`MAX_FAILURES`]. The
+/// calling code supplies the current second.
 #[derive(Debug)]
 pub(crate) struct FailureLimit {
     allowed: u32,
     second: u64,
-    /// Logged in this second.
+    /// The number of failures logged in the current second.
     logged: u32,
-    /// Suppressed since the last logged one.
+    /// The number of failures suppressed since the last one that was logged.
     held_back: u64,
 }
 
 impl FailureLimit {
-    /// One core's part of the limit.
+    /// Creates a limiter with one core's share of the agent's limit.
     pub(crate) fn new(cores: usize) -> Self {
         let cores = u32::try_from(cores).unwrap_or(u32::MAX).max(1);
         Self::of((MAX_FAILURES / cores).max(1))
     }
 
-    /// Logs so many a second.
+    /// Creates a limiter that allows `allowed` log lines per second.
     pub(crate) fn of(allowed: u32) -> Self {
         Self {
             allowed,
@@ -34,13 +34,13 @@ impl FailureLimit {
         }
     }
 
-    /// Something was logged or suppressed in this second.
+    /// Returns whether the most recent failure, logged or suppressed, occurred in `second`.
     pub(crate) fn is_of(&self, second: u64) -> bool {
         self.second == second
     }
 
-    /// Whether to log a failure in this `second`: then how many were suppressed
-    /// since the last one, else `None`.
+    /// Records a failure in `second`. Returns `None` if the failure must not be logged, and
+    /// otherwise the number of failures suppressed since the last logged one.
     pub(crate) fn let_through(&mut self, second: u64) -> Option<u64> {
         if self.second != second {
             self.second = second;

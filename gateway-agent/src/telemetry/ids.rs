@@ -1,5 +1,5 @@
-//! Random ids and draws, for one core: no lock, and the system is asked for
-//! randomness once.
+//! Generates random trace IDs, span IDs and sampling decisions. Each core has its own generator, so
+//! no lock is needed, and the operating system's randomness is used only for seeding.
 
 use std::cell::Cell;
 
@@ -7,22 +7,22 @@ use fleet_client::dice;
 
 use crate::telemetry::context::{SpanId, TraceId};
 
-/// xoshiro256++ (Blackman and Vigna, <https://prng.di.unimi.it/>): cores and
-/// agents that are seeded by the system do not meet within any number of ids
-/// that matters. Not for secrets.
+/// A xoshiro256++ random number generator (Blackman and Vigna, <https://prng.di.unimi.it/>).
+/// Randomly seeded generators on different cores and agents do not collide in practice. Not
+/// suitable for secrets.
 #[derive(Debug)]
 pub(crate) struct Ids(Cell<[u64; 4]>);
 
 impl Ids {
-    /// Seeded by the system.
+    /// Creates a generator with a random seed.
     pub(crate) fn new() -> Self {
         let mut seed = [0; 4].map(|_: u64| dice::random());
-        // All zero is the one state that it does not leave.
+        // Avoid the all-zero state, which the generator would never leave.
         seed[0] |= 1;
         Self(Cell::new(seed))
     }
 
-    /// Any 64 bits.
+    /// Returns the next 64 random bits.
     fn next(&self) -> u64 {
         let [a, b, c, d] = self.0.get();
         let next = a.wrapping_add(d).rotate_left(23).wrapping_add(a);
@@ -31,18 +31,19 @@ impl Ids {
         next
     }
 
-    /// A new trace's.
+    /// Returns a random, non-zero trace ID.
     pub(crate) fn trace(&self) -> TraceId {
         let id = u128::from(self.next()) << 64 | u128::from(self.next());
         TraceId(id.max(1))
     }
 
-    /// A new span's.
+    /// Returns a random, non-zero span ID.
     pub(crate) fn span(&self) -> SpanId {
         SpanId(self.next().max(1))
     }
 
-    /// Whether one of `share`, 0 to 1, is it. Certain at both ends.
+    /// Returns `true` with probability `share`. The result is always `false` for 0 and always
+    /// `true` for 1.
     pub(crate) fn draw(&self, share: f64) -> bool {
         share >= 1.0 || (share > 0.0 && dice::unit(self.next()) < share)
     }
@@ -56,7 +57,7 @@ mod tests {
 
     #[test]
     fn it_is_the_generator_that_its_name_says() {
-        // The reference implementation's first numbers from this state.
+        // The expected values are the reference implementation's first outputs for this seed.
         let ids = Ids(Cell::new([1, 2, 3, 4]));
         let first = [0; 5].map(|_: u64| ids.next());
         let expected = [

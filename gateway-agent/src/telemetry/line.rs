@@ -1,4 +1,4 @@
-//! One line of the access log: a JSON object.
+//! Formats a request's record as one line of the access log. Each line is a JSON object.
 
 use std::{
     io::Write,
@@ -10,8 +10,8 @@ use serde::Serialize;
 
 use crate::telemetry::record::Record;
 
-/// The fields in the order they are written; what there is none of is left out,
-/// except for `status`, which is null when the client left before there was one.
+/// The fields of an access log line, in the order in which they are written. Fields without a value
+/// are omitted, except for `status`, which is null if the client disconnected before the response.
 #[derive(Serialize)]
 struct Line<'a> {
     time: String,
@@ -64,7 +64,7 @@ fn is_zero(number: &u64) -> bool {
     *number == 0
 }
 
-/// Appends a record's line to `into`.
+/// Formats `record` as an access log line and appends it to `into`.
 pub(crate) fn write(record: &Record, into: &mut Vec<u8>) {
     let last = record.attempts.last();
     let ours = record.answer.as_ref();
@@ -105,17 +105,18 @@ pub(crate) fn write(record: &Record, into: &mut Vec<u8>) {
         .and_then(|()| into.write_all(b"\n"))
     {
         Ok(()) if into[whole..].iter().all(|byte| *byte < 0x7f) => {}
-        // JSON allows characters that command a terminal.
+        // JSON allows some unescaped characters that a terminal treats as control codes, so escape
+        // those too.
         Ok(()) => {
             let line = into.split_off(whole);
             into.extend(breaker_core::text::escape_json(&String::from_utf8_lossy(&line)).bytes());
         }
-        // Text and numbers in memory always can be; half a line never stays.
+        // Serialising into memory should never fail. If it does, remove the partial line.
         Err(_) => into.truncate(whole),
     }
 }
 
-/// RFC 3339 with three digits of the second.
+/// Formats the request's start time as RFC 3339 with millisecond precision.
 fn time(record: &Record) -> String {
     let since = record.at.duration_since(UNIX_EPOCH).unwrap_or_default();
     let whole = Timestamp {
@@ -127,12 +128,12 @@ fn time(record: &Record) -> String {
     format!("{seconds}.{:03}Z", since.subsec_millis())
 }
 
-/// Milliseconds, exact to the microsecond.
+/// Converts a duration to milliseconds, with microsecond precision.
 fn millis(time: Duration) -> f64 {
     time.as_micros() as f64 / 1e3
 }
 
-/// The protocol as in the first line of a message.
+/// Returns the name of an HTTP version as it appears in a request line.
 fn protocol(version: http::Version) -> &'static str {
     match version {
         http::Version::HTTP_10 => "HTTP/1.0",

@@ -1,23 +1,25 @@
-//! The access log, and traces: W3C trace context and spans for an OpenTelemetry collector.
+//! Writes the access log, propagates W3C trace context, and exports spans to an OpenTelemetry
+//! collector.
 //!
-//! A request that is logged or traced has a [`RequestRecord`](request_record::RequestRecord). It
-//! is filled in on the way and queued when the last byte of the response is sent, or when the
-//! client is gone. The queue is bounded and the core's own; a full one loses the record and counts
-//! it. A thread writes the log and a task exports the spans; both poll the queues.
+//! A request that is logged or traced has a [`RequestRecord`](request_record::RequestRecord). The
+//! record is filled in as the request proceeds, and is queued when the last byte of the response
+//! has been sent or the client has disconnected. Each core has its own bounded queues. If a queue
+//! is full, the record is dropped and counted, so that telemetry never delays a request. The log
+//! writer and the span exporter poll the queues in the background.
 //!
-//! | file | what |
+//! | Module | Purpose |
 //! |---|---|
-//! | `context` | `traceparent` and `tracestate`, strictly |
-//! | `ids` | random ids |
-//! | `record` | the fields of a record |
-//! | `request_record` | the record of a running request |
-//! | `recorded_body` | a response's body, counted and timed |
-//! | `setup` | the settings in force, and each core's copy |
-//! | `outputs` | starts and stops writers as configured |
-//! | `failure_limit` | limits how many failures are logged |
-//! | `errors` | counts the agent's own errors by reason |
-//! | `line`, `writer` | the access log |
-//! | `otlp`, `spans`, `export` | the collector |
+//! | `context` | parses and writes `traceparent` and `tracestate` |
+//! | `ids` | generates random trace and span IDs |
+//! | `record` | defines the data recorded about a request |
+//! | `request_record` | fills in the record while a request is in progress |
+//! | `recorded_body` | counts a response body's bytes and detects its end |
+//! | `setup` | holds the active settings, and each core's copy of them |
+//! | `outputs` | starts and stops the log writer and the span exporter |
+//! | `failure_limit` | limits the rate at which failures are logged |
+//! | `counts` | counts written and lost records, and the agent's own errors |
+//! | `line`, `writer` | format and write the access log |
+//! | `otlp`, `spans`, `export` | build spans and send them to the collector |
 
 pub(crate) mod context;
 pub(crate) mod counts;

@@ -1,11 +1,11 @@
-//! OTLP's trace messages, as far as we fill them in, by the field numbers of
-//! opentelemetry-proto v1: see [`program::collector::messages`].
+//! The OTLP trace messages, reduced to the fields that the agent sets. Field numbers follow
+//! opentelemetry-proto v1. See [`program::collector::messages`].
 
 use prost::Message;
 
 pub(crate) use program::collector::messages::{KeyValue, Resource, Scope};
 
-/// `opentelemetry.proto.collector.trace.v1.TraceService/Export`.
+/// The path of the gRPC method that exports spans.
 pub(crate) const EXPORT: &str = "/opentelemetry.proto.collector.trace.v1.TraceService/Export";
 
 #[derive(Clone, PartialEq, Message)]
@@ -52,7 +52,7 @@ pub(crate) struct Span {
     pub(crate) span_id: Vec<u8>,
     #[prost(string, tag = "3")]
     pub(crate) trace_state: String,
-    /// Empty: the trace begins here.
+    /// The ID of the parent span, or empty for the root span of a trace.
     #[prost(bytes = "vec", tag = "4")]
     pub(crate) parent_span_id: Vec<u8>,
     #[prost(string, tag = "5")]
@@ -67,7 +67,7 @@ pub(crate) struct Span {
     pub(crate) attributes: Vec<KeyValue>,
     #[prost(message, optional, tag = "15")]
     pub(crate) status: Option<Status>,
-    /// The W3C flags, and whether the parent is of another process.
+    /// The W3C trace flags, plus bits that say whether the parent span is in another process.
     #[prost(fixed32, tag = "16")]
     pub(crate) flags: u32,
 }

@@ -1,5 +1,5 @@
-//! Starts and stops the access log and tracing as configured. Each has its own thread, so that
-//! a slow disk or collector never delays requests or decisions.
+//! Starts and stops the access log and tracing to match the host file. Each output has its own
+//! thread, so that a slow disk or collector never delays requests or decisions.
 
 use std::{
     sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TryRecvError, sync_channel},
@@ -24,29 +24,30 @@ use crate::{
     },
 };
 
-/// Time for the last lines and spans when the agent stops.
+/// The time allowed for flushing the remaining log lines and spans when the agent stops.
 const CLOSING: Duration = Duration::from_secs(3);
 
-/// Interval of checks for changed settings.
+/// The interval between checks for changed access log and tracing settings.
 const LOOK: Duration = Duration::from_secs(1);
 
 /// The running access-log and tracing writers.
 #[derive(Debug)]
 pub(crate) struct Outputs {
     telemetry: Telemetry,
-    /// The agent's name.
+    /// The agent's name, which spans report as `service.instance.id`.
     agent: String,
     pace: Schedule,
-    /// The configured outputs. Some may be off because they could not start.
+    /// The settings last applied. An output may be configured but not running, if it failed to
+    /// start.
     configured: (Option<AccessLog>, Option<Tracing>),
     log: Option<(AccessLog, Output)>,
     tracing: Option<(Tracing, Output)>,
-    /// Closed by each thread when it ends.
+    /// One channel per output thread, which closes when the thread exits.
     running: Vec<Receiver<()>>,
 }
 
 impl Outputs {
-    /// Without any output.
+    /// Creates the outputs with both the access log and tracing turned off.
     pub(crate) fn new(telemetry: &Telemetry, agent: &str) -> Self {
         Self {
             telemetry: telemetry.clone(),
@@ -64,15 +65,15 @@ impl Outputs {
         Self { pace, ..self }
     }
 
-    /// Applies a host file's settings, if they changed.
+    /// Applies the host file's access log and tracing settings, if they have changed.
     pub(crate) fn follow(&mut self, host: &HostConfig) {
         if self.configured != (host.access_log.clone(), host.tracing.clone()) {
             self.apply(host.access_log.as_ref(), host.tracing.as_ref());
         }
     }
 
-    /// Applies settings from the next request on. An output that cannot start is logged and
-    /// left off, as traffic must go on.
+    /// Applies the settings, starting with the next request. If an output cannot start, the error
+    /// is logged and the output stays off, so that traffic is not affected.
     pub(crate) fn apply(&mut self, log: Option<&AccessLog>, tracing: Option<&Tracing>) {
         self.configured = (log.cloned(), tracing.cloned());
         self.running.retain(is_running);
@@ -83,7 +84,8 @@ impl Outputs {
         self.telemetry.install(Setup { log, tracing });
     }
 
-    /// The running thread, if it writes to the same file.
+    /// Returns the output for the access log. Reuses the running thread if the file is unchanged,
+    /// and otherwise starts a new one.
     fn log(&mut self, log: &AccessLog) -> Option<(AccessLog, Output)> {
         let before = self
             .log
@@ -100,7 +102,8 @@ impl Outputs {
         Some((log.clone(), Output { sample, ..kept }))
     }
 
-    /// The running thread, if it uses the same collector and service name.
+    /// Returns the output for spans. Reuses the running thread if the collector and service name
+    /// are unchanged, and otherwise starts a new one.
     fn spans(&mut self, tracing: &Tracing) -> Option<(Tracing, Output)> {
         let before = self.tracing.take().filter(|(before, _)| {
             let sample = tracing.sample;
@@ -124,7 +127,7 @@ impl Outputs {
                     let runtime = Builder::new_current_thread().enable_all().build();
                     match runtime {
                         Ok(runtime) => runtime.block_on(exporter.run(queues)),
-                        Err(error) => tracing::error!("spans cannot be exported: {error}"),
+                        Err(error) => tracing::error!("cannot start the span exporter: {error}"),
                     }
                 })?
             }
@@ -133,8 +136,8 @@ impl Outputs {
         Some((tracing.clone(), Output { sample, ..kept }))
     }
 
-    /// Starts a thread at the other end of new queues; it ends when the last core
-    /// has let go of them.
+    /// Creates a queue for each core, and starts a thread that consumes them. The thread exits when
+    /// the last core has dropped its queue.
     fn start(&mut self, name: &str, work: impl FnOnce(Queues) + Send + 'static) -> Option<Output> {
         let (queues, ends) = queues(self.telemetry.cores);
         let (running, thread) = sync_channel(0);
@@ -145,7 +148,7 @@ impl Outputs {
         match started {
             Ok(_) => self.running.push(thread),
             Err(error) => {
-                tracing::error!("{name} cannot run: {error}");
+                tracing::error!("cannot start the {name} thread: {error}");
                 return None;
             }
         }
@@ -155,20 +158,21 @@ impl Outputs {
         })
     }
 
-    /// Writes and sends the rest, within [`CLOSING`]. Call it when the cores have ended.
+    /// Flushes the remaining log lines and spans, waiting at most [`CLOSING`]. Must be called after
+    /// the cores have stopped.
     pub(crate) fn close(mut self) {
         self.apply(None, None);
         let until = Instant::now() + CLOSING;
         for thread in &self.running {
             let left = until.saturating_duration_since(Instant::now());
             if thread.recv_timeout(left) == Err(RecvTimeoutError::Timeout) {
-                tracing::warn!("the last records of requests are lost");
+                tracing::warn!("timed out flushing the access log or spans; the last records are lost");
             }
         }
     }
 }
 
-/// Follows the host's settings until stopped, then closes.
+/// Keeps the outputs in line with the host file until `stop` is set, and then flushes them.
 pub(crate) async fn run(mut outputs: Outputs, host: SharedHost, mut stop: watch::Receiver<bool>) {
     let mut tick = interval(LOOK);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -178,7 +182,7 @@ pub(crate) async fn run(mut outputs: Outputs, host: SharedHost, mut stop: watch:
             () = stopped(&mut stop) => break,
         }
     }
-    // Whether it panicked is all the same now.
+    // Ignore a panic while flushing, because the agent is stopping anyway.
     let _ = tokio::task::spawn_blocking(move || outputs.close()).await;
 }
 

@@ -1,5 +1,7 @@
-//! What is known about a request when it is over. Plain values, bounded, that
-//! leave the core whole: nothing in it holds a buffer of a connection.
+//! The data recorded about a finished request, for the access log and traces.
+//!
+//! A record is handed to another thread, so it holds only owned values of bounded size, and never
+//! refers to a connection's buffer.
 
 use std::{
     sync::Arc,
@@ -19,76 +21,79 @@ use crate::{
     telemetry::context::{Flags, SpanId, TraceId},
 };
 
-/// Most bytes of a path; a longer one is cut.
+/// The maximum number of bytes recorded of a path. A longer path is truncated.
 pub(crate) const MAX_PATH: usize = 1024;
 
-/// The same of a host, the longest name there is and a port.
+/// The maximum number of bytes recorded of a host, which is enough for the longest DNS name and a
+/// port.
 pub(crate) const MAX_HOST: usize = 260;
 
-/// The same of a `User-Agent`.
+/// The maximum number of bytes recorded of a `User-Agent` header.
 pub(crate) const MAX_USER_AGENT: usize = 256;
 
-/// The same of a method, ours aside.
+/// The maximum number of bytes recorded of a request method.
 pub(crate) const MAX_METHOD: usize = 32;
 
-/// Most bytes of a `tracestate` in a span; a longer one is left out.
+/// The maximum size of a `tracestate` in a span, in bytes. A longer one is omitted.
 pub(crate) const MAX_STATE: usize = 512;
 
-/// Attempts that are remembered one by one; later ones are counted.
+/// The maximum number of attempts recorded in detail for one request. Later attempts are only
+/// counted.
 pub(crate) const MAX_ATTEMPTS: usize = 8;
 
-/// One request, from its header to the end of its response.
+/// The data recorded about one request, from the arrival of its headers to the end of its response.
 #[derive(Debug, Clone)]
 pub(crate) struct Record {
-    /// When its header was there.
+    /// The time when the request headers arrived.
     pub(crate) at: SystemTime,
-    /// Until the response's last byte was handed to the connection, or the client
-    /// left.
+    /// The time until the last byte of the response was passed to the connection, or the client
+    /// disconnected.
     pub(crate) duration: Duration,
-    /// Until the response's header was.
+    /// The time until the response headers were passed to the connection.
     pub(crate) first_byte: Option<Duration>,
     pub(crate) method: Box<str>,
-    /// As the client sent it, with its port; empty if it named none.
+    /// The host and port as the client sent them, or empty if the request had no host.
     pub(crate) host: Box<str>,
-    /// As the client sent it, without the query: that is where secrets are.
+    /// The path as the client sent it. The query is omitted because it may contain secrets.
     pub(crate) path: Box<str>,
     pub(crate) user_agent: Option<Box<str>>,
     pub(crate) request_id: Option<HeaderValue>,
     pub(crate) version: http::Version,
     pub(crate) client: HeaderValue,
-    /// `http` or `https`.
+    /// The scheme that the client used: `http` or `https`.
     pub(crate) scheme: &'static str,
     pub(crate) service: Option<ServiceName>,
-    /// The path of its route; of traced requests.
+    /// The path pattern of the matched route. Set only for traced requests.
     pub(crate) route: Option<Arc<str>>,
-    /// `None`: the client left before there was one.
+    /// The response status, or `None` if the client disconnected before the response.
     pub(crate) status: Option<StatusCode>,
-    /// `grpc-status`, of the header or the trailer.
+    /// The `grpc-status` from the response headers or trailers.
     pub(crate) grpc_status: Option<u16>,
-    /// If the answer was ours.
+    /// The reason and backend of a response that the agent generated itself. `None` for a backend's
+    /// response.
     pub(crate) answer: Option<Ours>,
-    /// Which of its reason's causes it was, if there are several.
+    /// The specific cause of the agent's error, for reasons that have several possible causes.
     pub(crate) detail: Option<Detail>,
-    /// How the response ended early.
+    /// The reason why the response ended early, if it did.
     pub(crate) broken: Option<&'static str>,
-    /// The setting that ended it.
+    /// The name of the setting, such as a timeout, that ended the response early.
     pub(crate) ended_by: Option<&'static str>,
     pub(crate) request_bytes: u64,
-    /// Bytes of the response's body.
+    /// The size of the response body sent, in bytes.
     pub(crate) response_bytes: u64,
-    /// The first [`MAX_ATTEMPTS`] of them.
+    /// The request's first [`MAX_ATTEMPTS`] attempts.
     pub(crate) attempts: Vec<AttemptRecord>,
-    /// The first backend that it was moved away from, and why.
+    /// The first backend that the request was diverted from, and the reason.
     pub(crate) moved: Option<(BackendName, DiversionReason)>,
-    /// Number of attempts.
+    /// The total number of attempts, including those not recorded in `attempts`.
     pub(crate) tries: u32,
-    /// Failures that were not written down since the last line about one.
+    /// The number of failed requests that were not logged since the previous logged failure.
     pub(crate) suppressed: u64,
-    /// `None` while tracing is off.
+    /// The request's trace context, or `None` if tracing is disabled.
     pub(crate) trace: Option<Trace>,
 }
 
-/// The contents of an answer's `x-rampmeter`.
+/// The contents of the `x-rampmeter` header of a response that the agent generated.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Ours {
     pub(crate) reason: Box<str>,
@@ -96,49 +101,52 @@ pub(crate) struct Ours {
     pub(crate) decision: Option<Box<str>>,
 }
 
-/// A request's place in its trace.
+/// The trace context of a request.
 #[derive(Debug, Clone)]
 pub(crate) struct Trace {
     pub(crate) id: TraceId,
-    /// The caller's span; `None`: the trace begins here.
+    /// The client's span, or `None` if the agent started the trace.
     pub(crate) parent: Option<SpanId>,
-    /// This agent's span.
+    /// The agent's server span for the request.
     pub(crate) span: SpanId,
     pub(crate) flags: Flags,
-    /// The caller's `tracestate`, empty if it is too long for a span; `None`: it has
-    /// none that could be passed on.
+    /// The client's `tracestate`, or an empty string if it is too long for a span. `None` if there
+    /// is no `tracestate` that can be forwarded.
     pub(crate) state: Option<Box<str>>,
 }
 
-/// One attempt at a backend.
+/// The data recorded about one attempt to send a request to a backend.
 #[derive(Debug, Clone)]
 pub(crate) struct AttemptRecord {
     pub(crate) backend: BackendName,
     pub(crate) endpoint: Endpoint,
-    /// The decision it was admitted under.
+    /// The version of the decision under which the attempt was admitted.
     pub(crate) decision: Version,
-    /// From the request's start to its own.
+    /// The time from the start of the request to the start of this attempt.
     pub(crate) started: Duration,
-    /// The same to its response's header, or to the failure.
+    /// The time from the start of the request until this attempt received response headers or
+    /// failed.
     pub(crate) answered: Option<Duration>,
     pub(crate) status: Option<StatusCode>,
-    /// Why there is no response.
+    /// The reason why the attempt got no response.
     pub(crate) fault: Option<&'static str>,
     pub(crate) http2: bool,
-    /// The path that it was asked for, if that is not the client's; of traced requests.
+    /// The path sent to the backend, if it differs from the client's. Set only for traced requests.
     pub(crate) path: Option<Box<str>>,
-    /// What the backend sees as its parent, if the request is traced.
+    /// The ID of this attempt's span, which the backend sees as its parent. Set only for traced
+    /// requests.
     pub(crate) span: Option<SpanId>,
 }
 
 impl Record {
-    /// Whether it is one of those that are written down whatever the sample: the
-    /// answer was ours, or the service failed.
+    /// Returns whether the agent generated the response or the service failed. Such requests are
+    /// logged regardless of the sample rate.
     pub(crate) fn is_failure(&self) -> bool {
         self.answer.is_some() || self.server_failed()
     }
 
-    /// Whether a server would be blamed for it.
+    /// Returns whether the request failed on the server side: a 5xx status, a gRPC server error, or
+    /// a response that was cut short by something other than the client.
     pub(crate) fn server_failed(&self) -> bool {
         let status = self.status.is_some_and(|status| status.is_server_error());
         let broken = self.broken.is_some_and(|how| how != CLIENT_GONE);
@@ -146,17 +154,18 @@ impl Record {
     }
 }
 
-/// How a response ends whose client left.
+/// The value of `broken` when the client disconnected before the end of the response.
 pub(crate) const CLIENT_GONE: &str = "client_gone";
 
-/// UNKNOWN, DEADLINE_EXCEEDED, UNIMPLEMENTED, INTERNAL, UNAVAILABLE, DATA_LOSS: the
-/// codes that OpenTelemetry counts as a server's errors.
+/// Returns whether OpenTelemetry counts a gRPC status as a server error: UNKNOWN,
+/// DEADLINE_EXCEEDED, UNIMPLEMENTED, INTERNAL, UNAVAILABLE or DATA_LOSS.
 pub(crate) fn is_servers_fault(grpc_status: u16) -> bool {
     matches!(grpc_status, 2 | 4 | 12..=15)
 }
 
 impl Ours {
-    /// Parses `reason=…; backend=…; decision=…`, as this agent wrote it.
+    /// Parses an `x-rampmeter` header that this agent wrote, of the form
+    /// `reason=…; backend=…; decision=…`.
     pub(crate) fn read(value: &HeaderValue) -> Option<Self> {
         let text = value.to_str().ok()?;
         let part = |key: &str| {
@@ -172,15 +181,15 @@ impl Ours {
     }
 }
 
-/// The start of a text, at most `most` bytes.
+/// Truncates `text` to at most `most` bytes, at a character boundary.
 pub(crate) fn cut(text: &str, most: usize) -> &str {
     &text[..text.floor_char_boundary(most)]
 }
 
-/// The same of bytes that clients send, whatever they are.
+/// Converts arbitrary bytes from a client into text of at most `most` bytes.
 pub(crate) fn cut_bytes(bytes: &[u8], most: usize) -> Box<str> {
     let short = &bytes[..bytes.len().min(most)];
-    // A byte that is no text becomes three that are.
+    // Truncate again, because an invalid byte becomes a three-byte replacement character.
     cut(&String::from_utf8_lossy(short), most).into()
 }
 

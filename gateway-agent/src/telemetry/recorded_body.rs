@@ -1,4 +1,5 @@
-//! Counts a response's body for its request's record.
+//! Wraps a response body to count its bytes and detect its end, so that the request is logged only
+//! once its response has finished.
 
 use std::{
     pin::Pin,
@@ -12,7 +13,7 @@ use crate::{
     backend::relay::Broken, request::body::Body, telemetry::request_record::RequestRecord,
 };
 
-/// A body with its request's record.
+/// A response body that updates its request's record as it is sent.
 #[derive(Debug)]
 pub(crate) struct RecordedBody {
     body: Body,
@@ -59,7 +60,8 @@ impl RecordedBody {
 }
 
 impl Drop for RecordedBody {
-    /// hyper stops polling once the length is complete.
+    /// Marks a fully sent body as complete. hyper stops polling once it has the declared length, so
+    /// `poll_frame` may never see the end.
     fn drop(&mut self) {
         if self.body.size_hint().exact() == Some(0) {
             self.record.complete();

@@ -1,7 +1,7 @@
-//! The settings of access log and tracing in force, and each core's copy.
+//! Holds the active access log and tracing settings, and each core's copy of them.
 //!
-//! A core keeps its copy until the settings change, which it checks by one atomic load. That is
-//! all a request pays if both are off.
+//! A core keeps its copy until the settings change, which it detects with one atomic load. That
+//! load is the only cost per request when both outputs are disabled.
 
 use std::{
     cell::RefCell,
@@ -18,20 +18,21 @@ use tokio::sync::watch;
 
 use crate::telemetry::{counts::Counts, failure_limit::FailureLimit, ids::Ids, record::Record};
 
-/// Records of one core that wait to be written, and as many to be exported. The queues are
-/// emptied every 50 ms, so a core would have to end 160,000 requests a second to
-/// lose one. A record has about 1 KiB and at most 6, so a full queue holds 8 MiB,
-/// and 48 if clients and configuration do their worst.
+/// The capacity of each core's queue of records, for the access log and for tracing separately.
+///
+/// The queues are emptied every 50 ms, so a core would have to finish 160,000 requests per second
+/// to lose a record. A record takes about 1 KiB and at most 6 KiB, so a full queue typically holds
+/// 8 MiB, and 48 MiB in the worst case.
 pub(crate) const QUEUE: usize = 8192;
 
-/// One core's end of a queue.
+/// The sending end of one core's queue of records.
 pub(crate) type Queue = SyncSender<Box<Record>>;
 
-/// The receiving ends, one for each core.
+/// The receiving ends of the record queues, one per core.
 #[derive(Debug)]
 pub(crate) struct Queues {
     queues: Vec<Receiver<Box<Record>>>,
-    /// The queue to start with next, so that all are served.
+    /// The index of the queue to read first next time, so that no core is starved.
     next: usize,
 }
 
@@ -61,7 +62,7 @@ impl Queues {
     }
 }
 
-/// A queue for each core.
+/// Creates one queue of records per core, and returns the sending and receiving ends.
 pub(crate) fn queues(cores: usize) -> (Vec<Queue>, Queues) {
     let (into, out) = (0..cores).map(|_| sync_channel(QUEUE)).unzip();
     let queues = Queues {
@@ -71,7 +72,7 @@ pub(crate) fn queues(cores: usize) -> (Vec<Queue>, Queues) {
     (into, queues)
 }
 
-/// The outputs. Swapped as a whole.
+/// The active outputs. The whole value is replaced when the settings change.
 #[derive(Debug, Default)]
 pub(crate) struct Setup {
     pub(crate) log: Option<Output>,
@@ -82,7 +83,7 @@ pub(crate) struct Setup {
 #[derive(Debug, Clone)]
 pub(crate) struct Output {
     pub(crate) sample: f64,
-    /// One for each core.
+    /// The output's queues, one per core.
     pub(crate) queues: Arc<[Queue]>,
 }
 
@@ -92,12 +93,12 @@ pub(crate) struct Telemetry {
     setup: Arc<watch::Sender<Arc<Setup>>>,
     pub(crate) counts: Arc<Counts>,
     pub(crate) cores: usize,
-    /// Number of requests to reopen the log file.
+    /// The number of times that reopening the log file has been requested.
     reopens: Arc<AtomicU64>,
 }
 
 impl Telemetry {
-    /// Without outputs.
+    /// Creates the shared state with both the access log and tracing turned off.
     pub(crate) fn new(cores: usize) -> Self {
         Self {
             cores,
@@ -105,22 +106,22 @@ impl Telemetry {
         }
     }
 
-    /// Reopens the log file, after a rotation.
+    /// Asks the writer to reopen the log file, for example after log rotation.
     pub(crate) fn reopen(&self) {
         self.reopens.fetch_add(1, Relaxed);
     }
 
-    /// Changes when the file must be reopened.
+    /// Returns a counter that increases whenever the log file must be reopened.
     pub(crate) fn reopens(&self) -> u64 {
         self.reopens.load(Relaxed)
     }
 
-    /// Applies a setup from the next request on.
+    /// Replaces the active outputs, starting with each core's next request.
     pub(crate) fn install(&self, setup: Setup) {
         self.setup.send_replace(Arc::new(setup));
     }
 
-    /// A core's part.
+    /// Creates the telemetry handle for the core with index `core`.
     pub(crate) fn core(&self, core: usize) -> CoreTelemetry {
         let mut news = self.setup.subscribe();
         let setup = news.borrow_and_update().clone();
@@ -134,7 +135,7 @@ impl Telemetry {
     }
 }
 
-/// One core's part of it.
+/// One core's handle to the access log and tracing, with a cached copy of the settings.
 #[derive(Debug)]
 pub(crate) struct CoreTelemetry {
     core: usize,
@@ -144,21 +145,23 @@ pub(crate) struct CoreTelemetry {
 }
 
 impl CoreTelemetry {
-    /// A request for no service was answered with an error of ours.
+    /// Counts an error that the agent generated for a request that matched no service.
     pub(crate) fn count_error(&self, reason: &'static str, detail: &'static str) {
         self.shared.counts.errors.add(reason, detail);
     }
 
-    /// The settings; `None`: both are off.
+    /// Returns this core's current settings, or `None` if both the access log and tracing are
+    /// disabled.
     pub(crate) fn view(&self) -> Option<Rc<View>> {
         self.refresh();
         self.view.borrow().clone()
     }
 
-    /// Drops outdated settings. Needed for cores without requests.
+    /// Updates this core's copy of the settings if they have changed. A core without requests must
+    /// call this too, or it would keep the old queues open.
     pub(crate) fn refresh(&self) {
         let mut news = self.news.borrow_mut();
-        // An error says that no more will come.
+        // An error means that the sender is gone, so the settings will not change again.
         if news.has_changed().unwrap_or(false) {
             let setup = news.borrow_and_update().clone();
             *self.view.borrow_mut() = View::new(&setup, self.core, &self.shared);
@@ -166,7 +169,7 @@ impl CoreTelemetry {
     }
 }
 
-/// One configuration as one core has it.
+/// One core's copy of the access log and tracing settings.
 #[derive(Debug)]
 pub(crate) struct View {
     pub(crate) log: Option<Outlet>,
@@ -174,11 +177,11 @@ pub(crate) struct View {
     pub(crate) ids: Ids,
     pub(crate) counts: Arc<Counts>,
     flood: RefCell<FailureLimit>,
-    /// Seconds are counted from here.
+    /// The reference time from which the failure log limit counts seconds.
     since: Instant,
 }
 
-/// One core's end of an output.
+/// One core's queue to an output, with the output's sample rate.
 #[derive(Debug)]
 pub(crate) struct Outlet {
     pub(crate) sample: f64,
@@ -186,7 +189,7 @@ pub(crate) struct Outlet {
 }
 
 impl Outlet {
-    /// Queues a record; returns whether there was room.
+    /// Queues a record. Returns `false` if the record was dropped because the queue is full.
     pub(crate) fn put(&self, record: Box<Record>) -> bool {
         self.queue.try_send(record).is_ok()
     }
@@ -214,7 +217,8 @@ impl View {
         })
     }
 
-    /// Whether a failure may be logged now, with the number of suppressed ones before.
+    /// Applies the rate limit on failure logs. Returns `None` if this failure must not be logged,
+    /// and otherwise the number of failures suppressed before it.
     pub(crate) fn let_failure_through(&self, now: Instant) -> Option<u64> {
         let second = now.saturating_duration_since(self.since).as_secs();
         let through = self.flood.borrow_mut().let_through(second);

@@ -1,5 +1,5 @@
-//! Turns a record into spans by OpenTelemetry's conventions for HTTP: a server span for the
-//! request, with a client span for each attempt.
+//! Converts a request's record into spans that follow OpenTelemetry's HTTP conventions: a server
+//! span for the request, and a client span for each attempt.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -11,16 +11,18 @@ use crate::telemetry::{
     record::{AttemptRecord, Record, Trace, is_servers_fault},
 };
 
-/// Methods reported by name; others are `_OTHER`, as clients can invent them.
+/// The methods that spans report by name. Others are reported as `_OTHER`, because clients can
+/// invent any number of methods.
 const METHODS: [&str; 9] = [
     "CONNECT", "DELETE", "GET", "HEAD", "OPTIONS", "PATCH", "POST", "PUT", "TRACE",
 ];
 
-/// Span flags: the parent is in another process.
+/// OTLP span flags. `PARENT_KNOWN` says that `PARENT_REMOTE` is meaningful, and `PARENT_REMOTE`
+/// says that the parent span is in another process.
 const PARENT_KNOWN: u32 = 0x100;
 const PARENT_REMOTE: u32 = 0x200;
 
-/// Appends a record's spans; none, if it has no trace.
+/// Appends the spans for `record` to `into`. Does nothing if the request has no trace.
 pub(crate) fn add(record: &Record, into: &mut Vec<Span>) {
     let Some(trace) = &record.trace else { return };
     into.push(server(record, trace));
@@ -98,7 +100,7 @@ fn client(record: &Record, trace: &Trace, at: usize, attempt: &AttemptRecord) ->
     let path = attempt.path.as_ref().unwrap_or(&record.path);
     let mut attributes = vec![
         KeyValue::text("http.request.method", method(record)),
-        // Without the query, which may contain secrets.
+        // The query is omitted because it may contain secrets.
         KeyValue::text("url.full", format!("{}{path}", attempt.endpoint)),
         KeyValue::text("url.scheme", attempt.endpoint.scheme.to_string()),
         KeyValue::text("url.path", &**path),
@@ -118,7 +120,8 @@ fn client(record: &Record, trace: &Trace, at: usize, attempt: &AttemptRecord) ->
             whole(at as u64),
         ));
     }
-    // The last attempt's response is the one whose end the record knows.
+    // The record's gRPC status and early end apply only to the last attempt, whose response the
+    // client received.
     let is_last = at + 1 == record.tries as usize && record.answer.is_none();
     let grpc_status = record.grpc_status.filter(|_| is_last);
     let broken = record.broken.filter(|_| is_last);
@@ -150,7 +153,8 @@ fn client(record: &Record, trace: &Trace, at: usize, attempt: &AttemptRecord) ->
     })
 }
 
-/// What all spans have, from `started` to `ended` after the request's start.
+/// Builds a span with the fields that server and client spans share. `started` and `ended` are
+/// measured from the start of the request.
 fn span(
     record: &Record,
     trace: &Trace,
@@ -173,7 +177,7 @@ fn span(
     }
 }
 
-/// A span's name, without its route.
+/// Returns the span name without the route, which is the request method or `HTTP`.
 fn name(record: &Record) -> &'static str {
     match method(record) {
         "_OTHER" => "HTTP",
@@ -186,7 +190,7 @@ fn method(record: &Record) -> &'static str {
     known.unwrap_or("_OTHER")
 }
 
-/// The original method, if it is reported as `_OTHER`.
+/// Returns an attribute with the original method, if the method is reported as `_OTHER`.
 fn method_original(record: &Record) -> Option<KeyValue> {
     let original = || KeyValue::text("http.request.method_original", &*record.method);
     (method(record) == "_OTHER").then(original)
@@ -231,12 +235,12 @@ fn status(failed: bool) -> Option<Status> {
     })
 }
 
-/// OTLP's numbers are signed.
+/// Converts a count to the signed integer that OTLP uses, saturating on overflow.
 fn whole(number: u64) -> i64 {
     i64::try_from(number).unwrap_or(i64::MAX)
 }
 
-/// An authority without its port, and that.
+/// Splits `host:port` into the host and the optional port.
 fn host_and_port(authority: &str) -> (&str, Option<u16>) {
     let bracket = authority.rfind(']').unwrap_or(0);
     match authority[bracket..].rfind(':') {

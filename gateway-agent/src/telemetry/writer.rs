@@ -1,5 +1,5 @@
-//! The thread that writes the access log. With a slow or full disk or a blocked pipe, lines are
-//! dropped and counted.
+//! Writes the access log on a dedicated thread. If the disk is slow or full, or a pipe is blocked,
+//! lines are dropped and counted instead of delaying requests.
 
 use std::{
     fs::{File, OpenOptions},
@@ -14,28 +14,28 @@ use crate::telemetry::{
     setup::{Queues, Telemetry},
 };
 
-/// Interval at which the queues are read.
+/// The interval at which the writer empties the cores' queues.
 pub(crate) const LOOK_EVERY: Duration = Duration::from_millis(50);
 
-/// Most bytes in one write.
+/// The amount of buffered log data, in bytes, that triggers a write.
 const BUFFER_BYTES: usize = 64 << 10;
 
-/// Least time between failed attempts to open the file.
+/// The minimum delay before another attempt to open the log file after a failure.
 const OPEN_AGAIN: Duration = Duration::from_secs(1);
 
-/// Writes until every core has let go of its queue.
+/// The access log writer. It runs until every core has dropped its queue.
 pub(crate) struct Writer {
-    /// `None`: standard output.
+    /// The path of the log file, or `None` for standard output.
     path: Option<PathBuf>,
     telemetry: Telemetry,
     file: Option<File>,
-    /// The file is not opened before this.
+    /// The earliest time at which opening the file is retried after a failure.
     open_at: Option<Instant>,
-    /// `Telemetry::reopens` when the file was opened.
+    /// The value of `Telemetry::reopens` when the file was last opened.
     reopens: u64,
     lines: Vec<u8>,
     count: u64,
-    /// The last write failed and may have left an incomplete line.
+    /// Whether the last write failed, and so may have left an incomplete line.
     torn: bool,
 }
 
@@ -54,7 +54,8 @@ impl Writer {
     }
 
     pub(crate) fn run(mut self, mut queues: Queues) {
-        // An empty file says that it works.
+        // Create the file immediately, so that operators can see that logging works before the
+        // first request.
         self.open();
         loop {
             let more = queues.drain(|record| {
@@ -91,7 +92,7 @@ impl Writer {
             Err(_) => counts.lines_dropped.add(self.count),
         }
         if let (Err(error), false) = (&written, self.torn) {
-            tracing::error!("the access log cannot be written, its lines are lost: {error}");
+            tracing::error!("cannot write the access log, so lines are being dropped: {error}");
         }
         self.torn = written.is_err();
         self.lines.clear();
@@ -105,7 +106,7 @@ impl Writer {
         self.open();
         match &mut self.file {
             Some(file) => write(file, self.torn, &self.lines),
-            None => Err(io::Error::other("its file is not open")),
+            None => Err(io::Error::other("the log file is not open")),
         }
     }
 
@@ -122,14 +123,15 @@ impl Writer {
                 self.open_at = Some(now + OPEN_AGAIN);
                 if first {
                     let path = path.display();
-                    tracing::error!("the access log {path} cannot be opened: {error}");
+                    tracing::error!("cannot open the access log {path}: {error}");
                 }
             }
         }
     }
 }
 
-/// Starts a new line after an incomplete one.
+/// Writes `lines` and flushes. If `torn` is set, first ends the incomplete line that a failed write
+/// may have left.
 fn write(mut into: impl Write, torn: bool, lines: &[u8]) -> io::Result<()> {
     if torn {
         into.write_all(b"\n")?;

@@ -1,4 +1,4 @@
-//! Whole agents, through their ports.
+//! Tests of a complete agent, using only its listeners and admin port.
 
 use std::{
     fs,
@@ -60,7 +60,7 @@ fn start_on(
     Agent::start(settings, sockets)
 }
 
-/// Alone, by a file that is in `dir`.
+/// Starts an agent without a control plane, from a fleet file with the contents `text` in `dir`.
 pub(super) fn alone(dir: &Path, text: &str) -> Agent {
     let path = dir.join("fleet.yaml");
     fs::write(&path, text).expect("written");
@@ -116,7 +116,7 @@ async fn an_agent_serves_on_all_its_listeners_and_shows_a_host_file_that_it_refu
     let agent = start_on(&[local(), local()], file, "fra1", source, None);
     let agent = agent.expect("good files");
     assert_eq!(agent.listeners[0], agent.listen);
-    // The endpoint's port is closed.
+    // Each listener responds with 502, because the endpoint's port is closed.
     for address in &agent.listeners {
         assert_eq!(get(*address, "GET", "/x").await.0, 502);
     }
@@ -152,7 +152,7 @@ async fn an_agent_alone_is_ready_at_once_and_shows_what_it_does() {
     assert_eq!(get(agent.admin, "POST", "/state").await.0, 405);
     assert_eq!(get(agent.admin, "GET", "/").await.0, 404);
 
-    // The endpoint's port is closed.
+    // The request fails because the endpoint's port is closed.
     let (status, _) = get(agent.listen, "GET", "/x").await;
     assert_eq!(status, 502);
     eventually("the failure is counted", &agent, |state| {
@@ -186,7 +186,7 @@ async fn every_line_of_the_metrics_page_is_well_formed_and_announced() {
     let settings = "throttle: {rate: 5, burst: 9}\n    fallback: {}\n    timeouts:";
     let limited = fleet("").replace("timeouts:", settings);
     let agent = alone(dir.path(), &limited);
-    // The endpoint's port is closed, and nothing is kept yet.
+    // The request fails because the endpoint's port is closed and nothing is cached yet.
     assert_eq!(get(agent.listen, "GET", "/x").await.0, 502);
     let (_, page) = get(agent.admin, "GET", "/metrics").await;
     for line in [

@@ -1,4 +1,4 @@
-//! One agent takes over from another.
+//! Tests of a new agent taking over the listening sockets of a running one.
 
 use std::{
     fs,
@@ -47,12 +47,13 @@ async fn sockets(at: &[SocketAddr], cores: usize, path: PathBuf) -> Sockets {
     opened.expect("free ports, or the ones before")
 }
 
-/// Starts an agent that takes over from the one that waits in `dir`, if there is one.
+/// Starts an agent, which takes over from the agent whose handover socket is in `dir`, if there is
+/// one.
 async fn agent(dir: &Path, at: &[SocketAddr], cores: usize) -> Agent {
     let path = dir.join("handover");
     let agent = Agent::start(settings(dir, cores), sockets(at, cores, path.clone()).await);
     let agent = agent.expect("it starts");
-    // It waits for a successor of its own.
+    // Wait until the new agent is ready and has its own handover socket.
     within(async {
         while get(agent.admin, "GET", "/readyz").await.0 != 200 || !path.exists() {
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -62,11 +63,12 @@ async fn agent(dir: &Path, at: &[SocketAddr], cores: usize) -> Agent {
     agent
 }
 
-/// Many connections, so that each socket of a group has its share.
+/// Checks that `address` is served. Uses many connections so that every core's socket receives
+/// some.
 async fn serves(address: SocketAddr) {
     for _ in 0..32 {
-        // The endpoint's port is closed, so this is an agent's answer; after
-        // a few of them its breaker opens.
+        // The endpoint's port is closed, so the agent responds with 502, and with 503 once its
+        // breaker has opened.
         let (status, body) = get(address, "GET", "/x").await;
         assert!(matches!(status, 502 | 503), "{body}");
     }
@@ -162,7 +164,7 @@ async fn only_its_user_may_open_the_door_and_nobody_waits_behind_an_old_one() {
     old.stop().await;
     assert!(path.exists(), "left behind");
     assert!(take(&path).await.expect("no error").is_none());
-    // And taken over by whoever starts next.
+    // The next agent to start replaces the stale handover socket.
     agent(dir.path(), &[local()], 1).await.stop().await;
 }
 

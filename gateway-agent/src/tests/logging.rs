@@ -1,4 +1,4 @@
-//! What a whole agent logs about requests, as configured in its host file.
+//! Tests the access log of a complete agent, as configured in its host file.
 
 use std::{fs, net::TcpListener, path::Path, time::Duration};
 
@@ -34,7 +34,7 @@ fn start(dir: &Path) -> Agent {
     Agent::start(settings, sockets).expect("it starts")
 }
 
-/// Says where the log goes.
+/// Writes a host file that sends the access log to the file `name` in `dir`.
 fn host(dir: &Path, name: &str) {
     let file = dir.join(name);
     let text = format!("access_log: {{file: {}}}\n", file.display());
@@ -45,13 +45,13 @@ fn lines(dir: &Path, name: &str) -> usize {
     fs::read_to_string(dir.join(name)).map_or(0, |text| text.lines().count())
 }
 
-/// Sends a request that fails, as the endpoint's port is closed.
+/// Sends a request, which fails because the endpoint's port is closed.
 async fn ask(agent: &Agent, path: &str) {
     let (status, _) = get(agent.listen, "GET", path).await;
     assert!(matches!(status, 502 | 503), "{status}");
 }
 
-/// Sends requests until the log is as expected.
+/// Sends requests until the condition `holds` is true.
 async fn until_logged(agent: &Agent, holds: impl Fn() -> bool) {
     let work = async {
         while !holds() {
@@ -69,14 +69,14 @@ async fn an_agent_writes_the_log_that_its_host_file_names_until_it_names_another
     let dir = dir.path();
     host(dir, "first.log");
     let agent = start(dir);
-    // From the first request on.
+    // Even the very first request is logged.
     ask(&agent, "/first").await;
     until_logged(&agent, || lines(dir, "first.log") > 0).await;
 
     let text = fs::read_to_string(dir.join("first.log")).expect("it is there");
     assert!(text.contains("/first"), "{text}");
 
-    // The log is moved away, and SIGHUP comes.
+    // Rotate the log: rename the file, then reload as SIGHUP does.
     fs::rename(dir.join("first.log"), dir.join("first.log.1")).expect("it is there");
     agent.reload();
     until_logged(&agent, || lines(dir, "first.log") > 0).await;
@@ -97,8 +97,8 @@ async fn an_agent_writes_the_log_that_its_host_file_names_until_it_names_another
         assert!(found, "{line} in {page}");
     }
 
-    // Nothing that was answered is lost when it stops. Each core has its own queue,
-    // so what came last need not stand last.
+    // Stopping the agent loses no log lines of completed requests. Each core has its own queue, so
+    // the lines may be out of order.
     let asked: Vec<_> = (0..20).map(|number| format!("/last/{number}")).collect();
     join_all(asked.iter().map(|path| ask(&agent, path))).await;
     agent.stop().await;

@@ -1,4 +1,5 @@
-//! Tests of several parts at once, through their doors.
+//! Integration tests that exercise several modules of the agent together, through their external
+//! interfaces.
 
 pub(crate) mod agent;
 pub(crate) mod control;

@@ -1,4 +1,4 @@
-//! Authorities and certificates that live as long as a test.
+//! Temporary certificate authorities (CAs) and certificates for tests.
 
 use std::{fs, path::PathBuf, sync::Arc};
 
@@ -9,7 +9,7 @@ use rustls::{
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
 };
 
-/// An authority, with a folder for what it signs.
+/// A test CA, with a temporary directory for the certificates that it signs.
 pub(crate) struct Authority {
     pub(crate) dir: tempfile::TempDir,
     issuer: CertifiedIssuer<'static, KeyPair>,
@@ -36,13 +36,14 @@ impl Authority {
         self.dir.path().join(name)
     }
 
-    /// A new certificate for these names, in `{file}.pem` and `{file}.key`.
+    /// Issues a certificate for `names`, and writes it to `{file}.pem` and `{file}.key`.
     pub(crate) fn sign(&self, file: &str, names: &[&str]) -> CertificateDer<'static> {
         let names: Vec<_> = names.iter().map(ToString::to_string).collect();
         self.issue(file, &CertificateParams::new(names).expect("good names"))
     }
 
-    /// The same without names, valid in these years.
+    /// Issues a certificate without names that is valid in `years`, and writes it to `{file}.pem`
+    /// and `{file}.key`.
     pub(crate) fn sign_for_years(&self, file: &str, years: std::ops::Range<i32>) {
         let mut params = CertificateParams::default();
         params.not_before = rcgen::date_time_ymd(years.start, 1, 1);
@@ -58,14 +59,15 @@ impl Authority {
         certificate.der().clone()
     }
 
-    /// As the host file has it.
+    /// Returns the host file entry that refers to the certificate and key named `file`.
     pub(crate) fn pair(&self, file: &str) -> String {
         let path = |end| self.path(&format!("{file}.{end}")).display().to_string();
         let (cert, key) = (path("pem"), path("key"));
         format!("{{cert_file: {cert}, key_file: {key}}}")
     }
 
-    /// A host file of one TLS listener with these certificates and more settings.
+    /// Returns a host file with one TLS listener that uses the given certificates and extra
+    /// settings.
     pub(crate) fn host(&self, files: &[&str], settings: &str) -> String {
         let pairs: Vec<_> = files.iter().map(|file| self.pair(file)).collect();
         let pairs = pairs.join(", ");
@@ -74,12 +76,13 @@ impl Authority {
         )
     }
 
-    /// A client that believes this authority.
+    /// Returns a TLS client configuration that trusts this CA.
     pub(crate) fn client(&self, identity: Option<(&Self, &str)>) -> ClientConfig {
         self.client_of(identity, rustls::DEFAULT_VERSIONS)
     }
 
-    /// The same, with these versions only.
+    /// Returns a TLS client configuration that trusts this CA and supports only the given TLS
+    /// versions.
     pub(crate) fn client_of(
         &self,
         identity: Option<(&Self, &str)>,

@@ -52,7 +52,7 @@ async fn a_header_that_has_begun_must_end_in_time() {
     after(&activity, HEADER_READ_TIMEOUT).await;
     activity.in_half_a_header(true);
     assert!(is_fine(&activity, HEADER_READ_TIMEOUT / 2).await);
-    // A byte now and then does not help.
+    // Sending an occasional byte does not extend the header timeout.
     activity.in_half_a_header(true);
     assert_eq!(
         after(&activity, HEADER_READ_TIMEOUT / 2).await,
@@ -70,7 +70,7 @@ async fn a_request_whose_body_goes_on_after_its_answer_is_not_over() {
             assert!(is_fine(&activity, BODY_IDLE - SECOND).await);
         }
         let (pause, over) = match http2 {
-            // The stream is not all of the connection.
+            // Over HTTP/2, one stalled stream does not close the whole connection.
             true => (KEEP_ALIVE_IDLE, Health::Idle),
             false => (BODY_IDLE, Health::Dead),
         };
@@ -145,7 +145,7 @@ async fn a_client_that_takes_a_byte_now_and_then_has_no_more_time() {
         assert!(is_fine(&activity, SECOND).await);
         activity.wrote(Some(1));
     }
-    // Time in which we have nothing to write is not its fault.
+    // Time during which the agent has nothing to write does not count against the client.
     assert!(is_fine(&activity, BODY_IDLE).await);
     activity.wrote(None);
     assert_eq!(after(&activity, SECOND).await, Health::Dead);
@@ -204,7 +204,8 @@ async fn a_connection_without_requests_rests_until_it_idles_for_too_long() {
     assert!(matches!(unread, Health::Fine(_)), "it has bytes to take");
 }
 
-/// Simple clients do so. A PING measures the link.
+/// Simple clients update both flow-control windows after every frame, and may add a PING to measure
+/// bandwidth.
 #[test]
 fn updates_of_both_windows_for_each_frame_of_a_download_are_no_flood() {
     let frame = |kind, payload: &[u8]| {

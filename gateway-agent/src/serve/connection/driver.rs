@@ -1,7 +1,7 @@
-//! Polls a connection until it ends, idles or is drained.
+//! Polls a client connection until it closes, becomes idle or is drained.
 //!
-//! One timer for each connection checks all time-outs of reading and writing. It is set to the
-//! earliest possible expiry, so requests never set timers.
+//! One timer per connection checks all read and write timeouts. The timer is set to the earliest
+//! time at which any timeout could expire, so requests never have to set timers.
 
 use std::{
     future::poll_fn,
@@ -24,27 +24,27 @@ use crate::serve::{
     idle::LAST_REQUEST,
 };
 
-/// Why driving a connection ended.
+/// The reason why `drive` returned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Ended {
-    /// It is open and idle.
+    /// The connection is still open, but has been idle long enough to free its buffers.
     Resting,
-    /// It ended normally after its last answer.
+    /// The connection ended normally after its last response.
     Whole,
-    /// It broke, or a time-out expired.
+    /// The connection failed, or a timeout expired.
     Cut,
-    /// A header of HTTP/1 did not come in time.
+    /// The headers of an HTTP/1 request did not arrive in time.
     Late,
 }
 
-/// Result of polling a connection.
+/// The event that interrupted the polling of a connection.
 enum AfterPoll {
-    /// A drain has begun.
+    /// The agent has started draining its connections.
     Drains,
     Over(Ended),
-    /// An HTTP/2 connection has a request during a drain.
+    /// An HTTP/2 connection received a request during a drain.
     Busy,
-    /// The timer has expired.
+    /// The timer has expired, so the timeouts must be checked.
     Look,
 }
 
@@ -57,26 +57,29 @@ pub(super) async fn drive<C: GracefulConnection>(
 ) -> Ended {
     let mut bell = pin!(drain.bell());
     let mut look = pin!(sleep_until(Instant::now()));
-    // The waker registered with these two, so that they are not polled each time, which would
-    // be expensive.
+    // The waker last registered with `bell` and `look`. While it is unchanged, they need not be
+    // polled on every wake-up, which would be expensive.
     let mut registered: Option<Waker> = None;
     let mut draining = false;
-    // When the drain began, for as long as the client may still send a request.
+    // The time when the drain began. Set only while the client may still send one last request.
     let mut last_call: Option<Instant> = None;
     loop {
         let turn = poll_fn(|cx| {
-            // Checked first, so that a response sent now announces the close.
+            // Check for a drain first, so that a response sent in this poll already announces the
+            // close.
             if !draining && drain.has_begun() {
                 return Poll::Ready(AfterPoll::Drains);
             }
             if let Poll::Ready(ended) = connection.as_mut().poll(cx) {
-                // Errors are ignored, as its requests have recorded their outcomes.
+                // The error needs no reporting, because each request has already recorded its own
+                // outcome.
                 return Poll::Ready(AfterPoll::Over(ended.map_or(Ended::Cut, |()| Ended::Whole)));
             }
             if let Some(Poll::Ready(Err(_))) = batched.map(|socket| socket.poll_send(cx)) {
                 return Poll::Ready(AfterPoll::Over(Ended::Cut));
             }
-            // Not HTTP/1: hyper would also close after an answer whose header promised keep-alive.
+            // This applies only to HTTP/2. Over HTTP/1, hyper would close the connection even after
+            // a response whose headers promised keep-alive.
             if last_call.is_some() && activity.is_http2() && !activity.rests() {
                 return Poll::Ready(AfterPoll::Busy);
             }
@@ -88,7 +91,8 @@ pub(super) async fn drive<C: GracefulConnection>(
             }
             let rang = !draining && bell.as_mut().poll(cx).is_ready();
             let looked = look.as_mut().poll(cx);
-            // With tokio's budget used up, no waker was registered.
+            // If tokio's cooperative budget is used up, the polls above registered no waker and
+            // must be repeated.
             registered = has_budget_remaining().then(|| cx.waker().clone());
             match looked {
                 _ if rang => Poll::Ready(AfterPoll::Drains),

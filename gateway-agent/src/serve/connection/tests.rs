@@ -18,12 +18,14 @@ use crate::{
     tests::{control::identity, pki::Authority},
 };
 
-/// A connection served without any configuration, so that all answers are ours.
+/// Connects to an agent without any configuration, so that the agent itself generates every
+/// response.
 async fn connected() -> (TcpStream, Rc<Drain>, impl Future<Output = ()>) {
     connected_to(Arc::default()).await
 }
 
-/// The same, to the first listener of a host, with what makes it drain.
+/// Connects to the first listener of `host`. Returns the client's socket, the drain signal and the
+/// future that serves the connection.
 async fn connected_to(host: Arc<Host>) -> (TcpStream, Rc<Drain>, impl Future<Output = ()>) {
     let listener = TcpListener::bind(("127.0.0.1", 0)).await.expect("a port");
     let address = listener.local_addr().expect("an address");
@@ -98,7 +100,7 @@ async fn a_handshake_must_end_in_time() {
         tls: Some(tls_of(&Authority::new())),
         ..Listener::default()
     };
-    // Nothing, and the beginning of a record.
+    // The client sends either nothing or only the start of a TLS record.
     closes_when_late(tls, &[b"", b"\x16\x03\x01\x02\0\x01"]).await;
 }
 
@@ -121,7 +123,7 @@ async fn closes_when_late(listener: Listener, firsts: &[&[u8]]) {
         let started = Instant::now();
         served.await;
         assert_eq!(started.elapsed().as_secs(), HEADER_READ_TIMEOUT.as_secs());
-        // A reset is an end as well: not all of it was read.
+        // A reset also counts as a close. It happens because the agent left input unread.
         let mut answer = Vec::new();
         let _ = client.read_to_end(&mut answer).await;
         assert_eq!(answer, b"");
@@ -155,15 +157,15 @@ async fn a_stream_whose_client_takes_nothing_is_reset_alone() {
         .await;
 }
 
-/// Lets time pass at once. A clock paused earlier would leap ahead
-/// whenever bytes are on their way.
+/// Advances the clock instantly. The clock is paused only briefly, because a paused clock would
+/// jump ahead whenever bytes are in transit.
 async fn pass(time: Duration) {
     tokio::time::pause();
     tokio::time::advance(time).await;
     tokio::time::resume();
 }
 
-/// Asks, with a pause in the middle of the header.
+/// Sends a request with a pause in the middle of its headers, and returns the response.
 async fn ask(client: &mut (impl AsyncRead + AsyncWrite + Unpin)) -> String {
     client.write_all(b"GET / HT").await.expect("it is open");
     client.flush().await.expect("it is open");
@@ -179,7 +181,7 @@ async fn ask(client: &mut (impl AsyncRead + AsyncWrite + Unpin)) -> String {
     answer
 }
 
-/// Asks now and then for longer than a connection may idle.
+/// Sends occasional requests over a period longer than the keep-alive timeout.
 async fn ask_now_and_then(mut client: impl AsyncRead + AsyncWrite + Unpin) {
     for _ in 0..3 {
         let answer = ask(&mut client).await;
@@ -271,7 +273,7 @@ async fn a_small_body_has_its_time_from_its_header_on() {
 
 #[tokio::test(start_paused = true)]
 async fn a_silent_client_has_no_more_time_after_turns_that_used_up_the_task_s_share() {
-    // Of tokio's budget of 128 for a turn; reading takes some of what is left.
+    // Use up most of tokio's cooperative budget of 128 per poll. Reading takes part of the rest.
     for used in 120..=128 {
         let (mut client, _, served) = connected().await;
         let hello = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";

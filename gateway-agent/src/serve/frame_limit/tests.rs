@@ -15,12 +15,13 @@ fn started(now: Instant) -> FrameLimit {
     meter
 }
 
-/// How many of a frame may come at once.
+/// Returns how many copies of `frame` a peer may send in one burst.
 fn burst(frame: &[u8]) -> u32 {
     burst_after(0, frame)
 }
 
-/// The same, after so many frames of ours and a long silence.
+/// Returns how many copies of `frame` a peer may send in one burst, after the agent has sent
+/// `answers` frames and the connection has been idle for a long time.
 fn burst_after(answers: u32, frame: &[u8]) -> u32 {
     let mut meter = started(Instant::now());
     let now = meter.paid + Duration::from_secs(3600);
@@ -33,7 +34,7 @@ fn burst_after(answers: u32, frame: &[u8]) -> u32 {
     count
 }
 
-/// The most that a peer says to one frame of ours.
+/// Returns the largest legitimate reply to one frame from the agent: two window updates and a PING.
 fn reply() -> Vec<u8> {
     let update = frame(WINDOW_UPDATE, 0, &[0, 0, 0, 1]);
     [update.clone(), frame(PING, 0, &[6; 8]), update].concat()
@@ -92,8 +93,8 @@ fn time_and_answers_earn_points() {
     meter.read_all(&mut reset, later, 0).expect_err("no more");
 }
 
-/// grpc-go measures how much fits into its link: on a short one, with a PING for each DATA
-/// frame.
+/// grpc-go estimates a link's bandwidth-delay product with PINGs. On a low-latency link, it sends
+/// one for each DATA frame.
 #[test]
 fn a_client_may_measure_its_link_with_ten_thousand_pings_a_second() {
     let measure = reply();

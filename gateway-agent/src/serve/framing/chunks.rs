@@ -1,13 +1,15 @@
-//! Finds the end of a chunked body, where the next request begins. Anything but RFC 9112's
-//! exact form ends the connection, so that this and hyper always agree.
+//! Finds the end of a chunked body, which is where the next request begins.
+//!
+//! Any deviation from the exact syntax of RFC 9112 closes the connection, so that this parser and
+//! hyper always agree on where a body ends.
 
-/// Most bytes of a body's chunk extensions, as in hyper.
+/// The maximum total size of a body's chunk extensions in bytes, the same as in hyper.
 const MAX_EXTENSIONS: u32 = 16 << 10;
 
-/// Most bytes of a trailer, as in hyper.
+/// The maximum size of a body's trailers in bytes, the same as in hyper.
 const MAX_TRAILER: u32 = 16 << 10;
 
-/// The body is not chunked correctly.
+/// The error for a body with invalid chunked encoding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Broken;
 
@@ -20,14 +22,14 @@ pub(super) struct Chunks {
 
 #[derive(Debug, Clone, Copy)]
 enum At {
-    /// In a chunk's size: so many digits, which mean this.
+    /// Reading a chunk size. Holds the number of hex digits read so far, and their value.
     Size(u8, u64),
     Extension(u64),
     SizeLf(u64),
     Data(u64),
     DataCr,
     DataLf,
-    /// A line of the trailer, or the end, begins.
+    /// At the start of a trailer line, or of the empty line that ends the body.
     Line,
     InLine,
     LineLf,
@@ -59,7 +61,7 @@ impl Chunks {
             match self.step(*byte) {
                 Ok(Some(next)) => self.at = next,
                 Ok(None) => return Ok((read + 1, true)),
-                // Report the valid part first.
+                // Pass on the valid bytes first. The next call returns the error.
                 Err(Broken) if read > 0 => return Ok((read, false)),
                 Err(Broken) => return Err(Broken),
             }
@@ -68,11 +70,11 @@ impl Chunks {
         Ok((read, false))
     }
 
-    /// `None`: this was the last byte.
+    /// Returns the parser's state after `byte`, or `None` if that byte ends the body.
     fn step(&mut self, byte: u8) -> Result<Option<At>, Broken> {
         let next = match (self.at, byte) {
             (At::Size(digits, size), _) if byte.is_ascii_hexdigit() => {
-                // Sixteen digits are all that a length can have.
+                // A chunk size has at most 16 hex digits, so that it fits in a `u64`.
                 let digit = char::from(byte).to_digit(16).map(u64::from);
                 let longer = digit.filter(|_| digits < 16).ok_or(Broken)?;
                 At::Size(digits + 1, size << 4 | longer)

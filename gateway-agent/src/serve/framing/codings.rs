@@ -1,14 +1,15 @@
-//! `Transfer-Encoding`, which ends in `chunked`, once.
+//! Validates and normalises the `Transfer-Encoding` header, which must end in `chunked` and list it
+//! only once.
 //!
-//! Other registered codings may precede it; the message is still chunked. hyper and the backend
-//! get them in one field and one form.
+//! Other registered codings may precede `chunked`. hyper and the backend receive all codings in a
+//! single header with one spelling, so that they cannot disagree about the framing.
 
 use crate::request::validate::Invalid;
 
-/// The usual spelling.
+/// The canonical spelling of the chunked transfer coding.
 pub(crate) const CHUNKED: &str = "chunked";
 
-/// Codings of content; the last is none, and left out.
+/// The codings that may precede `chunked`. `identity` means no coding, and is dropped.
 const KNOWN: [&str; 6] = [
     "gzip",
     "x-gzip",
@@ -20,21 +21,22 @@ const KNOWN: [&str; 6] = [
 
 const WRONG: Invalid = Invalid::Ambiguous("transfer-encoding must end in 'chunked', once");
 
-/// The codings of one header.
+/// The transfer codings collected from one request's headers.
 #[derive(Debug, Default)]
 pub(super) struct Codings {
     fields: u32,
     chunked: bool,
-    /// Other than one plain field `chunked`.
+    /// Whether the request has anything other than a single `Transfer-Encoding: chunked` header,
+    /// and so needs normalising.
     odd: bool,
     before: Vec<&'static str>,
 }
 
 impl Codings {
-    /// Takes one more field.
+    /// Adds the codings of one `Transfer-Encoding` header.
     pub(super) fn add(&mut self, name: &[u8], value: &[u8]) -> Result<(), Invalid> {
         if name.contains(&b'_') {
-            // Servers that treat `_` as `-` would confuse them.
+            // Servers that treat `_` as `-` would read this header as `Transfer-Encoding`.
             let why = "transfer_encoding is too like transfer-encoding";
             return Err(Invalid::Ambiguous(why));
         }
@@ -67,7 +69,8 @@ impl Codings {
         Ok(())
     }
 
-    /// The normalised field, if it differs.
+    /// Checks that the codings end in `chunked`. Returns the normalised header value, or `None` if
+    /// the original needs no change.
     pub(super) fn checked(self) -> Result<Option<String>, Invalid> {
         let mut all = self.before;
         all.push(CHUNKED);
@@ -78,7 +81,8 @@ impl Codings {
     }
 }
 
-/// Whether servers may treat both names as equal: case is ignored, and CGI treats `_` as `-`.
+/// Returns whether some servers would treat the two header names as equal. Case is ignored, and CGI
+/// treats `_` as `-`.
 pub(super) fn is_like(name: &[u8], other: &[u8]) -> bool {
     let same = |(a, b): (&u8, &u8)| a.eq_ignore_ascii_case(b) || (*a == b'_' && *b == b'-');
     name.len() == other.len() && name.iter().zip(other).all(same)

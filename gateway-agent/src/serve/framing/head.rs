@@ -1,9 +1,9 @@
-//! Checks an HTTP/1 request header line by line, before hyper gets it.
+//! Validates the request line and headers of an HTTP/1 request before hyper receives them.
 //!
-//! hyper accepts forms that other servers read differently: lines ending in LF alone, a length
-//! beside a transfer coding, and repeated lengths. Each of them allows request smuggling, and
-//! none is visible after parsing. Characters are checked here as well, since hyper answers
-//! invalid ones itself without a reason.
+//! hyper accepts forms that other servers interpret differently: lines that end in a bare LF,
+//! `Content-Length` together with `Transfer-Encoding`, and repeated `Content-Length` headers. Each
+//! of these allows request smuggling, and none is visible after parsing. Invalid characters are
+//! also detected here, because hyper would reject them without telling the client why.
 
 use std::ops::Range;
 
@@ -19,34 +19,34 @@ use crate::{
     },
 };
 
-/// Empty lines before a request that are skipped (RFC 9112 §2.2).
+/// The maximum number of empty lines that are skipped before a request line (RFC 9112 §2.2).
 const EMPTY_LINES: u32 = 2;
 
 /// The framing of a request's body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Payload {
-    /// So many bytes.
+    /// The body has this length in bytes.
     Length(u64),
-    /// Chunks.
+    /// The body uses chunked transfer encoding.
     Chunked,
 }
 
-/// A partly read header.
+/// The parser state for a request head (the request line and headers) that is not complete yet.
 #[derive(Debug, Default)]
 pub(super) struct Head {
-    /// Start of the unfinished line.
+    /// The offset at which the current, unfinished line starts.
     line: usize,
-    /// No line end up to here.
+    /// The offset up to which the input has been searched for a line ending.
     seen: usize,
-    /// Empty lines before the request line.
+    /// The number of empty lines seen before the request line.
     empty: u32,
-    /// Bytes of the request line; `None`: it has not ended.
+    /// The parsed request line, or `None` until that line is complete.
     request_line: Option<RequestLine>,
     fields: u32,
-    /// Names and values in bytes.
+    /// The total size of the header names and values so far, in bytes.
     size: usize,
     length: Option<u64>,
-    /// Few requests have any.
+    /// The request's transfer codings, boxed because few requests have any.
     codings: Option<Box<Codings>>,
     upgrade: bool,
     expect: bool,
@@ -55,28 +55,28 @@ pub(super) struct Head {
 #[derive(Debug)]
 struct RequestLine {
     http10: bool,
-    /// A replacement for a target that is missing or has characters that hyper refuses, with
-    /// its position.
+    /// The position of the request target and its replacement. Set if the target is empty or
+    /// contains characters that hyper rejects.
     target: Option<Box<(Range<usize>, String)>>,
 }
 
-/// A complete and unambiguous header.
+/// A complete request head (the request line and headers) that has passed validation.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Whole {
-    /// Its bytes.
+    /// The size of the request head as received, in bytes.
     pub(super) size: usize,
     pub(super) payload: Payload,
-    /// It has an `Upgrade`.
+    /// Whether the request has an `Upgrade` header.
     pub(super) upgrade: bool,
-    /// It has `Expect: 100-continue`.
+    /// Whether the request has an `Expect` header, normally `Expect: 100-continue`.
     pub(super) expect: bool,
-    /// The rewritten header for hyper, if needed.
+    /// The rewritten request head to give to hyper, or `None` if the original can be used.
     pub(super) instead: Option<Vec<u8>>,
 }
 
 impl Head {
-    /// Continues reading. `bytes` starts with the header and includes all earlier bytes.
-    /// `None`: incomplete.
+    /// Continues parsing a request head, and returns `None` while it is incomplete. `bytes` must
+    /// hold everything received since the start of the request.
     pub(super) fn read(
         &mut self,
         bytes: &[u8],
@@ -104,12 +104,12 @@ impl Head {
         Ok(None)
     }
 
-    /// Whether it has begun, empty lines aside.
+    /// Returns whether any part of a request has been received, not counting leading empty lines.
     pub(super) fn has_begun(&self) -> bool {
         self.request_line.is_some() || self.seen > self.line
     }
 
-    /// Refuses an incomplete header that is invalid or too long already.
+    /// Rejects an incomplete request head early if it is already invalid or too long.
     fn check_unfinished(&self, line: &[u8], limits: &HostLimits) -> Result<(), Invalid> {
         let Some(_) = self.request_line else {
             let begins_well = |byte: &u8| byte.is_ascii_graphic() || *byte == b'\r';
@@ -121,7 +121,7 @@ impl Head {
                 Excess::of_unfinished(LimitedPart::Target, target, limits.max_target_bytes);
             return excess.map_or(Ok(()), |excess| Err(Invalid::TooLarge(excess)));
         };
-        // Its colon, its space and CR are not counted.
+        // The colon, the space after it and the CR do not count towards the size limit.
         let checked = self.check_size(line.len().saturating_sub(3), limits);
         checked.map_err(|unfit| match unfit {
             Invalid::TooLarge(excess) => Invalid::TooLarge(Excess {
@@ -134,7 +134,7 @@ impl Head {
 
     fn check_size(&self, field: usize, limits: &HostLimits) -> Result<(), Invalid> {
         let too_long = Excess::of(LimitedPart::Field, field, limits.max_field_bytes);
-        // The final size is not known.
+        // More headers may follow, so the error cannot state the total size.
         let all = self.size + field;
         let all = || Excess::of_unfinished(LimitedPart::Header, all, limits.max_header_bytes);
         match too_long.or_else(all) {
@@ -216,7 +216,8 @@ impl Head {
     }
 }
 
-/// Bytes of a request line beside its target: a method, two spaces, the version.
+/// The bytes allowed in a request line in addition to the target, for the method, two spaces and
+/// the version.
 const REST_OF_LINE: usize = 64;
 
 fn request_line(line: &[u8], begin: usize, limits: &HostLimits) -> Result<RequestLine, Invalid> {
@@ -252,7 +253,7 @@ fn request_line(line: &[u8], begin: usize, limits: &HostLimits) -> Result<Reques
     })
 }
 
-/// Characters of methods and of fields' names (RFC 9110 §5.6.2).
+/// A lookup table of the characters allowed in methods and header names (RFC 9110 §5.6.2).
 static TOKEN: [bool; 256] = {
     let mut table = [false; 256];
     let mut byte = b'!';
@@ -266,14 +267,15 @@ static TOKEN: [bool; 256] = {
     table
 };
 
-/// Without branches, as it runs for every field name.
+/// Returns whether `name` contains only token characters. The loop avoids branches because it runs
+/// for every header name.
 fn is_token(name: &[u8]) -> bool {
     name.iter()
         .fold(true, |good, byte| good & TOKEN[usize::from(*byte)])
 }
 
-/// Counts control characters except tabs, in pieces of a fixed size, which the compiler
-/// vectorises.
+/// Counts the control characters other than tabs. The input is processed in fixed-size pieces so
+/// that the compiler can vectorise the loop.
 fn controls(header: &[u8]) -> u32 {
     let is_one = |byte: &u8| u8::from((*byte < b' ' && *byte != b'\t') | (*byte == 0x7f));
     let count = |piece: &[u8; 32]| u32::from(piece.iter().map(is_one).sum::<u8>());
@@ -283,14 +285,14 @@ fn controls(header: &[u8]) -> u32 {
     pieces.iter().map(count).sum::<u32>() + count(&last)
 }
 
-/// Accepts a single number of digits only.
+/// Parses a `Content-Length` value, which must be a single number made only of digits.
 fn length(name: &[u8], value: &[u8]) -> Result<u64, Invalid> {
     const WRONG: Invalid = Invalid::Ambiguous("content-length must be one number");
     let digits = !value.is_empty() && value.iter().all(u8::is_ascii_digit);
     let number = std::str::from_utf8(value).ok().filter(|_| digits);
     let number = number.and_then(|text| text.parse().ok()).ok_or(WRONG)?;
     match name.contains(&b'_') {
-        // Servers that read names as CGI does take it for the other.
+        // Servers that treat `_` as `-`, as CGI does, would read this header as `Content-Length`.
         true => Err(Invalid::Ambiguous(
             "content_length is too like content-length",
         )),
@@ -298,7 +300,7 @@ fn length(name: &[u8], value: &[u8]) -> Result<u64, Invalid> {
     }
 }
 
-/// The header with a replaced target and normalised transfer codings.
+/// Returns a copy of the request head with the target replaced and the transfer codings normalised.
 fn rewritten(
     head: &[u8],
     target: Option<Box<(Range<usize>, String)>>,

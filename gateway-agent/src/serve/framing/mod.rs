@@ -1,6 +1,8 @@
-//! Finds the start and end of each request on an HTTP/1 connection. It sits between the socket
-//! and hyper, which only gets complete and unambiguous headers. Bytes after an `Upgrade` wait
-//! until it is answered (CVE-2026-2833).
+//! Finds the start and end of each request on an HTTP/1 connection.
+//!
+//! This module sits between the socket and hyper, so that hyper receives only complete and
+//! unambiguous headers. Bytes that follow an `Upgrade` request are held back until its response has
+//! been sent (CVE-2026-2833).
 
 mod chunks;
 mod codings;
@@ -15,46 +17,46 @@ use crate::request::validate::Invalid;
 use chunks::Chunks;
 use head::{Head, Payload, Whole};
 
-/// Bodies up to this size are received before their request is passed on.
+/// The maximum size in bytes of a body that is received in full before its request is passed on.
 pub(crate) const SMALL_BODY: u64 = 64 << 10;
 
-/// The state of a connection's input.
+/// The parser state for the input of one HTTP/1 connection.
 #[derive(Debug)]
 pub(crate) struct Framing {
     at: At,
-    /// Requests that were passed on.
+    /// The number of requests passed to hyper so far.
     requests: u64,
-    /// The current request has an `Upgrade`.
+    /// Whether the current request has an `Upgrade` header.
     upgrade: bool,
 }
 
 #[derive(Debug)]
 enum At {
     Head(Head),
-    /// In a small body that is received with its header.
+    /// Buffering a small body of the given length, which is passed on together with its headers.
     Small(Whole, u64),
     Body(u64),
     Chunks(Chunks),
-    /// After a request with an `Upgrade`.
+    /// Waiting for the response to a request with an `Upgrade` header.
     Asked,
-    /// Another protocol, or one that needs no checks.
+    /// The connection has switched protocols, so its bytes pass without checks.
     Open,
-    /// After a malformed body.
+    /// The input was malformed, and nothing more is accepted.
     Broken,
 }
 
 /// What to do with received bytes.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Next {
-    /// So many may pass.
+    /// Pass this many bytes to hyper unchanged.
     Pass(usize),
-    /// So many are replaced by these.
+    /// Consume this many bytes, and pass the given replacement to hyper instead.
     Replace(usize, Vec<u8>),
-    /// Wait for more bytes, or for an answer.
+    /// Wait for more input, or for the response to an `Upgrade` request.
     Wait,
-    /// Refuse the request and read nothing after it.
+    /// Reject the request, and read nothing after it.
     Refuse(Invalid),
-    /// The body is malformed: end the connection.
+    /// Close the connection, because the request body is malformed.
     End,
 }
 
@@ -67,39 +69,40 @@ impl Framing {
         }
     }
 
-    /// Whether no more checks are needed.
+    /// Returns whether the connection has switched protocols, so that its input needs no more
+    /// checks.
     pub(crate) fn is_open(&self) -> bool {
         matches!(self.at, At::Open)
     }
 
-    /// Whether it is receiving a small body with its header.
+    /// Returns whether a request is being held back until its small body is complete.
     pub(crate) fn in_small_body(&self) -> bool {
         matches!(self.at, At::Small(..))
     }
 
-    /// Whether a body is incomplete.
+    /// Returns whether a request body is partly received.
     pub(crate) fn in_body(&self) -> bool {
         matches!(self.at, At::Body(_) | At::Chunks(_))
     }
 
-    /// Whether a header is incomplete.
+    /// Returns whether a request's headers are partly received.
     pub(crate) fn in_head(&self) -> bool {
         matches!(&self.at, At::Head(head) if head.has_begun())
     }
 
-    /// Whether a request with an `Upgrade` and a body was passed on. Nothing after it can be
-    /// trusted (CVE-2026-58055).
+    /// Returns whether the current request has both an `Upgrade` header and a body. No input after
+    /// such a request can be trusted (CVE-2026-58055).
     pub(crate) fn asked_with_body(&self) -> bool {
         self.upgrade && self.in_body()
     }
 
-    /// The protocol was switched.
+    /// Stops checking the input, because the connection has switched to another protocol.
     pub(crate) fn switch(&mut self) {
         self.at = At::Open;
     }
 
-    /// Decides about `bytes`, which start with those that had to wait. `answered`: number of
-    /// fully answered requests.
+    /// Decides what to do with `bytes`, which must start with any bytes that an earlier call left
+    /// unconsumed. `answered` is the number of requests whose response is complete.
     pub(crate) fn next(&mut self, bytes: &[u8], answered: u64, limits: &HostLimits) -> Next {
         match &mut self.at {
             At::Open => Next::Pass(bytes.len()),
@@ -142,13 +145,14 @@ impl Framing {
         }
     }
 
-    /// A request with a small body is passed on when the body is complete, so that slow senders
-    /// do not use a backend's slot.
+    /// Starts a request whose headers are complete. A request with a small body is held back until
+    /// the body is complete too, so that a slow sender does not occupy a concurrency slot at the
+    /// backend.
     fn begin_with(&mut self, head: Whole, bytes: &[u8]) -> Next {
         match head.payload {
             Payload::Length(length @ 1..=SMALL_BODY) if !head.expect => {
                 self.at = At::Small(head, length);
-                // The body may have come with the head.
+                // The body may have arrived in the same read as the headers.
                 self.await_small_body(bytes)
             }
             _ => self.begin(head),

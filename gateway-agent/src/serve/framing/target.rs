@@ -1,5 +1,7 @@
-//! Rewrites a request's target for hyper. Characters that are not allowed but common, such as
-//! JSON in a query, are escaped, which means the same to backends.
+//! Rewrites a request target into a form that hyper accepts.
+//!
+//! Some characters are invalid in a URL but common in practice, such as those of JSON in a query.
+//! They are percent-encoded instead of rejected, which does not change their meaning for backends.
 
 use std::fmt::Write;
 
@@ -11,7 +13,7 @@ use crate::{
     request::validate::Invalid,
 };
 
-/// Bytes that are allowed everywhere in a path and query.
+/// A lookup table of the bytes that are allowed anywhere in a path or query.
 static PLAIN: [bool; 256] = {
     let mut table = [false; 256];
     let mut byte = b'!';
@@ -22,10 +24,11 @@ static PLAIN: [bool; 256] = {
     table
 };
 
-/// The rewritten target; `None`: unchanged.
+/// Validates a request target. Returns the percent-encoded target, or `None` if the original needs
+/// no change.
 pub(super) fn checked(target: &[u8], limits: &HostLimits) -> Result<Option<String>, Invalid> {
     let plain = target.first() == Some(&b'/') && target.iter().all(|b| PLAIN[usize::from(*b)]);
-    // hyper's limit.
+    // hyper limits the length of a URI to just under `u16::MAX` bytes.
     if plain && target.len() < usize::from(u16::MAX) - 1 {
         return Ok(None);
     }
@@ -46,12 +49,13 @@ pub(super) fn checked(target: &[u8], limits: &HostLimits) -> Result<Option<Strin
     }
 }
 
-/// Quotation marks are allowed in paths, and UTF-8 everywhere.
+/// Percent-encodes the characters in `target` that hyper rejects. Quotation marks in the path are
+/// kept, and so are non-ASCII characters if the whole target is valid UTF-8.
 fn escaped(target: &[u8]) -> String {
     let text = std::str::from_utf8(target).is_ok();
     let mut out = String::with_capacity(target.len() + 32);
     let mut query = false;
-    // Whole characters, or bytes that are none.
+    // Each piece holds valid UTF-8 characters followed by any invalid bytes.
     for piece in target.utf8_chunks() {
         for character in piece.valid().chars() {
             query |= character == '?';
@@ -84,7 +88,7 @@ mod tests {
             (b"*", None),
             (b"http://a.example/x?y", None),
             (b"/a\"b", None),
-            // hyper cuts it off.
+            // hyper removes the fragment.
             (b"/a#b", None),
             ("/gr\u{fc}n?\u{fc}".as_bytes(), None),
             (b"/a\"b?q={\"a\":1}", Some("/a\"b?q={%22a%22:1}")),

@@ -1,8 +1,8 @@
 use super::*;
 use proptest::prelude::*;
 
-/// What hyper would get of these bytes, if they come in pieces of these sizes and
-/// every request is answered at once.
+/// Returns the bytes that hyper would receive if `bytes` arrived in reads of the sizes in `pieces`,
+/// and every request got its response immediately.
 fn passed(bytes: &[u8], pieces: &[usize]) -> (Vec<u8>, Option<Next>) {
     let limits = HostLimits::default();
     let mut framing = Framing::new();
@@ -109,13 +109,14 @@ fn a_body_that_is_none_ends_the_connection() {
 }
 
 proptest! {
-    /// Where a read ends changes nothing.
+    /// The result does not depend on how the input is split into reads.
     #[test]
     fn pieces_are_read_as_the_whole(pieces in prop::collection::vec(1..40_usize, 1..9)) {
         prop_assert_eq!(passed(PIPELINE.as_bytes(), &pieces), (PIPELINE.into(), None));
     }
 
-    /// Whatever comes, the same passes however it comes, and nothing panics.
+    /// For arbitrary input, the parser never panics, and passes the same bytes however the input is
+    /// split into reads.
     #[test]
     fn anything_is_read_the_same_in_pieces(
         parts in prop::collection::vec(

@@ -1,4 +1,4 @@
-//! Tunnels over pipes in paused time.
+//! Tests of tunnels, using in-memory pipes and a paused clock.
 
 use super::*;
 use crate::{
@@ -12,7 +12,7 @@ use tokio::{
     time::timeout,
 };
 
-/// A tunnel of WebSocket or anything else, and its ends.
+/// A running tunnel, with the client's and the backend's ends of its pipes.
 struct Ends {
     client: DuplexStream,
     backend: DuplexStream,
@@ -85,7 +85,7 @@ async fn data_sent_to_a_client_pays_for_its_window_updates() {
             ends.client.read_exact(&mut [0; 2]).await.expect("a ping");
         }
         assert!(ends.activity.take_progress() >= 100);
-        // What it sends itself does not.
+        // Frames that the client sends do not count as progress.
         ends.client.write_all(&[0x8a, 0]).await.expect("open");
         ends.backend.read_exact(&mut [0; 2]).await.expect("a pong");
         assert_eq!(ends.activity.take_progress(), 0);
@@ -98,7 +98,7 @@ async fn a_reader_that_takes_nothing_ends_it() {
     locally(async {
         let mut ends = Ends::new(false);
         let write = async { while ends.backend.write_all(&[0; 1024]).await.is_ok() {} };
-        // The client talks on but does not read.
+        // The client keeps sending but does not read.
         let talk = async {
             while ends.client.write_all(b"x").await.is_ok() {
                 sleep(Duration::from_secs(1)).await;

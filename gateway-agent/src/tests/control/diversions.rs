@@ -1,5 +1,5 @@
-//! Requests that the agent moves or refuses by itself: each reason shows in `/state`, in
-//! `/metrics` and in reports.
+//! Tests that when the agent diverts or rejects requests on its own, the reason appears in
+//! `/state`, in `/metrics` and in reports to the control plane.
 
 use fleet_client::admit::{backend::SharedState, counts::diversion::DiversionReason};
 use rampmeter_api::v1::DiversionReason as Reason;
@@ -8,7 +8,8 @@ use serde_json::{Value, json};
 use super::*;
 use crate::admin::{metrics, state::state};
 
-/// Agents without a plan, and with one that has room in the second region.
+/// Returns two agents: one without a failover plan, and one whose plan has spare capacity in the
+/// second region.
 fn rigs(settings: &str) -> [Rig; 2] {
     let mut rigs = [(); 2].map(|()| Rig::of(three_regions(settings)));
     rigs.iter_mut().for_each(Rig::connect);
@@ -20,12 +21,12 @@ fn first(rig: &Rig) -> Arc<SharedState> {
     rig.control.backends["pay/a"].backend.shared.clone()
 }
 
-/// The first region in `/state`.
+/// Returns the first region's entry in `/state`.
 fn shown(rig: &Rig) -> Value {
     state(&rig.control)["backends"][0].take()
 }
 
-/// A sample of the first region in `/metrics`.
+/// Returns the value of a metric for the first region in `/metrics`.
 fn sample(rig: &Rig, name: &str, reason: &str) -> Option<u64> {
     let labels = r#"service="pay",backend="pay/a",region="a",backend_name="pay/a""#;
     let start = format!("rampmeter_agent_{name}{{{labels},reason=\"{reason}\"}} ");
@@ -34,8 +35,8 @@ fn sample(rig: &Rig, name: &str, reason: &str) -> Option<u64> {
         .find_map(|line| line.strip_prefix(&start)?.parse().ok())
 }
 
-/// Reason, moved and refused requests in the reports since the last call; all are of the first
-/// region.
+/// Returns the diversions reported since the last call, as (reason, moved requests, rejected
+/// requests). All must be for the first region.
 fn reported(rig: &mut Rig) -> Vec<(Reason, u64, u64)> {
     rig.pass(secs(1));
     let now = rig.now();
@@ -50,7 +51,8 @@ fn reported(rig: &mut Rig) -> Vec<(Reason, u64, u64)> {
     sums.map(|(reason, sum)| (reason, sum.0, sum.1)).collect()
 }
 
-/// Ten requests go to the second region, and everything names this reason.
+/// Asserts that ten requests go to the second region, and that `/state`, `/metrics` and the report
+/// all give this reason.
 fn moves_for(rig: &mut Rig, info: &RequestInfo, word: &str, reason: Reason) {
     assert_eq!(rig.send(10, info), [0, 10, 0, 0], "{word}");
     assert_eq!(shown(rig)["counters"]["moved"][word], 10, "{word}");
@@ -58,7 +60,7 @@ fn moves_for(rig: &mut Rig, info: &RequestInfo, word: &str, reason: Reason) {
     assert_eq!(reported(rig), [(reason, 10, 0)]);
 }
 
-/// Fails the first region until the local breaker opens.
+/// Fails requests to the first region until its local breaker opens.
 fn open_locally(rig: &mut Rig) {
     while rig.control.backends["pay/a"].state == StateName::Closed {
         rig.serve(1, FAILED);

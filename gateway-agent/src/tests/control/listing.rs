@@ -1,4 +1,4 @@
-//! Which backends `/metrics` lists.
+//! Tests which backends are listed in `/metrics`.
 
 use std::fmt::Write;
 

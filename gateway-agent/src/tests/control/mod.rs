@@ -1,4 +1,5 @@
-//! The control side in virtual time, with the admin port's pages and the proxy's timers.
+//! Tests of the agent's control logic in virtual time, including the admin port's pages and the
+//! proxy's timers.
 
 #![allow(
     dead_code,

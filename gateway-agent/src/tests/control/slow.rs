@@ -1,4 +1,5 @@
-//! Slow calls, and callers that gave up: counted at once, and once.
+//! Tests that slow requests, and requests whose client gave up, are counted immediately and exactly
+//! once.
 
 use std::rc::Rc;
 
@@ -12,7 +13,8 @@ use crate::backend::{
     upload::Progress,
 };
 
-/// A backend where 50 requests took 100 ms each.
+/// Returns an agent whose backend has served 50 requests in 100 ms each, which establishes its
+/// baseline latency.
 fn known() -> Rig {
     let mut rig = Rig::connected();
     for _ in 0..50 {
@@ -22,14 +24,14 @@ fn known() -> Rig {
     rig
 }
 
-/// Slow calls, including those not yet reported to the control side.
+/// Returns the number of slow requests, including those not reported yet.
 fn slow_by_now(rig: &Rig) -> u64 {
     let shards = rig.backend_state().backend.shards.iter();
     let counts = shards.map(|shard| shard.recorder.read().slow());
     counts.sum()
 }
 
-/// A request that is served after so long.
+/// Simulates one successful request with the latency `took`.
 fn take(rig: &mut Rig, took: Duration) {
     let mut permit = rig.ask(true).expect("admitted");
     permit.answered(took);
@@ -37,7 +39,8 @@ fn take(rig: &mut Rig, took: Duration) {
     rig.pass(millis(20));
 }
 
-/// Requests, failures and slow calls that were reported, each once.
+/// Returns the reported numbers of requests, failures and slow requests, counting each request
+/// once.
 fn reported(rig: &mut Rig) -> (u32, u32, u32) {
     rig.pass(secs(1));
     let reports = rig.reports();
@@ -154,7 +157,8 @@ fn callers_that_give_up_on_a_backend_without_any_answers_are_evidence() {
     assert_eq!(reported(&mut rig), (1, 0, 1));
     assert_eq!(rig.count(Tally::Abandoned), 1);
     assert_eq!(rig.count(Tally::ClientGone), 0);
-    // Another request is answered meanwhile: this one asked for something that takes long.
+    // The backend responds to another request in the meantime, so this request is just expensive
+    // and the backend is not at fault.
     let one = rig.ask(true).expect("admitted");
     one.owed_for(secs(1));
     rig.pass(secs(1));
@@ -236,7 +240,8 @@ async fn an_answer_that_came_while_the_agent_was_stopped_is_no_time_out() {
     let mut waiting = std::pin::pin!(wait(&sending).header(answered));
     let begun = tokio::time::timeout(millis(100), waiting.as_mut()).await;
     assert!(begun.is_err());
-    // Stopped for 40 s. What reads the connection has its turn after the alarm.
+    // Simulate the agent being paused for 40 s. The timer then fires before the task that reads the
+    // connection runs.
     tokio::time::advance(secs(40)).await;
     assert!(futures_util::poll!(waiting.as_mut()).is_pending());
     answer.send(()).expect("it is waited for");
@@ -257,7 +262,8 @@ fn of_url(path: &str) -> RequestInfo {
     }
 }
 
-/// The region of a request for this URL, and its outcome there.
+/// Sends a request for `path` and returns the region that it went to. The request fails if it is
+/// `/broken` in us-east.
 fn ask(rig: &mut Rig, path: &str) -> String {
     let permit = rig.info(&of_url(path)).expect("admitted");
     let region = rig
@@ -294,7 +300,7 @@ fn one_bad_url_goes_elsewhere_and_takes_nobody_along() {
         assert_eq!(ask(&mut rig, "/a"), "us-east");
     }
     assert_eq!(rig.state(), StateName::Closed);
-    // After an open period, one tries.
+    // After the open period, one request tries the first region again.
     rig.pass(secs(10));
     assert_eq!(ask(&mut rig, "/broken"), "us-east");
     assert_eq!(ask(&mut rig, "/broken"), "us-west");

@@ -1,4 +1,5 @@
-//! Accidents that others had on HTTP/1.1, each by its name.
+//! Regression tests for HTTP/1.1 vulnerabilities found in other proxies, each named after its
+//! advisory.
 
 use tokio::time::{Duration, Instant};
 
@@ -14,7 +15,7 @@ const UPGRADE: &str =
     "GET /ws HTTP/1.1\r\nhost: a\r\nconnection: upgrade\r\nupgrade: websocket\r\n\r\n";
 const SMUGGLED: &str = "GET /smuggled HTTP/1.1\r\nhost: a\r\n\r\n";
 
-/// Bytes of a request that come to the backend without being one of ours.
+/// Asserts that no further bytes reach the backend after the request.
 async fn nothing_more(upstream: &mut Wire) {
     let mut one = [0];
     let more = tokio::time::timeout(Duration::from_millis(200), upstream.0.peek(&mut one)).await;
@@ -24,7 +25,8 @@ async fn nothing_more(upstream: &mut Wire) {
     );
 }
 
-/// What a client sends behind an upgrade request must not pass before a 101.
+/// Bytes that a client sends after an upgrade request must not be forwarded before the 101
+/// response.
 #[tokio::test]
 async fn an_upgrade_passed_through_before_101_cve_2026_2833() {
     let backend = Scripted::start().await;
@@ -36,13 +38,14 @@ async fn an_upgrade_passed_through_before_101_cve_2026_2833() {
     assert!(head.starts_with("get /ws "), "{head}");
     nothing_more(&mut upstream).await;
     upstream.write(OK).await;
-    // Refused: what came behind it is a request like any other.
+    // The backend declined the upgrade, so the following bytes are handled as an ordinary request.
     assert!(client.head().await.starts_with("http/1.1 200"));
     client.until("ok").await;
     let answered = Instant::now();
     let head = upstream.head().await;
     assert!(head.starts_with("get /smuggled "), "{head}");
-    // At once, and not when the connection is looked at the next time.
+    // The second request is forwarded immediately, without waiting for the connection's next
+    // timeout check.
     assert!(answered.elapsed() < Duration::from_secs(5));
     assert!(head.contains("x-forwarded-for: 127.0.0.1"), "{head}");
     upstream.write(OK).await;
@@ -101,7 +104,7 @@ async fn codings_before_chunked_pass_on_in_one_form_on_a_connection_of_their_own
     assert_eq!(upstream.rest().await, "");
 }
 
-/// A body of an upgrade request is a body, and its connection is not used again.
+/// The body of an upgrade request must be treated as a body, and the connection must not be reused.
 #[tokio::test]
 async fn an_upgrade_with_content_length_cve_2026_58055() {
     let backend = Scripted::start().await;
@@ -125,7 +128,7 @@ async fn an_upgrade_with_content_length_cve_2026_58055() {
         upstream.write(OK).await;
         client.rest().await
     } else {
-        // Refused as a whole is as well.
+        // Rejecting the whole request is acceptable too.
         client.rest().await
     };
     assert_eq!(answer.matches("HTTP/1.1 ").count(), 1, "{answer}");
@@ -148,7 +151,7 @@ async fn a_request_after_a_refused_upgrade_is_checked_like_any() {
     assert_eq!(backend.requests(), 2);
 }
 
-/// Its name is in `serve::listener`, where an accept that fails is tried again.
+/// Exercises `serve::listener`, which retries when `accept` fails.
 #[tokio::test]
 async fn an_accept_error_does_not_end_the_server_rustsec_2024_0376() {
     use crate::serve::listener::next;

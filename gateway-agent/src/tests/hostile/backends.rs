@@ -1,6 +1,6 @@
-//! Backends over HTTP/2 that mean harm, or have gone mad. Each loses its connection
-//! within [`PATIENCE`], the request that it had gets an answer, and another
-//! service is served meanwhile.
+//! Tests with malicious or broken HTTP/2 backends. In each test, the agent closes the backend's
+//! connection within [`PATIENCE`], responds to the affected request, and keeps serving another
+//! service.
 
 use tokio::time::Instant;
 
@@ -16,13 +16,14 @@ use super::{
     recorder::Recorder,
 };
 
-/// Frames in one write of an attack.
+/// The number of frames that an attack sends in one write.
 const AT_ONCE: usize = 100;
 
 const LAST_GET: &str = "GET / HTTP/1.1\r\nhost: a.example\r\nconnection: close\r\n\r\n";
 const GET_OTHER: &str = "GET /other HTTP/1.1\r\nhost: a.example\r\n\r\n";
 
-/// Service `s` has the hostile backend, and `o` an honest one.
+/// Starts an agent in which service `s` uses the hostile backend, and service `o` a well-behaved
+/// one.
 async fn rig(hostile: &Scripted, honest: &Recorder) -> Rig {
     Rig::start(&format!(
         "pops: {{p: {{region_order: [r]}}}}
@@ -49,7 +50,7 @@ async fn keep_asking_the_other(client: &mut Wire, served: &mut u32) {
     }
 }
 
-/// Lets a backend attack over the connection of one request.
+/// Runs `attack` on the backend connection of one request, and checks that the agent survives it.
 async fn survives(attack: impl FnMut(&mut RawH2) -> Vec<u8>) {
     let (hostile, honest) = (Scripted::start().await, Recorder::start().await);
     let rig = rig(&hostile, &honest).await;
@@ -64,7 +65,8 @@ async fn survives(attack: impl FnMut(&mut RawH2) -> Vec<u8>) {
     }
     let answer = client.rest().await;
     let failed = answer.starts_with("HTTP/1.1 502") && answer.contains("reason=reset");
-    // A header that was there already is no failure yet, whether it got out or not.
+    // If the response headers had already arrived, the client sees a truncated 200 or nothing
+    // instead of a 502.
     let cut = answer.is_empty() || answer.starts_with("HTTP/1.1 200");
     assert!(failed || cut, "{answer}");
     let mut last = rig.client().await;
@@ -76,7 +78,7 @@ fn many(one: impl FnMut(usize) -> Vec<u8>) -> Vec<u8> {
     (0..AT_ONCE).flat_map(one).collect()
 }
 
-/// `first` once, and then `more` for ever.
+/// Returns an attack that sends `first` once, and then repeats `more` indefinitely.
 fn after(first: Vec<u8>, more: Vec<u8>) -> impl FnMut(&mut RawH2) -> Vec<u8> {
     let mut first = Some(first);
     move |_| first.take().unwrap_or_else(|| more.clone())
@@ -118,7 +120,8 @@ async fn a_backend_that_floods_with_interim_responses() {
     survives(|_| many(|_| interim.clone())).await;
 }
 
-/// One byte each recalls a field of 4 KiB, in each of many interim responses.
+/// The backend sends many interim responses, in which each single-byte HPACK reference expands to a
+/// 4 KiB header.
 #[tokio::test]
 async fn a_backend_whose_interim_responses_are_bombs() {
     let field = remembered("x", &"y".repeat(4000));
@@ -146,7 +149,8 @@ async fn a_backend_that_pushes_though_it_may_not() {
     survives(|_| many(|_| frame(PUSH_PROMISE, END_HEADERS, 1, &promise))).await;
 }
 
-/// One byte each recalls a field of 4 KiB, and there are far too many.
+/// The response has far too many single-byte HPACK references, each of which expands to a 4 KiB
+/// header.
 #[tokio::test]
 async fn a_backend_whose_header_is_a_bomb_is_a_bad_gateway_for_that_request() {
     let (hostile, honest) = (Scripted::start().await, Recorder::start().await);
@@ -169,8 +173,8 @@ async fn a_backend_whose_header_is_a_bomb_is_a_bad_gateway_for_that_request() {
     assert!(other.head().await.starts_with("http/1.1 200"));
 }
 
-/// What an honest backend may send for each request is no flood, however many
-/// requests there are.
+/// The frames that a well-behaved backend sends for each request never count as a flood, however
+/// many requests there are.
 #[tokio::test]
 async fn a_backend_that_answers_with_all_kinds_of_frames_keeps_its_connection() {
     let (hostile, honest) = (Scripted::start().await, Recorder::start().await);
@@ -179,7 +183,8 @@ async fn a_backend_that_answers_with_all_kinds_of_frames_keeps_its_connection() 
     client.write(GET).await;
     let mut backend = RawH2::asked(hostile.accept().await).await;
     let mut stream = 1;
-    // Of its points, a connection keeps a few thousand.
+    // Send enough responses to exhaust the frame budget of a few thousand points if they were
+    // charged as a flood.
     for _ in 0..1_500 {
         let answer = [
             frame(WINDOW_UPDATE, 0, 0, &1_u32.to_be_bytes()),

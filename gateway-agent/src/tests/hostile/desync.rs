@@ -1,8 +1,9 @@
-//! The agent and its backend agree on where each HTTP/1 request ends.
+//! Request smuggling tests, which check that the agent and its backend agree on where each HTTP/1
+//! request ends.
 //!
-//! [`grammar`] draws valid requests from a seed, and each of the [`rules`] bends or breaks one
-//! in a way that RFC 9112 speaks of. Every body holds the text of a request, and another request
-//! follows on the same connection, so a wrong end shows as a request too many or too few.
+//! [`grammar`] generates valid requests from a seed, and each of the [`rules`] varies or violates
+//! one part of RFC 9112. Every body contains the text of a request, and another request follows on
+//! the same connection. A wrong request boundary therefore shows up as an extra or missing request.
 
 mod grammar;
 mod rules;
@@ -16,15 +17,15 @@ use super::{
     recorder::{Received, Record, Recorder},
 };
 
-/// Each rule makes a case of each seed up to this one.
+/// The number of seeds, and so of test cases, per rule.
 const SEEDS: u64 = 40;
 
-/// Follows each case on its connection.
+/// The request sent after each test case on the same connection.
 const NEXT: &str = "GET /next HTTP/1.1\r\nhost: a.example\r\nconnection: close\r\n\r\n";
 
-/// The result of a case.
+/// What the client and the backend received in one test case.
 struct Seen {
-    /// All that the client got until the agent closed the connection.
+    /// Everything that the client received until the agent closed the connection.
     answers: String,
     records: Vec<Record>,
 }
@@ -33,7 +34,8 @@ impl Seen {
     fn statuses(&self) -> Vec<&str> {
         let starts = self.answers.match_indices("HTTP/1.");
         let statuses = starts.filter_map(|(at, _)| self.answers.get(at + 9..at + 12));
-        // The text of a refusal may name a version.
+        // Skip matches that are not status lines, because an error message may mention an HTTP
+        // version.
         statuses.filter(|s| s.parse::<u16>().is_ok()).collect()
     }
 
@@ -41,18 +43,19 @@ impl Seen {
         self.records.iter().flat_map(|r| &r.whole).collect()
     }
 
-    /// The client got one 400, and the backend no whole request.
+    /// Returns whether the client received a single 400 and the backend received no complete
+    /// request.
     fn is_broken_off(&self) -> bool {
         self.statuses() == ["400"] && self.received().is_empty()
     }
 
-    /// The client got one 400, and the backend no byte.
+    /// Returns whether the client received a single 400 and the backend received nothing at all.
     fn is_refused(&self) -> bool {
         self.statuses() == ["400"] && self.records.is_empty()
     }
 
-    /// The backend got this request with its content, the next one unless the connection ends
-    /// before it, and no other byte.
+    /// Returns whether the backend received exactly `request` with its body, followed by the next
+    /// request unless the connection closes first.
     fn is_forwarded(&self, request: &Request<'_>) -> bool {
         let received = self.received();
         let came = |start: &str, content: &str| {
@@ -68,7 +71,8 @@ impl Seen {
     }
 }
 
-/// Whether a header has plain lines, one host, and at most one field that frames its body.
+/// Returns whether a request head is unambiguous: well-formed lines, one `Host`, and at most one
+/// `Content-Length` or `Transfer-Encoding`.
 fn has_one_reading(head: &str) -> bool {
     let head = head.to_ascii_lowercase().replace('_', "-");
     let lines: Vec<_> = head.trim_end_matches("\r\n").split("\r\n").collect();
@@ -84,7 +88,7 @@ fn has_one_reading(head: &str) -> bool {
         && count("content-length:") + count("transfer-encoding:") <= 1
 }
 
-/// Sends the cases of all rules, and names the first wrong one of each.
+/// Sends the test cases of all `rules`, and reports the first failing case of each rule.
 async fn check(rules: &[Rule], is_right: impl Fn(&Seen, &Request<'_>) -> bool) {
     let mut wrong = Vec::new();
     for (rule, draw) in rules {

@@ -1,4 +1,5 @@
-//! HTTP/2 requests that would be two, or another one, in HTTP/1.1.
+//! Tests with HTTP/2 requests that would turn into two requests, or a different request, when
+//! translated to HTTP/1.1.
 
 use super::{
     super::rig::Rig,
@@ -11,8 +12,8 @@ const SCHEME: (&str, &str) = (":scheme", "http");
 const AUTHORITY: (&str, &str) = (":authority", "a.example");
 const PATH: (&str, &str) = (":path", "/");
 
-/// Sends a request of these fields, and `hello` as its body. Whether it was
-/// refused, with a status or a reset.
+/// Sends a request with the given headers and the body `hello`. Returns whether it was rejected,
+/// with either an error status or a stream reset.
 async fn is_refused(rig: &Rig, fields: &[(&str, &str)]) -> bool {
     let mut client = RawH2::connect(rig.address, &[]).await;
     let stream = client.stream();
@@ -22,7 +23,7 @@ async fn is_refused(rig: &Rig, fields: &[(&str, &str)]) -> bool {
         .send(&frame(DATA, END_STREAM, stream, b"hello"))
         .await;
     let answer = client.until_end_of(stream).await;
-    // Of what is indexed in the static table, 8 is :status 200.
+    // 0x88 refers to entry 8 of HPACK's static table, which is `:status: 200`.
     let served = answer
         .iter()
         .any(|frame| frame.kind == HEADERS && frame.payload.first() == Some(&0x88));
@@ -38,7 +39,7 @@ async fn fields_forbidden_in_http_2_never_reach_a_backend() {
     assert_eq!(backend.requests(), 1);
     let good_and = |field| [METHOD, SCHEME, AUTHORITY, PATH, field].to_vec();
     for fields in [
-        // CR, LF and NUL, wherever they are put.
+        // CR, LF and NUL in header names and values.
         good_and(("x\r\nhost", "b")),
         good_and(("x\n", "b")),
         good_and(("x\r", "b")),
@@ -60,7 +61,7 @@ async fn fields_forbidden_in_http_2_never_reach_a_backend() {
         vec![(":method", "GET /admin"), SCHEME, AUTHORITY, PATH],
         vec![METHOD, (":scheme", "http\r\nx: y"), AUTHORITY, PATH],
         vec![METHOD, SCHEME, (":authority", "a.example\r\nx: y"), PATH],
-        // Framing.
+        // Headers that affect framing or the connection.
         good_and(("transfer-encoding", "chunked")),
         good_and(("connection", "keep-alive")),
         good_and(("connection", "x-private")),
@@ -74,13 +75,13 @@ async fn fields_forbidden_in_http_2_never_reach_a_backend() {
         good_and(("content-length", "+5")),
         good_and(("content-length", "5, 5")),
         good_and(("content-length", "five")),
-        // Names.
+        // Invalid header names.
         good_and(("X-Upper", "1")),
         good_and(("", "1")),
         good_and(("x y", "1")),
         good_and(("x:", "1")),
         good_and((":unknown", "1")),
-        // Pseudo-fields that are doubled, missing or late.
+        // Pseudo-headers that are repeated, missing or sent after regular headers.
         good_and((":method", "GET")),
         good_and((":path", "/other")),
         good_and((":authority", "b.example")),
@@ -92,7 +93,7 @@ async fn fields_forbidden_in_http_2_never_reach_a_backend() {
         vec![METHOD, SCHEME, ("x", "1"), AUTHORITY, PATH],
         vec![METHOD, SCHEME, AUTHORITY, ("x", "1"), PATH],
         vec![METHOD, SCHEME, AUTHORITY, PATH, (":status", "200")],
-        // Hosts.
+        // Conflicting, missing or invalid hosts.
         good_and(("host", "b.example")),
         vec![METHOD, SCHEME, PATH, ("host", "a"), ("host", "b")],
         vec![METHOD, SCHEME, PATH],
@@ -127,7 +128,8 @@ async fn trailers_do_not_change_what_was_said_in_the_header() {
         (":path", "/admin"),
         ("x", "1\r\n\r\nGET /smuggled HTTP/1.1\r\nhost: a"),
     ] {
-        // A refused stream may end before the backend has read all of its request.
+        // Use a new backend for each case, because a rejected stream may end before the backend has
+        // read all of its request.
         let backend = Recorder::start().await;
         let rig = Rig::in_front_of(backend.address, "");
         let mut client = RawH2::connect(rig.address, &[]).await;

@@ -1,5 +1,5 @@
-//! HTTP/2 floods and bombs. Each ends its connection within [`raw_h2::PATIENCE`],
-//! and other connections are served meanwhile.
+//! Tests with HTTP/2 frame floods and HPACK bombs. In each test, the agent closes the attacker's
+//! connection within [`raw_h2::PATIENCE`] and keeps serving other connections.
 
 use tokio::time::Instant;
 
@@ -15,14 +15,14 @@ use super::{
     recorder::Recorder,
 };
 
-/// Frames in one write of an attack.
+/// The number of frames that an attack sends in one write.
 const AT_ONCE: usize = 100;
 
-/// SETTINGS_INITIAL_WINDOW_SIZE.
+/// The setting SETTINGS_INITIAL_WINDOW_SIZE = 0, which stops the agent from sending response data.
 const NO_WINDOW: (u16, u32) = (4, 0);
 
-/// Runs an attack to its end, while another client is served on a connection of
-/// its own.
+/// Runs `attack` until the agent closes the connection, and checks that another client is served in
+/// the meantime.
 async fn survives(settings: &[(u16, u32)], attack: impl FnMut(&mut RawH2) -> Vec<u8>) {
     let backend = Recorder::start().await;
     let rig = Rig::in_front_of(backend.address, "");
@@ -75,7 +75,8 @@ async fn rapid_reset_cve_2023_44487() {
     .await;
 }
 
-/// Resets that come in reads of their own, when the request has begun.
+/// Each reset arrives in a later read than its request, after the agent has started to handle the
+/// request.
 #[tokio::test]
 async fn rapid_reset_one_by_one() {
     survives(&[], |client| {
@@ -164,7 +165,7 @@ async fn streams_beyond_the_limit_again_and_again() {
     let backend = super::super::rig::Scripted::start().await;
     let rig = Rig::in_front_of(backend.address, "");
     let attacker = RawH2::connect(rig.address, &[]).await;
-    // The backend does not answer, so that all but the first hundred are refused.
+    // The backend never responds, so every stream after the first hundred is rejected.
     attacker
         .flood(|client| many(|_| get(client.stream())))
         .await;
@@ -200,7 +201,7 @@ async fn an_empty_data_flood_rustsec_2026_0258() {
     .await;
 }
 
-/// Padding is all that its frames have.
+/// The DATA frames contain nothing but padding.
 #[tokio::test]
 async fn a_flood_of_padded_empty_data() {
     const PADDED: u8 = 8;
@@ -246,7 +247,7 @@ async fn a_flood_of_frames_that_nobody_knows() {
     survives(&[], |_| many(|_| frame(0xfa, 0, 0, b"?"))).await;
 }
 
-/// One byte each recalls a field of 4 KiB.
+/// Each single-byte HPACK reference expands to a 4 KiB header.
 #[tokio::test]
 async fn an_hpack_reference_bomb_cve_2026_47774() {
     survives(&[NO_WINDOW], |client| {
@@ -289,7 +290,7 @@ async fn data_after_a_reset_in_one_read_cve_2026_26311() {
     ]
     .concat();
     client.send(&one_read).await;
-    // Whatever becomes of its connection, the agent lives, and others with it.
+    // Whatever happens to the attacker's connection, the agent must keep serving other clients.
     let mut other = rig.client().await;
     other.write(GET).await;
     assert!(other.head().await.starts_with("http/1.1 200"));
@@ -328,7 +329,8 @@ async fn a_hundred_requests_without_a_window_hold_what_they_may_and_no_more() {
     assert!(other.head().await.starts_with("http/1.1 200"));
 }
 
-/// Each would hold a port for a minute, and thousands make it slow to find one.
+/// A normally closed backend connection would occupy its local port for a minute. With thousands of
+/// those, finding a free port becomes slow.
 #[tokio::test]
 async fn a_request_that_is_given_up_leaves_no_port_behind() {
     let backend = super::super::rig::Scripted::start().await;
@@ -342,7 +344,7 @@ async fn a_request_that_is_given_up_leaves_no_port_behind() {
     let mut rest = Vec::new();
     let ended = tokio::io::AsyncReadExt::read_to_end(&mut upstream.0, &mut rest);
     if within(ended).await.is_ok() {
-        // A goodbye came first; without anything sent to it, the reset comes behind.
+        // A normal close arrived first, so wait for the reset that follows it.
         let reset = async {
             while upstream.0.take_error().expect("a socket").is_none() {
                 tokio::task::yield_now().await;

@@ -1,4 +1,4 @@
-//! Each limit of HTTP/1 at its value, and one past it; both ways.
+//! Tests each HTTP/1 limit exactly at its value and just above it, in both directions.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{config::host::Host, core::Edge};
 
-/// A rig with limits of its own.
+/// Starts an agent with the given limits in front of a recording backend.
 async fn limited(limits: HostLimits) -> (Rig, Recorder) {
     let backend = Recorder::start().await;
     let host = Host {
@@ -31,7 +31,7 @@ async fn limited(limits: HostLimits) -> (Rig, Recorder) {
     (rig, backend)
 }
 
-/// The status that a request gets, and whether a backend got it.
+/// Sends `request`, and returns the response status and whether the request reached the backend.
 async fn status(rig: &Rig, backend: &Recorder, request: &str) -> (u16, bool) {
     let mut client = rig.client().await;
     client.write(request).await;
@@ -56,7 +56,7 @@ async fn sizes_of_a_request_at_the_limit_and_one_past_it() {
         let value = "y".repeat(size - 1);
         format!("GET / HTTP/1.1\r\nhost: a.example\r\nx: {value}\r\n\r\n")
     };
-    // `host` and `a.example` are 13 bytes, and the names two.
+    // The `host: a.example` header counts as 13 bytes, and the other two header names as 2.
     let all = |size: usize| {
         let half = "y".repeat(32 << 10);
         let (first, rest) = (&half[1..], &half[14 + (64 << 10) - size..]);
@@ -153,7 +153,8 @@ async fn chunk_extensions_and_trailers_are_bounded() {
         "2\r\nxGET /smuggled".to_owned(),
     ] {
         let mut client = rig.client().await;
-        // What it does not want, it need not take.
+        // The write may fail, because the agent can close the connection without reading
+        // everything.
         let request = format!("{post}{body}\r\n\r\nGET /smuggled HTTP/1.1\r\nhost: a\r\n\r\n");
         let sent = async {
             use tokio::io::AsyncWriteExt;
@@ -203,7 +204,7 @@ async fn a_pipeline_is_read_no_faster_than_it_is_answered() {
             sent += many.len();
         }
     };
-    // Sockets hold megabytes of their own, and nothing is read past some KiB.
+    // The kernel's socket buffers hold a few megabytes, and the agent itself reads only some KiB.
     assert!(within(flood).await < 16 << 20);
 }
 
@@ -259,7 +260,7 @@ async fn all_addresses_together_have_so_many_connections() {
 #[tokio::test]
 async fn slow_clients_are_gone_when_their_time_is_over() {
     const LIMIT: Duration = Duration::from_secs(1);
-    /// Over HTTP/2: SETTINGS, and HEADERS of one byte without their end.
+    /// An HTTP/2 preface and SETTINGS, followed by a one-byte HEADERS frame without END_HEADERS.
     const HALF_A_HEADER: &str =
         "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0\0\0\x01\x01\0\0\0\0\x01\0";
     const CONTINUATION: &str = "\0\0\0\x09\0\0\0\0\x01";
@@ -289,7 +290,8 @@ async fn slow_clients_are_gone_when_their_time_is_over() {
         ("PRI * HT", ""),
         (HALF_A_HEADER, CONTINUATION),
     ] {
-        // The agent counts from when it accepts.
+        // Start timing before connecting, because the agent's timeout starts when it accepts the
+        // connection.
         let started = tokio::time::Instant::now();
         let mut client = rig.client().await;
         client.write(start).await;

@@ -1,5 +1,5 @@
-//! Hostile clients: requests that are two, floods, bombs, and clients that
-//! keep connections occupied. Each accident that others had is a test of its name.
+//! Tests with hostile peers: request smuggling, floods, compression bombs, and clients that tie up
+//! connections. Tests for known vulnerabilities in other software are named after the advisory.
 
 mod accidents;
 mod backends;

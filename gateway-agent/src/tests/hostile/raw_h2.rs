@@ -1,5 +1,5 @@
-//! An HTTP/2 client, or backend, that sends any frame a test gives it. Its fields are never
-//! compressed, so that nothing it sends is made well-formed on the way.
+//! A raw HTTP/2 client or backend that sends whatever frames a test gives it. Headers are encoded
+//! by hand without compression, so no library corrects malformed input.
 
 use std::net::SocketAddr;
 
@@ -27,10 +27,10 @@ pub(in crate::tests::proxy) const CONTINUATION: u8 = 9;
 pub(in crate::tests::proxy) const END_STREAM: u8 = 1;
 pub(in crate::tests::proxy) const END_HEADERS: u8 = 4;
 
-/// How long a hostile connection may live.
+/// The time within which the agent must close a hostile connection.
 pub(in crate::tests::proxy) const PATIENCE: Duration = Duration::from_secs(5);
 
-/// A frame of the other side.
+/// A frame received from the agent.
 #[derive(Debug, Clone)]
 pub(in crate::tests::proxy) struct Frame {
     pub(in crate::tests::proxy) kind: u8,
@@ -39,7 +39,7 @@ pub(in crate::tests::proxy) struct Frame {
     pub(in crate::tests::proxy) payload: Vec<u8>,
 }
 
-/// One frame's bytes.
+/// Encodes one HTTP/2 frame.
 pub(in crate::tests::proxy) fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     let length = u32::try_from(payload.len()).expect("a frame").to_be_bytes();
     let mut out = length[1..].to_vec();
@@ -57,7 +57,7 @@ fn all(settings: &[(u16, u32)]) -> Vec<u8> {
     frame(SETTINGS, 0, 0, &settings.collect::<Vec<_>>())
 }
 
-/// Fields as literals that are not to be remembered (RFC 7541 §6.2.2).
+/// Encodes headers as HPACK literals without indexing (RFC 7541 §6.2.2).
 pub(in crate::tests::proxy) fn literals(fields: &[(&str, &str)]) -> Vec<u8> {
     let mut out = Vec::new();
     for (name, value) in fields {
@@ -68,7 +68,7 @@ pub(in crate::tests::proxy) fn literals(fields: &[(&str, &str)]) -> Vec<u8> {
     out
 }
 
-/// A field that goes into the table (§6.2.1).
+/// Encodes a header that is added to the HPACK dynamic table (RFC 7541 §6.2.1).
 pub(in crate::tests::proxy) fn remembered(name: &str, value: &str) -> Vec<u8> {
     let mut out = vec![0x40];
     string(&mut out, name.as_bytes());
@@ -92,7 +92,7 @@ fn string(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend(bytes);
 }
 
-/// The fields that every request begins with.
+/// Encodes the pseudo-headers that start every request.
 pub(in crate::tests::proxy) fn request(method: &str, path: &str) -> Vec<u8> {
     literals(&[
         (":method", method),
@@ -102,14 +102,14 @@ pub(in crate::tests::proxy) fn request(method: &str, path: &str) -> Vec<u8> {
     ])
 }
 
-/// The client, or the backend.
+/// One end of a raw HTTP/2 connection, acting as either the client or the backend.
 pub(in crate::tests::proxy) struct RawH2 {
     stream: TcpStream,
     next: u32,
 }
 
 impl RawH2 {
-    /// Connected, with these settings.
+    /// Connects as a client, and sends the preface and the given settings.
     pub(in crate::tests::proxy) async fn connect(
         address: SocketAddr,
         settings: &[(u16, u32)],
@@ -121,13 +121,12 @@ impl RawH2 {
         Self { stream, next: 1 }
     }
 
-    /// The backend's end of a connection on which a first request has come, which
-    /// is stream 1.
+    /// Acts as the backend on `wire`, and waits for the first request, which is on stream 1.
     pub(in crate::tests::proxy) async fn asked(wire: Wire) -> Self {
         Self::asked_with(wire, &[]).await
     }
 
-    /// The same, with these settings.
+    /// Acts as the backend on `wire` with the given settings, and waits for the first request.
     pub(in crate::tests::proxy) async fn asked_with(
         Wire(stream): Wire,
         settings: &[(u16, u32)],
@@ -142,19 +141,19 @@ impl RawH2 {
         backend
     }
 
-    /// The next stream's number.
+    /// Allocates the next stream ID.
     pub(in crate::tests::proxy) fn stream(&mut self) -> u32 {
         let stream = self.next;
         self.next += 2;
         stream
     }
 
-    /// Sends bytes; whether it could.
+    /// Sends raw bytes, and returns whether the write succeeded.
     pub(in crate::tests::proxy) async fn send(&mut self, bytes: &[u8]) -> bool {
         within(self.stream.write_all(bytes)).await.is_ok()
     }
 
-    /// A request without a body.
+    /// Sends a request without a body, and returns its stream ID.
     pub(in crate::tests::proxy) async fn get(&mut self, block: &[u8]) -> u32 {
         let stream = self.stream();
         let get = frame(HEADERS, END_HEADERS | END_STREAM, stream, block);
@@ -162,7 +161,7 @@ impl RawH2 {
         stream
     }
 
-    /// The next frame; `None` at the end.
+    /// Reads the next frame. Returns `None` when the connection has closed.
     pub(in crate::tests::proxy) async fn frame(&mut self) -> Option<Frame> {
         let mut head = [0; 9];
         within(self.stream.read_exact(&mut head)).await.ok()?;
@@ -177,7 +176,7 @@ impl RawH2 {
         })
     }
 
-    /// The frames up to one that ends this stream, or the connection.
+    /// Reads frames until `stream` or the connection ends, and returns them.
     pub(in crate::tests::proxy) async fn until_end_of(&mut self, stream: u32) -> Vec<Frame> {
         let mut frames = Vec::new();
         while let Some(frame) = self.frame().await {
@@ -192,8 +191,8 @@ impl RawH2 {
         frames
     }
 
-    /// Sends `attack` again and again, reading nothing but what is in the way,
-    /// until the connection is closed; how long that took, and the bytes sent.
+    /// Sends `attack` repeatedly until the agent closes the connection, discarding whatever
+    /// arrives. Returns the elapsed time and the number of bytes sent.
     pub(in crate::tests::proxy) async fn flood(
         mut self,
         mut attack: impl FnMut(&mut Self) -> Vec<u8>,

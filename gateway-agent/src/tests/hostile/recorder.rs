@@ -1,4 +1,4 @@
-//! A backend that keeps every byte it gets, and answers each whole request.
+//! A test backend that records every byte it receives, and responds to each complete request.
 
 use std::{
     net::SocketAddr,
@@ -12,26 +12,26 @@ use tokio::{
 
 const ANSWER: &[u8] = b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok";
 
-/// The data of one connection.
+/// The data received on one connection.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Record {
     pub(super) bytes: Vec<u8>,
-    /// Requests that were read whole.
+    /// The requests that were received completely.
     pub(super) whole: Vec<Received>,
-    /// Where the last of them ends.
+    /// The offset in `bytes` at which the last complete request ends.
     end: usize,
 }
 
-/// A whole request.
+/// A completely received request.
 #[derive(Debug, Clone)]
 pub(super) struct Received {
     pub(super) head: String,
-    /// Its body, without the framing of chunks.
+    /// The request body, with any chunk framing removed.
     pub(super) content: Vec<u8>,
 }
 
 impl Record {
-    /// Requests, and one more if bytes of another have come.
+    /// Returns the number of requests received, counting a partial request as one.
     pub(super) fn requests(&self) -> usize {
         self.whole.len() + usize::from(self.end < self.bytes.len())
     }
@@ -41,7 +41,7 @@ impl Record {
     }
 }
 
-/// The backend.
+/// A backend that records what it receives on each connection.
 #[derive(Debug, Clone)]
 pub(super) struct Recorder {
     pub(super) address: SocketAddr,
@@ -62,15 +62,15 @@ impl Recorder {
         Self { address, records }
     }
 
-    /// What came since the last call, by connection; one that stays open goes on
-    /// in a record of its own.
+    /// Returns the data received since the last call, with one record per connection. Later data on
+    /// an open connection starts a new record.
     pub(super) fn take(&self) -> Vec<Record> {
         let mut records = self.records.lock().expect("no panic");
         let taken: Vec<_> = records.iter_mut().map(std::mem::take).collect();
         taken.into_iter().filter(|r| !r.bytes.is_empty()).collect()
     }
 
-    /// Requests since the last call.
+    /// Returns the number of requests received since the last call.
     pub(super) fn requests(&self) -> usize {
         self.take().iter().map(Record::requests).sum()
     }
@@ -107,7 +107,8 @@ async fn record(mut stream: TcpStream, all: Arc<Mutex<Vec<Record>>>) {
     }
 }
 
-/// The request that `bytes` begin with and its length, once it is whole, read as RFC 9112 says.
+/// Parses the request at the start of `bytes` according to RFC 9112. Returns the request and its
+/// length, or `None` if it is incomplete.
 fn whole(bytes: &[u8]) -> Option<(Received, usize)> {
     let (head, mut rest) = bytes.split_at(find(bytes, b"\r\n\r\n")? + 4);
     let head = String::from_utf8_lossy(head).into_owned();
@@ -124,7 +125,7 @@ fn whole(bytes: &[u8]) -> Option<(Received, usize)> {
     Some((Received { head, content }, bytes.len() - rest.len()))
 }
 
-/// Takes a chunked body with its trailer, and returns its content.
+/// Consumes a chunked body and its trailers from `rest`, and returns the decoded content.
 fn chunks(rest: &mut &[u8]) -> Option<Vec<u8>> {
     let mut content = Vec::new();
     loop {
@@ -138,7 +139,7 @@ fn chunks(rest: &mut &[u8]) -> Option<Vec<u8>> {
     }
 }
 
-/// Takes a line, and returns it without its end.
+/// Consumes one line from `rest`, and returns it without the line ending.
 fn line(rest: &mut &[u8]) -> Option<String> {
     let length = find(rest, b"\r\n")?;
     let line = rest.split_off(..length + 2)?;

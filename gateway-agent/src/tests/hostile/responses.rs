@@ -1,5 +1,5 @@
-//! Each limit of a response's header at its value, and one past it, over both
-//! protocols; and the other limits towards backends that the host file sets.
+//! Tests each limit on response headers exactly at its value and just above it, over HTTP/1 and
+//! HTTP/2. Also tests the host file's other limits on backend connections.
 
 use std::sync::Arc;
 
@@ -14,18 +14,20 @@ use super::super::{
     rig::{Rig, Scripted, field, fleet, within},
 };
 
-/// What hyper adds to an answer over HTTP/2: `content-length: 2` and `date`.
+/// The size and number of the headers that hyper adds to an HTTP/2 response: `content-length: 2`
+/// and `date`.
 const OWN_BYTES: usize = 15 + 33;
 const OWN_FIELDS: usize = 2;
 
 type Fields = Vec<(String, String)>;
 
-/// A field of so many bytes.
+/// Returns a header whose name and value together are `bytes` long.
 fn sized(name: &str, bytes: usize) -> (String, String) {
     (name.to_owned(), "y".repeat(bytes - name.len()))
 }
 
-/// Headers at each limit, and one past it; others have so many bytes and fields.
+/// Returns response headers at and just above each limit, with the status that the client should
+/// get. `bytes` and `count` are the size and number of the response's other headers.
 fn cases(limits: &UpstreamLimits, bytes: usize, count: usize) -> Vec<(Fields, u16)> {
     let longest = limits.max_field_bytes as usize;
     let all = limits.max_header_bytes as usize - bytes;
@@ -46,7 +48,7 @@ fn cases(limits: &UpstreamLimits, bytes: usize, count: usize) -> Vec<(Fields, u1
     ]
 }
 
-/// What a client gets from a backend that answers with these fields.
+/// Sends a request, and asserts that the client receives the status `expected`.
 async fn ask(rig: &Rig, expected: u16, why: &str) {
     let mut client = rig.client().await;
     client.write(GET).await;
@@ -58,13 +60,13 @@ async fn ask(rig: &Rig, expected: u16, why: &str) {
         assert!(reason.contains("reason=response_header_too_large"), "{why}");
         let text = client.until("}\n").await;
         assert!(text.contains("upstream.max_"), "{why}: {text}");
-        // It says nothing about the backend.
+        // A response that exceeds the agent's limits does not count as a backend failure.
         assert_eq!(rig.count("r", Tally::Unfit), 1, "{why}");
         assert_eq!(rig.count("r", Tally::Reset), 0, "{why}");
     }
 }
 
-/// Moved down and up.
+/// Returns the default limits, a lower set and a higher set.
 fn all_limits() -> [UpstreamLimits; 3] {
     let small = UpstreamLimits {
         max_field_bytes: 300,
@@ -152,7 +154,7 @@ async fn a_connection_of_http_2_has_as_many_streams_as_the_host_file_says() {
     rig.in_flight(1).await;
     let second = rig.ask("GET / HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n");
     let second = second.await;
-    // It needs a connection of its own, and may have none.
+    // The second request needs another connection, which the limit does not allow.
     assert!(second.contains("reason=limit"), "{second}");
 }
 

@@ -1,4 +1,4 @@
-//! Probes, their effect and their reports, in virtual time.
+//! Tests how health check results are applied and reported, in virtual time.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -13,7 +13,8 @@ const START: Timestamp = Timestamp::from_millis(100_000);
 const CALM: Duration = Duration::from_secs(1);
 const EAST: &str = "pay/us-east";
 
-/// One backend with endpoints on ports 1 to 3, probed every 5 s.
+/// Returns a configuration with one backend, whose endpoints on ports 1 to 3 are health-checked
+/// every 5 s.
 fn config() -> Arc<FleetConfig> {
     let endpoints = [1, 2, 3].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
     let config = FleetConfig::parse(&fleet(&endpoints, "rise: 2, fall: 2"), "test");
@@ -45,7 +46,8 @@ fn assignment(ports: &[u16]) -> v1::ProbeAssignment {
     }
 }
 
-/// Which ports the fleet calls unhealthy, and at which POPs.
+/// Builds the control plane's message that lists unhealthy endpoints by port, each with the POPs
+/// where it is unhealthy.
 fn health(ports: &[(u16, &[&str])]) -> v1::BackendHealth {
     let endpoint = |(port, pops): &(u16, &[&str])| v1::UnhealthyEndpoint {
         endpoint: url(*port),
@@ -109,7 +111,8 @@ impl Rig {
         self.findings.unhealthy(&east()).into_iter().collect()
     }
 
-    /// Reported now: (endpoint, healthy, age in ms, error, probes).
+    /// Returns the health reports that are due, as (endpoint, healthy, age in ms, error, number of
+    /// checks).
     fn reported(&mut self) -> Vec<(String, bool, u32, String, u32)> {
         let reports = self.findings.reports(self.now, CALM).into_iter();
         let probes = reports.flat_map(|report| report.probes);
@@ -246,7 +249,8 @@ fn a_change_is_reported_at_once_and_the_rest_once_a_calm_interval() {
         [(url(1), false, 0, failed.clone(), 1)],
         "unhealthy"
     );
-    // A new assignment may come from a replica that knows nothing.
+    // The result is reported again after a new assignment, which may come from a replica without
+    // any earlier results.
     rig.findings.assign(&assignment(&[1, 2]));
     assert_eq!(rig.reported(), [(url(1), false, 0, failed, 0)]);
 }

@@ -1,4 +1,4 @@
-//! Real probes of real servers on loopback.
+//! Tests that run real health checks against servers on the loopback interface.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -65,7 +65,7 @@ async fn an_http_probe_wants_an_answer_of_200_to_399_in_time() {
         (302, Ok(())),
         (404, Err("status 404")),
         (503, Err("status 503")),
-        (0, Err("no answer within 500ms")),
+        (0, Err("no response within 500ms")),
     ] {
         server.answer(status);
         let answer = ask(server.address).await;
@@ -109,7 +109,7 @@ async fn a_grpc_probe_wants_serving_of_the_service_or_of_the_whole_server() {
     serving.abort();
 }
 
-/// Resets a GET, and has no health service.
+/// Runs an HTTP/2 server that resets GET requests and has no gRPC health service.
 async fn only_grpc(listener: TcpListener) {
     while let Ok((stream, _)) = listener.accept().await {
         tokio::spawn(async move {

@@ -1,4 +1,5 @@
-//! Health checks: what is asked, what is believed, and where requests go then.
+//! Tests of health checks: the requests that are sent, how results are evaluated, and how they
+//! affect routing.
 
 mod findings;
 mod living;
@@ -17,8 +18,8 @@ use tokio::{
     task::JoinHandle,
 };
 
-/// An endpoint that answers health checks as the test says, and requests with its
-/// own port.
+/// A test endpoint that responds to health checks with a configurable status, and to other requests
+/// with its own port number.
 pub(in crate::tests) struct Checked {
     pub(in crate::tests) address: SocketAddr,
     state: Arc<State>,
@@ -26,7 +27,7 @@ pub(in crate::tests) struct Checked {
 }
 
 struct State {
-    /// What health checks get; 0: never an answer.
+    /// The status returned to health checks. 0 means never to respond.
     status: AtomicU16,
     probes: AtomicU64,
     requests: AtomicU64,
@@ -73,7 +74,7 @@ impl Drop for Checked {
     }
 }
 
-/// One request on one connection. A client that goes away is its own affair.
+/// Serves a single request on `stream`, ignoring a client that disconnects.
 async fn answer(mut stream: TcpStream, state: Arc<State>) {
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
@@ -101,7 +102,7 @@ async fn answer(mut stream: TcpStream, state: Arc<State>) {
     let _ = stream.write_all(response.as_bytes()).await;
 }
 
-/// A fleet file with these endpoints and a health check with these settings.
+/// Returns a fleet file with the given endpoints and health check settings.
 pub(in crate::tests) fn fleet(endpoints: &[SocketAddr], check: &str) -> String {
     let endpoints: Vec<_> = endpoints.iter().map(|e| format!("'http://{e}'")).collect();
     format!(

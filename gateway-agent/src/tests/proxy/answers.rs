@@ -1,4 +1,4 @@
-//! The answers that are ours.
+//! Tests of the responses that the agent generates itself.
 
 use std::time::Duration;
 
@@ -99,7 +99,7 @@ async fn a_backend_that_takes_no_connection_is_a_bad_gateway() {
 
 #[tokio::test]
 async fn a_connection_that_takes_too_long_is_a_gateway_timeout() {
-    // A listener that accepts nothing, its queue full: connecting hangs.
+    // Connecting hangs when a listener accepts nothing and its backlog is full.
     let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None);
     let socket = socket.expect("a socket");
     let any = std::net::SocketAddr::from(([127, 0, 0, 1], 0));

@@ -1,4 +1,4 @@
-//! Requests at a backend's learned limit.
+//! Tests of requests to a backend that is at its learned concurrency limit.
 
 use std::time::Duration;
 
@@ -29,7 +29,8 @@ pub(super) async fn sent(rig: &Rig, request: &str) -> Wire {
     client
 }
 
-/// A request at a region, with its client and the backend's side.
+/// Sends a request and waits until it reaches `region`. Returns the client's and the backend's
+/// connections.
 pub(super) async fn in_flight(rig: &Rig, region: &Scripted) -> (Wire, Wire) {
     let client = sent(rig, GET).await;
     let mut upstream = region.accept().await;
@@ -37,7 +38,7 @@ pub(super) async fn in_flight(rig: &Rig, region: &Scripted) -> (Wire, Wire) {
     (client, upstream)
 }
 
-/// Answers so that the next request needs a new connection.
+/// Responds with `Connection: close`, so that the next request needs a new connection.
 pub(super) async fn answer(mut upstream: Wire) {
     upstream
         .write("HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: 0\r\n\r\n")
@@ -51,7 +52,7 @@ pub(super) async fn serves(region: &Scripted, mut client: Wire) {
     assert!(client.head().await.starts_with("http/1.1 200"));
 }
 
-/// A backend whose only place is taken.
+/// Starts an agent whose backend has a concurrency limit of 1, with one request already in flight.
 async fn full(settings: &str) -> (Rig, Scripted, Wire, Wire) {
     let script = Scripted::start().await;
     let rig = Rig::in_front_of(script.address, settings);

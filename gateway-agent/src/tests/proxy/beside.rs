@@ -1,4 +1,5 @@
-//! Login services and mirrors that hang leave connections for the requests of others.
+//! Tests that a hanging login service or mirror cannot use up the connections that other requests
+//! need.
 
 use fleet_config::UpstreamLimits;
 
@@ -74,7 +75,8 @@ async fn a_connection_to_a_login_service_is_used_again() {
     client.until("ok").await;
     client.write(GUARDED).await;
     question.head().await;
-    // It closes just then, and is asked on a new one.
+    // The login service closes the reused connection at that moment, so the agent retries on a new
+    // one.
     drop(question);
     auth.accept().await.head().await;
 }
@@ -104,7 +106,7 @@ async fn a_mirror_that_hangs_gets_a_quarter_of_the_connections() {
     );
     let rig = with_connections(20, &backend, &settings);
     let mut in_flight = Vec::new();
-    // Four fifths of the other 15.
+    // The backend may use four fifths of the 15 connections that the mirror leaves.
     for _ in 0..12 {
         in_flight.push((send(&rig, GET).await, backend.accept().await));
     }

@@ -1,4 +1,4 @@
-//! Bodies and their lengths, as peers have them that are not strict.
+//! Tests of bodies and `Content-Length` with peers that do not follow the specification strictly.
 
 use http::{Request, StatusCode};
 use http_body_util::BodyExt;
@@ -9,7 +9,8 @@ use super::{
     rig::{Rig, Scripted, within},
 };
 
-/// The header that a backend gets, and its body's end.
+/// Sends `request` over HTTP/2, reads its body at the backend up to `end`, and returns the headers
+/// that the backend received.
 async fn passed(request: Request<Sent>, end: &str) -> String {
     let backend = Scripted::start().await;
     let rig = Rig::in_front_of(backend.address, "");
@@ -33,7 +34,7 @@ async fn the_body_of_a_get_reaches_its_backend_whatever_its_framing() {
             let request = Request::builder().method(method).uri("http://a/_search");
             request.body(body).expect("a request")
         };
-        // Trailers keep hyper from saying a length.
+        // Adding trailers stops hyper from sending a `Content-Length`.
         let head = passed(
             request(with_trailers("{1}", &[("x", "y")])),
             "3\r\n{1}\r\n0\r\n",
@@ -108,7 +109,7 @@ async fn a_length_that_should_not_be_there_or_is_there_twice_is_put_right() {
                 .expect("a whole body");
             assert_eq!(whole.to_bytes(), body);
 
-            // The same to a client of HTTP/1.1.
+            // Repeat the check with an HTTP/1.1 client.
             let (_rig, mut client, mut upstream) =
                 Rig::with_request("", &format!("{method} / HTTP/1.1\r\nhost: a\r\n\r\n")).await;
             upstream

@@ -1,4 +1,4 @@
-//! Requests of health checks, and the answers that count as healthy.
+//! Tests the requests that health checks send, and which responses count as healthy.
 
 use std::net::SocketAddr;
 
@@ -14,7 +14,7 @@ use super::{
 };
 use crate::probe::ask::ask;
 
-/// The probe of the first endpoint of a service with these settings.
+/// Returns the health check job for the first endpoint of a service with the given settings.
 fn job(address: SocketAddr, settings: &str) -> Job {
     let text = format!(
         "pops: {{p: {{region_order: [r]}}}}\nservices:\n  s:\n    routes: [{{path_prefix: /}}]\n    \

@@ -1,5 +1,5 @@
-//! Which upstream connections are used again, and what happens when one that
-//! idled is closed at the wrong moment.
+//! Tests which backend connections are reused, and what happens when a backend closes an idle
+//! connection just as it is reused.
 
 use fleet_client::admit::counts::recorder::Tally;
 
@@ -10,7 +10,8 @@ use super::{
 
 const POST: &str = "POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 2\r\n\r\nhi";
 
-/// A client and the upstream connection of its first request, which is over.
+/// Completes one request, and returns the client's connection and the backend connection that was
+/// used.
 async fn after_one_request(rig: &Rig, backend: &Scripted, response: &str) -> (Wire, Wire) {
     let mut client = rig.client().await;
     client.write(GET).await;
@@ -145,7 +146,8 @@ async fn requests_go_to_the_less_loaded_endpoint() {
         clients.push(client);
         rig.in_flight(clients.len()).await;
     }
-    // None was answered, so each went where fewer were.
+    // No request has completed, so each one went to the endpoint with the fewest requests in
+    // flight.
     for endpoint in [&first, &second] {
         for _ in 0..2 {
             endpoint.accept().await.head().await;

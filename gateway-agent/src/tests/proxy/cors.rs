@@ -1,4 +1,4 @@
-//! Pages of other origins read our own answers where the service lets them.
+//! Tests that the agent's own responses carry CORS headers when the service allows the origin.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Whose time ran out: a caller's deadline below the usual latency says nothing about a backend.
+//! Tests who is blamed for an expired deadline. A client deadline shorter than the baseline latency
+//! does not count against the backend.
 
 use std::time::Duration;
 
@@ -11,7 +12,8 @@ use super::{
     rig::{Rig, within},
 };
 
-/// Before a backend that answers after `x-takes` milliseconds, with `x-status`.
+/// Starts an agent whose backend waits for the milliseconds in the request's `x-takes` header, then
+/// responds with the gRPC status in `x-status`.
 async fn start() -> (Rig, SendRequest<Sent>) {
     let address = backend(async |request: Request<Incoming>| {
         let takes = request.headers()["x-takes"].to_str().expect("text");
@@ -35,7 +37,7 @@ fn request(takes: u64, deadline: u64, status: u16) -> Request<Sent> {
     request
 }
 
-/// The status of a call; times in milliseconds.
+/// Makes a call and returns its gRPC status. `takes` and `deadline` are in milliseconds.
 async fn call(client: &mut SendRequest<Sent>, takes: u64, deadline: u64) -> String {
     let response = within(client.send_request(request(takes, deadline, 0))).await;
     let status = response.expect("an answer").headers()["grpc-status"].clone();

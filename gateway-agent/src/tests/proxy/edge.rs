@@ -1,5 +1,5 @@
-//! How clients come: several listeners, through load balancers and proxies that
-//! name their client, and in circles.
+//! Tests of how clients reach the agent: multiple listeners, load balancers and proxies that pass
+//! on the client's address, and forwarding loops.
 
 use std::{net::SocketAddr, sync::Arc};
 
@@ -12,19 +12,19 @@ use super::{
 };
 use crate::{config::host::HostFile, core::Edge};
 
-/// PROXY protocol v2: a client 192.0.2.7, port 4660, at a load balancer.
+/// A PROXY protocol v2 header for the client 192.0.2.7, port 4660.
 const V4: &[u8] =
     b"\r\n\r\n\0\r\nQUIT\n\x21\x11\x00\x0c\xc0\x00\x02\x07\x0a\x00\x00\x01\x12\x34\x01\xbb";
 
-/// The same from 2001:db8::7, with an extension.
+/// A PROXY protocol v2 header for the client 2001:db8::7, with an extension.
 const V6: &[u8] = b"\r\n\r\n\0\r\nQUIT\n\x21\x21\x00\x29\
     \x20\x01\x0d\xb8\0\0\0\0\0\0\0\0\0\0\0\x07\x20\x01\x0d\xb8\0\0\0\0\0\0\0\0\0\0\0\x01\
     \x12\x34\x01\xbb\x04\x00\x02\xff\xff";
 
-/// A load balancer's own connection.
+/// A PROXY protocol v2 header for a load balancer's own connection.
 const LOCAL: &[u8] = b"\r\n\r\n\0\r\nQUIT\n\x20\x00\x00\x00";
 
-/// An edge by a host file.
+/// Builds an `Edge` from a host file with the contents `host`.
 pub(super) fn edge(dir: &tempfile::TempDir, host: &str) -> (Edge, HostFile) {
     let path = dir.path().join("host.yaml");
     std::fs::write(&path, host).expect("written");
@@ -37,7 +37,7 @@ pub(super) fn edge(dir: &tempfile::TempDir, host: &str) -> (Edge, HostFile) {
     (edge, file)
 }
 
-/// In front of a backend, with a host file of so many listeners.
+/// Starts an agent in front of `backend`, with the listeners in the host file `host`.
 fn start(backend: &Scripted, host: &str) -> Rig {
     let dir = tempfile::tempdir().expect("a directory");
     let (edge, _) = edge(&dir, host);
@@ -50,7 +50,8 @@ fn start(backend: &Scripted, host: &str) -> Rig {
     rig
 }
 
-/// The header that a backend receives when these bytes, and then a request, are sent.
+/// Sends the bytes `first` followed by a request, and returns the headers that the backend
+/// receives.
 async fn received(backend: &Scripted, client: &mut Wire, first: &[u8]) -> String {
     client.write_bytes(first).await;
     client.write(GET).await;

@@ -1,4 +1,4 @@
-//! Which of a backend's endpoints requests go to, and which not.
+//! Tests how requests are balanced over a backend's endpoints, and when an endpoint is skipped.
 
 use std::{
     net::SocketAddr,
@@ -21,7 +21,7 @@ use super::{
     rig::{Rig, Scripted, within},
 };
 
-/// An endpoint that answers everything alike.
+/// A test endpoint that responds to every request with the same status.
 pub(super) struct Same {
     pub(super) address: SocketAddr,
     requests: Arc<AtomicUsize>,
@@ -67,7 +67,7 @@ pub(super) fn url(endpoint: &Same) -> String {
     format!("http://{}", endpoint.address)
 }
 
-/// Makes requests one after another on one connection, and counts good answers.
+/// Sends requests sequentially on one connection, and returns the number of 200 responses.
 pub(super) async fn ask(rig: &Rig, requests: usize) -> usize {
     let mut client = rig.client().await;
     let mut good = 0;
@@ -149,7 +149,8 @@ async fn an_endpoint_that_comes_back_gets_requests_again() {
     let good = Same::start(StatusCode::OK).await;
     let settings = "ejection: {base_ejection_time: 1s}";
     let rig = Rig::start(&fleet(&[url(&bad), url(&good)], settings));
-    // Asks until it has failed so often, and returns a time just before the last failure.
+    // Sends requests until the bad endpoint has failed `count` times, and returns a time just
+    // before the last failure.
     let failure = async |count| loop {
         let before = std::time::Instant::now();
         ask(&rig, 1).await;
@@ -158,7 +159,7 @@ async fn an_endpoint_that_comes_back_gets_requests_again() {
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
     };
-    // Its end is kept in whole milliseconds.
+    // The ejection's end is stored in whole milliseconds, so it may be up to 1 ms early.
     let ejection = Duration::from_millis(999);
     let fifth = within(failure(5)).await;
     let sixth = within(failure(6)).await;
@@ -173,7 +174,8 @@ async fn a_slow_endpoint_gets_clearly_fewer_requests() {
     let quick = Same::start(StatusCode::OK).await;
     let urls = [format!("http://{}", slow.address), url(&quick)];
     let rig = Rig::with_held_clock(&fleet(&urls, ""));
-    // Time passes only here, so a busy machine does not make the other one slow as well.
+    // The clock advances only here, so a busy test machine cannot make the fast endpoint look slow
+    // too.
     let answer_slowly = async {
         let mut upstream = slow.accept().await;
         loop {
@@ -208,7 +210,7 @@ async fn a_failed_connection_has_its_name_looked_up_before_its_turn() {
     let started = std::time::Instant::now();
     let rig = Rig::start(&fleet(&[url], ""));
     rig.resolved("r").await;
-    // Bound, so that nobody else listens there.
+    // Keep the port bound, so that no other process can listen on it.
     let old = tokio::net::TcpSocket::new_v4().expect("a socket");
     old.bind(super::rig::local()).expect("a port");
     let old = old.local_addr().map(|address| (address, old));
@@ -227,7 +229,7 @@ async fn a_failed_connection_has_its_name_looked_up_before_its_turn() {
 
 #[tokio::test]
 async fn a_black_holed_endpoint_costs_few_requests() {
-    // A full backlog: it takes no connection and refuses none.
+    // With a full backlog, the listener neither accepts nor refuses connections.
     let hole = tokio::net::TcpSocket::new_v4().expect("a socket");
     hole.bind(([127, 0, 0, 1], 0).into()).expect("a port");
     let hole = hole.listen(1).expect("it listens");

@@ -1,4 +1,4 @@
-//! Requests that fail over to a region at its limit.
+//! Tests of requests that fail over to a region that is at its concurrency limit.
 
 use std::time::Duration;
 
@@ -10,7 +10,8 @@ use super::{
     rig::{Rig, Scripted, fleet},
 };
 
-/// Region `r` is open, and `far` has no room.
+/// Starts an agent in which the breaker of region `r` is open, and region `far` has no spare
+/// capacity.
 async fn full(settings: &str) -> (Rig, Scripted, Scripted) {
     let (near, far) = (Scripted::start().await, Scripted::start().await);
     let rig = Rig::start(&fleet(

@@ -1,4 +1,4 @@
-//! The last good answer, when no backend gives a new one.
+//! Tests that the last good response is served from the cache when no backend can respond.
 
 use std::time::Duration;
 
@@ -11,11 +11,11 @@ use super::{
 
 const ANSWERS: &str = "fallback: {}";
 
-/// Later than any test.
+/// A duration longer than any test runs.
 const LONG: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// A gateway that keeps answers, in front of a backend that gave `response` to
-/// `request`; with the connection between them.
+/// Starts an agent with fallback caching, and sends it `request`, to which the backend replies with
+/// `response`. Also returns the backend connection.
 async fn primed(request: &str, response: &str) -> (Rig, Scripted, Wire) {
     let backend = Scripted::start().await;
     let rig = Rig::in_front_of(backend.address, ANSWERS);
@@ -33,7 +33,7 @@ async fn primed(request: &str, response: &str) -> (Rig, Scripted, Wire) {
     (rig, backend, upstream)
 }
 
-/// What a client gets for `request` now, header in lower case and body.
+/// Sends `request`, and returns the response headers in lower case and the body.
 async fn now(rig: &Rig, request: &str) -> (String, String) {
     let mut client = rig.client().await;
     client.write(request).await;
@@ -118,7 +118,7 @@ async fn a_backend_s_failure_is_answered_for_and_its_word_about_the_request_is_n
             let how =
                 format!("rampmeter; fwd=bypass; fwd-status={code}; ttl=0; detail=stale-if-error");
             assert_eq!(field(&head, "cache-status"), how);
-            // The failure was read, so that its connection serves again.
+            // The agent read the failed response to its end, so the backend connection is reused.
             client.until("ok").await;
             client.write(GET).await;
             upstream.head().await;
@@ -137,12 +137,12 @@ async fn a_fresh_answer_is_not_marked_stale() {
     assert_eq!(status, "rampmeter; hit; ttl=60; detail=fallback");
 }
 
-/// A field line more.
+/// Returns `request` with the header `line` added.
 fn with(request: &str, line: &str) -> String {
     request.replace("\r\n\r\n", &format!("\r\n{line}\r\n\r\n"))
 }
 
-/// What is kept from `request` and `response` does not help `other`.
+/// Asserts that the `response` cached for `request` is not served to the request `other`.
 async fn keeps_apart(why: &str, request: &str, response: &str, other: &str) {
     let (rig, _backend, _upstream) = primed(request, response).await;
     rig.refuse("r", RefusalReason::Open, LONG);

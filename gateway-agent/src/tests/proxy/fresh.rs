@@ -1,4 +1,4 @@
-//! Answers that are served without asking, because their service wants that.
+//! Tests that with `serve_fresh`, fresh cached responses are served without contacting the backend.
 
 use std::time::Duration;
 
@@ -9,13 +9,13 @@ use super::{
     rig::{Rig, Scripted, Wire, field},
 };
 
-/// Later than any test.
+/// A duration longer than any test runs.
 const LONG: Duration = Duration::from_secs(7 * 24 * 3600);
 
 const FRESH: &str = "HTTP/1.1 200 OK\r\ncache-control: max-age=60\r\netag: \"1\"\r\n\
     content-length: 2\r\n\r\nok";
 
-/// Fresh for a second, and older than that already.
+/// A response that is already stale, with `max-age=1` and an age of 5 seconds.
 const OLD: &str = "HTTP/1.1 200 OK\r\ncache-control: max-age=1\r\nage: 5\r\netag: \"1\"\r\n\
     content-length: 2\r\n\r\nok";
 
@@ -38,7 +38,8 @@ async fn primed(response: &str) -> (Rig, Scripted, Wire) {
     (rig, backend, upstream)
 }
 
-/// The whole answer, without the backend: it closes its connection.
+/// Sends `request` with `Connection: close`, and returns the whole response. The test's backend
+/// does not respond.
 async fn alone(rig: &Rig, request: &str) -> String {
     let request = request.replace("\r\n\r\n", "\r\nconnection: close\r\n\r\n");
     rig.ask(&request).await.to_ascii_lowercase()
@@ -154,7 +155,7 @@ async fn concurrent_misses_ask_once() {
     let mut upstream = backend.accept().await;
     upstream.head().await;
     upstream.write(FRESH).await;
-    // The backend does not answer a second request.
+    // The backend responds only once, so all clients must be served from that one response.
     for client in &mut clients {
         client.until("ok").await;
     }
@@ -173,7 +174,7 @@ async fn requests_do_not_wait_for_an_answer_that_will_not_be_kept() {
     upstream
         .write("HTTP/1.1 200 OK\r\ncache-control: no-store\r\ncontent-length: 2\r\n\r\n")
         .await;
-    // Its body is not there yet, and the second is on its way.
+    // The second request is forwarded even though the first response's body has not arrived.
     let mut other = backend.accept().await;
     other.head().await;
     let mut third = rig.client().await;
@@ -211,7 +212,7 @@ async fn cve_2025_4366_the_body_of_a_get_is_never_the_next_request() {
     let (rig, _backend, mut upstream) = primed(FRESH).await;
     let evil = "GET /evil HTTP/1.1\r\nhost: a.example\r\n\r\n";
     let smuggled = with(GET, &format!("content-length: {}", evil.len())) + evil;
-    // It goes to its backend, body and all, though an answer is kept.
+    // A GET with a body is forwarded with its body, even though a response is cached.
     let mut client = rig.client().await;
     client.write(&smuggled).await;
     let head = upstream.head().await;
@@ -223,7 +224,7 @@ async fn cve_2025_4366_the_body_of_a_get_is_never_the_next_request() {
     let head = client.head().await;
     assert!(head.contains("cache-status: rampmeter; hit"), "{head}");
     assert_eq!(client.until("ok").await, "ok");
-    // And where we answer without reading it, nothing comes of it either.
+    // If the agent responds without reading the body, the body is not treated as a request either.
     rig.refuse("r", RefusalReason::Open, LONG);
     let mut client = rig.client().await;
     client.write(&smuggled).await;
@@ -241,7 +242,8 @@ async fn cve_2025_4366_the_body_of_a_get_is_never_the_next_request() {
 
 #[tokio::test]
 async fn a_cookie_that_comes_with_a_confirmation_is_for_its_client_only() {
-    // The second kept answer is public, which its confirmation does not repeat.
+    // In the second case, the cached response is `public`, but the revalidation response does not
+    // repeat that.
     for (before, again) in [
         ("max-age=1", "cache-control: max-age=60\r\n"),
         ("public, max-age=9", ""),

@@ -1,4 +1,4 @@
-//! gRPC calls that are made again, and those that are given up.
+//! Tests of gRPC retries, deadlines and cancellation.
 
 use std::{
     convert::Infallible,
@@ -118,7 +118,7 @@ async fn a_call_that_may_have_been_done_is_not_made_again() {
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             let count = count.clone();
-            // The connection ends as soon as there is a call on it.
+            // The backend closes the connection as soon as it receives a call.
             let cut = Arc::new(Notify::new());
             let cutting = cut.clone();
             let service = service_fn(move |_| {
@@ -145,7 +145,7 @@ async fn a_call_that_may_have_been_done_is_not_made_again() {
     rig.settled(Tally::Reset).await;
 }
 
-/// A call with a body that goes on, whose caller gives it up after 300 ms.
+/// Returns a streaming call with a deadline of 300 ms.
 fn endless(body: Sent) -> Request<Sent> {
     let mut request = grpc(body);
     let timeout = HeaderValue::from_static("300m");
@@ -153,7 +153,7 @@ fn endless(body: Sent) -> Request<Sent> {
     request
 }
 
-/// A body of messages that come until its sender is dropped.
+/// Returns a sender, and a body that streams its messages until the sender is dropped.
 fn messages() -> (mpsc::Sender<Frame<Bytes>>, Sent) {
     let (sender, mut frames) = mpsc::channel(1);
     let frames = stream::poll_fn(move |cx| frames.poll_recv(cx).map(|frame| frame.map(Ok)));
@@ -167,7 +167,7 @@ fn message() -> Frame<Bytes> {
 #[tokio::test]
 async fn a_stream_is_cut_at_its_caller_s_deadline_whether_it_hangs_or_flows() {
     for flows in [false, true] {
-        // What the backend's ends of the call come to.
+        // This channel reports how each direction of the call ends at the backend.
         let (ends, mut ended) = mpsc::channel(2);
         let address = backend(move |request: Request<Incoming>| {
             let ends = ends.clone();

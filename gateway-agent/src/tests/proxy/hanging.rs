@@ -1,4 +1,4 @@
-//! Requests that hang in a region whose breaker has opened.
+//! Tests of requests that are hanging in a region when its breaker opens.
 
 use std::time::{Duration, Instant};
 
@@ -13,7 +13,7 @@ use super::{
 
 const POST: &str = "POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 0\r\n\r\n";
 
-/// Regions `r` and `far`.
+/// An agent with two scripted regions, `r` (near) and `far`.
 struct Two {
     rig: Rig,
     near: Scripted,
@@ -27,7 +27,8 @@ impl Two {
         Self { rig, near, far }
     }
 
-    /// Both ends of a request that the near region has got.
+    /// Sends `request` and waits until the near region has received it. Returns the client's and
+    /// the backend's connections.
     async fn hang(&self, request: &str) -> (Wire, Wire) {
         let mut client = self.rig.client().await;
         client.write(request).await;
@@ -55,7 +56,8 @@ async fn a_get_goes_to_another_region_after_a_second_and_a_post_and_a_trial_stay
     upstream.write(OK).await;
     client.until("ok").await;
     assert_eq!(hung.rest().await, "", "the first attempt is cancelled");
-    // The others have had a look more.
+    // Wait long enough for the agent to evaluate the other requests again, and check that they
+    // stay.
     tokio::time::sleep(Duration::from_millis(500)).await;
     for (mut client, mut upstream) in [post, trial] {
         upstream.write(OK).await;
@@ -72,7 +74,7 @@ async fn it_is_still_answered_where_it_is_if_no_other_region_admits_it() {
         let (mut client, mut upstream) = two.hang(GET).await;
         shut_out(&two);
         two.open("r");
-        // It would have left by then.
+        // Wait longer than the request would take to move to another region.
         tokio::time::sleep(Duration::from_millis(1800)).await;
         upstream.write(OK).await;
         client.until("ok").await;

@@ -1,4 +1,4 @@
-//! HTTP/2 from clients, and to backends for gRPC.
+//! Tests of HTTP/2 from clients, and of HTTP/2 to gRPC backends.
 
 use std::{convert::Infallible, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -26,7 +26,7 @@ pub(super) fn full(text: &'static str) -> Sent {
     Full::new(Bytes::from_static(text.as_bytes())).boxed()
 }
 
-/// A body with trailers.
+/// Returns a body with the given text and trailers.
 pub(super) fn with_trailers(text: &'static str, trailers: &[(&'static str, &'static str)]) -> Sent {
     let trailers: HeaderMap = trailers
         .iter()
@@ -52,7 +52,7 @@ pub(super) async fn client(address: SocketAddr) -> http2::SendRequest<Sent> {
     sender
 }
 
-/// An HTTP/2 backend that answers each request with `answer`.
+/// Starts an HTTP/2 backend that handles each request with the function `answer`.
 pub(super) async fn backend<F>(
     answer: impl Fn(Request<Incoming>) -> F + Clone + Send + 'static,
 ) -> SocketAddr
@@ -278,7 +278,7 @@ async fn grpc_failures_of_ours_have_grpc_s_codes() {
     }
 }
 
-/// Notifies when it is dropped.
+/// A guard that sends a notification when it is dropped.
 struct Alive(Arc<Notify>);
 
 impl Drop for Alive {
@@ -336,8 +336,8 @@ async fn streams_share_one_upstream_connection() {
     const STREAMS: usize = 8;
     let listener = TcpListener::bind(("127.0.0.1", 0)).await.expect("a port");
     let address = listener.local_addr().expect("an address");
-    // All must be open at once for any to be answered, and this backend takes
-    // one connection only.
+    // The backend accepts only one connection, and responds only once all streams are open at the
+    // same time.
     let meet = Arc::new(Barrier::new(STREAMS));
     tokio::spawn(async move {
         let (stream, _) = listener.accept().await.expect("a connection");

@@ -1,4 +1,4 @@
-//! Start, drain, and what must not end the server.
+//! Tests of startup, draining, and errors that must not stop the server.
 
 use std::{io, net::SocketAddr};
 
@@ -69,7 +69,8 @@ async fn a_drain_promises_no_keep_alive_to_a_client_of_http_1_0() {
     assert_eq!(field(&client.rest().await, "connection"), "close");
 }
 
-/// Returns a client whose answer began before a drain, and ended after idle connections were closed.
+/// Returns a client whose response started before a drain, and finished after idle connections had
+/// been closed.
 async fn answered_across_a_drain() -> (Rig, Wire, Wire) {
     let (rig, mut idle, mut upstream) = Rig::with_request("", GET).await;
     upstream.write(OK).await;
@@ -114,7 +115,7 @@ async fn a_port_in_use_is_an_error_also_for_one_of_us() {
 
 #[tokio::test(start_paused = true)]
 async fn accepting_goes_on_however_often_it_fails() {
-    // Out of descriptors, out of memory, a client that gave up.
+    // `accept` fails with EMFILE, then ENOMEM, then because a client aborted its connection.
     let errors = [
         libc_error(24),
         libc_error(12),
@@ -179,7 +180,7 @@ async fn a_drain_tells_http_2_clients_to_go_elsewhere() {
         client.fill(&mut payload).await;
         (client, head[3], payload)
     };
-    // Its own settings: it speaks.
+    // Wait for the agent's SETTINGS frame, which shows that the connection is established.
     let (mut client, _, _) = frame(client).await;
     rig.drain();
     loop {

@@ -1,5 +1,4 @@
-//! The data plane on real sockets: a server on a free port, scripted backends,
-//! and clients that read every byte.
+//! Tests of the data plane on real sockets, with scripted backends and clients that see every byte.
 
 mod answers;
 mod backpressure;

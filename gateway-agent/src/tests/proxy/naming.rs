@@ -1,5 +1,5 @@
-//! Under which host and path backends are asked, and what of the client's own words
-//! reaches them.
+//! Tests the host, path and headers that backends receive, and which parts of the client's request
+//! are preserved.
 
 use std::net::SocketAddr;
 
@@ -11,7 +11,8 @@ use super::{
     rig::{Rig, Scripted, Wire, field, within},
 };
 
-/// Service `s` with one region for each backend, asked in this order.
+/// Returns a fleet file in which service `s` has one region per backend, preferred in the given
+/// order.
 fn regions(backends: &[(&str, SocketAddr, &str)], route: &str, settings: &str) -> String {
     let order: Vec<_> = backends.iter().map(|(region, ..)| *region).collect();
     let backend = |(region, endpoint, keys): &(&str, SocketAddr, &str)| {
@@ -26,7 +27,8 @@ fn regions(backends: &[(&str, SocketAddr, &str)], route: &str, settings: &str) -
     )
 }
 
-/// The header that a backend receives, and the one its client gets of this answer.
+/// Sends `request`, and has the backend reply with `answer`. Returns the headers that the backend
+/// received and those that the client received.
 async fn exchange(rig: &Rig, backend: &Scripted, request: &str, answer: &str) -> (String, String) {
     let mut client = rig.client().await;
     client.write(request).await;
@@ -94,7 +96,7 @@ async fn an_http_2_backend_gets_the_name_as_its_authority() {
         client.write(GET).await;
         assert_eq!(field(&client.head().await, "x-uri"), expected);
     }
-    // An empty host is what a client has that was not given any.
+    // A client sends an empty `Host` header when its URL has no host.
     let rig = Rig::in_front_of(address, "protocol: http2");
     let mut client = rig.client().await;
     client.write("GET / HTTP/1.1\r\nhost:\r\n\r\n").await;
@@ -204,7 +206,7 @@ async fn names_of_fields_keep_their_case_where_that_is_wanted() {
             "{line} in {head}"
         );
     }
-    // HTTP/2 has no case.
+    // HTTP/2 header names are always lower case, so there is no original case to preserve.
     let mut client = http2::client(rig.address).await;
     let request = Request::get("http://a/").header("x-field", "1");
     let _answer = tokio::spawn(client.send_request(request.body(full("")).expect("a request")));
@@ -267,7 +269,7 @@ async fn what_is_for_the_next_hop_is_said_to_be() {
 #[tokio::test]
 async fn an_ipv6_address_is_an_endpoint() {
     let Ok(listener) = tokio::net::TcpListener::bind("[::1]:0").await else {
-        // This host has no IPv6.
+        // Skip the test, because this machine has no IPv6.
         return;
     };
     let address = listener.local_addr().expect("an address");

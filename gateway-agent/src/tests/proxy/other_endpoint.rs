@@ -1,4 +1,5 @@
-//! A request that one endpoint refuses or resets goes to another one of the same backend.
+//! Tests that a request that one endpoint rejects or resets is retried on another endpoint of the
+//! same backend.
 
 use fleet_client::admit::counts::recorder::Tally;
 use http::StatusCode;
@@ -20,7 +21,7 @@ async fn status(rig: &Rig, request: &str) -> String {
     client.head().await["http/1.1 ".len()..][..3].to_owned()
 }
 
-/// Region `r` with these endpoints, and `far`.
+/// Starts an agent with the endpoints `near` in region `r`, and a second region `far`.
 fn with_far(near: &[std::net::SocketAddr], far: &Same, settings: &str) -> Rig {
     let far = format!(
         "backends: {{far: {{endpoints: ['http://{}']}}, ",

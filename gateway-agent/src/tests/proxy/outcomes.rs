@@ -1,4 +1,4 @@
-//! Every forwarded request is counted exactly once, and as what it was.
+//! Tests that every forwarded request is counted exactly once, with the correct outcome.
 
 use std::time::Duration;
 
@@ -144,7 +144,8 @@ async fn a_slow_client_is_not_held_against_the_backend() {
         .await;
     let mut upstream = backend.accept().await;
     upstream.head().await;
-    // A request that came later has waited for as long as the backend may take.
+    // Let a later request time out, which shows that the slow request has been open for longer than
+    // the backend's timeout.
     let mut later = rig.client().await;
     later.write(GET).await;
     let head = rig.while_time_passes(later.head()).await;
@@ -163,8 +164,8 @@ async fn a_client_that_reads_slowly_costs_the_backend_nothing() {
     let backend = Scripted::start().await;
     let timeouts = "timeouts: {response_headers: 1s, total: 1s}";
     let rig = Rig::in_front_of(backend.address, timeouts);
-    // More than all buffers on the way hold, so that it waits for the client. Made
-    // before the clock runs.
+    // The body is larger than all buffers in between, so sending it has to wait for the client.
+    // Build it before the timeout starts.
     let body = "x".repeat(16 << 20);
     let response = format!(
         "HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{body}",
@@ -243,7 +244,8 @@ async fn a_backend_that_answered_early_may_wait_for_the_client_s_body() {
     upstream.write(CHUNKED).await;
     upstream.write("2\r\nok\r\n").await;
     slow.until("ok\r\n").await;
-    // A request that came later has waited for as long as the backend may take.
+    // Let a later request time out, which shows that the slow request has been open for longer than
+    // the backend's timeout.
     let mut later = rig.client().await;
     later.write(GET).await;
     let head = rig.while_time_passes(later.head()).await;

@@ -1,4 +1,5 @@
-//! Fields and bytes that pass between client and backend, and those that do not.
+//! Tests which headers and bytes are forwarded between the client and the backend, and which are
+//! removed.
 
 use fleet_client::admit::counts::recorder::Tally;
 

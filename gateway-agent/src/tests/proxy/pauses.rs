@@ -1,4 +1,5 @@
-//! Long answers: what ends them, and which side is at fault.
+//! Tests of long-running responses: which timeouts end them, and whether the client or the backend
+//! is blamed.
 
 use std::{sync::Arc, time::Duration};
 
@@ -15,7 +16,7 @@ use crate::{config::host::Host, core::Edge};
 const CHUNKED: &str = "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n2\r\nok\r\n";
 const SIZED: &str = "HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\nok";
 
-/// In front of region `r`, with a short time for bodies that owe something.
+/// Starts an agent in front of region `r`, with a body idle timeout of 100 ms.
 fn rig(backend: &Scripted, set_by_file: bool) -> Rig {
     let limits = HostLimits {
         body_idle_timeout: Duration::from_millis(100),
@@ -45,7 +46,8 @@ async fn a_body_that_owes_something_is_ended_where_one_without_a_length_may_paus
     events.head().await;
     events.write(CHUNKED).await;
     watch.until("ok\r\n").await;
-    // A later response may pause for as long as is allowed.
+    // Let a later response time out, which shows that the event stream has paused for longer than
+    // the body timeout.
     let mut later = rig.client().await;
     later.write(GET).await;
     let mut upstream = backend.accept().await;

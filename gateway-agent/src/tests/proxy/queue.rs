@@ -1,4 +1,4 @@
-//! Requests that wait for a place in flight.
+//! Tests of requests that are queued because their backend has reached `max_concurrency`.
 
 use std::time::{Duration, Instant};
 
@@ -16,7 +16,8 @@ fn settings(queue: &str) -> String {
     format!("limits: {{max_concurrency: 1, {queue}}}\n    priority: {{header: x-priority}}")
 }
 
-/// A client whose request has the only place, and that request at the backend.
+/// Sends a request that occupies the only concurrency slot. Returns the client's and the backend's
+/// connections.
 async fn holding(rig: &Rig, backend: &Scripted) -> (Wire, Wire) {
     let mut client = rig.client().await;
     client.write(GET).await;
@@ -72,7 +73,7 @@ async fn a_full_queue_refuses_without_a_wait() {
     surplus.write(GET).await;
     let refused = surplus.head().await;
     assert!(refused.contains("reason=limit;"), "{refused}");
-    // The earlier request still waits.
+    // The earlier request is still queued.
     rig.queued(1).await;
     assert_eq!(rig.served(Tally::Refused), 1);
     assert_eq!(rig.count("r", Tally::RefusedLimit), 1);

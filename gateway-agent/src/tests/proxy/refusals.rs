@@ -1,4 +1,4 @@
-//! Requests that a region has too much to do for: another one has them.
+//! Tests that requests rejected by an overloaded region are sent to another region.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -24,7 +24,7 @@ fn two(near: SocketAddr, far: SocketAddr, settings: &str) -> Rig {
     Rig::start(&fleet(&[("near", near), ("far", far)], settings))
 }
 
-/// Answers the next request on a connection.
+/// Reads the next request on `upstream` up to `end`, and sends `answer` as the response.
 async fn answer(upstream: &mut Wire, end: &str, answer: &str) {
     upstream.until(end).await;
     upstream.write(answer).await;
@@ -33,7 +33,8 @@ async fn answer(upstream: &mut Wire, end: &str, answer: &str) {
 #[tokio::test]
 async fn requests_refused_by_a_region_go_to_the_next_at_once_if_they_are_repeatable() {
     const DOWN: &str = "HTTP/1.1 503 Down\r\nretry-after: 20\r\ncontent-length: 0\r\n\r\n";
-    // No request waits: a backoff of that length would end the test.
+    // A backoff of 10 s would make the test time out, so passing proves that the retry is
+    // immediate.
     let settings = "routes: [{path_prefix: /, repeatable: true}]\n    retry: {base_backoff: 10s}";
     for (request, end) in [(GET, "\r\n\r\n"), (POST, "hi")] {
         for refusal in [TOO_MANY, DOWN] {
@@ -136,7 +137,7 @@ async fn a_region_that_refuses_for_a_second_is_left_alone_where_another_has_room
                 first = Some(near.accept().await);
             }
             answer(first.as_mut().expect("near"), "\r\n\r\n", TOO_MANY).await;
-            // Three in a row, over a second.
+            // Spread the three consecutive rejections over more than a second.
             tokio::time::sleep(Duration::from_millis(510)).await;
         }
         if second.is_none() {
@@ -146,7 +147,7 @@ async fn a_region_that_refuses_for_a_second_is_left_alone_where_another_has_room
         client.until("ok").await;
     }
     assert_eq!(rig.count("near", Tally::Demand), 3);
-    // Without room elsewhere, it is asked all the same.
+    // If no other region has spare capacity, the request still goes to the overloaded region.
     let full = |way: &mut RegionRouting| {
         way.course = Strategy::Planned(Bands::new([(1.0, 0.0), (0.0, 0.0)]));
     };

@@ -1,4 +1,4 @@
-//! Certificates that change while connections are made and open.
+//! Tests of replacing certificates while connections are open or being established.
 
 use super::tls::{ask, ask_and_stay, connect, shown, start};
 use crate::tests::pki::Authority;
@@ -32,9 +32,9 @@ async fn a_certificate_of_no_use_is_refused_and_the_one_before_stays() {
     let other = std::fs::read_to_string(authority.path("b.key")).expect("signed");
     for (name, text, expected) in [
         ("a.key", other.as_str(), "KeyMismatch"),
-        ("a.key", "nonsense", "no private key in PEM"),
-        ("a.pem", "", "no certificate in PEM"),
-        ("a.pem", key.as_str(), "no certificate in PEM"),
+        ("a.key", "nonsense", "contains no PEM private key"),
+        ("a.pem", "", "contains no PEM certificate"),
+        ("a.pem", key.as_str(), "contains no PEM certificate"),
         (
             "a.pem",
             "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n",

@@ -1,4 +1,5 @@
-//! A request that a backend may have acted on is sent again only if its method or its route allows that.
+//! Tests that a request that a backend may have processed is retried only if its method or route
+//! allows it.
 
 use http::Response;
 
@@ -8,10 +9,12 @@ use super::{
     rig::{Rig, Scripted, fleet, within},
 };
 
-/// The last closes the connection without an answer.
+/// The ways in which the first region fails. The empty string closes the connection without a
+/// response.
 const FAILURES: [&str; 4] = ["429 Slow", "503 Down\r\nretry-after: 1", "503 Down", ""];
 
-/// Whether a second region gets the whole request after the first has failed like this.
+/// Returns whether a second region receives the complete request after the first region fails with
+/// `failure`.
 async fn is_sent_again(
     (route, retry): (&str, &str),
     (method, field, bytes): (&str, &str, usize),
@@ -124,7 +127,8 @@ async fn a_call_is_made_again_by_its_route_or_by_a_listed_code() {
         })
     };
     let listed = "retry: {grpc_codes: [UNAVAILABLE]}";
-    // The code that the caller gets after UNAVAILABLE, after a pushback, and after a reset.
+    // `expected` holds the gRPC status that the client gets after UNAVAILABLE, after a retry
+    // pushback, and after a reset.
     for (route, retry, expected) in [
         ("", "retry: {}", ["14", "14", "14"]),
         ("", listed, ["0", "0", "14"]),

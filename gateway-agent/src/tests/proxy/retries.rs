@@ -1,4 +1,4 @@
-//! Attempts after the first: where they are made, and above all where not.
+//! Tests of retries, especially the cases in which a request must not be retried.
 
 use std::{
     net::SocketAddr,
@@ -28,7 +28,7 @@ use super::{
 
 const RETRY: &str = "retry: {}";
 
-/// Endpoints of region `r`.
+/// Returns a fleet file in which region `r` has the given endpoints.
 pub(super) fn endpoints(all: &[SocketAddr], settings: &str) -> String {
     let all: Vec<_> = all.iter().map(|at| format!("'http://{at}'")).collect();
     format!(
@@ -38,13 +38,13 @@ pub(super) fn endpoints(all: &[SocketAddr], settings: &str) -> String {
     )
 }
 
-/// A closed port.
+/// Returns the address of a closed port.
 pub(super) fn nobody() -> SocketAddr {
     ([127, 0, 0, 1], test_support::free_port()).into()
 }
 
-/// A backend that closes the connection on every so many requests, and keeps a
-/// receipt of each.
+/// A backend that records each request, and closes the connection instead of responding to every
+/// nth one.
 struct Flaky {
     address: SocketAddr,
     receipts: Arc<Mutex<Vec<String>>>,
@@ -202,7 +202,7 @@ async fn without_the_setting_a_request_that_was_never_sent_goes_elsewhere() {
         }
         assert_eq!(rig.served(Tally::Failed), 0);
     }
-    // The only endpoint is asked once.
+    // If there is only one endpoint, the request is not retried.
     let rig = Rig::start(&endpoints(&[nobody()], ""));
     let mut client = rig.client().await;
     client.write(POST).await;
@@ -379,7 +379,8 @@ async fn retries_end_with_their_budget() {
         client.write(GET).await;
         assert!(client.head().await.starts_with("http/1.1 502"));
     }
-    // Three a second over ten seconds, whatever the share of ten requests is.
+    // The budget always allows three retries per second over ten seconds, however few requests
+    // there are.
     assert_eq!(rig.count("r", Tally::Retry), 30);
     assert_eq!(rig.count("r", Tally::RetryBudget), 7);
     assert_eq!(rig.count("r", Tally::Reset), 10);
@@ -400,7 +401,7 @@ async fn one_attempt_may_be_given_up_for_another_within_the_total() {
     upstream.write(OK).await;
     client.until("ok").await;
     assert_eq!(rig.count("r", Tally::Timeout), 1);
-    // Without a limit of its own, what is slow is not asked twice.
+    // Without a per-try timeout, a slow request is not retried.
     let plain = "retry: {base_backoff: 1ms}\n    timeouts: {response_headers: 50ms, total: 5s}";
     let rig = Rig::in_front_of(backend.address, plain);
     let mut client = rig.client().await;
@@ -425,7 +426,7 @@ async fn all_attempts_together_take_no_longer_than_the_total() {
     assert!((1..=3).contains(&retries), "{retries}");
 }
 
-/// Every request to region `r` meets this drill.
+/// Starts a drill that injects `fault` into every request to region `r`.
 fn drill(rig: &Rig, fault: Fault) {
     rig.steer(|service, way| {
         way.drill = Some(Injection {
@@ -481,7 +482,8 @@ async fn a_failed_trial_goes_back_to_the_region_that_the_plan_has_for_it() {
     client.write(GET).await;
     let mut first = near.accept().await;
     first.head().await;
-    // All room of the other region is planned for requests such as this one.
+    // The plan assigns all of the other region's capacity to requests like this one, and leaves no
+    // headroom.
     rig.steer(|_, way| way.course = Strategy::Planned(Bands::new([(0.0, 0.0), (1.0, 0.0)])));
     drop(first);
     let mut second = far.accept().await;

@@ -1,4 +1,5 @@
-//! An agent's core on real sockets, with scripted peers.
+//! The test harness for the data plane: one core of an agent on real sockets, with scripted clients
+//! and backends.
 
 use std::{
     net::SocketAddr,
@@ -41,23 +42,24 @@ use crate::{
     telemetry::setup::Telemetry,
 };
 
-/// Waits, but not for ever.
+/// Waits for `work`, and panics if it takes too long.
 pub(super) async fn within<T>(work: impl Future<Output = T>) -> T {
     test_support::within("it happens", work).await
 }
 
-/// A free port of this machine.
+/// Returns a loopback address with port 0, which binds to any free port.
 pub(super) fn local() -> SocketAddr {
     ([127, 0, 0, 1], 0).into()
 }
 
-/// One step of a held clock.
+/// The amount by which a paused test clock advances in one step.
 const TICK: Duration = Duration::from_millis(5);
 
-/// Stops the clock of this runtime, and moves it by a [`TICK`] at each notice.
+/// Pauses this runtime's clock, and advances it by one [`TICK`] each time `tick` is notified.
 fn hold_clock(tick: Arc<Notify>) {
     tokio::time::pause();
-    // tokio skips a paused clock to its next timer, unless a blocking task runs.
+    // Keep a blocking task running, because tokio otherwise advances a paused clock to the next
+    // timer.
     let (running, ended) = oneshot::channel::<()>();
     tokio::task::spawn_blocking(|| ended.blocking_recv());
     tokio::spawn(async move {
@@ -69,7 +71,7 @@ fn hold_clock(tick: Arc<Notify>) {
     });
 }
 
-/// A running data plane of one core.
+/// A running agent data plane with one core.
 pub(super) struct Rig {
     pub(super) address: SocketAddr,
     table: Arc<ArcSwap<Snapshot>>,
@@ -77,14 +79,14 @@ pub(super) struct Rig {
     drain: watch::Sender<bool>,
     server: Server,
     pub(super) telemetry: Telemetry,
-    /// The backend of [`Self::with_request`], which must go on listening.
+    /// The backend started by [`Self::with_request`], stored so that it keeps listening.
     backend: Option<Scripted>,
-    /// Moves its clock, if that is held.
+    /// The signal that advances the agent's clock, if the clock is paused.
     tick: Option<Arc<Notify>>,
 }
 
 impl Rig {
-    /// With a fleet file whose only POP is `p`.
+    /// Starts an agent with the given fleet file, whose only POP must be `p`.
     pub(super) fn start(fleet: &str) -> Self {
         let rig = Self::unconfigured();
         rig.configure(fleet);
@@ -100,15 +102,15 @@ impl Rig {
         Self::launch(listeners, edge, None)
     }
 
-    /// With a clock that moves only in [`Self::while_time_passes`], so that a test need not be
-    /// quicker than a short time-out.
+    /// Starts an agent whose clock advances only in [`Self::while_time_passes`], so that a test
+    /// does not race against short timeouts.
     pub(super) fn with_held_clock(fleet: &str) -> Self {
         let rig = Self::launch(&[local()], &Edge::default(), Some(Arc::default()));
         rig.configure(fleet);
         rig
     }
 
-    /// Moves the held clock until `work` is done.
+    /// Advances the agent's paused clock until `work` completes.
     pub(super) async fn while_time_passes<T>(&self, work: impl Future<Output = T>) -> T {
         let tick = self.tick.as_ref().expect("its clock is held");
         let mut work = std::pin::pin!(work);
@@ -131,8 +133,8 @@ impl Rig {
         );
         control.extend(&crate::attached::Proxy);
         let table = control.table.clone();
-        // One of several: each logs its part of the failures, so a test need not make a
-        // thousand a second.
+        // Pretend to be one of 8 cores. Each core gets only a share of the failure log limit, so a
+        // test can reach the limit without 1,000 failures per second.
         let telemetry = Telemetry::new(8);
         let gate = control.gates().remove(0);
         let listeners = Listeners::bind_all(listeners, 1).expect("free ports");
@@ -157,7 +159,7 @@ impl Rig {
         }
     }
 
-    /// With limits of its own towards backends.
+    /// Starts an agent with custom limits for backend connections.
     pub(super) fn with_upstream(limits: UpstreamLimits) -> Self {
         Self::with_host(HostConfig {
             upstream: limits,
@@ -178,18 +180,19 @@ impl Rig {
         Self::on(&[local()], &edge)
     }
 
-    /// The first listener's address.
+    /// Returns the addresses of the agent's listeners.
     pub(super) fn addresses(&self) -> &[SocketAddr] {
         self.server.addresses()
     }
 
-    /// With one service `s` in one region `r` of one endpoint, and more settings
-    /// of it.
+    /// Starts an agent with one service `s`, which has one endpoint in region `r` and the extra
+    /// `settings`.
     pub(super) fn in_front_of(endpoint: SocketAddr, settings: &str) -> Self {
         Self::start(&fleet(&[("r", endpoint)], settings))
     }
 
-    /// As [`Self::in_front_of`], with a client's request whose header the backend has read.
+    /// Starts an agent like [`Self::in_front_of`], sends `request`, and waits until the backend has
+    /// read its headers. Also returns the client's and the backend's connections.
     pub(super) async fn with_request(settings: &str, request: &str) -> (Self, Wire, Wire) {
         let backend = Scripted::start().await;
         let mut rig = Self::in_front_of(backend.address, settings);
@@ -210,7 +213,7 @@ impl Rig {
             .expect("it has the POP");
     }
 
-    /// The servers that region `r` trusts.
+    /// Returns the TLS settings used to verify the endpoints of region `r`.
     pub(super) fn trust(&self) -> Arc<Tls> {
         let tls = crate::attached::Dialing::of(&self.backend("r").shared)
             .tls
@@ -225,19 +228,19 @@ impl Rig {
         found.expect("it is configured").clone()
     }
 
-    /// Refuses everything for a region.
+    /// Makes the agent reject all requests to `region`.
     pub(super) fn refuse(&self, region: &str, reason: RefusalReason, until: Duration) {
         self.shut(region, reason, until, Vec::new());
     }
 
-    /// As if region `r` had answered a request just before the agent started.
+    /// Pretends that region `r` responded to a request just before the agent started.
     pub(super) fn has_answered(&self) {
         let at = Clock::new().now() - Duration::from_millis(10);
         self.backend("r").shards[0].answered(at);
         self.backend("r").shared.stall.served(at);
     }
 
-    /// Lets a region have one trial.
+    /// Puts `region` into HALF_OPEN and grants one trial request.
     pub(super) fn grant_trial(&self, region: &str) -> Arc<Lease> {
         let (start, long) = (Timestamp::default(), Duration::from_secs(1 << 32));
         let lease = Arc::new(Lease::new(
@@ -269,7 +272,7 @@ impl Rig {
         self.backend(region).shared.stance.store(Arc::new(rule));
     }
 
-    /// Sets the plan of service `s`.
+    /// Sets the failover plan of service `s`.
     pub(super) fn steer(&self, routing: impl FnOnce(&Service, &mut RegionRouting)) {
         let table = self.table.load();
         let service = &table.services["s"];
@@ -282,7 +285,7 @@ impl Rig {
         service.way.store(Arc::new(next));
     }
 
-    /// Waits until every name of a region's endpoints has addresses.
+    /// Waits until the host names of all endpoints in `region` have been resolved.
     pub(super) async fn resolved(&self, region: &str) {
         let backend = self.backend(region);
         let targets = || backend.shared.addresses.targets();
@@ -294,7 +297,7 @@ impl Rig {
         .await;
     }
 
-    /// Waits until so many requests wait for a place at region `r`.
+    /// Waits until `count` requests are queued for region `r`.
     pub(super) async fn queued(&self, count: u32) {
         let backend = self.backend("r");
         within(async {
@@ -305,12 +308,13 @@ impl Rig {
         .await;
     }
 
-    /// Counts of service `s`.
+    /// Returns the value of a counter of service `s`.
     pub(super) fn served(&self, tally: Tally) -> u64 {
         self.table.load().services["s"].counters().get(tally)
     }
 
-    /// Errors of ours for this reason, of its service and of none.
+    /// Returns the number of errors that the agent generated with this reason and detail, for
+    /// service `s` and for unrouted requests together.
     pub(super) fn errors(&self, reason: &str, detail: &str) -> u64 {
         let of_service = self.table.load().services["s"].errors();
         let all = self.telemetry.counts.errors.read().chain(of_service);
@@ -318,18 +322,18 @@ impl Rig {
         same.map(|(_, count)| count).sum()
     }
 
-    /// Bytes and number of the kept answers.
+    /// Returns the total size in bytes and the number of cached responses.
     pub(super) fn kept(&self) -> (u64, u64) {
         let store = &self.table.load().cache;
         (store.bytes(), store.entries())
     }
 
-    /// Counts of a region.
+    /// Returns the value of a counter of `region`.
     pub(super) fn count(&self, region: &str, tally: Tally) -> u64 {
         self.backend(region).shards[0].recorder.read().get(tally)
     }
 
-    /// Waits until a region has counted so many.
+    /// Waits until a counter of `region` reaches `count`.
     pub(super) async fn counted(&self, region: &str, tally: Tally, count: u64) {
         within(async {
             while self.count(region, tally) < count {
@@ -339,18 +343,18 @@ impl Rig {
         .await;
     }
 
-    /// Requests that were diverted from a region for this reason.
+    /// Returns the counts of requests diverted from `region` for `reason`.
     pub(super) fn diverted(&self, region: &str, reason: DiversionReason) -> Diverted {
         let mut counts = DiversionCounts::of(&self.backend(region)).by_reason();
         counts.find(|(of, _)| *of == reason).expect("listed").1
     }
 
-    /// The largest Retry-After of a region's backend since the last call.
+    /// Returns the largest `Retry-After` that `region` has sent since the last call.
     pub(super) fn retry_after(&self, region: &str) -> Duration {
         self.backend(region).shards[0].recorder.take_retry_after()
     }
 
-    /// Waits until so many requests of region `r` are in flight.
+    /// Waits until `count` requests are in flight to region `r`.
     pub(super) async fn in_flight(&self, count: usize) {
         let backend = self.backend("r");
         within(async {
@@ -361,7 +365,7 @@ impl Rig {
         .await;
     }
 
-    /// Waits until so many requests of region `r` have switched protocols.
+    /// Waits until `count` tunnels are open to region `r`.
     pub(super) async fn tunnels(&self, count: u32) {
         let backend = self.backend("r");
         within(async {
@@ -372,8 +376,8 @@ impl Rig {
         .await;
     }
 
-    /// Waits until one request of region `r` has ended, as `tally` and nothing
-    /// else, and nothing is in flight.
+    /// Waits until nothing is in flight to region `r`, and asserts that exactly one request
+    /// finished, with the outcome `tally`.
     pub(super) async fn settled(&self, tally: Tally) {
         let backend = self.backend("r");
         let outcomes = || {
@@ -394,7 +398,8 @@ impl Rig {
         Wire::connect(self.address).await
     }
 
-    /// One request on a connection of its own, with its whole answer.
+    /// Sends `request` on a new connection, and returns everything received until the connection
+    /// closes.
     pub(super) async fn ask(&self, request: &str) -> String {
         let mut client = self.client().await;
         client.write(request).await;
@@ -405,7 +410,7 @@ impl Rig {
         self.drain.send_replace(true);
     }
 
-    /// Waits until no new connection is taken.
+    /// Waits until the agent stops accepting connections.
     pub(super) async fn closed(&self) {
         within(async {
             while TcpStream::connect(self.address).await.is_ok() {
@@ -420,7 +425,7 @@ impl Rig {
     }
 }
 
-/// A field's value in a header.
+/// Returns the value of the header `name` in `head`. Panics if the header is missing.
 pub(super) fn field(head: &str, name: &str) -> String {
     let line = head
         .lines()
@@ -430,7 +435,7 @@ pub(super) fn field(head: &str, name: &str) -> String {
         .to_owned()
 }
 
-/// A fleet file with service `s` in these regions, each with one endpoint.
+/// Returns a fleet file with service `s` in the given regions, each with one endpoint.
 pub(super) fn fleet(regions: &[(&str, SocketAddr)], settings: &str) -> String {
     let order: Vec<_> = regions.iter().map(|(region, _)| *region).collect();
     let backend = |(region, endpoint): &(&str, SocketAddr)| {
@@ -448,7 +453,7 @@ pub(super) fn fleet(regions: &[(&str, SocketAddr)], settings: &str) -> String {
     )
 }
 
-/// A backend whose connections the test speaks on itself.
+/// A backend whose connections the test reads and writes directly.
 pub(super) struct Scripted {
     listener: TcpListener,
     pub(super) address: SocketAddr,
@@ -467,7 +472,7 @@ impl Scripted {
     }
 }
 
-/// One end of a connection, byte by byte.
+/// One end of a TCP connection, with helpers to read and write raw bytes.
 pub(super) struct Wire(pub(super) TcpStream);
 
 impl Wire {
@@ -485,8 +490,8 @@ impl Wire {
         within(self.0.write_all(bytes)).await.expect("it is open");
     }
 
-    /// Up to and with `mark`. It looks ahead, as a read for each byte takes seconds for a long
-    /// header.
+    /// Reads up to and including `mark`. Peeks ahead, because reading long headers one byte at a
+    /// time would take seconds.
     pub(super) async fn until(&mut self, mark: &str) -> String {
         let mut seen = Vec::new();
         let mut ahead = vec![0; 4 << 10];
@@ -509,17 +514,18 @@ impl Wire {
         String::from_utf8(seen).expect("text")
     }
 
-    /// As much as `into` holds.
+    /// Reads exactly enough bytes to fill `into`.
     pub(super) async fn fill(&mut self, into: &mut [u8]) {
         within(self.0.read_exact(into)).await.expect("it is open");
     }
 
-    /// A header, in lower case.
+    /// Reads the start line and headers of a message, and returns them in lower case.
     pub(super) async fn head(&mut self) -> String {
         self.until("\r\n\r\n").await.to_ascii_lowercase()
     }
 
-    /// The header of an answer of ours, or of a cut response everything.
+    /// Reads a response. Returns only the headers if the agent generated the response, and
+    /// otherwise everything until the connection closes.
     pub(super) async fn rest_or_open(&mut self) -> String {
         let head = self.until("\r\n\r\n").await;
         match head.contains("x-rampmeter") {
@@ -528,18 +534,19 @@ impl Wire {
         }
     }
 
-    /// Says that nothing more will come, and waits until the other side agrees.
+    /// Closes the sending side, and waits until the peer closes too.
     pub(super) async fn close(&mut self) {
         within(self.0.shutdown()).await.expect("it is open");
         assert_eq!(self.rest().await, "");
     }
 
-    /// Says that nothing more will come.
+    /// Closes the sending side of the connection.
     pub(super) async fn end(&mut self) {
         within(self.0.shutdown()).await.expect("it is open");
     }
 
-    /// Ends, and then what it is joined to.
+    /// Closes this end of a tunnel and then the `other` end, and checks that each close reaches the
+    /// opposite end.
     pub(super) async fn close_after(&mut self, other: &mut Self) {
         self.end().await;
         assert_eq!(other.rest().await, "");
@@ -547,7 +554,7 @@ impl Wire {
         assert_eq!(self.rest().await, "");
     }
 
-    /// Nothing has come, though there was time for it.
+    /// Asserts that nothing arrives within 50 ms.
     pub(super) async fn quiet(&mut self) {
         let mut byte = [0];
         let read = self.0.read(&mut byte);
@@ -555,7 +562,7 @@ impl Wire {
         waited.expect_err("something came");
     }
 
-    /// Writes until nothing more is taken; returns how many bytes were.
+    /// Writes until the connection blocks, and returns the number of bytes written.
     pub(super) async fn write_until_stuck(&mut self) -> usize {
         let mut sent = 0;
         let mut write = async || {
@@ -568,13 +575,13 @@ impl Wire {
         sent
     }
 
-    /// Takes so many bytes.
+    /// Reads and discards `count` bytes.
     pub(super) async fn take(&mut self, count: usize) {
         let mut all = vec![0; count];
         self.fill(&mut all).await;
     }
 
-    /// Writes again and again until the other side has closed.
+    /// Writes `text` repeatedly until the peer has closed the connection.
     pub(super) async fn write_until_closed(&mut self, text: &str) {
         within(async {
             while self.0.write_all(text.as_bytes()).await.is_ok() {
@@ -584,10 +591,10 @@ impl Wire {
         .await;
     }
 
-    /// Everything until the other side closes, or resets.
+    /// Reads everything until the peer closes or resets the connection.
     pub(super) async fn rest(&mut self) -> String {
         let mut seen = Vec::new();
-        // A reset ends it as well.
+        // Ignore errors, because a reset also ends the input.
         let _ = within(self.0.read_to_end(&mut seen)).await;
         String::from_utf8(seen).expect("text")
     }

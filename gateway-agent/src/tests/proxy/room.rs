@@ -1,5 +1,5 @@
-//! Connections to all backends together have a limit; a core at its limit gets those that
-//! are unused.
+//! Tests the limit on connections to all backends together. A core that reaches the limit reclaims
+//! unused connections.
 
 use fleet_config::UpstreamLimits;
 use http::Response;
@@ -9,7 +9,8 @@ use super::{
     rig::{Rig, Scripted, Wire, within},
 };
 
-/// Services `a` and `b`, by path, with a backend in regions `a` and `b`.
+/// Returns a fleet file with services `a` and `b`, routed by path, whose backends are in regions
+/// `a` and `b`.
 fn two(a: std::net::SocketAddr, b: std::net::SocketAddr, settings: &str) -> String {
     let service = |name: &str, address| {
         format!(
@@ -24,7 +25,7 @@ fn two(a: std::net::SocketAddr, b: std::net::SocketAddr, settings: &str) -> Stri
     )
 }
 
-/// Starts an agent with so many connections to backends.
+/// Starts an agent that allows `max_connections` connections to backends.
 fn rig(max_connections: u32) -> Rig {
     Rig::with_upstream(UpstreamLimits {
         max_connections,
@@ -32,7 +33,7 @@ fn rig(max_connections: u32) -> Rig {
     })
 }
 
-/// A client that has asked.
+/// Sends a request for `path`, and returns the client's connection.
 async fn ask(rig: &Rig, path: &str) -> Wire {
     let mut client = rig.client().await;
     let request = format!("GET {path} HTTP/1.1\r\nhost: h\r\n\r\n");
@@ -40,14 +41,15 @@ async fn ask(rig: &Rig, path: &str) -> Wire {
     client
 }
 
-/// A request's connection, where the backend has read it.
+/// Accepts a connection at `backend`, reads the request headers, and returns the connection.
 async fn asked(backend: &Scripted) -> Wire {
     let mut upstream = backend.accept().await;
     upstream.head().await;
     upstream
 }
 
-/// Asks again and again until there is room: what makes it ends in a moment.
+/// Repeats a request until it reaches `backend`. Retries are needed because a connection slot is
+/// freed asynchronously.
 async fn ask_until_room(rig: &Rig, path: &str, backend: &Scripted) {
     let (mut client, mut upstream) = within(async {
         loop {
@@ -92,7 +94,7 @@ async fn one_of_http_2_that_idles_makes_room_for_another_backend() {
     let rig = rig(1);
     rig.configure(&two(address, other, "    protocol: http2\n"));
     for (path, expected) in [("/a", "ok"), ("/b", "no"), ("/a", "ok")] {
-        // It is closed in a moment, not at once.
+        // Retry, because the other backend's idle connection is closed asynchronously.
         within(async {
             loop {
                 let request =

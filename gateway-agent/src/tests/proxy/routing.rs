@@ -1,4 +1,4 @@
-//! Which requests go where.
+//! Tests which service and backend each request is routed to.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use super::rig::Rig;
 use crate::backend::{connections::Connections, endpoints::Share};
 use crate::request::destination::router;
 
-/// Services by what they say of themselves.
+/// A fleet file whose services are named after the kind of route that they have.
 const FLEET: &str = "
 pops: {p: {region_order: [r]}}
 services:

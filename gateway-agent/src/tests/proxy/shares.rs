@@ -1,4 +1,4 @@
-//! What clients and backends see of load reports, drains and quotas by address.
+//! Tests load reports, drains and per-address quotas, as clients and backends see them.
 
 use std::time::Duration;
 

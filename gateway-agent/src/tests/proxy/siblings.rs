@@ -1,4 +1,4 @@
-//! Endpoints are judged against their siblings: what is ejected, and what is not.
+//! Tests outlier ejection, which compares each endpoint with the other endpoints of its backend.
 
 use std::sync::{
     Arc,
@@ -21,7 +21,8 @@ use super::{
     rig::{Rig, Scripted, local},
 };
 
-/// An endpoint that answers with the status that `status` gives for a request's number and text.
+/// Starts an endpoint that calls `status` with each request's sequence number and text, and
+/// responds with the result.
 pub(super) async fn endpoint(
     status: impl Fn(usize, &str) -> u16 + Send + Sync + 'static,
 ) -> String {
@@ -51,12 +52,13 @@ async fn good() -> String {
     endpoint(|_, _| 200).await
 }
 
-/// Its clock is held, so that a busy machine makes no endpoint slow.
+/// Starts an agent with a paused clock, so that a busy test machine cannot make an endpoint look
+/// slow.
 fn rig(endpoints: &[String], settings: &str) -> Rig {
     Rig::with_held_clock(&fleet(endpoints, settings))
 }
 
-/// The ejected endpoints, and why.
+/// Returns the ejected endpoints, each with the reason for its ejection.
 pub(super) fn ejected(rig: &Rig) -> Vec<(String, EjectionReason)> {
     let addresses = &rig.backend("r").shared.addresses;
     let targets = addresses.targets();
@@ -161,7 +163,7 @@ async fn an_endpoint_whose_callers_all_leave_gets_few_requests() {
     let mut abandoned = 0;
     for _ in 0..200 {
         let mut client = TcpStream::connect(rig.address).await.expect("it listens");
-        // A reset is noticed at once.
+        // Close with a reset, which the agent notices immediately.
         client.set_zero_linger().expect("a socket");
         client.write_all(GET.as_bytes()).await.expect("it is open");
         let upstream = tokio::select! {

@@ -1,4 +1,5 @@
-//! An HTTP/2 connection that is open and dead is replaced, and what is quiet on it is not cut.
+//! Tests that an HTTP/2 backend connection that is open but unresponsive is replaced, without
+//! cancelling requests that are merely quiet.
 
 use std::time::Duration;
 
@@ -23,8 +24,8 @@ async fn answer(upstream: &mut RawH2, stream: u32, client: &mut Wire) {
     assert!(client.head().await.starts_with("http/1.1 200"));
 }
 
-/// Sends a request every 50 ms until the backend gets a new connection. Their callers stay if
-/// they are `patient`.
+/// Sends a request every 50 ms until the backend receives a new connection. If `patient` is true,
+/// the clients stay connected.
 async fn until_replaced(rig: &Rig, backend: &Scripted, patient: bool) {
     let asking = async {
         let mut waiting = Vec::new();
@@ -61,7 +62,8 @@ async fn long_polls_that_wait_share_one_connection() {
     let rig = Rig::in_front_of(backend.address, "protocol: http2");
     let mut polls = vec![ask(&rig, POLL).await];
     let mut upstream = RawH2::asked(backend.accept().await).await;
-    // Over more than the second after which it could count as silent.
+    // Keep going for longer than the one second after which the connection could count as
+    // unresponsive.
     for _ in 0..6 {
         tokio::time::sleep(Duration::from_millis(250)).await;
         polls.push(ask(&rig, POLL).await);

@@ -1,5 +1,5 @@
-//! Clients that stall make room, when a backend has no place or no connection
-//! left for others.
+//! Tests that stalled clients are evicted when a backend has no concurrency slot or connection left
+//! for other requests.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -26,7 +26,7 @@ const LONG: &str = "HTTP/1.1 200 OK\r\ncontent-length: 1000000000\r\n\r\n";
 
 const SHORT: &str = "GET /short HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n";
 
-/// For a backend with one place, and for one with one connection.
+/// Runs `test` twice: with a limit of one concurrent request, and with a limit of one connection.
 async fn with_one(test: impl AsyncFn(&'static str)) {
     tokio::join!(
         test("limits: {max_concurrency: 1}"),
@@ -34,7 +34,8 @@ async fn with_one(test: impl AsyncFn(&'static str)) {
     );
 }
 
-/// Asks until a stalled client has made room; it is refused while that client may still go on.
+/// Repeats a request until a stalled client has been evicted. The request is rejected during that
+/// client's grace period.
 async fn ask_until_there_is_room(rig: &Rig, backend: &Scripted) {
     let mut refused = 0;
     let (mut client, mut upstream) = within(async {
@@ -79,7 +80,7 @@ async fn a_client_that_takes_nothing_of_a_long_response() {
     .await;
 }
 
-/// A client whose streams have no window.
+/// Connects an HTTP/2 client whose streams have a flow-control window of zero.
 async fn without_a_window(address: SocketAddr) -> SendRequest<Sent> {
     let stream = TcpStream::connect(address).await.expect("someone listens");
     let mut builder = Builder::new(TokioExecutor::new());
@@ -115,7 +116,7 @@ async fn a_client_without_a_window_for_the_response() {
     .await;
 }
 
-/// A body of which there is always more, a moment later.
+/// Returns an endless body that produces a chunk every 10 ms.
 fn endless() -> Sent {
     let more = stream::unfold((), async |()| {
         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -124,7 +125,8 @@ fn endless() -> Sent {
     BodyExt::boxed(StreamBody::new(more))
 }
 
-/// Its place is another's then, so nothing of it goes on: not its upload either.
+/// An evicted request's slot goes to another request, so all of the evicted request must stop,
+/// including its upload.
 #[tokio::test]
 async fn a_client_without_a_window_for_an_http_2_backend() {
     let (ended, mut uploads) = mpsc::channel(1);

@@ -1,4 +1,4 @@
-//! Plans, quotas and drills, as clients meet them.
+//! Tests failover plans, quotas and drills, as clients see them.
 
 use std::time::Duration;
 
@@ -14,10 +14,11 @@ use super::{
     rig::{Rig, Scripted, field, fleet},
 };
 
-/// As a call of gRPC, over HTTP/1: what decides is the content type.
+/// An HTTP/1 request that counts as a gRPC call, because only the content type matters.
 const CALL: &str = "POST /x.S/M HTTP/1.1\r\nhost: a.example\r\ncontent-type: application/grpc\r\ncontent-length: 0\r\n\r\n";
 
-/// Only CRITICAL and HIGH have room.
+/// Sets a plan that admits half of the traffic, which is enough for only CRITICAL and HIGH priority
+/// requests.
 fn half_of_all(way: &mut RegionRouting) {
     way.mix = Mix::of(ByPriority([1.0; 4]));
     way.course = Strategy::Planned(Bands::new([(0.5, 0.0)]));

@@ -1,5 +1,5 @@
-//! HTTP/2 as ordinary peers speak it, frame by frame: they measure their links, allow few
-//! streams, break off in the middle, and wait for 100 Continue.
+//! Frame-level tests with well-behaved HTTP/2 peers that measure bandwidth, allow few streams,
+//! reset streams midway, or wait for 100 Continue.
 
 use fleet_client::admit::counts::recorder::Tally;
 
@@ -12,15 +12,15 @@ use super::{
     rig::{Rig, Scripted, Wire},
 };
 
-/// More than a connection has points for, if each message took one.
+/// A number of messages that would exhaust a connection's frame budget if each cost one point.
 const MESSAGES: usize = 5_000;
 
 const CHUNK: &str = "1\r\nx\r\n";
 
 const HTTP_2: &str = "protocol: http2";
 
-/// The most that a peer says to a DATA frame while it measures how much fits into its link.
-/// grpc-go says less: it sends no PING until its last one is answered.
+/// Returns the largest reply to one DATA frame from a peer that is measuring bandwidth. grpc-go
+/// sends less, because it sends no new PING until the previous one is acknowledged.
 fn measure(stream: u32) -> Vec<u8> {
     let more = 1_u32.to_be_bytes();
     [
@@ -31,7 +31,7 @@ fn measure(stream: u32) -> Vec<u8> {
     .concat()
 }
 
-/// Measures for each message.
+/// Receives all messages, and replies to each with window updates and a PING.
 async fn receive(peer: &mut RawH2) {
     let mut left = MESSAGES;
     while left > 0 {
@@ -43,7 +43,8 @@ async fn receive(peer: &mut RawH2) {
     }
 }
 
-/// Reads all messages before it measures for any, and waits until each PING is answered.
+/// Receives all messages before sending any window updates or PINGs, then waits until each PING is
+/// acknowledged.
 async fn receive_late(peer: &mut RawH2) {
     let (mut left, mut replies) = (MESSAGES, Vec::new());
     while left > 0 {
@@ -65,7 +66,8 @@ async fn send(peer: &mut Wire) {
     }
 }
 
-/// An HTTP/2 client, and the backend that has begun its answer.
+/// Starts a download. Returns the agent, the HTTP/2 client, and the backend connection after its
+/// response headers.
 async fn download() -> (Rig, RawH2, Wire) {
     let backend = Scripted::start().await;
     let rig = Rig::in_front_of(backend.address, "");
@@ -79,7 +81,7 @@ async fn download() -> (Rig, RawH2, Wire) {
     (rig, client, upstream)
 }
 
-/// A client that has begun its body, and its HTTP/2 backend.
+/// Starts a chunked upload. Returns the agent, the client's connection and the HTTP/2 backend.
 async fn upload() -> (Rig, Wire, RawH2) {
     let backend = Scripted::start().await;
     let rig = Rig::in_front_of(backend.address, HTTP_2);
@@ -115,10 +117,10 @@ async fn a_backend_may_reply_to_each_message_thousands_of_messages_later() {
     tokio::join!(receive_late(&mut upstream), send(&mut client));
 }
 
-/// SETTINGS_INITIAL_WINDOW_SIZE.
+/// The setting SETTINGS_INITIAL_WINDOW_SIZE = 0, which stops the agent from sending body data.
 const NO_WINDOW: (u16, u32) = (4, 0);
 
-/// As many small messages as a stream's window has room for.
+/// Returns as many small DATA frames as fit in a stream's flow-control window.
 fn small_messages(stream: u32) -> Vec<u8> {
     frame(DATA, 0, stream, b"ten bytes.").repeat(6_000)
 }
@@ -155,7 +157,7 @@ async fn a_backend_that_takes_no_small_messages_does_not_end_its_client_s_connec
     assert_eq!(answer.last().expect("an answer").kind, HEADERS);
 }
 
-/// Another client's request goes over the same connection, and has an answer.
+/// Asserts that another client's request uses the same backend connection and gets a response.
 async fn answers(rig: &Rig, upstream: &mut RawH2) {
     let mut other = rig.client().await;
     other.write(GET).await;
@@ -167,7 +169,7 @@ async fn answers(rig: &Rig, upstream: &mut RawH2) {
     assert!(head.starts_with("http/1.1 204"), "{head}");
 }
 
-/// SETTINGS_MAX_CONCURRENT_STREAMS.
+/// The setting SETTINGS_MAX_CONCURRENT_STREAMS = 1.
 const ONE_STREAM: (u16, u32) = (3, 1);
 
 #[tokio::test]
@@ -180,7 +182,7 @@ async fn a_backend_that_allows_one_stream_gets_another_connection_for_the_next()
         client.write(GET).await;
         clients.push(client);
     }
-    // All are asked before any answers.
+    // All four requests must reach the backend before it responds to any.
     let mut upstreams = Vec::new();
     for _ in 0..4 {
         let connection = backend.accept().await;
@@ -198,7 +200,8 @@ async fn a_backend_that_allows_one_stream_gets_another_connection_for_the_next()
     assert_eq!(rig.count("r", Tally::Success), 4);
 }
 
-/// With NO_ERROR, as Envoy resets what its own backend broke off.
+/// Returns an RST_STREAM frame with NO_ERROR, which Envoy sends when its own backend fails in the
+/// middle of a response.
 fn reset(stream: u32) -> Vec<u8> {
     frame(RST_STREAM, 0, stream, &[0; 4])
 }
@@ -251,7 +254,8 @@ async fn an_upload_that_is_reset_before_its_end_is_broken_at_the_backend() {
         .await;
     let mut upstream = backend.accept().await;
     upstream.until("half\r\n").await;
-    // The answer has begun: only now does a reset without an error end an upload.
+    // Start the response first, because a NO_ERROR reset ends an upload only after the response has
+    // begun.
     upstream
         .write("HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\n")
         .await;
@@ -295,7 +299,7 @@ async fn a_client_that_waits_for_100_continue_over_http_2_gets_it() {
     }
 }
 
-/// A request that waits for 100 Continue.
+/// Returns the HEADERS frame of a request with `Expect: 100-continue`.
 fn waiting(stream: u32) -> Vec<u8> {
     let mut post = request("POST", "/");
     post.extend(literals(&[("expect", "100-continue")]));
@@ -322,8 +326,8 @@ async fn several_streams_that_wait_for_100_continue_get_it() {
     assert_eq!(continued, [first, second]);
 }
 
-/// Streams with headers until all that was sent is done with: the first ping may be answered
-/// before that.
+/// Returns the streams that have received HEADERS once the agent has processed everything sent so
+/// far. Uses two pings, because the first may be acknowledged before that.
 async fn headers_by_now(client: &mut RawH2) -> Vec<u32> {
     let mut headers = Vec::new();
     for _ in 0..2 {
@@ -340,11 +344,11 @@ async fn headers_by_now(client: &mut RawH2) -> Vec<u32> {
     headers
 }
 
-/// A 100 Continue on a wrong stream would end the connection.
+/// Sending 100 Continue on the wrong stream would make the client close the connection.
 #[tokio::test]
 async fn there_is_no_100_continue_while_streams_cannot_be_told_apart() {
     const SMALL_TABLE: (u16, u32) = (1, 0);
-    // h2 refuses it before the gateway sees it.
+    // h2 rejects a request without a method before the agent sees it.
     let without_method = literals(&[(":scheme", "http"), (":path", "/")]);
     for (settings, refused) in [(&[][..], true), (&[SMALL_TABLE], false), (&[], false)] {
         let backend = Scripted::start().await;

@@ -1,4 +1,5 @@
-//! Connections that a backend has authenticated.
+//! Tests that a backend connection authenticated with NTLM or Negotiate is used only for the client
+//! that authenticated it.
 
 use super::{
     GET, OK,
@@ -34,7 +35,8 @@ async fn a_connection_that_carried_credentials_of_its_own_serves_nobody_else() {
         anybodys.write(OK).await;
         bob.until("ok").await;
 
-        // Alice keeps her connection, also without credentials, and Bob uses the other.
+        // Alice keeps her backend connection even for requests without credentials, and Bob uses
+        // the other one.
         exchange(&mut alice, &mut hers, &sign_in).await;
         exchange(&mut bob, &mut anybodys, GET).await;
         exchange(&mut alice, &mut hers, GET).await;

@@ -1,5 +1,5 @@
-//! TLS from clients: which certificate they see, what they speak inside it, which
-//! clients need one, and what happens to all of it when files change.
+//! Tests of TLS from clients: certificate selection, protocol negotiation, client certificates, and
+//! reloading of changed files.
 
 use std::{io, net::SocketAddr, sync::Arc};
 
@@ -26,7 +26,7 @@ use crate::{config::host::HostFile, tests::pki::Authority};
 
 pub(super) type Client = TlsStream<TcpStream>;
 
-/// A data plane without configuration, with this host file.
+/// Starts a data plane with the host file `host` and no fleet configuration.
 pub(super) fn start(authority: &Authority, host: &str) -> (Rig, HostFile) {
     let (edge, file) = edge(&authority.dir, host);
     let addresses: Vec<_> = edge.host.load().addresses().collect();
@@ -41,7 +41,7 @@ pub(super) async fn connect(
     connect_again(address, &Arc::new(config), name).await
 }
 
-/// Connects with the sessions that the client kept.
+/// Connects with a shared client configuration, so that earlier TLS sessions can be resumed.
 async fn connect_again(
     address: SocketAddr,
     config: &Arc<ClientConfig>,
@@ -60,7 +60,8 @@ pub(super) fn shown(client: &Client) -> &CertificateDer<'static> {
         .expect("one is shown")[0]
 }
 
-/// A request's whole answer; its connection ends with it, as TLS wants.
+/// Sends a request with `Connection: close` and returns the whole response. Checks that the
+/// connection ends with a TLS `close_notify`.
 pub(super) async fn ask(client: &mut Client) -> String {
     let request = GET.replace("\r\n\r\n", "\r\nconnection: close\r\n\r\n");
     within(client.write_all(request.as_bytes()))
@@ -262,8 +263,8 @@ async fn sessions_are_resumed() {
     }
 }
 
-/// Whether a client gets an answer. With TLS 1.3 it learns only when it reads
-/// that its certificate is missing or wrong.
+/// Returns whether a client with `config` gets a response. With TLS 1.3, a client learns that its
+/// certificate was rejected only when it reads.
 async fn is_served(address: SocketAddr, config: ClientConfig) -> bool {
     let Ok(mut client) = connect(address, config, "a.example").await else {
         return false;
@@ -283,7 +284,8 @@ async fn clients_show_certificates_where_they_must_and_only_good_ones() {
     authority.sign("client", &["client.example"]);
     stranger.sign("client", &["client.example"]);
     let ca = authority.path("ca.pem").display().to_string();
-    // With none, one of ours, a stranger's.
+    // `expected` says whether a client is served with no certificate, with one from the trusted CA,
+    // and with one from another CA.
     for (auth, expected) in [
         (String::new(), [true, true, true]),
         (

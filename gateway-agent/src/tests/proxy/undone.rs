@@ -1,5 +1,5 @@
-//! What an HTTP/2 backend says it did nothing with is sent again, whatever its
-//! method; what it may have begun is not.
+//! Tests that a request is retried, whatever its method, if an HTTP/2 backend says that it did not
+//! process it. A request that the backend may have started is not retried.
 
 use std::{
     net::SocketAddr,
@@ -39,8 +39,8 @@ fn go_away(last_stream: u32, code: u32) -> Vec<u8> {
     frame(GOAWAY, 0, 0, &payload)
 }
 
-/// An HTTP/2 backend that answers the first request with these frames, or with
-/// nothing but the end of the connection after them, and every other with 200.
+/// An HTTP/2 backend that replies to the first request with scripted frames and may then close the
+/// connection. Later requests get a 200.
 struct Backend {
     address: SocketAddr,
     /// The body of each request.
@@ -93,7 +93,7 @@ async fn serve(mut wire: Wire, first: Vec<u8>, closes: bool, bodies: Arc<Mutex<V
             bodies.len()
         };
         if count > 1 {
-            // `:status: 200` of the static table.
+            // 0x88 is `:status: 200` in HPACK's static table.
             let answer = frame(HEADERS, END_HEADERS | END_STREAM, stream, &[0x88]);
             wire.write_bytes(&answer).await;
         } else {

@@ -1,4 +1,4 @@
-//! `Upgrade`: which clients may switch protocols, and when the two sides are joined.
+//! Tests of `Upgrade`: which requests may switch protocols, and when the tunnel starts.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use super::{
     steering::drill,
 };
 
-/// An offer to speak `chat`, with more fields.
+/// Returns a request to upgrade to the protocol `chat`, with the extra headers `fields`.
 fn offer(fields: &str) -> String {
     format!("GET /c HTTP/1.1\r\nhost: a\r\nconnection: Upgrade\r\nupgrade: Chat\r\n{fields}\r\n")
 }
@@ -22,7 +22,7 @@ const SWITCHED: &str =
 
 const CHAT: &str = "upgrades: [chat, websocket]";
 
-/// A client and a backend that speak `chat`.
+/// Completes an upgrade to `chat`, and returns the client's and the backend's connections.
 async fn chatting(rig: &Rig, backend: &Scripted) -> (Wire, Wire) {
     let mut client = rig.client().await;
     client.write(&offer("")).await;
@@ -108,7 +108,7 @@ async fn one_side_may_end_before_the_other() {
 
 #[tokio::test]
 async fn nothing_reaches_the_backend_before_its_101() {
-    // CVE-2026-2833.
+    // Regression test for CVE-2026-2833.
     let backend = Scripted::start().await;
     let rig = Rig::in_front_of(backend.address, CHAT);
     let mut client = rig.client().await;
@@ -138,7 +138,8 @@ async fn what_is_held_back_before_the_101_arrives_once_and_in_order() {
             .map(|n| char::from(b'a' + n as u8 % 23))
             .collect();
         let all = format!("{}{early}", offer(""));
-        // Not all of it is taken before the 101.
+        // Write from a separate task, because the agent does not read all of the data before the
+        // 101.
         let (mut reader, mut writer) = client.0.into_split();
         let write = tokio::spawn(async move {
             let written = writer.write_all(all.as_bytes()).await;
@@ -176,7 +177,7 @@ async fn a_service_that_keeps_answers_or_retries_switches_as_any() {
         client.write("ping").await;
         assert_eq!(upstream.until("ping").await, "ping");
         client.close_after(&mut upstream).await;
-        // An attempt that failed is the last one.
+        // A failed upgrade attempt is not retried.
         let mut client = rig.client().await;
         client.write(&offer("")).await;
         drop(backend.accept().await);
@@ -223,7 +224,7 @@ async fn a_declined_offer_is_answered_and_its_connections_not_used_again() {
 
 #[tokio::test]
 async fn an_offer_with_a_body_is_refused() {
-    // CVE-2026-58055.
+    // Regression test for CVE-2026-58055.
     let backend = Scripted::start().await;
     let rig = Rig::in_front_of(backend.address, CHAT);
     for fields in ["content-length: 4\r\n", "transfer-encoding: chunked\r\n"] {

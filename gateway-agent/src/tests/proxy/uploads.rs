@@ -1,4 +1,4 @@
-//! Request bodies that are longer than the backend cared to wait for.
+//! Tests of uploads to which the backend responds before it has read the whole body.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -16,17 +16,17 @@ use super::{
 };
 use crate::{config::host::Host, core::Edge};
 
-/// Longer than what a backend is asked with.
+/// A body length above the size that the agent buffers before it forwards a request.
 const LENGTH: usize = 100_000;
 
-/// A body that would be a request if it were not one.
+/// Body content that looks like a request, to detect a body being parsed as one.
 const DECOY: &str = "GET /decoy HTTP/1.1\r\nhost: a\r\n\r\n";
 
 fn post() -> String {
     format!("POST / HTTP/1.1\r\nhost: a\r\ncontent-length: {LENGTH}\r\n\r\n")
 }
 
-/// Before a connection without a request idles for too long, or rests.
+/// A short header and keep-alive timeout, so that an upload outlasts both.
 const SOON: Duration = Duration::from_millis(200);
 
 #[tokio::test]
@@ -79,14 +79,15 @@ async fn a_backend_that_answers_early_has_all_of_the_upload() {
     upstream.write(OK).await;
     client.until("ok").await;
     client.write_bytes(&vec![b'x'; LENGTH]).await;
-    // With the next request, this one is over on our side.
+    // Once the next request is forwarded, the agent has finished with the upload.
     client.write(GET).await;
     backend.accept().await.head().await;
     upstream.take(LENGTH).await;
     assert_eq!(upstream.rest().await, "");
 }
 
-/// Answers as soon as it has the header, and closes with most of the upload unread.
+/// Starts a backend that responds as soon as it has the headers, and closes with most of the upload
+/// unread.
 async fn strict() -> SocketAddr {
     let backend = Scripted::start().await;
     let address = backend.address;
@@ -131,7 +132,8 @@ async fn the_answer_of_a_backend_that_closes_in_the_middle_of_an_upload_arrives(
     }
 }
 
-/// Also if it is ours: clients that are busy sending would say that there was none.
+/// The stream must also stay open after a response that the agent generates, because a client that
+/// is still sending would report that it got no response.
 #[tokio::test]
 async fn a_stream_is_not_reset_behind_an_answer_while_its_client_still_sends() {
     let rig = Rig::in_front_of(strict().await, "routes: [{path_prefix: /known}]");
@@ -166,7 +168,7 @@ async fn a_client_that_sends_more_than_is_wanted_gets_the_answer_all_the_same() 
     let backend = Scripted::start().await;
     let routes = "routes: [{path_prefix: /, max_request_bytes: 1000000}]";
     let rig = Rig::in_front_of(backend.address, routes);
-    // Refused by us, and by the backend.
+    // The agent rejects the first upload, and the backend rejects the second.
     for (length, expected) in [(LONG, "413"), (900_000, "401")] {
         let mut client = rig.client().await;
         let head = format!("POST / HTTP/1.1\r\nhost: a\r\ncontent-length: {length}\r\n\r\n");
@@ -177,7 +179,7 @@ async fn a_client_that_sends_more_than_is_wanted_gets_the_answer_all_the_same() 
             let no = "HTTP/1.1 401 Unauthorized\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
             upstream.write(no).await;
         }
-        // All of it is sent before the answer is looked at.
+        // The client sends the whole body before it reads the response.
         client.write_bytes(&vec![b'x'; length]).await;
         let head = client.head().await;
         assert!(head.starts_with(&format!("http/1.1 {expected}")), "{head}");

@@ -1,4 +1,5 @@
-//! TLS to endpoints: only to trusted servers, and HTTP/2 where it is wanted.
+//! Tests of TLS to endpoints: the agent connects only to trusted servers, and uses HTTP/2 where
+//! configured.
 
 use std::{convert::Infallible, net::SocketAddr, path::Path, sync::Arc, time::Duration};
 
@@ -29,7 +30,7 @@ use super::{
 };
 use crate::{backend::tls::Tls, core::Edge, probe::ask::ask};
 
-/// An authority, and what it signed.
+/// A test CA that signs server and client certificates.
 struct Authority(CertifiedIssuer<'static, KeyPair>);
 
 impl Authority {
@@ -44,7 +45,8 @@ impl Authority {
         CertificateDer::from(self.0.der().to_vec())
     }
 
-    /// A certificate for a name, and its key, both PEM.
+    /// Issues a certificate for `name`. Returns the certificate and key as PEM, and then both as
+    /// DER.
     fn sign(&self, name: &str) -> (String, String, Vec<u8>, Vec<u8>) {
         let params = CertificateParams::new(vec![name.to_owned()]).expect("a name");
         let key = KeyPair::generate().expect("a key");
@@ -58,12 +60,13 @@ impl Authority {
         )
     }
 
-    /// Its own certificate in a file.
+    /// Writes the CA's own certificate to `path`.
     fn write(&self, path: &Path) {
         std::fs::write(path, self.0.pem()).expect("a file");
     }
 
-    /// A server whose certificate it signed; it answers with what it saw.
+    /// Starts a TLS server with a certificate from this CA. Its responses describe the request that
+    /// it received.
     async fn server(&self, name: &str, clients: Option<&Self>, alpn: &[&[u8]]) -> SocketAddr {
         let provider = Arc::new(ring::default_provider());
         let builder = ServerConfig::builder_with_provider(provider.clone())
@@ -106,7 +109,7 @@ impl Authority {
     }
 }
 
-/// Says which protocol and scheme it was asked with, and ends with a trailer.
+/// Responds with the request's HTTP version and scheme, followed by a trailer.
 async fn answer(
     request: Request<Incoming>,
 ) -> Result<Response<BoxBody<Bytes, Infallible>>, Infallible> {
@@ -130,7 +133,7 @@ async fn answer(
     Ok(response.body(BodyExt::boxed(body)).expect("a response"))
 }
 
-/// Switches protocols, and sends back what comes then.
+/// Accepts an upgrade, and then echoes everything that it receives.
 fn echo(request: Request<Incoming>) -> Response<BoxBody<Bytes, Infallible>> {
     tokio::spawn(async move {
         let stream = hyper::upgrade::on(request).await.expect("a stream");
@@ -156,7 +159,7 @@ fn fleet(endpoint: SocketAddr, ca: &Path, settings: &str, tls: &str) -> String {
 const HTTP1: &[&[u8]] = &[b"http/1.1"];
 const BOTH: &[&[u8]] = &[b"h2", b"http/1.1"];
 
-/// A folder with the certificate of an authority as `ca.pem`.
+/// Returns a temporary directory that contains the CA's certificate as `ca.pem`.
 fn trusting(authority: &Authority) -> tempfile::TempDir {
     let dir = tempfile::tempdir().expect("a folder");
     authority.write(&dir.path().join("ca.pem"));
@@ -229,7 +232,7 @@ async fn servers_that_are_not_as_configured_get_no_request() {
         assert!(answer.contains("reason=connect"), "{endpoint}: {answer}");
         rig.settled(Tally::Connect).await;
     }
-    // Unless the configuration says that this is its name.
+    // A certificate for another name is accepted if `server_name` is set to that name.
     let named = fleet(wrong_name, &ca, "", ", server_name: other.example");
     assert!(get(&Rig::start(&named)).await.starts_with("HTTP/1.1 200"));
 }
@@ -249,7 +252,8 @@ async fn without_its_files_nothing_is_asked_until_they_are_there() {
     };
     let before = Tls::load(&settings);
     assert_eq!((before.error(), before.reload().is_none()), (None, true));
-    // A new configuration reads them, and so does the upkeep in time.
+    // A new configuration reloads the TLS files immediately. The periodic refresh would also load
+    // them eventually.
     rig.configure(&fleet(endpoint, &ca, "", ", server_name: 127.0.0.1"));
     assert!(get(&rig).await.starts_with("HTTP/1.1 200"));
 }
@@ -288,8 +292,8 @@ async fn files_that_changed_are_read_at_once_on_request() {
     let rig = Rig::on(&[local()], &edge);
     let endpoint = SocketAddr::from(([127, 0, 0, 1], 1));
     rig.configure(&fleet(endpoint, &ca, "", ""));
-    // Once for the new configuration, or because of the request; then nothing is due for
-    // ten seconds, and only the request counts.
+    // The first reload may be caused by the new configuration. No periodic refresh is due for ten
+    // seconds after that, so the second can only be caused by `renew`.
     for seconds in [10, 20] {
         let before = rig.trust();
         let file = std::fs::File::options().append(true).open(&ca);
@@ -394,7 +398,7 @@ async fn plain_http_2_goes_with_prior_knowledge_and_comes_back_with_its_trailers
     let answer = client.until("0\r\nx-end: 1\r\n\r\n").await;
     assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
     assert!(answer.contains("h2 http 7"), "{answer}");
-    // The same connection takes the next one, which has no body.
+    // The next request, which has no body, reuses the same connection.
     client.write(GET).await;
     assert!(client.head().await.starts_with("http/1.1 200"));
 }

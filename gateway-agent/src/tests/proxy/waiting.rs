@@ -1,4 +1,5 @@
-//! Requests that wait for a connection: while an instance restarts, and while packets are lost.
+//! Tests of requests that wait for a backend connection while an instance restarts or packets are
+//! lost.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -13,7 +14,8 @@ use super::{
 
 const POST: &str = "POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 2\r\n\r\nhi";
 
-/// A port that refuses connections until it listens.
+/// Returns a bound socket and its address. Connections are refused until the socket starts
+/// listening.
 fn restarting() -> (TcpSocket, SocketAddr) {
     let socket = TcpSocket::new_v4().expect("a socket");
     socket.bind(local()).expect("a port");
@@ -21,7 +23,8 @@ fn restarting() -> (TcpSocket, SocketAddr) {
     (socket, address)
 }
 
-/// A port whose backlog is full, so that packets to it are lost, and what fills it.
+/// Returns a listener that drops connection attempts because its backlog is full, with its address
+/// and the connection that fills the backlog.
 async fn black_hole() -> (TcpListener, SocketAddr, TcpStream) {
     let (socket, address) = restarting();
     let listener = socket.listen(0).expect("it listens");
@@ -118,7 +121,8 @@ async fn a_caller_that_leaves_while_packets_are_lost_is_no_failure() {
     rig.settled(Tally::ClientGone).await;
 }
 
-/// One request waits for a connection, and further ones for its slot.
+/// Settings under which one request waits for a connection, and further requests queue for its
+/// concurrency slot.
 const BOTH_WAITS: &str = "timeouts: {wait_for_endpoint: 1m}\n    limits: {max_concurrency: 1, max_queue: 9, queue_timeout: 10s}";
 
 #[tokio::test]
@@ -212,7 +216,8 @@ async fn an_upload_whose_close_is_hidden_while_it_waits_does_not_arrive_whole() 
         tokio::select! {
             biased;
             mut upstream = accept(&listener) => upstream.rest().await.len(),
-            // With a larger buffer the kernel has shown the close at once.
+            // With a larger socket buffer, the agent sees the close immediately and forwards
+            // nothing.
             () = rig.in_flight(0) => 0,
         }
     };

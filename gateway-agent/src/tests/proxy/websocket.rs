@@ -1,5 +1,5 @@
-//! WebSocket on real sockets: what is sent comes back whole, and a drain says
-//! goodbye between two frames.
+//! Tests of WebSocket on real sockets: frames pass through unchanged, and a drain inserts a close
+//! frame between two frames.
 
 use std::net::SocketAddr;
 
@@ -37,7 +37,7 @@ const BINARY: u8 = 2;
 const CLOSE: u8 = 8;
 const PING: u8 = 9;
 
-/// One frame.
+/// A decoded WebSocket frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Frame {
     last: bool,
@@ -54,7 +54,7 @@ fn frame(last: bool, opcode: u8, payload: &[u8]) -> Frame {
 }
 
 impl Frame {
-    /// As it goes over the wire; with a mask from a client.
+    /// Encodes the frame. A client's frames must have a `mask`.
     fn bytes(&self, mask: Option<[u8; 4]>) -> Vec<u8> {
         let mut out = vec![u8::from(self.last) << 7 | self.opcode];
         let masked = u8::from(mask.is_some()) << 7;
@@ -83,7 +83,7 @@ impl Frame {
     }
 }
 
-/// The next frame, and whether it had a mask.
+/// Reads the next frame, and returns it together with whether it was masked.
 async fn read(stream: &mut (impl AsyncRead + Unpin)) -> std::io::Result<(Frame, bool)> {
     let (first, second) = (stream.read_u8().await?, stream.read_u8().await?);
     let length = match second & 0x7f {
@@ -122,7 +122,7 @@ async fn send(stream: &mut (impl AsyncWrite + Unpin), frame: &Frame) {
     within(stream.flush()).await.expect("it is open");
 }
 
-/// A backend that sends back what it gets, and answers a close frame with one.
+/// Starts a WebSocket backend that echoes every frame, and replies to a close frame with its own.
 async fn echo() -> SocketAddr {
     let listener = TcpListener::bind(("127.0.0.1", 0)).await.expect("a port");
     let address = listener.local_addr().expect("an address");
@@ -158,7 +158,7 @@ async fn websocket(rig: &Rig) -> Wire {
     client
 }
 
-/// Sends frames of every size and kind and gets them back.
+/// Sends frames of every size class and type, and checks that each is echoed.
 async fn exchange(stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) {
     for length in [0, 1, 125, 126, 127, 65_535, 65_536, 1 << 20] {
         let sent = frame(true, BINARY, &vec![b'x'; length]);
@@ -257,14 +257,14 @@ async fn a_drain_says_1001_between_two_messages() {
     upstream.write(SWITCHED).await;
     client.head().await;
 
-    // Half of a message is on its way.
+    // Start the drain while half of a message has been sent.
     let whole = frame(true, BINARY, &vec![b'z'; 100_000]).bytes(None);
     let (half, rest) = whole.split_at(50_000);
     within(upstream.0.write_all(half))
         .await
         .expect("it is open");
     rig.drain();
-    // What the client says meanwhile still arrives.
+    // Frames that the client sends in the meantime still reach the backend.
     let last = frame(true, TEXT, b"meanwhile");
     send(&mut client.0, &last).await;
     assert_eq!(next(&mut upstream.0).await, last);
@@ -274,7 +274,7 @@ async fn a_drain_says_1001_between_two_messages() {
     assert_eq!(next(&mut client.0).await.payload.len(), 100_000);
     assert_eq!(next(&mut client.0).await.close_code(), Some(1001));
 
-    // What the backend still says has nowhere to go.
+    // Frames that the backend sends after the agent's close frame are dropped.
     let late = frame(true, TEXT, b"too late").bytes(None);
     within(upstream.0.write_all(&late))
         .await
@@ -296,7 +296,7 @@ async fn if_a_client_does_not_say_goodbye_the_gateway_closes_towards_the_backend
     let (rig, mut client, mut upstream) = Rig::with_request(SETTINGS, OFFER).await;
     upstream.write(SWITCHED).await;
     client.head().await;
-    // A message that never ends: the goodbye goes between its fragments.
+    // The message never ends, so the close frame is inserted between its fragments.
     let begun = frame(false, TEXT, b"once upon a time");
     within(upstream.0.write_all(&begun.bytes(None)))
         .await
@@ -319,7 +319,7 @@ async fn a_drained_region_loses_a_websocket_though_neither_side_says_goodbye() {
     rig.tunnels(0).await;
 }
 
-/// A stream of HTTP/2 to speak WebSocket on (RFC 8441).
+/// Opens an HTTP/2 stream for WebSocket with an extended CONNECT (RFC 8441).
 async fn over_http_2(rig: &Rig) -> TokioIo<hyper::upgrade::Upgraded> {
     let stream = TcpStream::connect(rig.address).await.expect("it listens");
     let (mut sender, connection) = http2::handshake(TokioExecutor::new(), TokioIo::new(stream))
@@ -327,7 +327,7 @@ async fn over_http_2(rig: &Rig) -> TokioIo<hyper::upgrade::Upgraded> {
         .expect("HTTP/2");
     tokio::spawn(connection);
     within(sender.ready()).await.expect("it is open");
-    // The server's settings say that it may be asked.
+    // The client may use extended CONNECT only because the agent's SETTINGS enable it.
     let ask = async || {
         let request = http::Request::builder()
             .method(Method::CONNECT)
@@ -394,7 +394,7 @@ async fn a_backend_that_did_not_read_the_key_of_a_websocket_over_http_2_is_not_j
     let frames = client.until_end_of(stream).await;
     let refused = frames.iter().any(|frame| {
         let text = String::from_utf8_lossy(&frame.payload);
-        text.contains("switched protocols unasked")
+        text.contains("switched protocols although no upgrade was requested")
     });
     assert!(refused, "{frames:?}");
 }

@@ -1,4 +1,4 @@
-//! The stream against a control plane that does as the test says.
+//! Tests of the agent's stream to the control plane, using a scripted control plane.
 
 pub(super) mod plane;
 
@@ -27,7 +27,7 @@ use tonic::Status;
 use self::plane::{Plane, decisions};
 use crate::tests::control::{closed, decision, fleet, identity, open, prost};
 
-/// An agent without a data plane.
+/// An agent that has only its control plane client, and no data plane.
 pub(super) struct Client {
     pub(super) control: Shared,
     gate: CoreGate,
@@ -134,7 +134,7 @@ async fn a_bad_configuration_is_answered_with_its_errors_and_the_old_one_stays()
         (fleet("").replace("10s", "10 parsecs"), "parsecs"),
         (
             fleet("").replace("fra1", "iad1"),
-            "POP \"fra1\" of this agent is not in the fleet file",
+            "this agent's POP \"fra1\" is not in the fleet file",
         ),
     ] {
         let acknowledged = call.configure(1, yaml).await;
@@ -146,7 +146,7 @@ async fn a_bad_configuration_is_answered_with_its_errors_and_the_old_one_stays()
         );
     }
     assert!(!agent.control.lock().is_ready());
-    // What a newer control plane knows and this agent does not is no mistake.
+    // An unknown key from a newer control plane is not an error.
     let newer = fleet("").replace("breaker:", "warp_drive: {factor: 9}\n    breaker:");
     let acknowledged = call.configure(2, newer).await;
     assert_eq!(
@@ -159,7 +159,7 @@ async fn a_bad_configuration_is_answered_with_its_errors_and_the_old_one_stays()
     let acknowledged = call.configure(3, "{".to_owned()).await;
     assert_eq!(acknowledged.config_revision, 2);
     assert!(agent.control.lock().is_ready());
-    // Decisions do not make up for it.
+    // A later decision does not clear the configuration error.
     let acknowledged = call.decide(1, decision(1, closed())).await;
     let error = acknowledged.config_error;
     assert!(error.contains("configuration 3"), "{error}");
@@ -184,7 +184,7 @@ async fn an_agent_of_thousands_acknowledges_decisions_once_all_were_told() {
     assert_eq!(acknowledged.decisions_sequence, 2);
     let ago = acknowledged.applied_ago.expect("it says when");
     let ago = Duration::try_from(ago).expect("a time");
-    // The second decision may have come a little later than the first.
+    // Allow some slack, because the second decision may have arrived slightly later than the first.
     assert!(ago > within / 4, "{ago:?}");
 }
 
@@ -203,7 +203,8 @@ async fn a_failure_goes_up_at_once() {
     let report = report.await;
     let slot = report.backends[0].slots[0];
     assert_eq!((slot.requests, slot.failures), (1, 1));
-    // Far below the calm second; generous, because machines that test are busy.
+    // The report arrives well before the steady-state interval of one second. The bound is generous
+    // because test machines are busy.
     assert!(slot.age_ms < 500, "{} ms old", slot.age_ms);
     assert_eq!(report.sequence, 1);
 }
@@ -227,7 +228,7 @@ async fn a_broken_stream_is_made_again_and_brings_what_is_held() {
             revision: 9
         })
     );
-    // An older decision, as from a replica that lost its memory.
+    // An older decision, such as one from a replica that lost its state, is ignored.
     call.decide(1, decision(8, closed())).await;
     assert_eq!(agent.state(), Some(StateName::Open));
 }
@@ -281,13 +282,13 @@ async fn silence_ends_a_stream_and_heartbeats_keep_it() {
     let agent = Client::start(&[plane.address]);
     let mut call = plane.call().await;
     call.greet().await;
-    // As long as heartbeats are answered, nothing ends it.
+    // The stream stays up as long as the control plane responds to heartbeats.
     for _ in 0..4 {
         call.find(|up| matches!(up, Up::Heartbeat(_)).then_some(()))
             .await;
     }
     assert_eq!(agent.control.lock().status.streams, 1);
-    // The old stream stays open, and says nothing.
+    // The old stream stays open but goes silent, so the agent reconnects.
     let mut again = plane.call().await;
     again.greet().await;
     until("the second stream", || {
@@ -312,7 +313,7 @@ async fn a_heartbeat_of_the_control_plane_is_answered_with_its_number() {
 #[tokio::test]
 async fn the_next_address_is_tried_when_one_does_not_answer() {
     let gone = ([127, 0, 0, 1], test_support::free_port()).into();
-    // Accepts in the kernel, and never answers.
+    // The kernel accepts connections to this listener, but nothing ever responds.
     let hung = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let mut plane = Plane::start().await;
     let addresses = [gone, hung.local_addr().expect("bound")];

@@ -1,4 +1,4 @@
-//! A control plane that does as the test says.
+//! A scripted control plane, whose messages to the agent are chosen by the test.
 
 use std::{
     net::SocketAddr,
@@ -20,7 +20,7 @@ use tokio_stream::{
 };
 use tonic::{Request, Response, Status, Streaming};
 
-/// One stream of an agent, seen from the control plane.
+/// The control plane's end of one agent's stream.
 pub(in crate::tests) struct Call {
     up: Streaming<v1::ConnectRequest>,
     down: mpsc::Sender<Result<v1::ConnectResponse, Status>>,
@@ -31,14 +31,14 @@ impl Call {
         loop {
             let message = within("a message of the agent", self.up.message()).await;
             let message = message.expect("the stream is up").expect("it goes on");
-            // Like a released control plane, it does not know diversions.
+            // Skip diversion reports, as released control planes do.
             if let Some(message) = message.message {
                 return message;
             }
         }
     }
 
-    /// The next of a kind; answers heartbeats meanwhile.
+    /// Returns the next message that `pick` selects, and responds to heartbeats in the meantime.
     pub(in crate::tests) async fn find<T>(&mut self, pick: impl Fn(&Up) -> Option<T>) -> T {
         loop {
             let message = self.next().await;
@@ -67,12 +67,12 @@ impl Call {
         said.expect("the stream is up");
     }
 
-    /// Hello and Welcome.
+    /// Receives the agent's `Hello`, and replies with a default `Welcome`.
     pub(in crate::tests) async fn greet(&mut self) -> v1::Hello {
         self.greet_as(v1::Welcome::default()).await
     }
 
-    /// Hello and this Welcome.
+    /// Receives the agent's `Hello`, and replies with `welcome`.
     pub(in crate::tests) async fn greet_as(&mut self, welcome: v1::Welcome) -> v1::Hello {
         let Up::Hello(hello) = self.next().await else {
             panic!("the first message is no hello");
@@ -109,7 +109,7 @@ impl Call {
     }
 }
 
-/// All decisions of a fleet with one backend.
+/// Builds a complete set of decisions for a fleet with one backend.
 pub(in crate::tests) fn decisions(sequence: u64, decision: v1::Decision) -> Down {
     Down::Decisions(v1::Decisions {
         sequence,
@@ -119,7 +119,7 @@ pub(in crate::tests) fn decisions(sequence: u64, decision: v1::Decision) -> Down
     })
 }
 
-/// Hands every stream to the test.
+/// A gRPC service that passes each agent's stream to the test.
 struct Service(mpsc::Sender<Call>, Arc<Mutex<Option<Status>>>);
 
 #[tonic::async_trait]
@@ -141,7 +141,7 @@ impl AgentService for Service {
     }
 }
 
-/// A control plane.
+/// A scripted control plane that listens on a local port.
 pub(in crate::tests) struct Plane {
     pub(in crate::tests) address: SocketAddr,
     calls: mpsc::Receiver<Call>,

@@ -1,21 +1,23 @@
-//! Draws requests that the grammar of RFC 9112 allows. In all text here, a character stands for
-//! the byte of its number.
+//! Generates random requests that are valid according to RFC 9112. In all strings in this module,
+//! each character represents the byte with the same code.
 
 use std::{cell::Cell, ops::RangeInclusive};
 
 pub(super) const LENGTH: &str = "content-length";
 pub(super) const CODING: &str = "transfer-encoding";
 
-/// Each content holds this, which must never become a request.
+/// A request embedded in every generated body. The backend must never see it as a request of its
+/// own.
 pub(super) const INNER: &str = "GET /inner HTTP/1.1\r\nhost: a.example\r\n\r\n";
 
-/// The characters of a token, with few of the letters and digits (RFC 9110 §5.6.2).
+/// The characters allowed in a token, with only a sample of the letters and digits (RFC 9110
+/// §5.6.2).
 const TOKEN: &str = "!#$%&'*+-.^_`|~019abzABZ";
 
-/// Some characters of a path's segment and of a query.
+/// A sample of the characters allowed in a path segment or query.
 const IN_TARGET: &str = "-_~!$&'()*+,=:@019abzABZ";
 
-/// Some characters of a field's value, with bytes beyond ASCII.
+/// A sample of the characters allowed in a header value, including non-ASCII bytes.
 const IN_VALUE: &str = "az09 \t,;:=\"\\()\u{80}\u{85}\u{a0}\u{ff}";
 
 pub(super) fn bytes(text: &str) -> Vec<u8> {
@@ -23,7 +25,7 @@ pub(super) fn bytes(text: &str) -> Vec<u8> {
     text.chars().map(byte).collect()
 }
 
-/// Random choices that a seed repeats (SplitMix64).
+/// A seeded random number generator (SplitMix64), which makes test cases reproducible.
 pub(super) struct Dice(Cell<u64>);
 
 impl Dice {
@@ -47,31 +49,31 @@ impl Dice {
         all[self.number(0..=all.len() - 1)].clone()
     }
 
-    /// Text of these characters.
+    /// Returns a random string made of the characters in `of`.
     pub(super) fn text(&self, of: &str, length: RangeInclusive<usize>) -> String {
         let all: Vec<_> = of.chars().collect();
         (0..self.number(length)).map(|_| self.pick(&all)).collect()
     }
 
-    /// The text with `more` at any place.
+    /// Returns `text` with `more` inserted at a random position.
     pub(super) fn insert(&self, text: &str, more: &str) -> String {
         let at = self.number(0..=text.chars().count());
         let (before, after) = (text.chars().take(at), text.chars().skip(at));
         before.chain(more.chars()).chain(after).collect()
     }
 
-    /// The text with each letter in either case.
+    /// Returns `text` with the case of each letter randomised.
     pub(super) fn case(&self, text: &str) -> String {
         let either = |c: char| self.pick(&[c.to_ascii_lowercase(), c.to_ascii_uppercase()]);
         text.chars().map(either).collect()
     }
 
-    /// Optional whitespace.
+    /// Returns up to two random spaces or tabs.
     pub(super) fn space(&self) -> String {
         self.text(" \t", 0..=2)
     }
 
-    /// A control character other than a tab and those of a line's end.
+    /// Returns a random control character other than tab, CR and LF.
     pub(super) fn control(&self) -> String {
         let all = ('\0'..' ')
             .chain(['\x7f'])
@@ -79,12 +81,13 @@ impl Dice {
         self.text(&all.collect::<String>(), 1..=1)
     }
 
-    /// A token that means nothing to HTTP.
+    /// Returns a random token that has no meaning in HTTP.
     pub(super) fn token(&self) -> String {
         format!("x{}", self.text(TOKEN, 1..=8))
     }
 
-    /// A field line without its end (§5).
+    /// Returns a header line with random case and whitespace, without the line ending (RFC 9112
+    /// §5).
     pub(super) fn field(&self, name: &str, value: &str) -> String {
         format!(
             "{}:{}{value}{}",
@@ -94,19 +97,19 @@ impl Dice {
         )
     }
 
-    /// A field that means nothing to HTTP.
+    /// Returns a random header line that has no meaning in HTTP.
     pub(super) fn other_field(&self) -> String {
         self.field(&self.token(), &self.text(IN_VALUE, 0..=20))
     }
 
-    /// A request between bytes that look like framing.
+    /// Returns a body that contains a request, surrounded by bytes that look like chunk framing.
     fn content(&self) -> String {
         let noise = || self.text("0\r\n;5a \0\u{ff}", 0..=30);
         let end = self.pick(&["", "\r\n", "0\r\n\r\n"]);
         [&noise(), end, INNER, &noise()].concat()
     }
 
-    /// The first line of a chunk, without its end (§7.1, §7.1.1).
+    /// Returns the size line of a chunk, without the line ending (RFC 9112 §7.1, §7.1.1).
     pub(super) fn chunk_line(&self, size: usize) -> String {
         let extension = |_| {
             let quoted = format!("=\"{}\\\"\"", self.text("a0 ;=,", 0..=6));
@@ -117,7 +120,7 @@ impl Dice {
         self.text("0", 0..=3) + &self.case(&format!("{size:x}")) + &extensions
     }
 
-    /// The content in chunks of any size, without the last chunk.
+    /// Encodes `content` as chunks of random sizes, without the terminating chunk.
     pub(super) fn chunks(&self, content: &str) -> String {
         let content: Vec<_> = content.chars().collect();
         let (mut rest, mut out) = (&content[..], String::new());
@@ -131,28 +134,28 @@ impl Dice {
     }
 }
 
-/// A request whose parts a rule may change.
+/// A generated request, split into parts that a rule can modify.
 pub(super) struct Request<'a> {
     dice: &'a Dice,
-    /// What comes before the request line.
+    /// The bytes sent before the request line.
     pub(super) before: String,
     pub(super) method: String,
     pub(super) target: String,
     pub(super) version: String,
-    /// What follows the method, the target and the version.
+    /// The separators after the method, the target and the version.
     pub(super) gaps: [String; 3],
-    /// Lines without their ends.
+    /// The header lines, without line endings.
     pub(super) fields: Vec<String>,
-    /// The body as it is sent.
+    /// The body as it is sent, including any chunk framing.
     pub(super) body: String,
-    /// What the body means.
+    /// The decoded body that the backend should receive.
     pub(super) content: String,
-    /// The connection ends after its answer.
+    /// Whether the connection closes after this request's response.
     pub(super) is_last: bool,
 }
 
 impl<'a> Request<'a> {
-    /// A request without a body.
+    /// Generates a request without a body.
     pub(super) fn bare(dice: &'a Dice) -> Self {
         let other = dice.token();
         let methods = ["GET", "POST", "PUT", "DELETE", "PATCH", "OPTIONS", &other];
@@ -178,7 +181,7 @@ impl<'a> Request<'a> {
         )
     }
 
-    /// A request with a plain body, which no field announces yet.
+    /// Generates a request with a plain body but no `Content-Length` header yet.
     pub(super) fn unannounced(dice: &'a Dice) -> Self {
         let content = dice.content();
         Self {
@@ -188,46 +191,46 @@ impl<'a> Request<'a> {
         }
     }
 
-    /// A request with a chunked body, which no field announces yet.
+    /// Generates a request with a chunked body but no `Transfer-Encoding` header yet.
     pub(super) fn unannounced_chunks(dice: &'a Dice) -> Self {
         Self::unannounced(dice).in_chunks(&format!("{}\r\n\r\n", dice.chunk_line(0)))
     }
 
-    /// A request with a `Content-Length` (§6.2).
+    /// Generates a request with a `Content-Length` (RFC 9112 §6.2).
     pub(super) fn sized(dice: &'a Dice) -> Self {
         let request = Self::unannounced(dice);
         let length = dice.text("0", 0..=2) + &request.length();
         request.with(LENGTH, &length)
     }
 
-    /// A chunked request (§7.1).
+    /// Generates a chunked request (RFC 9112 §7.1).
     pub(super) fn chunked(dice: &'a Dice) -> Self {
         Self::unannounced_chunks(dice).with(CODING, &dice.case("chunked"))
     }
 
-    /// A request with a body of either framing.
+    /// Generates a request with a body that either has a `Content-Length` or is chunked.
     pub(super) fn framed(dice: &'a Dice) -> Self {
         dice.pick(&[Self::sized, Self::chunked])(dice)
     }
 
-    /// A request with or without a body.
+    /// Generates a request that may or may not have a body.
     pub(super) fn any(dice: &'a Dice) -> Self {
         dice.pick(&[Self::bare, Self::sized, Self::chunked])(dice)
     }
 
-    /// Sends its content in chunks, and then `end` in place of the last chunk.
+    /// Encodes the body in chunks, with `end` instead of the terminating chunk.
     pub(super) fn in_chunks(mut self, end: &str) -> Self {
         self.body = self.dice.chunks(&self.content) + end;
         self
     }
 
-    /// Adds a field at any place.
+    /// Adds a header at a random position.
     pub(super) fn with(self, name: &str, value: &str) -> Self {
         let line = self.dice.field(name, value);
         self.with_line(line)
     }
 
-    /// Adds a line at any place.
+    /// Adds a raw header line at a random position.
     pub(super) fn with_line(mut self, line: String) -> Self {
         let at = self.dice.number(0..=self.fields.len());
         self.fields.insert(at, line);
@@ -245,7 +248,7 @@ impl<'a> Request<'a> {
         self
     }
 
-    /// The bytes of its body, in digits.
+    /// Returns the length of the body in bytes, as a decimal string.
     pub(super) fn length(&self) -> String {
         self.body.chars().count().to_string()
     }

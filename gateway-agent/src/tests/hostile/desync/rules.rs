@@ -1,12 +1,12 @@
-//! Kinds of requests, each with its section of RFC 9112. Where the RFC lets a server either
-//! refuse or repair a header, the agent mostly refuses it.
+//! The kinds of requests that the smuggling tests send, each labelled with its section of RFC 9112.
+//! Where the RFC lets a server either reject or repair a header, the agent usually rejects it.
 
 use super::grammar::{CODING, Dice, INNER, LENGTH, Request};
 
-/// A name, and how to draw a case.
+/// A rule's name, and the function that generates a test case for it.
 pub(super) type Rule = (&'static str, fn(&Dice) -> Request<'_>);
 
-/// Requests that a server must take.
+/// Requests that a server must accept.
 pub(super) const VALID: &[Rule] = &[
     ("§2.2 an empty line comes first", |d| {
         Request::any(d).changed(|r| r.before = "\r\n".to_owned())
@@ -45,7 +45,7 @@ pub(super) const VALID: &[Rule] = &[
     }),
 ];
 
-/// Headers that two servers may read differently.
+/// Requests whose headers two servers might interpret differently.
 pub(super) const AMBIGUOUS: &[Rule] = &[
     ("§2.2 the request line ends in CR or LF alone", |d| {
         Request::any(d).changed(|r| r.gaps[2] = half_a_line_end(d).to_owned())
@@ -158,7 +158,7 @@ pub(super) const AMBIGUOUS: &[Rule] = &[
     }),
 ];
 
-/// Requests that a server may take or refuse.
+/// Requests that a server may either accept or reject.
 pub(super) const ODD: &[Rule] = &[
     ("§2.2 many empty lines come first", |d| {
         Request::any(d).changed(|r| r.before = "\r\n".repeat(d.number(2..=5)))
@@ -185,7 +185,7 @@ pub(super) const ODD: &[Rule] = &[
     }),
 ];
 
-/// Bodies that break the grammar of chunks after a valid header.
+/// Requests with valid headers but invalid chunked encoding.
 pub(super) const MALFORMED_CHUNKS: &[Rule] = &[
     ("§7.1 a size is no number", |d| {
         then_chunk(d, &no_number(d, "5"), "\r\n", "\r\n")
@@ -222,13 +222,13 @@ fn half_a_line_end(d: &Dice) -> &'static str {
     d.pick(&["\r", "\n"])
 }
 
-/// A field that is valid by itself, and tells where a body ends.
+/// Returns a valid `Content-Length` or `Transfer-Encoding` header line.
 fn framing_field(d: &Dice) -> String {
     let length = d.number(0..=9).to_string();
     d.pick(&[d.field(LENGTH, &length), d.field(CODING, "chunked")])
 }
 
-/// A character that a token cannot have, and that does not end one.
+/// Returns a character that is invalid in a token and does not end a header name.
 fn not_in_a_token(d: &Dice) -> String {
     d.pick(&[
         d.control(),
@@ -236,7 +236,7 @@ fn not_in_a_token(d: &Dice) -> String {
     ])
 }
 
-/// What a lenient parser may take for this number.
+/// Returns an invalid spelling of `number` that a lenient parser might accept.
 fn no_number(d: &Dice, number: &str) -> String {
     let stray = d.pick(&[d.control(), d.text("+-._,g\u{85}\u{a0}", 1..=1)]);
     match d.number(0..=5) {
@@ -246,7 +246,7 @@ fn no_number(d: &Dice, number: &str) -> String {
     }
 }
 
-/// Adds two values in order, in one field or in two.
+/// Adds two values in order, either as one comma-separated header or as two headers.
 fn list<'a>(request: Request<'a>, d: &Dice, name: &str, [a, b]: [&str; 2]) -> Request<'a> {
     match d.coin() {
         true => request.with(name, &format!("{a}{},{}{b}", d.space(), d.space())),
@@ -254,12 +254,13 @@ fn list<'a>(request: Request<'a>, d: &Dice, name: &str, [a, b]: [&str; 2]) -> Re
     }
 }
 
-/// A chunked request with `end` in place of its last chunk.
+/// Generates a chunked request with `end` instead of the terminating chunk.
 fn chunks_then<'a>(d: &'a Dice, end: &str) -> Request<'a> {
     Request::chunked(d).in_chunks(end)
 }
 
-/// A chunked request with one more chunk of five bytes, framed by these parts.
+/// Generates a chunked request with an extra five-byte chunk that uses the given size line and line
+/// endings.
 fn then_chunk<'a>(d: &'a Dice, line: &str, line_end: &str, data_end: &str) -> Request<'a> {
     chunks_then(d, &format!("{line}{line_end}words{data_end}0\r\n\r\n"))
 }

@@ -1,5 +1,5 @@
-//! What is wrong with a request, or with a response, is in the answer, in the access
-//! log and in a metric.
+//! Tests that the cause of an invalid request or response appears in the error response, the access
+//! log and a metric.
 
 use fleet_client::admit::counts::recorder::Tally;
 use serde_json::Value;
@@ -9,13 +9,14 @@ use super::{
     log::Logged,
 };
 
-/// The log's only line is about this, and the metric has the same.
+/// Asserts that the access log's only line has this reason and detail, and that the error metric
+/// counts the same.
 async fn logged_as(logged: &Logged, reason: &str, detail: &str) -> Value {
     let line = logged.line().await;
     assert_eq!(line["reason"], reason, "{line}");
     let said = line["detail"].as_str().unwrap_or_default();
     assert!(said.starts_with(detail), "{line}");
-    // Sizes are no part of the metric.
+    // The metric's label omits the sizes that the log line includes.
     let text = said.split(": ").next().unwrap_or_default();
     assert_eq!(logged.rig.errors(reason, text), 1, "{line}");
     line
@@ -161,7 +162,8 @@ async fn a_response_that_does_not_pass_is_logged_and_not_held_against_its_backen
     }
 }
 
-/// What it does not want, a gateway need not read.
+/// Writes `text` and ignores errors, because the agent may close the connection without reading
+/// everything.
 async fn write_unless_closed(wire: &mut Wire, text: &str) {
     let _ = tokio::io::AsyncWriteExt::write_all(&mut wire.0, text.as_bytes()).await;
 }

@@ -1,4 +1,4 @@
-//! The context that backends see.
+//! Tests the trace context headers that backends receive.
 
 use std::net::SocketAddr;
 
@@ -14,14 +14,14 @@ use super::{
 const TRACE: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
 const SPAN: &str = "00f067aa0ba902b7";
 
-/// A collector on a closed port: spans are lost, contexts are not.
+/// A collector address with a closed port. Spans are lost, but trace headers are still propagated.
 const NOBODY: SocketAddr = SocketAddr::V4(std::net::SocketAddrV4::new(
     std::net::Ipv4Addr::LOCALHOST,
     1,
 ));
 
-/// The header that a backend sees of a request with these fields, while a share
-/// of requests is traced, or none.
+/// Sends a request with the extra headers `fields`, and returns the headers that the backend
+/// receives. `sample` is the trace sample rate, or `None` to disable tracing.
 async fn seen(fields: &str, sample: Option<f64>) -> String {
     let endpoint = Scripted::start().await;
     let rig = Rig::in_front_of(endpoint.address, "");
@@ -41,7 +41,7 @@ async fn seen(fields: &str, sample: Option<f64>) -> String {
     head
 }
 
-/// Trace id, span id, flags.
+/// Returns the trace ID, span ID and flags from the `traceparent` header in `head`.
 fn parts(head: &str) -> (String, String, String) {
     let value = field(head, "traceparent");
     let parts: Vec<_> = value.split('-').collect();
@@ -65,7 +65,7 @@ async fn without_tracing_a_context_passes_untouched_and_none_is_made() {
 #[tokio::test]
 async fn a_sampled_caller_s_trace_goes_on_with_our_span_as_its_parent() {
     let sent = format!("traceparent: 00-{TRACE}-{SPAN}-01\r\ntracestate: a=1, b=2\r\n");
-    // The caller decides, not our sample.
+    // The client's sampling decision overrides the agent's sample rate.
     let head = seen(&sent, Some(0.0)).await;
     let (trace, span, flags) = parts(&head);
     assert_eq!((&*trace, &*flags), (TRACE, "01"));

@@ -1,4 +1,4 @@
-//! The access log on responses that ended early, or only seem to have.
+//! Tests how the access log records responses that ended early, and those that only appear to have.
 
 use serde_json::Value;
 
@@ -15,7 +15,7 @@ use test_support::until;
 async fn a_client_that_leaves_is_logged_as_that() {
     let endpoint = Scripted::start().await;
     let logged = Logged::new(Rig::in_front_of(endpoint.address, ""), 1.0);
-    // Before there is an answer.
+    // The client disconnects before the response starts.
     let mut client = logged.rig.client().await;
     client.write(GET).await;
     let mut upstream = endpoint.accept().await;
@@ -28,7 +28,7 @@ async fn a_client_that_leaves_is_logged_as_that() {
     );
     assert_eq!(line["attempts"], 1, "{line}");
 
-    // In the middle of one.
+    // The client disconnects in the middle of the response.
     let mut client = logged.rig.client().await;
     client.write(GET).await;
     let mut upstream = endpoint.accept().await;

@@ -1,4 +1,4 @@
-//! The access log.
+//! Tests of the access log.
 
 use std::{fs, path::PathBuf, time::Duration};
 
@@ -22,7 +22,7 @@ use super::{
 };
 use crate::telemetry::outputs::Outputs;
 
-/// A rig that writes a log.
+/// A test agent that writes an access log to a temporary file.
 pub(super) struct Logged {
     pub(super) rig: Rig,
     outputs: Outputs,
@@ -48,7 +48,7 @@ impl Logged {
         whole.lines().map(line).collect()
     }
 
-    /// The one line, once it is there.
+    /// Waits for a log line, asserts that it is the only one, and returns it.
     pub(super) async fn line(&self) -> Value {
         until("it is seen", || !self.lines().is_empty()).await;
         let mut lines = self.lines();
@@ -190,7 +190,7 @@ async fn grpc_is_logged_with_the_status_in_its_trailers() {
             .expect("a response")
     })
     .await;
-    // A failing status is logged whatever the sample.
+    // A failed gRPC status is logged regardless of the sample rate.
     let logged = Logged::new(Rig::in_front_of(address, ""), 0.0);
     let mut client = client(logged.rig.address).await;
     let response = within(client.send_request(grpc(full("question")))).await;
@@ -246,7 +246,7 @@ async fn http_2_is_told_stream_by_stream() {
     }
 }
 
-/// Refused requests, each on its way at once.
+/// Sends `count` requests in quick succession, each of which the agent rejects.
 async fn refusals(logged: &Logged, count: usize) {
     let mut client = logged.rig.client().await;
     for _ in 0..count {
@@ -300,7 +300,7 @@ async fn a_flood_of_refusals_does_not_flood_the_log() {
     .await;
     until("it is seen", || counted() == asked).await;
     assert_eq!(counts.lines_dropped.get(), 0);
-    // In the next second, one says how many it stands for.
+    // In the next second, a log line reports how many failures were suppressed.
     let suppressed = || -> u64 {
         let lines = logged.lines();
         lines
@@ -370,7 +370,7 @@ async fn changed_outputs_apply_from_the_next_request_on() {
     refusals(&logged, 1).await;
     logged.rig.drain();
     logged.rig.ended().await;
-    // Closing waits for what is still to be written.
+    // Closing the outputs waits until the queued lines are written.
     logged.outputs.close();
     let text = |file| fs::read_to_string(file).expect("it is there");
     assert_eq!(

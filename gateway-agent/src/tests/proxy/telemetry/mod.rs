@@ -1,5 +1,5 @@
-//! Telemetry of single requests: the access log in a file, spans at a
-//! collector, and the context that backends see.
+//! Tests of per-request telemetry: the access log, exported spans, and the trace context that
+//! backends receive.
 
 mod causes;
 mod context;
@@ -16,7 +16,7 @@ use crate::telemetry::{
     setup::Telemetry,
 };
 
-/// Outputs that batches and gives up faster than life.
+/// Returns outputs with much shorter batch intervals and timeouts than in production.
 fn outputs(telemetry: &Telemetry) -> Outputs {
     let ms = std::time::Duration::from_millis;
     Outputs::new(telemetry, "a1").with_pace(Schedule {

@@ -1,4 +1,4 @@
-//! The access log says why a request went to another region than its first.
+//! Tests that the access log says why a request was diverted from its preferred region.
 
 use std::time::Duration;
 
@@ -13,7 +13,8 @@ use super::{
     log::Logged,
 };
 
-/// The line of a request that the region `far` serves, after `at_near` has dealt with it.
+/// Returns the log line of a request that region `far` serves after `at_near` has handled it in the
+/// near region.
 async fn line_after(
     prepare: impl FnOnce(&Rig),
     at_near: impl AsyncFnOnce(&Scripted),

@@ -1,4 +1,4 @@
-//! Spans at a collector that speaks with OpenTelemetry's own types.
+//! Tests span export against a collector built on OpenTelemetry's own protobuf types.
 
 use std::{
     collections::HashMap,
@@ -31,13 +31,13 @@ use super::{
 };
 use crate::telemetry::setup::QUEUE;
 
-/// A collector: the calls it received, and its answers.
+/// A test collector that records export calls, and can be made to fail or hang.
 #[derive(Clone)]
 struct Collector {
     came: Arc<Mutex<Vec<ExportTraceServiceRequest>>>,
-    /// Calls that fail first.
+    /// The errors to return before any call succeeds.
     failing: Arc<Mutex<Vec<Status>>>,
-    /// Calls that may end.
+    /// One permit for each call that may complete. Other calls hang.
     open: Arc<Semaphore>,
 }
 
@@ -80,7 +80,7 @@ impl Collector {
         scopes.flat_map(|scope| scope.spans.clone()).collect()
     }
 
-    /// So many spans, once they are there: servers' first.
+    /// Waits until `count` spans have arrived, and returns them with server spans first.
     async fn collected(&self, count: usize) -> Vec<Span> {
         until("it is seen", || self.spans().len() >= count).await;
         let mut spans = self.spans();
@@ -175,7 +175,7 @@ async fn a_request_is_a_server_s_span_with_a_client_s_under_it() {
     assert_eq!([&server.name, &attempt.name], ["GET /*", "GET"]);
     assert_eq!(hex(&server.parent_span_id), SPAN);
     assert_eq!(attempt.parent_span_id, server.span_id);
-    // What the backend does hangs under the attempt.
+    // The backend's spans are children of the attempt's span.
     let seen = field(&head, "traceparent");
     assert_eq!(seen, format!("00-{TRACE}-{}-01", hex(&attempt.span_id)));
     assert!(server.start_time_unix_nano <= attempt.start_time_unix_nano);
@@ -298,7 +298,7 @@ async fn a_collector_that_fails_for_a_while_gets_the_spans_all_the_same() {
     let passing = [
         Status::unavailable("soon"),
         Status::deadline_exceeded("soon"),
-        // Only with a word on when.
+        // RESOURCE_EXHAUSTED is retried only if it includes a retry delay.
         Status::with_error_details(Code::ResourceExhausted, "later", later),
     ];
     collector.failing.lock().expect("a lock").extend(passing);
@@ -321,7 +321,7 @@ async fn a_collector_that_fails_for_a_while_gets_the_spans_all_the_same() {
     })
     .await;
 
-    // One that will not take them is not asked again.
+    // A batch that the collector rejects permanently is not retried.
     let never = Status::invalid_argument("never");
     collector.failing.lock().expect("a lock").push(never);
     client.write(GET).await;
@@ -335,7 +335,7 @@ async fn a_collector_that_fails_for_a_while_gets_the_spans_all_the_same() {
 
 #[tokio::test]
 async fn a_collector_that_is_down_or_hangs_costs_spans_and_no_request() {
-    // Down; and one that takes no call to its end.
+    // Test with a collector that is down, and with one that never completes a call.
     let down = SocketAddr::from(([127, 0, 0, 1], 1));
     let (_hanging, hangs) = Collector::start(0).await;
     for collector in [down, hangs] {
@@ -351,7 +351,7 @@ async fn a_collector_that_is_down_or_hangs_costs_spans_and_no_request() {
                 client.until("}\n").await;
             }
         }
-        // Everything that is not still waiting was counted.
+        // Spans that are no longer queued have been counted as dropped.
         let counts = rig.telemetry.counts.clone();
         until("it is seen", || counts.spans_dropped.get() > 0).await;
         assert_eq!(counts.spans_exported.get(), 0);
@@ -390,7 +390,7 @@ async fn every_attempt_is_a_span_that_its_backend_sees_as_its_parent() {
     outputs.apply(None, Some(&tracing(address, 1.0)));
     let mut client = rig.client().await;
     client.write(GET).await;
-    // The first one breaks off, the second one answers.
+    // The first attempt loses its connection, and the second gets a response.
     let mut first = endpoint.accept().await;
     let mut heads = vec![first.head().await];
     drop(first);
