@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Builds a gateway-agent that knows from experience what it does most: compiled with a profile (PGO), then laid out
-# in memory by another (BOLT). It builds the agent twice; docs/benchmarks.md says what it is worth.
+# in memory by another (BOLT). It builds the agent twice; docs/reference/benchmarks.md says what it is worth.
 #
 #   bench/pgo.sh            builds it
 #   bench/pgo.sh --test     also treats the agent's unit tests like that, and runs them: ten minutes more

@@ -50,7 +50,8 @@ package() {
         gzip -9n <"$page" >"$tree/usr/share/man/man1/${page##*/}.gz"
     done
     local doc=$tree/usr/share/doc/$1
-    install -D -m 644 -t "$doc" "$root"/{README,CHANGELOG,SECURITY}.md "$root"/docs/*.md
+    install -D -m 644 -t "$doc" "$root"/{README,ARCHITECTURE,CHANGELOG,SECURITY}.md
+    cp -r --no-preserve=mode "$root/docs" "$doc"
     "$root/deploy/licences.sh" "$2" | gzip -9n >"$doc/libraries.txt.gz"
     cat >"$doc/copyright" <<EOF
 Copyright $(date --utc --date="@$SOURCE_DATE_EPOCH" +%Y) The maintainers of Rampmeter

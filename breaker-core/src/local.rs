@@ -3,8 +3,8 @@
 //! agent's network path is broken.
 //!
 //! The local breaker observes neither load nor demand, so it never throttles and only trial
-//! requests close it. An agent without a control plane limits queueing separately, with a
-//! [`Limiter`](crate::queue::Limiter).
+//! requests close it. An agent without a control plane limits overload separately, with its own
+//! copy of the [limit algorithm](crate::backpressure).
 
 use std::{sync::Arc, time::Duration};
 

@@ -1,4 +1,4 @@
-// Starts the example of docs/gateway.md on free ports, and uses it as visitors do.
+// Starts the example of docs/guides/gateway.md on free ports, and uses it as visitors do.
 
 import assert from 'node:assert/strict';
 import { execFileSync, spawn, spawnSync } from 'node:child_process';
@@ -23,7 +23,7 @@ async function freePort() {
 }
 
 const [http, https, django] = [await freePort(), await freePort(), await freePort()];
-const blocks = readFileSync('docs/gateway.md', 'utf8').split('```yaml\n');
+const blocks = readFileSync('docs/guides/gateway.md', 'utf8').split('```yaml\n');
 for (const [at, name] of [[1, 'host.yaml'], [2, 'fleet.yaml']]) {
   const text = blocks[at].split('```')[0]
     .replace('0.0.0.0:80', `127.0.0.1:${http}`)

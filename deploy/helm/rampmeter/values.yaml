@@ -1,4 +1,4 @@
-# See docs/install.md for the three commands that you need to run alongside this chart.
+# See docs/guides/install.md for the three commands that you need to run alongside this chart.
 
 # The image is built from this repository's Dockerfile.
 image:
@@ -20,7 +20,7 @@ controlPlane:
   # Set to false if this cluster's agents connect to a control plane that runs elsewhere.
   enabled: true
   replicas: 2
-  # The URL of the Redis that the replicas share. See docs/operations.md for Sentinel and Redis Cluster URLs.
+  # The URL of the Redis that the replicas share. See docs/guides/operations.md for Sentinel and Redis Cluster URLs.
   # Redis needs `appendonly yes` and a persistent volume, because the pods have no disk on which to keep revocations.
   store: redis://redis:6379
   # If Redis needs a password, do not put it in `store` above. Instead, name a Secret here that has the full URL under the
@@ -28,7 +28,7 @@ controlPlane:
   storeSecret: ""
   # The Secret with the fleet's CA: either ca.pem and ca.key, or cert-manager's ca.crt, tls.crt and tls.key.
   authoritySecret: rampmeter-authority
-  # Set to true to allow logins with Kubernetes service account tokens. See docs/identity.md.
+  # Set to true to allow logins with Kubernetes service account tokens. See docs/guides/identity.md.
   mountServiceAccountToken: false
   # The address at which agents and operators outside this cluster reach the control plane, such as cp.example.com:7700.
   # If empty, the Service's address is used.
@@ -69,14 +69,14 @@ agent:
     # The Service port of the first listener. Other listeners are exposed on the port in their address.
     port: 80
     annotations: {}
-  # Endpoint discovery for backends that have `kubernetes:` in the fleet file; see docs/discovery.md. If `region` is set,
+  # Endpoint discovery for backends that have `kubernetes:` in the fleet file; see docs/guides/discovery.md. If `region` is set,
   # agents get their own service account, which may only list and watch EndpointSlices.
   kubernetes:
     # The name that the fleet file uses for this cluster's region.
     region: ""
     # The namespaces of the backends' Services. If empty, the release's namespace is used.
     namespaces: []
-  # The agents' host file, which configures listeners, TLS, limits and the access log. docs/keys.md lists every key.
+  # The agents' host file, which configures listeners, TLS, limits and the access log. docs/reference/keys.md lists every key.
   host:
     listeners: [{address: "0.0.0.0:8080"}]
     # Load balancers keep sending requests until their health checks fail. Set drain_delay to the health check interval
@@ -99,15 +99,15 @@ agent:
 
 # Adds the annotations by which many Prometheus servers find pods.
 prometheusAnnotations: true
-# If false, Prometheus needs HTTPS and a token (see docs/identity.md). If true, any pod can read /metrics over plain HTTP.
+# If false, Prometheus needs HTTPS and a token (see docs/guides/identity.md). If true, any pod can read /metrics over plain HTTP.
 publicMetrics: false
 
-# The fleet file. docs/install.md has an example, and docs/keys.md lists every key. A change becomes active within a
+# The fleet file. docs/guides/install.md has an example, and docs/reference/keys.md lists every key. A change becomes active within a
 # minute of `helm upgrade`. If this is empty, use `rampctl apply` to configure the fleet.
 #
 # Helm sorts the services by name, so that order decides between routes that match equally well. A `helm rollback` that
 # replaces the pods does not restore an earlier fleet file; use `rampctl apply --revision` for that.
 #
 # We recommend adding `rollout: {stage_time: 30s}`. A change then takes a minute longer, and is rolled back if it harms
-# clients (see docs/rollouts.md). Helm does not wait for the rollout, so check the result with `rampctl rollout`.
+# clients (see docs/guides/rollouts.md). Helm does not wait for the rollout, so check the result with `rampctl rollout`.
 fleet: {}

@@ -1,4 +1,5 @@
-//! A region as one thing: its loss is predicted, rehearsed, and told as one outage.
+//! Tests operations on a whole region: predicting its loss, rehearsing it with a drill, and
+//! reporting it as a single outage.
 
 use std::{process::Command, time::Duration};
 
@@ -20,7 +21,8 @@ struct Scene {
 }
 
 impl Scene {
-    /// West has room for `roomy` and for 8 requests a second of `tight`. `ledger` is only in east, and `shadow` only observes.
+    /// Starts the fleet. The west region has capacity for all of `roomy` and for 8 requests/s of
+    /// `tight`. `ledger` runs only in east, and `shadow` is in SHADOW mode.
     async fn set() -> Self {
         let local = async |name| ScriptedBackend::local(name).await.expect("a free port");
         let (east, west) = (local("east").await, local("west").await);
@@ -57,7 +59,7 @@ impl Scene {
         scene
     }
 
-    /// Its exit code, and all that it prints.
+    /// Runs `rampctl`, and returns its exit code and all its output.
     fn rampctl(&self, arguments: &str) -> (i32, String) {
         let mut command = Command::new(binary("rampctl").expect("it is built"));
         command
@@ -106,9 +108,9 @@ async fn a_loss_is_predicted_told_as_one_outage_and_ends_when_the_endpoints_are_
     scene.says(
         "survive east --service plain --strict",
         6,
-        "it is not known",
+        "it is unknown whether",
     );
-    scene.says("survive west", 0, "yes: no request goes there");
+    scene.says("survive west", 0, "yes: no requests go to this region");
 
     scene
         .east
@@ -121,12 +123,19 @@ async fn a_loss_is_predicted_told_as_one_outage_and_ends_when_the_endpoints_are_
             )
             .await;
     }
+    let regions = scene.json("regions");
+    let field = |name: &str| regions["regions"][0]["outage"][name].as_str().expect(name);
+    assert!(field("headline").starts_with("east is down since "));
+    assert_eq!(
+        field("summary").split_once(": "),
+        Some((field("headline"), field("details")))
+    );
     scene.says("outage ledger/east", 0, "**east is down since");
     eventually("SHADOW counts saved requests", SOON, || async {
         settled(scene.json("shadow")["services"][0]["saved"].as_f64()? > RATE)
     })
     .await;
-    scene.says("shadow --last 7d", 0, "and refused 0,");
+    scene.says("shadow --last 7d", 0, "and rejected 0,");
 
     let new = ScriptedBackend::local("east").await.expect("a free port");
     let file = std::fs::read_to_string(&scene.fleet.file).expect("the file");

@@ -1,13 +1,13 @@
-//! Alerts link to docs/runbook.md as a page that Prometheus serves. `UPDATE_DOCS=1` writes that page.
+//! Alerts link to docs/guides/runbook.md as a page that Prometheus serves. `UPDATE_DOCS=1` writes that page.
 
 use pulldown_cmark::{Event, Parser, Tag, html::push_html};
 
-const RUNBOOK: &str = include_str!("../../../docs/runbook.md");
+const RUNBOOK: &str = include_str!("../../../docs/guides/runbook.md");
 const RULES: &str = include_str!("../../../deploy/prometheus/rules.yml");
 const PAGE: &str = "/consoles/rampmeter-runbook.html";
 
 const HEAD: &str = r#"<!doctype html>
-<!-- Made from docs/runbook.md by `UPDATE_DOCS=1 tests/run.sh --test e2e runbook::`. -->
+<!-- Made from docs/guides/runbook.md by `UPDATE_DOCS=1 tests/run.sh --test e2e runbook::`. -->
 <html lang="en">
 <meta charset="utf-8">
 <meta name="viewport" content="width=device-width">

@@ -50,8 +50,8 @@ fn sentences(views: &[DiversionView]) -> String {
 /// requests go where planned.
 pub(super) fn as_planned(summary: &str) -> String {
     summary.replace(
-        "go to their first region",
-        "are planned for their first region",
+        "go to their preferred region",
+        "are planned for their preferred region",
     )
 }
 

@@ -1,4 +1,4 @@
-# The settings that are specific to this host. docs/gateway.md describes them, and docs/keys.md lists every key.
+# The settings that are specific to this host. docs/guides/gateway.md describes them, and docs/reference/keys.md lists every key.
 # `rampctl validate` checks this file.
 listeners:
   - address: 0.0.0.0:8080

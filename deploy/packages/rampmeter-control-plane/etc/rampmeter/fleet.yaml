@@ -1,4 +1,4 @@
-# The fleet file defines POPs, services and their regions. docs/keys.md lists every key. Changes apply when you save it.
+# The fleet file defines POPs, services and their regions. docs/reference/keys.md lists every key. Changes apply when you save it.
 # `rampctl validate` checks this file.
 pops:
   fra1: {region_order: [us-east, us-west]}

@@ -1,5 +1,4 @@
-//! README's five minutes, command by command as it prints them, on an address where the ports are
-//! free.
+//! Runs the commands of the tutorial exactly as printed, on a loopback address whose ports are free.
 
 use std::{net::SocketAddr, process::Command, time::Duration};
 
@@ -7,7 +6,7 @@ use e2e::{Api, Process, binary, eventually, settled};
 use rampmeter_api::v1::BreakerState;
 use tempfile::TempDir;
 
-const README: &str = include_str!("../../../README.md");
+const TUTORIAL: &str = include_str!("../../../docs/tutorial.md");
 
 const SOON: Duration = Duration::from_secs(60);
 
@@ -18,9 +17,9 @@ enum Step {
     Run(String),
 }
 
-/// The steps on the page between two headings.
+/// Returns the steps of the tutorial between two headings.
 fn steps(from: &str, to: &str) -> Vec<Step> {
-    let (_, text) = README.split_once(from).expect("the first heading");
+    let (_, text) = TUTORIAL.split_once(from).expect("the first heading");
     let (text, _) = text.split_once(to).expect("the second");
     let text = text.replace("\\\n", "");
     let (mut steps, mut fence) = (Vec::new(), None);
@@ -63,7 +62,7 @@ impl Reader {
     fn new() -> Self {
         let [.., a, b] = std::process::id().to_be_bytes();
         Self {
-            dir: TempDir::with_prefix("rampmeter-readme-").expect("a directory"),
+            dir: TempDir::with_prefix("rampmeter-tutorial-").expect("a directory"),
             address: format!("127.99.{a}.{}", b.clamp(1, 254)),
             file: Vec::new(),
             jobs: Vec::new(),
@@ -83,7 +82,7 @@ impl Reader {
     }
 
     async fn run(&mut self, line: &str) {
-        // It is built already.
+        // The programs are already built.
         let prepares = ["cargo build", "PATH="];
         if prepares.iter().any(|start| line.starts_with(start)) {
             return;
@@ -122,7 +121,7 @@ impl Reader {
         let programs = binary("rampctl").expect("built");
         let programs = programs.parent().expect("a directory").display();
         let path = std::env::var("PATH").unwrap_or_default();
-        // The folder where tests/run.sh installs it if there is none.
+        // tests/run.sh installs grpcurl into this folder if the system has none.
         let grpcurl = std::env::var("GRPCURL").unwrap_or_default();
         let grpcurl = grpcurl.trim_end_matches("/grpcurl");
         let mut bash = Command::new("bash");
@@ -138,7 +137,7 @@ impl Reader {
         Process::start(&line, &mut bash).expect("it starts")
     }
 
-    /// `None` while it is ramped up.
+    /// Returns the state of the breaker, or `None` while the backend is still ramping up.
     async fn state(&self, backend: &str) -> Option<BreakerState> {
         let address: SocketAddr = format!("{}:7700", self.address).parse().ok()?;
         let api = Api::connect(address).await.ok()?;
@@ -160,9 +159,9 @@ impl Reader {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn five_minutes_with_your_own_fleet_work_as_printed() {
+async fn the_tutorial_works_as_printed() {
     let mut reader = Reader::new();
-    for step in steps("## Five minutes", "## In production") {
+    for step in steps("## Start your own fleet", "## Clean up") {
         match step {
             Step::Save(lines) => reader.save(lines),
             Step::Run(line) => reader.run(&line).await,
