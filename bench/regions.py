@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Fails a region with 40 services, and counts each service's failed requests behind four agents and four Envoys.
 
-    cargo build --release && bench/regions.py 500|hang [SECONDS]
+    cargo build --profile dist && bench/regions.py 500|hang [SECONDS]
 
 The Envoys use outlier detection. The script also compares the estimates of `rampctl survive` and `rampctl shadow`
 with the outcome. Set ENVOY to the path of Envoy, and RAMPMETER_BIN to use Rampmeter executables from another directory.

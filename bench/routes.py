@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Measures the agent's CPU per request for regex routes, JWTs and `forward_auth`, relative to nginx or HAProxy.
 
-    cargo build --release && bench/routes.py [TURNS]
+    cargo build --profile dist && bench/routes.py [TURNS]
 
 Requires two cores, and wrk, nginx, haproxy and openssl. The gateways run on one core; the load and the backend share
 the other. Set AGENT to measure another agent executable, such as the one that bench/pgo.sh builds.

@@ -5,7 +5,9 @@
 mod candidate;
 mod change;
 mod commit;
+mod disk_files;
 mod file;
+mod fork;
 mod history;
 mod impact;
 mod in_force;
@@ -54,7 +56,8 @@ pub struct Fleet {
     pub applied: Timestamp,
     /// Where this revision came from: a file path, or an operator and address.
     pub source: String,
-    /// The digests of this file and of earlier ones, newest first.
+    /// The digests of this file and of earlier ones, newest first. One additional entry lists the
+    /// files on the replicas' disks.
     pub digests: Vec<String>,
     /// The candidate configuration, which is evaluated alongside this one but never enforced.
     pub candidate: Option<Candidate>,

@@ -89,6 +89,12 @@ impl Access {
         (self.allow.is_empty() || is_in(&self.allow)) && !is_in(&self.deny)
     }
 
+    /// Returns whether clients send their credentials in the header `name`. `access` may replace
+    /// such a header after reading it, but routes always match the client's value.
+    pub fn is_client_credential(name: &str) -> bool {
+        matches!(name, "authorization" | "cookie")
+    }
+
     /// Returns the headers in which these checks pass the client's identity to backends.
     pub fn identity_headers(&self) -> impl Iterator<Item = &String> {
         let claims = self.jwt.iter().flat_map(|jwt| &jwt.claims_to_headers);

@@ -11,6 +11,7 @@ use crate::{
     error::{ConfigErrors, Report, locate},
     fleet,
     model::Fleet,
+    owners::classes,
     rewrite,
     spelling::{Span, plain_spaces, respell},
     tree::{self, Entry, Node, Value},
@@ -184,7 +185,7 @@ impl Files {
             are_teams || (owner(&root.value).is_some() && root.value.get("pops").is_none())
         });
         for entry in of_teams.flat_map(|root| root.value.entries()) {
-            if ["defaults", "rollout", "owners"].contains(&entry.key.as_str()) {
+            if classes::is_admin_only(&entry.key) {
                 report.error(entry.line, &entry.key, "applies to the whole fleet, so a team's file cannot set it: share settings \
                      with a YAML anchor".to_owned());
             }

@@ -112,11 +112,7 @@ impl HeaderChanges {
 pub fn read_value(path: &std::path::Path) -> Result<String, String> {
     let failed = |why: &dyn std::fmt::Display| format!("{} {why}", path.display());
     let unreadable = |error: std::io::Error| failed(&format_args!("cannot be read: {error}"));
-    let about = std::fs::metadata(path).map_err(unreadable)?;
-    if !about.is_file() || about.len() > MAX_VALUE_BYTES as u64 {
-        return Err(failed(&"is not a regular file of at most 16 KiB"));
-    }
-    let text = std::fs::read_to_string(path).map_err(unreadable)?;
+    let text = small_file::read_to_string(path, MAX_VALUE_BYTES as u64).map_err(unreadable)?;
     match text.trim() {
         "" => Err(failed(&"is empty")),
         line if is_value(line) => Ok(line.to_owned()),
@@ -145,6 +141,19 @@ pub(crate) fn read(at: &At<'_>) -> Option<HeaderChanges> {
 /// Parses the name of a header that a fleet file is allowed to set, add or remove.
 pub(crate) fn changeable_name(at: &At<'_>) -> Option<String> {
     changeable(at, header_name(at)?)
+}
+
+/// A name in `fallback.harmless_headers`.
+pub(crate) fn harmless_name(at: &At<'_>) -> Option<String> {
+    let name = header_name(at)?;
+    match name.as_str() {
+        "authorization" | "cookie" | "proxy-authorization" => at.refuse(
+            "a harmless header",
+            "it carries credentials; let the backend mark shared responses with Cache-Control: public",
+        ),
+        _ if name.contains('*') => at.refuse("a header's full name", "list each header, because wildcards are not supported"),
+        _ => Some(name),
+    }
 }
 
 fn changeable(at: &At<'_>, name: String) -> Option<String> {
@@ -190,6 +199,10 @@ fn value(at: &At<'_>) -> Option<FieldValue> {
 
 /// Parses a header value that is written directly in the fleet file.
 pub(crate) fn text_value(at: &At<'_>) -> Option<String> {
+    if at.value.is_null() {
+        at.error("the value is missing: write NAME: VALUE, and put a value that contains a comma in quotation marks");
+        return None;
+    }
     let text = at.text().filter(|text| !at.is_hidden(text))?;
     let allowed = match text {
         _ if text.contains(['\r', '\n']) => "remove the line break",

@@ -1,6 +1,8 @@
 //! Compiles a route's path condition, matches paths against it, and rewrites the matched part.
 
-use regex_lite::{Regex, RegexBuilder};
+use std::sync::LazyLock;
+
+use regex_lite::{Captures, Regex, RegexBuilder};
 
 use crate::{
     model::{PathMatch, Route},
@@ -37,7 +39,8 @@ impl PathMatcher {
     /// Returns the prefix that all matching paths share.
     pub(crate) fn start(&self) -> &str {
         match &self.path {
-            PathMatch::Regex(_) => &self.literals.start,
+            // A decoded path has other characters in place of the expression's escapes.
+            PathMatch::Regex(_) => self.literals.start.split('%').next().unwrap_or_default(),
             path => path.as_str(),
         }
         .trim_end_matches('/')
@@ -46,15 +49,19 @@ impl PathMatcher {
     /// Compiles a matcher that ignores case and trailing slashes. It expects paths in lower case
     /// and without a trailing slash.
     pub(crate) fn loose(path: &PathMatch) -> Self {
-        let regex = path.regex().and_then(|regex| {
-            let mut builder = RegexBuilder::new(&format!("^(?:{regex})$"));
-            builder.case_insensitive(true).build().ok()
-        });
         let path = match path {
             PathMatch::Exact(path) => PathMatch::Exact(paths::fold(path)),
             PathMatch::Prefix(path) => PathMatch::Prefix(paths::fold(path)),
-            PathMatch::Regex(_) => path.clone(),
+            PathMatch::Regex(regex) => PathMatch::Regex(fold_non_ascii(regex)),
         };
+        let regex = path.regex().and_then(|regex| {
+            let mut builder = RegexBuilder::new(&format!("^(?:{regex})$"));
+            builder
+                .case_insensitive(true)
+                .dot_matches_new_line(true)
+                .build()
+                .ok()
+        });
         let mut literals = path.regex().map(pattern::literals).unwrap_or_default();
         for text in literals.later.iter_mut().chain([&mut literals.start]) {
             *text = text.trim_end_matches('/').to_ascii_lowercase();
@@ -117,11 +124,16 @@ impl PathMatcher {
             .then_some(regex)
     }
 
+    /// Whether it matches a folded path. An expression is written for encoded paths, where `\S` also matches the `%20`
+    /// of a space, so it is tried on the path's encodings as well.
     pub(crate) fn matches_loosely(&self, path: &str) -> bool {
-        self.matches(path)
-            || self
-                .regex_for(path)
-                .is_some_and(|regex| regex.is_match(&format!("{path}/")))
+        let matches = |path: &str| {
+            self.matches(path)
+                || self
+                    .regex_for(path)
+                    .is_some_and(|regex| regex.is_match(&format!("{path}/")))
+        };
+        matches(path) || (self.regex.is_some() && paths::encodings(path).any(|path| matches(&path)))
     }
 
     /// Builds a path from `template`, replacing `$1` to `$9` with the regular expression's capture
@@ -159,6 +171,25 @@ impl PathMatcher {
 fn whole(regex: &str) -> Result<Regex, regex_lite::Error> {
     let mut builder = RegexBuilder::new(&format!("^(?:{regex})$"));
     builder.size_limit(MAX_COMPILED_BYTES).build()
+}
+
+/// Folds the case of a regular expression's non-ASCII characters, whether percent-encoded or not,
+/// because the regex engine ignores only the case of ASCII letters.
+fn fold_non_ascii(regex: &str) -> String {
+    static NON_ASCII: LazyLock<Option<Regex>> =
+        LazyLock::new(|| Regex::new(r"(?i:%[89a-f][0-9a-f])+|[^\x00-\x7F]+").ok());
+    let fold = |found: &Captures<'_>| {
+        let folded = String::from_iter(paths::decode(&found[0]).chars().map(paths::fold_case));
+        if found[0].is_ascii() {
+            paths::encode(&folded, b"")
+        } else {
+            folded
+        }
+    };
+    NON_ASCII.as_ref().map_or_else(
+        || regex.to_owned(),
+        |non_ascii| non_ascii.replace_all(regex, fold).into_owned(),
+    )
 }
 
 /// Splits the text after a `$` into the group number (1 to 9) and the rest.

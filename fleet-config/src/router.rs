@@ -11,10 +11,11 @@
 //! 6. The route that comes first in the file wins.
 
 mod index;
+pub(crate) mod preflight;
 
 use std::{cmp::Reverse, collections::HashMap, fmt, rc::Rc};
 
-use self::index::Index;
+use self::{index::Index, preflight::OwnPreflights};
 use crate::{
     guard::{
         Guard,
@@ -30,6 +31,8 @@ use crate::{
 pub struct RouteRequest<'a> {
     host: &'a str,
     method: &'a str,
+    /// The method that a CORS preflight asks about.
+    requested_method: Option<&'a str>,
     query: &'a str,
     has_header: &'a dyn Fn(&str, &str) -> bool,
 }
@@ -47,6 +50,7 @@ impl<'a> RouteRequest<'a> {
         Self {
             host,
             method,
+            requested_method: None,
             query,
             has_header,
         }
@@ -73,6 +77,8 @@ pub struct Router<T> {
     /// Whether there are access rules, and some backend also receives a different path than the
     /// client sent.
     has_rewrites: bool,
+    /// The guards that have `hosts`, by server. Filled only in a router with rewrites.
+    guards_with_hosts: HashMap<usize, Vec<Rc<Rule<T>>>>,
 }
 
 /// The routes for one host pattern.
@@ -129,6 +135,7 @@ struct Rule<T> {
     conditions: Option<Box<Route>>,
     specificity: [usize; 5],
     guard: Option<Guard>,
+    own_preflights: OwnPreflights,
     /// The backend paths that the route can reach. Set only if the router has both access rules and
     /// rewrites.
     reach: Option<Box<Reach>>,
@@ -143,6 +150,7 @@ impl<T> Default for Router<T> {
             any: Rules::default(),
             has_rewrites: false,
             has_guards: false,
+            guards_with_hosts: HashMap::new(),
         }
     }
 }
@@ -183,12 +191,18 @@ impl<T> Router<T> {
             loose_path: self.has_guards.then(|| PathMatcher::loose(&route.path)),
             conditions: has_conditions.then(|| Box::new(route.clone())),
             specificity: route.specificity(),
+            own_preflights: OwnPreflights::of(entry.service),
             guard: Guard::of(route),
             reach: roots.map(|roots| Box::new(Reach::new(entry, roots))),
             target,
         });
         if route.hosts.is_empty() {
             self.any.all.push(rule.clone());
+        } else if rule.guard.is_some() {
+            for root in rule.reach.iter().flat_map(|reach| &reach.roots) {
+                let guards = self.guards_with_hosts.entry(root.server).or_default();
+                guards.push(rule.clone());
+            }
         }
         for host in &route.hosts {
             self.rules_for(host).all.push(rule.clone());
@@ -270,8 +284,33 @@ impl<T> Router<T> {
                 };
                 self.find(request, "", |rules| &rules.guards, guards)
                     .is_some()
+                    || self.is_guarded_for_another_host(request, own, met, reading)
             };
             (path != sent || !paths::is_plain(sent)) && paths::any_reading(&path, is_guarded)
+        })
+    }
+
+    /// Returns whether an access rule for other `hosts` protects `path`. This happens when
+    /// `host_header` sends the requests of both routes to the same virtual host.
+    fn is_guarded_for_another_host(
+        &self,
+        request: &RouteRequest<'_>,
+        from: Area<'_>,
+        met: Option<&Guard>,
+        path: &str,
+    ) -> bool {
+        let guards = self.guards_with_hosts.get(&from.root.server);
+        guards.into_iter().flatten().any(|rule| {
+            rule.reach.as_deref().is_some_and(|guarded| {
+                let renamed = RouteRequest {
+                    host: &guarded.hosts.example,
+                    ..*request
+                };
+                from.reach.hosts.meets(request.host, &guarded.hosts)
+                    && rule.asks_more_than(met)
+                    && rule.accepts(request)
+                    && self.guards(&renamed, rule, from, path)
+            })
         })
     }
 
@@ -319,12 +358,16 @@ impl<T> Router<T> {
 
     #[inline]
     fn find_exactly(&self, request: &RouteRequest<'_>, path: &str) -> Option<&Rule<T>> {
-        self.find(
+        let rule = self.find(
             request,
             path,
             |rules| &rules.by_path,
             |rule| rule.path.matches(path),
-        )
+        );
+        match request.requested_method {
+            None => rule,
+            Some(method) => self.find_for_preflight(request, path, method, rule),
+        }
     }
 
     #[inline]
@@ -346,13 +389,7 @@ impl<T> Router<T> {
             .into_iter()
             .chain(suffixes.map(|(_, rules)| rules))
             .chain([&self.any]);
-        let matches = |rule: &Rule<T>| {
-            has_path(rule)
-                && rule
-                    .conditions
-                    .as_deref()
-                    .is_none_or(|route| meets_conditions(request, route))
-        };
+        let matches = |rule: &Rule<T>| has_path(rule) && rule.accepts(request);
         hosts.find_map(|rules| {
             Some(&*rules.all[index(rules).first(path, |at| matches(&rules.all[at]))?])
         })
@@ -360,6 +397,14 @@ impl<T> Router<T> {
 }
 
 impl<T> Rule<T> {
+    /// Whether the request meets the conditions on its method, headers and query.
+    #[inline]
+    fn accepts(&self, request: &RouteRequest<'_>) -> bool {
+        self.conditions
+            .as_deref()
+            .is_none_or(|route| meets_conditions(request, route))
+    }
+
     fn matches_loosely(&self, path: &str) -> bool {
         self.loose_path
             .as_ref()

@@ -57,12 +57,52 @@ pub(crate) fn is_secret_at(path: &str) -> bool {
         || of_route.is_some_and(|(_, name)| is_secret_name(name))
 }
 
-/// Hides the user name and password in a URL. Returns `None` if `text` is not a URL with
-/// credentials.
+/// Returns whether an error must not quote the text at `path`. This covers more than
+/// [`is_secret_at`], because a typing mistake can move a secret to a neighbouring key.
+pub(crate) fn may_be_secret_at(path: &str) -> bool {
+    holds_secrets(path) || is_secret_at(path) || path.contains(HIDDEN)
+}
+
+/// Returns whether the mapping at `path` may have secrets among its values.
+fn holds_secrets(path: &str) -> bool {
+    path.contains(".request_headers")
+        || path.contains(PROBE_HEADERS)
+        || path.ends_with("].headers")
+        || path.ends_with("].query")
+}
+
+/// Returns an entry's key as errors and warnings show it. `parent` is the path of the entry's
+/// mapping.
+///
+/// YAML reads part of an unquoted secret as a key if the secret contains a comma or braces, or if
+/// the space after a colon is missing. In a mapping that may contain secrets, a key is therefore
+/// shown only if it is an ordinary name and has a value.
+pub(crate) fn shown_key<'e>(parent: &str, entry: &'e Entry) -> &'e str {
+    if !holds_secrets(parent) {
+        return &entry.key;
+    }
+    let is_name = entry
+        .key
+        .bytes()
+        .all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
+    let is_inside_value = [".request_headers.set.", ".request_headers.add."]
+        .iter()
+        .any(|part| parent.contains(part));
+    if is_name && !entry.node.value.is_null() && (!is_inside_value || entry.key == "file") {
+        &entry.key
+    } else {
+        HIDDEN
+    }
+}
+
+/// Hides the user name and password in a URL, whose scheme may be missing. Returns `None` if `text`
+/// is not a URL with credentials.
 pub(crate) fn hide_in_url(text: &str) -> Option<String> {
-    let (scheme, rest) = text.split_once("://")?;
-    let (_, host) = rest.rsplit_once('@')?;
-    Some(format!("{scheme}://{HIDDEN}@{host}"))
+    let (before, host) = text.rsplit_once('@')?;
+    match before.split_once("://") {
+        Some((scheme, _)) => Some(format!("{scheme}://{HIDDEN}@{host}")),
+        None => before.contains(':').then(|| format!("{HIDDEN}@{host}")),
+    }
 }
 
 /// Returns a fleet file with its secrets hidden. A file that has secrets also loses its comments

@@ -55,9 +55,9 @@ const MAX_CORES: usize = 1024;
 /// Rampmeter's reverse proxy, with fleet-wide circuit breaking, backpressure and failover.
 ///
 /// Connect to a control plane on this machine or a trusted network:
-///   gateway-agent --control-plane http://127.0.0.1:7700 --pop fra1 --state-dir /var/lib/rampmeter
+///   gateway-agent --control-plane http://127.0.0.1:7700 --pop fra1 --state-dir /var/lib/rampmeter/agent
 /// Join from a new POP, with the token that `rampctl join create` prints:
-///   gateway-agent --join TOKEN@cp.example.com:7700 --state-dir /var/lib/rampmeter
+///   gateway-agent --join TOKEN@cp.example.com:7700 --state-dir /var/lib/rampmeter/agent
 /// Run without a control plane, using only local breakers:
 ///   gateway-agent --config fleet.yaml --pop fra1
 #[derive(Debug, Parser)]

@@ -1,7 +1,7 @@
 //! Measures the CPU that the control plane needs for load reports from Envoys. Each simulated Envoy
 //! has its own connection and sends messages of realistic size.
 //!
-//! `cargo build --release && target/release/envoys`
+//! `cargo build --profile dist && cargo run --profile dist -p bench --bin envoys`
 
 use std::{convert::Infallible, time::Duration};
 

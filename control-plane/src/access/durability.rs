@@ -4,15 +4,21 @@
 
 use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 
+use fleet_config::features;
+
 use crate::plane::{Plane, pause};
 
 /// The interval between durability checks. The check repeats because the store's settings and its
 /// master can change.
 const EVERY: Duration = Duration::from_mins(1);
 
+/// The feature level from which agents keep a backup of revocations.
+const BACKUP_LEVEL: usize = 6;
+
 const WARNING: &str = "revocations will be lost if the store and the control planes restart, until an agent \
      restores them from its backup: the --pki directory is not writable, and the store is not a \
-     Redis with `appendonly yes`";
+     Redis with `appendonly yes`. If Redis cannot use that setting, keep the agents' --state-dir \
+     on a persistent disk";
 
 /// Checks the durability of revocations periodically, until the process shuts down.
 pub(super) async fn run(plane: &Plane) {
@@ -33,8 +39,19 @@ pub(crate) async fn check(plane: &Plane) -> Option<String> {
     forgets.then(|| WARNING.to_owned())
 }
 
-/// Returns the warning from the last durability check, but only if there are revocations to lose.
+/// Returns the warning from the last durability check, but only if there are revocations to lose
+/// and no agent keeps a backup of them. Managed Redis services often have no append-only file, so
+/// their users rely on those backups.
 pub(crate) fn problem(plane: &Plane) -> Option<String> {
     let has_revoked = !plane.access.record.borrow().revocations.is_empty();
-    (has_revoked && plane.access.forgets.load(Relaxed)).then(|| WARNING.to_owned())
+    let is_at_risk = has_revoked && plane.access.forgets.load(Relaxed) && !has_backup(plane);
+    is_at_risk.then(|| format!("no connected agent keeps a backup, and {WARNING}"))
+}
+
+/// Whether an agent that keeps a backup is connected to any replica.
+fn has_backup(plane: &Plane) -> bool {
+    let keeps = |version: &str| features::level_of(version) >= BACKUP_LEVEL;
+    let (own, all) = (plane.agents.connected(), plane.peers.agents());
+    own.iter().any(|session| keeps(&session.who.version))
+        || all.iter().any(|(_, agent)| keeps(&agent.version))
 }

@@ -6,18 +6,22 @@ use std::collections::BTreeMap;
 use breaker_core::{BackendName, Timestamp};
 use fleet_config::model;
 
-use super::Fleet;
+use super::{
+    Fleet,
+    disk_files::{self, DiskFiles},
+};
 use crate::{
     events::Caller,
     store::{ConfigChange, ConfigRecord, MAX_VERSION},
 };
 
-/// The number of file digests kept in the store. A file from longer ago is treated as new.
+/// The number of entries kept in `digests`, one of which is the list of [`DiskFiles`]. A file from
+/// longer ago is treated as new.
 const DIGESTS_KEPT: usize = 32;
 
 /// The number of changes kept with the active configuration, which equals the number of earlier
 /// files that are stored.
-const CHANGES_KEPT: usize = crate::store::FILES_KEPT.0;
+pub(super) const CHANGES_KEPT: usize = crate::store::FILES_KEPT.0;
 
 /// Returns a 128-bit FNV-1a digest that identifies a file. It offers no protection against
 /// deliberate collisions.
@@ -33,8 +37,22 @@ pub(crate) fn digest(yaml: &str) -> String {
 /// Returns the list of digests with `new` moved or added to the front.
 pub(super) fn digests(new: &str, earlier: &[String]) -> Vec<String> {
     let others = earlier.iter().filter(|digest| *digest != new).cloned();
-    let all = std::iter::once(new.to_owned()).chain(others);
-    all.take(DIGESTS_KEPT).collect()
+    let all = Vec::from_iter(std::iter::once(new.to_owned()).chain(others));
+    with_disk_files(&all, &DiskFiles::read(earlier))
+}
+
+/// Replaces the list of files on disks. The list comes second, where an older control plane keeps it longest.
+pub(super) fn with_disk_files(digests: &[String], files: &DiskFiles) -> Vec<String> {
+    let mut plain = digests
+        .iter()
+        .filter(|entry| !disk_files::is_list(entry))
+        .cloned();
+    let first = plain.next().into_iter();
+    first
+        .chain(files.entry())
+        .chain(plain)
+        .take(DIGESTS_KEPT)
+        .collect()
 }
 
 /// Returns whether `record` is within the limits that a control plane writes. Longer histories
@@ -47,13 +65,17 @@ pub(crate) fn is_plausible(record: &ConfigRecord) -> bool {
 
 /// Combines the digests of two histories without duplicates, preferring those in `first`.
 pub(super) fn all_digests(first: &[String], second: &[String]) -> Vec<String> {
-    let others = second.iter().filter(|digest| !first.contains(digest));
-    first
+    let others = second
         .iter()
-        .chain(others)
-        .take(DIGESTS_KEPT)
-        .cloned()
-        .collect()
+        .filter(|entry| !first.contains(entry) && !disk_files::is_list(entry));
+    let all = Vec::from_iter(first.iter().chain(others).take(DIGESTS_KEPT).cloned());
+    let mut files = DiskFiles::read(first);
+    let known = files.entry();
+    files.add_all(&DiskFiles::read(second));
+    if files.entry() == known {
+        return all;
+    }
+    with_disk_files(&all, &files)
 }
 
 /// Returns the change history with `new` added at the front.
@@ -129,16 +151,25 @@ impl Fleet {
     }
 
     /// Returns whether this history has a different file for `record`'s revision. That happens when
-    /// a store restarted its revision numbers.
+    /// a store restarted its revision numbers. After a partition, one revision can have had two
+    /// files.
     pub(crate) fn contradicts(&self, record: &ConfigRecord) -> bool {
         let digest = digest(&record.yaml);
-        self.changes
-            .iter()
-            .any(|change| change.revision == record.revision && change.digest != digest)
+        let all = self.changes.iter();
+        let mut same = all
+            .filter(|change| change.revision == record.revision)
+            .peekable();
+        same.peek().is_some() && same.all(|change| change.digest != digest)
     }
 
     pub(super) fn has_run(&self, digest: &String) -> bool {
-        self.digests.contains(digest) || self.had(digest).is_some()
+        self.digests.contains(digest)
+            || self.had(digest).is_some()
+            || self.has_run_from_disk(digest)
+    }
+
+    pub(super) fn has_run_from_disk(&self, digest: &str) -> bool {
+        DiskFiles::read(&self.digests).first_run(digest).is_some()
     }
 
     /// Returns the most recent revision that had the file with this digest.

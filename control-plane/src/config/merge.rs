@@ -3,12 +3,16 @@
 //! Revision numbers cannot decide this, because a store that lost its data restarts them. The copy
 //! with the more recent deliberate change wins instead. A file that a replica found at start-up is
 //! not a deliberate change if the other copy shows that the fleet had run it before.
+//! If the losing copy has changes of its own, `fork.rs` merges them.
 
 use std::time::Duration;
 
 use breaker_core::Timestamp;
 
-use super::history::{self, input_digest};
+use super::{
+    disk_files::DiskFiles,
+    history::{self, input_digest},
+};
 use crate::store::{ConfigChange, ConfigRecord};
 
 /// The marker for a change that a replica makes at start-up. It is stored as the change's reason,
@@ -33,9 +37,13 @@ pub(super) enum Disks {
     Several,
 }
 
-/// Merges two copies of the configuration. Returns `first` if they differ only in their candidate.
-/// The result has a higher revision than a copy that it replaces.
-pub(super) fn merge(first: &ConfigRecord, second: &ConfigRecord, disks: Disks) -> ConfigRecord {
+/// Returns the winning copy of the configuration, followed by the other one. `first` wins if the
+/// copies differ only in their candidate.
+pub(super) fn later_first<'r>(
+    first: &'r ConfigRecord,
+    second: &'r ConfigRecord,
+    disks: Disks,
+) -> (&'r ConfigRecord, &'r ConfigRecord) {
     let rank = |one: &ConfigRecord, other| {
         (
             follows(one, other),
@@ -43,10 +51,18 @@ pub(super) fn merge(first: &ConfigRecord, second: &ConfigRecord, disks: Disks) -
             one.revision,
         )
     };
-    let (mut merged, replaced) = match rank(second, first) > rank(first, second) {
-        true => (second.clone(), first),
-        false => (first.clone(), second),
-    };
+    if rank(second, first) > rank(first, second) {
+        (second, first)
+    } else {
+        (first, second)
+    }
+}
+
+/// The configuration that follows from both; `first` if they differ only in their candidate. Its revision is higher
+/// than that of a copy which it replaces.
+pub(super) fn merge(first: &ConfigRecord, second: &ConfigRecord, disks: Disks) -> ConfigRecord {
+    let (later, replaced) = later_first(first, second, disks);
+    let mut merged = later.clone();
     merged.digests = history::all_digests(&merged.digests, &replaced.digests);
     if merged.revision <= replaced.revision
         && (merged.revision, &merged.yaml) != (replaced.revision, &replaced.yaml)
@@ -102,7 +118,7 @@ fn decided(one: &ConfigRecord, other: &ConfigRecord, disks: Disks) -> Option<Tim
 
 /// Returns whether a replica made `change` at start-up. Older control planes store no marker, so
 /// revision 1 counts too.
-fn is_at_start(change: &ConfigChange) -> bool {
+pub(super) fn is_at_start(change: &ConfigChange) -> bool {
     change.actor.is_empty() && (change.reason.starts_with(AT_START) || change.revision == 1)
 }
 
@@ -114,10 +130,12 @@ pub(super) fn ran_before(record: &ConfigRecord, change: &ConfigChange, disks: Di
     };
     match run {
         Some(run) => input_digest(run) == input_digest(change) && run.applied < change.applied,
-        None => record
-            .digests
-            .iter()
-            .any(|known| known == input_digest(change)),
+        None => {
+            let digest = input_digest(change);
+            let first_run = DiskFiles::read(&record.digests).first_run(digest);
+            first_run.is_some_and(|at| at < change.applied)
+                || record.digests.iter().any(|known| known == digest)
+        }
     }
 }
 

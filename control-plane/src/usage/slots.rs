@@ -6,6 +6,8 @@
 //! smaller claim. A replica writes its claim and reads the other replicas' claims atomically, so if
 //! two claim the same slot, at least the second one notices. A partitioned replica instead takes an
 //! equal share for each of its agents, as the agents themselves would if they were cut off.
+//! A replica that shuts down releases the slots that its agents are not using, so that the agents
+//! can get slots from the next replica.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -54,6 +56,8 @@ struct Pool {
 #[derive(Debug, Default)]
 struct Holder {
     wanted: u32,
+    /// The number of requests in flight that the agent last reported.
+    in_flight: u32,
     /// The number of slots that the agent may still be using.
     occupied: u32,
     /// The number of slots in the agent's last grant. `sequence` numbers the grants and is 0 before
@@ -92,6 +96,7 @@ impl Slots {
             return;
         };
         holder.wanted = wire.wanted;
+        holder.in_flight = wire.in_flight;
         if wire.sequence == holder.sequence {
             // Cap the reported value, so that an agent cannot occupy slots that it was never
             // granted.
@@ -116,6 +121,22 @@ impl Slots {
             register
         };
         limits.iter().map(claim).collect()
+    }
+
+    /// The last claims of a replica that stops, and whose agents lose their grants. Each claim covers the requests that
+    /// may still be in flight, and expires with the replica's register.
+    pub(super) fn release(&mut self) -> Vec<SlotsRegister> {
+        let pools = std::mem::take(&mut self.0).into_iter();
+        let claims = pools.map(|(name, pool)| {
+            let holders = pool.holders.values();
+            let used =
+                sum(holders.map(|holder| holder.in_flight.max(holder.wanted).min(holder.occupied)));
+            let mut own = SlotsRegister::default();
+            own.backend = name.to_string();
+            own.claimed = used.saturating_add(pool.reserved);
+            own
+        });
+        claims.collect()
     }
 
     /// Grants slots to agents within this replica's claims. `others` holds the claims read when

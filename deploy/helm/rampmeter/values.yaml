@@ -22,6 +22,7 @@ controlPlane:
   replicas: 2
   # The URL of the Redis that the replicas share. See docs/guides/operations.md for Sentinel and Redis Cluster URLs.
   # Redis needs `appendonly yes` and a persistent volume, because the pods have no disk on which to keep revocations.
+  # For a managed Redis without that setting, see "Managed Redis" in docs/guides/operations.md.
   store: redis://redis:6379
   # If Redis needs a password, do not put it in `store` above. Instead, name a Secret here that has the full URL under the
   # key `store`, and also the key `sentinel-password` if the sentinels have their own password.
@@ -97,7 +98,8 @@ agent:
   affinity: {}
   podAnnotations: {}
 
-# Adds the annotations by which many Prometheus servers find pods.
+# Adds the annotations by which many Prometheus servers find pods. If your scrape job gives targets a label `region`,
+# `service`, `owner` or `pop`, set `honor_labels: true` there (`honorLabels` in a PodMonitor): see docs/metrics.md.
 prometheusAnnotations: true
 # If false, Prometheus needs HTTPS and a token (see docs/guides/identity.md). If true, any pod can read /metrics over plain HTTP.
 publicMetrics: false

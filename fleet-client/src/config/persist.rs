@@ -31,7 +31,7 @@ pub const ROLLBACKS: &str = "rollbacks";
 
 /// The name of the file that holds the control plane's backup. If the backup has changed, it is
 /// written together with the decisions.
-const BACKUP: &str = "backup";
+pub(super) const BACKUP: &str = "backup";
 
 /// The minimum interval between writes. Decisions change often during a ramp, and one that is a
 /// second old is good enough after a restart.

@@ -6,6 +6,7 @@
 
 mod admin;
 mod files;
+mod shared_folder;
 
 use std::{
     fmt,
@@ -108,7 +109,8 @@ impl Credentials {
     /// serve.
     ///
     /// # Errors
-    /// Fails if the agent has never joined, and has neither a certificate nor a valid token.
+    /// Fails if the agent has never joined, and has neither a certificate nor a valid token. Also
+    /// fails if the directory belongs to a control plane.
     pub fn open(dir: &Path, token: Option<&str>, guards_admin: bool) -> Result<Self, String> {
         let read = token.map(JoinToken::unchecked).transpose();
         let credentials = Self {
@@ -122,6 +124,9 @@ impl Credentials {
             in_use: Mutex::default(),
             trusts_others: Notify::new(),
         };
+        if credentials.token.is_some() {
+            shared_folder::check(&credentials.folder)?;
+        }
         let problem = match (read, credentials.files()) {
             (Ok(Some(_)), _) | (Ok(None), Ok(_)) => return Ok(credentials),
             (Err(why), _) => format!("--join: {why}"),
@@ -337,7 +342,10 @@ impl Credentials {
 
     fn keep(&self, certificate: &str, key: &str, authorities: &str) -> Result<Files, End> {
         let lost = |error: identity::FolderError| End::Lost(error.to_string());
-        self.folder.write(AUTHORITY, authorities).map_err(lost)?;
+        // The list of CAs in a control plane's folder belongs to the control plane.
+        if !shared_folder::has_ca_key(&self.folder) {
+            self.folder.write(AUTHORITY, authorities).map_err(lost)?;
+        }
         let both = format!("{certificate}{key}");
         self.folder.write(CERTIFICATE, both).map_err(lost)?;
         self.files().map_err(End::Lost)
@@ -346,7 +354,8 @@ impl Credentials {
     /// Replaces the trusted CAs with those that the control plane has sent.
     pub(crate) fn trust(&self, authorities: &str) {
         // An agent that never joined uses an external CA, whose operator maintains the CA file.
-        if Joined::read(&self.folder).is_none() {
+        // A control plane that shares the directory also maintains that file itself.
+        if Joined::read(&self.folder).is_none() || shared_folder::has_ca_key(&self.folder) {
             return;
         }
         let kept = self.folder.read(AUTHORITY).ok().flatten();

@@ -6,7 +6,7 @@ use super::{Shown, branch, given, leaf, list, list_settings, sections};
 use crate::{
     cors,
     filters::Filters,
-    model::{Backend, Route, Service},
+    model::{Backend, Route, SameSite, Service},
     sections::UNLIMITED,
     settings::UpstreamTls,
     split,
@@ -37,12 +37,14 @@ pub(super) fn show(service: &Service) -> Shown {
         upgrades,
         ejection,
         affinity,
+        affinity_same_site,
         priority,
         retry,
         retry_statuses,
         quota,
         fallback,
         credential_headers,
+        harmless_headers,
         cors,
         cors_answers,
         failover,
@@ -75,9 +77,11 @@ pub(super) fn show(service: &Service) -> Shown {
     let retry = retry
         .as_ref()
         .map(|retry| sections::retry(retry).and("statuses", any(retry_statuses)));
-    let fallback = fallback
-        .as_ref()
-        .map(|kept| sections::fallback(kept).and("credential_headers", any(credential_headers)));
+    let fallback = fallback.as_ref().map(|kept| {
+        sections::fallback(kept)
+            .and("credential_headers", any(credential_headers))
+            .and("harmless_headers", any(harmless_headers))
+    });
     let cors = cors
         .as_ref()
         .map(|cors| cors::show(cors).with(cors_answers.iter().flat_map(|all| all.show())));
@@ -107,6 +111,10 @@ pub(super) fn show(service: &Service) -> Shown {
     )
     .and("host_header", host_header.as_ref().map(leaf))
     .and("affinity", affinity.as_ref().map(leaf))
+    .and(
+        "affinity_same_site",
+        (*affinity_same_site == SameSite::None).then(|| leaf("none")),
+    )
     .and("retry", retry)
     .and("throttle", quota.as_ref().map(sections::throttle))
     .and("fallback", fallback)

@@ -6,17 +6,17 @@ use std::{borrow::Cow, collections::HashMap};
 
 use breaker_core::ids::ServiceName;
 
+use super::{hosts::BackendHosts, servers::Servers};
 use crate::{
     matcher::PathMatcher,
     model::{Fleet, PathMatch, RouteEntry},
-    naming::HostHeader,
     paths,
 };
 
 /// A server and the base path under which a backend's requests arrive there.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Root {
-    /// An ID for the server. Backends that share an endpoint and a `Host` name have the same ID.
+    /// An ID for the server. Backends that [may be one server](super::servers) have the same ID.
     pub(crate) server: usize,
     /// The backend's `path` setting in folded form, or empty if it has none.
     pub(crate) base: String,
@@ -41,35 +41,37 @@ impl Root {
 }
 
 /// The servers and base paths of each service.
-pub(crate) struct Roots<'f>(HashMap<&'f ServiceName, Vec<Root>>);
+pub(crate) struct Roots<'f> {
+    fleet: &'f Fleet,
+    by_service: HashMap<&'f ServiceName, Vec<Root>>,
+}
 
 impl<'f> Roots<'f> {
     pub(crate) fn new(fleet: &'f Fleet) -> Self {
-        let (mut servers, mut all) = (HashMap::new(), HashMap::new());
-        for (nth, (name, service)) in fleet.services.iter().enumerate() {
+        let servers = Servers::new(fleet);
+        let mut by_service = HashMap::new();
+        for (name, service) in &fleet.services {
             let mut roots = Vec::new();
             for backend in service.backends.values() {
                 let base = backend.path.as_deref().map(paths::fold).unwrap_or_default();
-                let host = match service.host_header_of(backend) {
-                    HostHeader::Name(host) => Some(host),
-                    HostHeader::Client | HostHeader::Endpoint => None,
-                };
-                roots.extend(backend.endpoints.iter().map(|endpoint| Root {
-                    server: *servers.entry((endpoint, host.clone())).or_insert(nth),
+                roots.extend(servers.of(service, backend).into_iter().map(|server| Root {
+                    server,
                     base: base.clone(),
                 }));
             }
             roots.sort_unstable();
             roots.dedup();
-            all.insert(name, roots);
+            by_service.insert(name, roots);
         }
-        Self(all)
+        Self { fleet, by_service }
     }
 
     /// Returns the servers and base paths of a route's service, and of its split and mirror
     /// targets.
-    fn of(&self, entry: RouteEntry<'_>) -> Vec<Root> {
-        let roots = entry.services().filter_map(|name| self.0.get(name));
+    pub(super) fn of(&self, entry: RouteEntry<'_>) -> Vec<Root> {
+        let roots = entry
+            .services()
+            .filter_map(|name| self.by_service.get(name));
         roots.flatten().cloned().collect()
     }
 }
@@ -79,6 +81,8 @@ impl<'f> Roots<'f> {
 #[derive(Debug)]
 pub(crate) struct Reach {
     pub(crate) roots: Vec<Root>,
+    /// The `Host` names that the route's backends receive.
+    pub(crate) hosts: BackendHosts,
     /// Whether the route can forward requests to a backend, rather than always responding or
     /// redirecting.
     pub(crate) forwards: bool,
@@ -115,6 +119,7 @@ impl Reach {
         };
         Self {
             roots: roots.of(entry),
+            hosts: BackendHosts::new(entry, roots.fleet),
             forwards: route.respond.is_none()
                 && route.redirect.as_ref().is_none_or(|to| !to.changes_path()),
             matcher: PathMatcher::of(&route.path),

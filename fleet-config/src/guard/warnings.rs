@@ -131,10 +131,7 @@ fn warning(
     (guarded, behind): Side<'_>,
 ) -> Option<String> {
     let route = open.entry.route;
-    let (host, method) = (
-        host(open.entry, guarded.entry.route)?,
-        method(route, guarded.entry.route)?,
-    );
+    let (host, method) = (host(open, guarded)?, method(route, guarded.entry.route)?);
     let redirects_to = open
         .entry
         .route
@@ -221,7 +218,10 @@ fn candidates(open: Area<'_>, guarded: Area<'_>) -> Vec<String> {
 
 /// Returns a host that the route `open` matches, and that backends may not distinguish from the
 /// hosts of the `guarded` route.
-fn host(open: RouteEntry<'_>, guarded: &Route) -> Option<String> {
+fn host(open: &Placed<'_>, guarded: &Placed<'_>) -> Option<String> {
+    let is_renamed_alike = |host: &str| open.reach.hosts.meets(host, &guarded.reach.hosts);
+    let open = open.entry;
+    let guarded = guarded.entry.route;
     let has = |route: &Route, host: &str| {
         route.hosts.is_empty() || route.hosts.iter().any(|own| own.matches(host))
     };
@@ -238,7 +238,9 @@ fn host(open: RouteEntry<'_>, guarded: &Route) -> Option<String> {
         .chain(&guarded.hosts)
         .map(Some)
         .map(HostPattern::example);
-    hosts.find(|host| has(open.route, host) && (is_replaced || has(guarded, host)))
+    hosts.find(|host| {
+        has(open.route, host) && (is_replaced || has(guarded, host) || is_renamed_alike(host))
+    })
 }
 
 /// Returns a method that both routes match.

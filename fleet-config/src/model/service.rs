@@ -74,6 +74,8 @@ pub struct Service {
     pub ejection: Ejection,
     /// The rule that sends related requests to the same endpoint, or `None` if affinity is off.
     pub affinity: Option<Affinity>,
+    /// The `SameSite` attribute of the affinity cookies.
+    pub affinity_same_site: SameSite,
     /// The rule that gives requests their priority, which decides what is shed first.
     pub priority: PriorityRule,
     /// The settings for retrying failed requests.
@@ -86,6 +88,8 @@ pub struct Service {
     pub fallback: Option<Fallback>,
     /// Additional headers that the cache treats as credentials, because they identify a client.
     pub credential_headers: Vec<String>,
+    /// The request headers that identify no user, in addition to the cache's built-in list.
+    pub harmless_headers: Vec<String>,
     /// The web origins that may read responses which the gateway generates itself.
     pub cors: Option<Cors>,
     /// The additional CORS settings, set if the gateway handles CORS for all responses.
@@ -175,6 +179,19 @@ impl fmt::Display for Affinity {
             Self::Cookie(name) => write!(f, "cookie:{name}"),
         }
     }
+}
+
+/// The `SameSite` attribute of a cookie, which determines whether browsers send the cookie with
+/// requests that other sites start.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum SameSite {
+    /// Browsers send the cookie cross-site only when the user navigates with a safe method, such as
+    /// GET.
+    #[default]
+    Lax,
+    /// Browsers send the cookie with all requests. This requires HTTPS.
+    None,
 }
 
 /// The settings that select a backend's load from the metrics in its ORCA `endpoint-load-metrics`

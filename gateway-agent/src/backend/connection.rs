@@ -120,6 +120,14 @@ impl Connection {
         }
     }
 
+    /// Stops new requests from using this connection after a GOAWAY. hyper would notice the GOAWAY
+    /// only with the next request.
+    pub(crate) fn note_go_away(&self) {
+        if let Kind::Http2 { stream, .. } = &self.kind {
+            stream.all.going_away.set(true);
+        }
+    }
+
     /// Records that the request has waited far longer than the baseline latency, which may mark an
     /// HTTP/2 connection as silent.
     pub(crate) fn note_overdue(&self) {
@@ -193,6 +201,8 @@ struct Streams {
     line: Rc<Http2State>,
     open: Cell<u32>,
     used: Cell<bool>,
+    /// Whether the endpoint has sent GOAWAY.
+    going_away: Cell<bool>,
     /// The value of [`Received::reads`], and the time, when the first request after the latest read
     /// was sent.
     asked: Cell<Option<(u64, Instant)>>,
@@ -249,6 +259,7 @@ impl Multiplexed {
             line,
             open: Cell::new(0),
             used: Cell::new(false),
+            going_away: Cell::new(false),
             asked: Cell::new(None),
             silent: Cell::new(None),
             most: limits.max_streams,
@@ -259,9 +270,12 @@ impl Multiplexed {
         Self { sender, streams }
     }
 
-    /// Returns whether the connection is closed, or is silent and has no open streams.
+    /// Returns whether the connection is closed, has received GOAWAY, or is silent and has no open
+    /// streams.
     pub(crate) fn is_closed(&self) -> bool {
-        self.sender.is_closed() || (self.streams.is_silent() && self.streams.open.get() == 0)
+        self.sender.is_closed()
+            || self.streams.going_away.get()
+            || (self.streams.is_silent() && self.streams.open.get() == 0)
     }
 
     /// Returns whether the connection has had no streams for its whole idle timeout.

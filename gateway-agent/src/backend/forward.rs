@@ -33,7 +33,9 @@ use crate::{
         header_timeout::{Limit, Wait, header_limit},
         lookout::{Cancelled, Lookout},
         pool::{ConnectError, Load, Pool, Protocol, wait_for_turn},
+        replay_body::Retention,
         retry_copy::RetryCopy,
+        unprocessed,
         upload::{Progress, Upload},
     },
     request::{agent_error::AgentError, body::BoxedResponse, trip::Trip},
@@ -116,7 +118,14 @@ pub(crate) fn forward(
             progress: &progress,
             started,
         });
-        let attempted = attempt(&pool, &timeouts, request, started, &call, &sending).await;
+        let attempted = match attempt(&pool, &timeouts, request, started, &call, &sending).await {
+            Err(failed) if unprocessed::may_resend(&failed, &call) => {
+                let resent =
+                    unprocessed::resend(failed, &pool, &timeouts, started, &call, &sending);
+                resent.boxed_local().await
+            }
+            attempted => attempted,
+        };
         let permit = sending.end();
         drop(cancelled);
         let now = Instant::now();
@@ -168,7 +177,7 @@ pub(crate) fn forward(
 }
 
 /// A response whose headers have arrived, with the connection that carries it.
-struct Answered {
+pub(super) struct Answered {
     response: Box<Response<Incoming>>,
     connection: Connection,
     /// The time spent opening the connection, or zero if a pooled one was used.
@@ -285,7 +294,13 @@ async fn attempt(
     let stale = connection.reused && went_stale(&failure.why, &connection);
     let once_more = match (failure.unsent, spare) {
         (Some(request), _) if connection.reused => request,
-        (None, Some(spare)) if stale && spare.body().is_end_stream() => spare.unpack(),
+        (None, Some(spare)) if stale && spare.body().is_end_stream() => {
+            let request = spare.unpack();
+            if !undone {
+                call.trip.note_possible_duplicate(request.headers());
+            }
+            request
+        }
         (unsent, spare) => {
             return Err(Failed {
                 why: failure.why,
@@ -354,7 +369,7 @@ async fn connect(
     connected.map_err(Failure::Connect)
 }
 
-async fn attempt_afresh(
+pub(super) async fn attempt_afresh(
     pool: &Rc<Pool>,
     protocol: Protocol,
     timeouts: &Timeouts,
@@ -448,13 +463,17 @@ fn judge(
                 Some(why) => Err(FailedSend { why, unsent: None }),
             }
         }
-        Some(Err(mut error)) => Err(FailedSend {
-            unsent: error.take_message().map(Box::new),
-            why: match progress.fault() {
+        Some(Err(mut error)) => {
+            let unsent = error.take_message().map(Box::new);
+            let why = match progress.fault() {
                 Some(fault) => Failure::Upload(fault),
                 None => Failure::of(error.into_error(), pool.connections.header_limits()),
-            },
-        }),
+            };
+            if why.is_go_away() {
+                connection.note_go_away();
+            }
+            Err(FailedSend { why, unsent })
+        }
     }
 }
 
@@ -463,16 +482,22 @@ fn judge(
 fn spare(request: &Request<Upload>, call: Call<'_>) -> Option<Box<RetryCopy>> {
     let is_free = call.trip.is_repeatable && request.body().is_end_stream();
     let http2 = request.version() == http::Version::HTTP_2;
-    (is_free || keeps_body(http2, call)).then(|| RetryCopy::of(request))?
+    (is_free || retention(http2, call).is_some()).then(|| RetryCopy::of(request))?
 }
 
-/// Returns whether to buffer a request's body for a retry. Buffering costs memory, so the fleet
-/// file must enable it. Over HTTP/2, even non-repeatable requests are buffered, because a server
-/// can report that it did not process them ([`Failure::left_undone`]).
-pub(crate) fn keeps_body(http2: bool, call: Call<'_>) -> bool {
-    match call.retry {
-        Some(_) => call.trip.is_repeatable || http2,
-        None => call.may_resend && call.trip.is_declared_repeatable(),
+/// Returns the reason to buffer a request's body for a retry, or `None` if the body is not
+/// buffered. Buffering costs memory, so for HTTP/1 the fleet file must enable it. Over HTTP/2, even
+/// non-repeatable requests are buffered, because a server can report that it did not process them
+/// ([`unprocessed`]).
+pub(crate) fn retention(http2: bool, call: Call<'_>) -> Option<Retention> {
+    if !call.may_resend {
+        None
+    } else if call.trip.is_declared_repeatable() {
+        Some(Retention::RepeatableRoute)
+    } else if call.retry.is_some() && (call.trip.is_repeatable || http2) {
+        Some(Retention::Retry)
+    } else {
+        http2.then_some(Retention::Http2)
     }
 }
 

@@ -25,17 +25,44 @@ const MAX_KEPT_BYTES: usize = 64 << 10;
 /// such as prompts for a language model.
 const MAX_LARGE_BYTES: usize = 1 << 20;
 
-/// The total number of bytes that all large bodies on a core may buffer beyond their first
-/// [`MAX_KEPT_BYTES`].
-const ALL_LARGE_BYTES: usize = 32 << 20;
+/// The number of bytes that one core may use to buffer request bodies. This budget covers what
+/// large bodies buffer beyond their first [`MAX_KEPT_BYTES`], and bodies for which the fleet file
+/// does not enable buffering.
+const BUDGET_BYTES: usize = 32 << 20;
 
 /// The minimum number of bytes that each chunk counts as, because even a tiny chunk has memory
 /// overhead.
 const PIECE_BYTES: usize = 256;
 
 thread_local! {
-    /// The number of bytes of the [`ALL_LARGE_BYTES`] budget that this core is using.
-    static LARGE_BYTES: Cell<usize> = const { Cell::new(0) };
+    /// The number of bytes of the [`BUDGET_BYTES`] budget that this core is using.
+    static CHARGED_BYTES: Cell<usize> = const { Cell::new(0) };
+}
+
+/// The reason for buffering a request body, which determines how much memory the body may use.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Retention {
+    /// An HTTP/2 server may leave the request unprocessed.
+    Http2,
+    /// The service has `retry:`.
+    Retry,
+    /// The route has `repeatable`.
+    RepeatableRoute,
+}
+
+impl Retention {
+    /// Returns how many bytes a body of `size` bytes takes from the core's budget, or `None` if the
+    /// body cannot be buffered. `others` is the number of bytes that other bodies use. Bodies for
+    /// which the fleet file does not enable buffering leave half of the budget to large bodies.
+    fn charge(self, size: usize, others: usize) -> Option<usize> {
+        let (uncharged, largest, budget) = match self {
+            Self::Http2 => (0, MAX_KEPT_BYTES, BUDGET_BYTES / 2),
+            Self::Retry => (MAX_KEPT_BYTES, MAX_KEPT_BYTES, 0),
+            Self::RepeatableRoute => (MAX_KEPT_BYTES, MAX_LARGE_BYTES, BUDGET_BYTES),
+        };
+        let charge = size.saturating_sub(uncharged);
+        (size <= largest && charge <= budget.saturating_sub(others)).then_some(charge)
+    }
 }
 
 /// A request body that successive attempts can each read from the start.
@@ -50,9 +77,9 @@ struct Inner {
     max_bytes: u64,
     bytes: Vec<Bytes>,
     size: usize,
-    may_be_large: bool,
-    /// The number of bytes that this body contributes to `LARGE_BYTES`.
-    large_bytes: usize,
+    retention: Retention,
+    /// The number of bytes that this body contributes to `CHARGED_BYTES`.
+    charged: usize,
     trailers: Option<HeaderMap>,
     /// Whether the body can no longer be replayed, for example because it exceeded the buffer
     /// limit.
@@ -75,14 +102,14 @@ pub(crate) struct Cursor {
 
 impl Cursor {
     /// Creates the first attempt's cursor for a body that has not been read yet.
-    pub(crate) fn new(body: ClientBody, max_bytes: u64, may_be_large: bool) -> Self {
+    pub(crate) fn new(body: ClientBody, max_bytes: u64, retention: Retention) -> Self {
         let inner = Inner {
             rest: Some(body),
             max_bytes,
             bytes: Vec::new(),
             size: 0,
-            may_be_large,
-            large_bytes: 0,
+            retention,
+            charged: 0,
             trailers: None,
             lost: false,
             attempt: 0,
@@ -210,12 +237,12 @@ impl Inner {
         }
         self.trailers = frame.trailers_ref().cloned();
         let weight = self.size.max(self.bytes.len() * PIECE_BYTES);
-        if weight <= MAX_KEPT_BYTES {
-            return;
-        }
-        self.set_large_bytes(weight - MAX_KEPT_BYTES);
-        if !self.may_be_large || weight > MAX_LARGE_BYTES || LARGE_BYTES.get() > ALL_LARGE_BYTES {
-            self.lose();
+        match self
+            .retention
+            .charge(weight, CHARGED_BYTES.get() - self.charged)
+        {
+            Some(bytes) => self.set_charged(bytes),
+            None => self.lose(),
         }
     }
 
@@ -223,17 +250,60 @@ impl Inner {
         self.lost = true;
         self.size = 0;
         self.bytes = Vec::new();
-        self.set_large_bytes(0);
+        self.set_charged(0);
     }
 
-    fn set_large_bytes(&mut self, bytes: usize) {
-        LARGE_BYTES.set(LARGE_BYTES.get() - self.large_bytes + bytes);
-        self.large_bytes = bytes;
+    fn set_charged(&mut self, bytes: usize) {
+        CHARGED_BYTES.set(CHARGED_BYTES.get() - self.charged + bytes);
+        self.charged = bytes;
     }
 }
 
 impl Drop for Inner {
     fn drop(&mut self) {
-        self.set_large_bytes(0);
+        self.set_charged(0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_body_is_kept_within_its_own_limit_and_the_budget_of_its_core() {
+        let half = BUDGET_BYTES / 2;
+        for (retention, size, others, expected) in [
+            (Retention::Http2, MAX_KEPT_BYTES, 0, Some(MAX_KEPT_BYTES)),
+            (Retention::Http2, MAX_KEPT_BYTES + 1, 0, None),
+            (Retention::Http2, 300, half - 300, Some(300)),
+            (Retention::Http2, 300, half - 299, None),
+            (Retention::Retry, MAX_KEPT_BYTES, BUDGET_BYTES, Some(0)),
+            (Retention::Retry, MAX_KEPT_BYTES + 1, 0, None),
+            (
+                Retention::RepeatableRoute,
+                MAX_KEPT_BYTES,
+                BUDGET_BYTES,
+                Some(0),
+            ),
+            (
+                Retention::RepeatableRoute,
+                MAX_KEPT_BYTES + 1,
+                half,
+                Some(1),
+            ),
+            (
+                Retention::RepeatableRoute,
+                MAX_KEPT_BYTES + 1,
+                BUDGET_BYTES,
+                None,
+            ),
+            (Retention::RepeatableRoute, MAX_LARGE_BYTES + 1, 0, None),
+        ] {
+            assert_eq!(
+                retention.charge(size, others),
+                expected,
+                "{retention:?} {size} {others}"
+            );
+        }
     }
 }

@@ -1,6 +1,6 @@
 //! Precomputes, for each core, all the configuration that a route's requests to one service need.
 
-use std::{rc::Rc, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, rc::Rc, sync::Arc, time::Duration};
 
 use breaker_core::ids::ServiceName;
 use fleet_client::admit::{ranking::Ranking, service::Service, snapshot::Snapshot};
@@ -54,6 +54,8 @@ pub(crate) struct Destination {
     pub(crate) renames: bool,
     /// Whether paths are forwarded without normalisation.
     pub(crate) as_it_came: bool,
+    /// Its servers also have paths with an access rule that this route lacks.
+    pub(crate) is_beside_guard: bool,
     pub(crate) repeatable: Repeatable,
     pub(crate) sharing: Sharing,
     pub(crate) identity: IdentityFields,
@@ -68,6 +70,7 @@ pub(crate) fn router(
         snapshot,
         parts: Parts::new(External::of(snapshot), snapshot.fleet(), connections),
         routed_by: IdentityFields::routed_by(snapshot.fleet()),
+        beside_guards: snapshot.fleet().routes_beside_guards(),
     };
     Router::of(snapshot.fleet(), |entry| builder.of_route(entry))
 }
@@ -76,6 +79,7 @@ struct Builder<'a> {
     snapshot: &'a Snapshot,
     parts: Parts<'a>,
     routed_by: Vec<&'a str>,
+    beside_guards: BTreeSet<usize>,
 }
 
 impl Builder<'_> {
@@ -134,6 +138,7 @@ impl Builder<'_> {
             max_request_bytes: route.max_request_bytes,
             upgrades: entry.service.upgrades.as_slice().into(),
             as_it_came: !route.normalize_path,
+            is_beside_guard: self.beside_guards.contains(&entry.number),
             repeatable: entry.route.repeatable,
             sharing: Sharing::new(entry, settings),
             identity: IdentityFields::new(entry, self.snapshot.fleet(), &self.routed_by),

@@ -26,28 +26,37 @@ static OWNED: [&str; 13] = [
 
 /// A bit set of the lengths of the `OWNED` names. Most request headers can be ruled out by their
 /// length alone.
-static LENGTHS: u32 = {
+static LENGTHS: u32 = lengths(&OWNED);
+
+/// Returns a bit set of the lengths of `names`.
+pub(super) const fn lengths(names: &[&str]) -> u32 {
     let (mut lengths, mut at) = (0, 0);
-    while at < OWNED.len() {
-        lengths |= 1 << OWNED[at].len();
+    while at < names.len() {
+        lengths |= 1 << names[at].len();
         at += 1;
     }
     lengths
-};
+}
+
+/// Whether a server may read `name` as one of `names`, which have these [`lengths`].
+#[inline]
+pub(super) fn passes_for(name: &HeaderName, names: &[&str], lengths: u32) -> bool {
+    let name = name.as_str().as_bytes();
+    if name.len() >= 32 || lengths >> name.len() & 1 == 0 {
+        return false;
+    }
+    let same = |(sent, known): (&u8, &u8)| {
+        sent == known || (*known == b'-' && !sent.is_ascii_alphanumeric())
+    };
+    names
+        .iter()
+        .any(|known| name.len() == known.len() && name.iter().zip(known.as_bytes()).all(same))
+}
 
 /// Returns whether a backend could mistake the header `name` for one of [`OWNED`].
 pub(crate) fn is_disguised(name: &HeaderName) -> bool {
-    let name = name.as_str().as_bytes();
-    if name.len() >= 32 || LENGTHS >> name.len() & 1 == 0 {
-        return false;
-    }
-    let same = |(sent, owned): (&u8, &u8)| {
-        sent == owned || (*owned == b'-' && !sent.is_ascii_alphanumeric())
-    };
-    let passes_for =
-        |owned: &&str| name.len() == owned.len() && name.iter().zip(owned.as_bytes()).all(same);
-    let odd = |byte: &u8| !byte.is_ascii_alphanumeric() && *byte != b'-';
-    OWNED.iter().any(passes_for) && name.iter().any(odd)
+    let odd = |byte: u8| !byte.is_ascii_alphanumeric() && byte != b'-';
+    passes_for(name, &OWNED, LENGTHS) && name.as_str().bytes().any(odd)
 }
 
 /// Removes headers that a backend could mistake for one of `names`. Exact matches are kept.

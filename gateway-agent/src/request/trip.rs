@@ -12,6 +12,7 @@ use fleet_client::admit::{
     service::RequestInfo,
 };
 use fleet_config::Repeatable;
+use http::HeaderMap;
 use http_body::Body as _;
 
 use crate::{
@@ -43,6 +44,10 @@ pub(crate) struct Trip<'a> {
     /// A backend connection that the request had to wait for. The next attempt uses this
     /// connection.
     pub(crate) connected: Cell<Option<Box<Connection>>>,
+    /// How often it was resent because an HTTP/2 endpoint did not process it.
+    pub(crate) resends: Cell<u8>,
+    /// Its `Idempotency-Key` was sent again while an earlier attempt may still have been running.
+    has_duplicate_key: Cell<bool>,
 }
 
 impl Deref for Trip<'_> {
@@ -80,6 +85,8 @@ impl<'a> Trip<'a> {
             tie: client.ties.of(&asked.parts.headers),
             moved: Cell::new(None),
             connected: Cell::new(None),
+            resends: Cell::new(0),
+            has_duplicate_key: Cell::new(false),
         }
     }
 }
@@ -183,6 +190,18 @@ impl Trip<'_> {
     /// relying on an idempotent method.
     pub(crate) fn is_declared_repeatable(&self) -> bool {
         self.is_repeatable && self.destination.repeatable != Repeatable::ByMethod
+    }
+
+    /// Records that the request is sent again with these headers, although an earlier attempt may still be running.
+    pub(crate) fn note_possible_duplicate(&self, headers: &HeaderMap) {
+        if headers.contains_key(retry::IDEMPOTENCY_KEY) {
+            self.has_duplicate_key.set(true);
+        }
+    }
+
+    /// Returns whether a backend may see two attempts with the same `Idempotency-Key` at once.
+    pub(crate) fn may_conflict_with_itself(&self) -> bool {
+        self.has_duplicate_key.get()
     }
 
     /// Returns whether the current attempt was cancelled so that the request can go to another

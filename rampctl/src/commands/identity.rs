@@ -26,8 +26,10 @@ use crate::{
     words,
 };
 
-/// The `--state-dir` in the printed join command, where an agent stores its persistent state.
-const STATE_DIR: &str = "/var/lib/rampmeter";
+/// The `--state-dir` in the printed join command, where an agent stores its persistent state. It is
+/// a subdirectory because an agent keeps its certificate in `pki` below it, and a control plane on
+/// the same machine usually uses `/var/lib/rampmeter/pki`.
+const STATE_DIR: &str = "/var/lib/rampmeter/agent";
 
 /// The lifetime of the in-memory token that `--local-pki` creates. It is long enough to keep
 /// `rampctl top` open for an on-call shift.

@@ -25,7 +25,7 @@ const CALM: u64 = 500;
 
 /// The time that a rejection takes on the machine for which the test's limits were calibrated. On a
 /// slower machine, more requests arrive before every agent has the decision. The value depends on
-/// the optimisation level of the `dev` profile.
+/// the optimisation level of the `test` profile.
 const REFUSAL: Duration = Duration::from_micros(400);
 
 /// The results of one run.

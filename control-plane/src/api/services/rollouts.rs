@@ -67,9 +67,7 @@ impl Rollouts {
                 "no such rollout is running: `rampctl rollout list` shows the finished ones",
             )
         })?;
-        if let Some(only) = only.filter(|only| {
-            rollout.owners.is_empty() || !rollout.owners.iter().all(|owner| only.0.contains(owner))
-        }) {
+        if let Some(only) = only.filter(|only| !rollouts::belongs_to(&rollout, &only.0)) {
             return Err(only.refusal(format_args!("rollout {} is not limited to those services", rollout.id)));
         }
         let why = format!("by {} ({})", caller.actor, caller.reason);

@@ -25,7 +25,7 @@ pub(crate) fn of_services<'n, 'f>(
 /// Returns whether clients send their credentials in the header `name`. Such a header is not
 /// stripped up front: `access` replaces it after reading it.
 pub(crate) fn is_sent_by_clients(name: &str) -> bool {
-    matches!(name, "authorization" | "cookie")
+    Access::is_client_credential(name)
 }
 
 #[derive(Debug)]

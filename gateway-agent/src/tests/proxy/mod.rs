@@ -1,5 +1,6 @@
 //! Tests of the data plane on real sockets, with scripted backends and clients that see every byte.
 
+mod affinity_cookie;
 mod answers;
 mod backpressure;
 mod beside;
@@ -23,6 +24,7 @@ mod naming;
 mod other_endpoint;
 mod outcomes;
 mod passing;
+mod path_headers;
 mod pauses;
 mod queue;
 mod refusals;
@@ -33,6 +35,7 @@ mod rig;
 mod room;
 mod routing;
 mod shares;
+mod sharing;
 mod siblings;
 mod silent;
 mod standing;
