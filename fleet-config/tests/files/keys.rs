@@ -8,12 +8,21 @@ use serde::Deserialize;
 use serde_json::Value;
 
 const INTRODUCTION: &str = "\
-# Every key
+# Configuration keys
 
-This page lists the keys of the fleet file, which the control plane reads, and of the host file, which an agent may have
-(`--host-config`). It is made from [fleet.schema.json](fleet.schema.json) and [host.schema.json](host.schema.json), which
-editors can use; `rampctl validate FILE` checks everything. Keys in **bold** are required. A duration is written `250ms`,
-`30s` or `5m`, a share `50%` or `0.5`, a size `1MiB` or a number of bytes.
+This page lists every key of Rampmeter's two configuration files. Use it to look up a key's meaning, allowed values and
+default. The [fleet file](#fleet-file) is read by the control plane and applies to all agents. The optional
+[host file](#host-file) configures one agent's machine, and is passed to the agent with `--host-config`. For an
+introduction, read the [guide to the fleet file](../guides/fleet-file.md). The [glossary](glossary.md) defines the terms.
+
+Each heading is the path of a section in the file. `NAME` stands for a name that you choose, and `[]` for an item of a
+list. Keys in **bold** are required. A section that is allowed in several places, such as `access`, has only one table.
+
+Write a duration as `250ms`, `30s` or `5m`, a share as `50%` or `0.5`, and a size as `1MiB` or a number of bytes.
+
+This page is generated from the JSON schemas of the [fleet file](../fleet.schema.json) and the
+[host file](../host.schema.json), which editors can use for completion and basic checks. To check a file completely, run
+`rampctl validate FILE`.
 ";
 
 /// The parts of a JSON schema that the reference page shows.
@@ -93,26 +102,42 @@ impl Schema {
         match (kind, of.minimum, of.maximum) {
             ("object", ..) => "section".to_owned(),
             ("boolean", ..) => "true, false".to_owned(),
-            ("string", ..) => "text".to_owned(),
+            ("string", ..) => "string".to_owned(),
             (_, Some(least), Some(most)) => format!("{least} to {most}"),
             _ => "number".to_owned(),
         }
     }
 }
 
+/// Turns the paths of manual pages in a description, such as `docs/guides/teams.md`, into links
+/// that work from `docs/reference/`. Each link's text is the title of its page.
+fn with_links(description: &str) -> String {
+    let words = description.split(' ').map(|word| {
+        let path = word.trim_end_matches(['.', ',']);
+        let Some(page) = path.strip_prefix("docs/") else {
+            return word.to_owned();
+        };
+        let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(path);
+        let text = fs::read_to_string(file).expect(path);
+        let title = text.lines().next().unwrap_or_default();
+        let title = title.trim_start_matches("# ");
+        format!("[{title}](../{page}){}", &word[path.len()..])
+    });
+    Vec::from_iter(words).join(" ")
+}
+
 /// Appends a table for `schema`, which is at the key `path`, and for each nested section that has
 /// no table yet.
 fn tables(page: &mut String, root: &Schema, schema: &Schema, path: &str, shown: &mut Vec<String>) {
     if !schema.properties.is_empty() {
-        let title = if path.is_empty() { "The file" } else { path };
         let title = if path.is_empty() {
-            title.to_owned()
+            "Top-level keys".to_owned()
         } else {
-            format!("`{title}`")
+            format!("`{path}`")
         };
         write!(
             page,
-            "\n### {title}\n\n| key | values | what |\n|---|---|---|\n"
+            "\n### {title}\n\n| Key | Values | Description |\n|---|---|---|\n"
         )
         .expect("a String");
         for (key, of) in &schema.properties {
@@ -125,7 +150,7 @@ fn tables(page: &mut String, root: &Schema, schema: &Schema, path: &str, shown: 
             } else {
                 ""
             };
-            let (values, text) = (of.values(root), text.replace('|', "\\|"));
+            let (values, text) = (of.values(root), with_links(text).replace('|', "\\|"));
             writeln!(page, "| {bold}`{key}`{bold} | {values} | {text} |").expect("a String");
         }
     }
@@ -172,6 +197,6 @@ fn the_page_of_keys_is_as_the_schemas_are() {
     let written = fs::read_to_string(&file).unwrap_or_default();
     assert!(
         written == page,
-        "docs/reference/keys.md is not as the schemas: UPDATE_DOCS=1 writes it"
+        "docs/reference/keys.md does not match the schemas: run this test with UPDATE_DOCS=1"
     );
 }

@@ -15,7 +15,7 @@ const FIRST_TABLE: &str = "## Agent\n";
 
 fn table(title: &str, families: &Families, prefix: &str) -> String {
     let mut text = format!(
-        "## {title}\n\nNames begin with `{prefix}`.\n\n| name | type | labels | meaning |\n|---|---|---|---|\n"
+        "## {title}\n\nAdd the prefix `{prefix}` to each name in this table.\n\n| Name | Type | Labels | Description |\n|---|---|---|---|\n"
     );
     let mut families: Vec<_> = families.iter().collect();
     families.sort_by_key(|family| &family.name);
@@ -55,7 +55,7 @@ async fn the_docs_list_every_metric() {
     let tables = [
         table("Agent", &agent, "rampmeter_agent_"),
         table("Control plane", &plane, "rampmeter_control_"),
-        table("Both", &plane, "process_"),
+        table("Process metrics of both programs", &plane, "process_"),
     ];
     let file = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/metrics.md");
     let stored = std::fs::read_to_string(file).unwrap();
@@ -65,6 +65,6 @@ async fn the_docs_list_every_metric() {
     }
     assert!(
         std::fs::read_to_string(file).unwrap() == page,
-        "it is outdated: run with UPDATE_DOCS=1"
+        "docs/reference/metrics.md is outdated: run this test with UPDATE_DOCS=1"
     );
 }
