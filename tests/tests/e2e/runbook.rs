@@ -16,7 +16,7 @@ const HEAD: &str = r#"<!doctype html>
 :root { color-scheme: light dark; font: 16px/1.5 system-ui, sans-serif; }
 body { max-width: 56rem; margin: auto; padding: 1rem; overflow-wrap: anywhere; }
 pre { padding: .75rem; overflow-x: auto; background: #8882; }
-h2:target { padding-left: .5rem; border-left: .3rem solid #e8710a; }
+h2:target, p:has(a:target) + h2 { padding-left: .5rem; border-left: .3rem solid #e8710a; }
 </style>
 "#;
 
@@ -55,7 +55,12 @@ fn each_alert_links_to_the_section_that_names_it() {
     for alert in alerts {
         let name = alert.lines().next().expect("a name");
         let anchor = between(alert, &format!("{PAGE}#"), "\"");
-        let section = between(&page, &format!("<h2 id=\"{anchor}\">"), "<h2");
+        // Released alerts link to these anchors, so a renamed heading keeps its old one in an
+        // `<a id>` just before it.
+        let (_, from_anchor) = page
+            .split_once(&format!(" id=\"{anchor}\">"))
+            .unwrap_or_else(|| panic!("#{anchor} is missing"));
+        let section = between(from_anchor, "</h2>", "<h2");
         assert!(section.contains(name), "#{anchor} does not name {name}");
     }
 }
