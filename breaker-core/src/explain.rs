@@ -27,7 +27,9 @@ pub fn evidence(evidence: &Evidence) -> String {
     let mut text = match evidence.overall.bad {
         0 if quiet => match failures(&evidence.failures) {
             none if none.is_empty() => return NO_TROUBLE.to_owned(),
-            kinds => return format!("too few failures to draw a conclusion: {kinds} in the last 10 s"),
+            kinds => {
+                return format!("too few failures to draw a conclusion: {kinds} in the last 10 s");
+            }
         },
         0 => "no sign of failure fleet-wide".to_owned(),
         _ => fleet(evidence),
@@ -87,7 +89,11 @@ pub fn queue(queue: &QueueState) -> String {
     let (served, wanted) = (rate(queue.served), rate(queue.wanted));
     let _ = write!(text, "; the backend serves {served} of {wanted} requests/s");
     if queue.held >= 1.0 {
-        let _ = write!(text, ", with {:.0} more requests queued at agents", queue.held);
+        let _ = write!(
+            text,
+            ", with {:.0} more requests queued at agents",
+            queue.held
+        );
     }
     text
 }
@@ -118,8 +124,16 @@ pub fn limit(limit: &Limit) -> String {
     for (priority, share) in Priority::ALL.into_iter().zip(limit.refused()).rev() {
         let _ = match (share * 100.0).round() {
             0.0 => Ok(()),
-            100.0 => write!(text, "; rejecting all {} priority requests", priority.as_str()),
-            percent => write!(text, "; rejecting {percent} % of {} priority requests", priority.as_str()),
+            100.0 => write!(
+                text,
+                "; rejecting all {} priority requests",
+                priority.as_str()
+            ),
+            percent => write!(
+                text,
+                "; rejecting {percent} % of {} priority requests",
+                priority.as_str()
+            ),
         };
     }
     text
@@ -167,11 +181,7 @@ pub fn failures(counts: &FailureCounts) -> String {
         (counts.timeout, "timeout", "timeouts"),
         (counts.connect, "failed connection", "failed connections"),
         (counts.reset, "broken response", "broken responses"),
-        (
-            counts.http_5xx,
-            "5xx response",
-            "5xx responses",
-        ),
+        (counts.http_5xx, "5xx response", "5xx responses"),
         (counts.grpc, "gRPC error", "gRPC errors"),
         (
             counts.abandoned,
@@ -209,8 +219,10 @@ fn fleet(evidence: &Evidence) -> String {
     if overall.failing && needed == 0 {
         return text
             + match overall.nats < CONVICT_SCORE {
-                true => "; no request has succeeded since, and the backend was recently down or its \
-                     region is down",
+                true => {
+                    "; no request has succeeded since, and the backend was recently down or its \
+                     region is down"
+                }
                 false => "; no request has succeeded since",
             };
     }
@@ -228,7 +240,11 @@ fn fleet(evidence: &Evidence) -> String {
         text.push_str("; too few requests to be sure");
     }
     if evidence.pops_active > 1 {
-        let _ = write!(text, "; {failing} of {} POPs see the problem", evidence.pops_active);
+        let _ = write!(
+            text,
+            "; {failing} of {} POPs see the problem",
+            evidence.pops_active
+        );
         if failing < needed {
             let _ = write!(text, ", but opening fleet-wide needs {needed}");
         } else if score.nats < evidence.score_needed() {

@@ -8,10 +8,12 @@
 
 use http::HeaderName;
 
-/// Families of headers: client hints, fetch metadata, Zipkin's tracing and CloudFront's device types.
+/// The name prefixes of harmless header families: client hints, fetch metadata, Zipkin's tracing
+/// and CloudFront's device types.
 const PREFIXES: [&str; 4] = ["sec-ch-", "sec-fetch-", "x-b3-", "cloudfront-is-"];
 
-/// Whether requests that differ only in this header may get the same response, unless `Vary` names the header.
+/// Returns whether requests that differ only in this header may get the same response, unless
+/// `Vary` names the header.
 pub(crate) fn is_harmless(name: &HeaderName) -> bool {
     let name = name.as_str();
     is_listed(name) || PREFIXES.iter().any(|prefix| name.starts_with(prefix))

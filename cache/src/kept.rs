@@ -44,7 +44,10 @@ pub const COUNTED: [(&str, &str); 5] = [
         "Requests served with a stale response from the cache.",
     ),
     ("stores", "Responses stored in the cache."),
-    ("evictions", "Responses evicted from the cache to free memory."),
+    (
+        "evictions",
+        "Responses evicted from the cache to free memory.",
+    ),
 ];
 
 impl CacheCounts {

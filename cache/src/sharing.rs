@@ -1,11 +1,13 @@
-//! When one caller may get the answer to another's request.
+//! Decides when the response to one client's request may be served to another client.
 //!
-//! **An answer is shared only among requests of one route that backends get alike, and only if it is marked public or
-//! no credential was involved.** [`key`](crate::key) says what is alike. Every request header counts as a credential
-//! unless it is known to be harmless.
+//! **A response is shared only among requests of one route that look the same to backends, and only
+//! if it is marked public or no credential was involved.** [`key`](crate::key) defines which
+//! requests look the same. Every request header counts as a credential unless it is known to be
+//! harmless.
 //!
-//! That is stricter than RFC 9111, which knows only `Authorization` and also takes `must-revalidate` for a mark.
-//! Applications write that on personal pages.
+//! This is stricter than RFC 9111, which treats only `Authorization` as a credential and also
+//! accepts `must-revalidate` as permission to share. Applications send that directive on personal
+//! pages.
 
 use http::{HeaderMap, HeaderName, HeaderValue, header};
 
@@ -16,26 +18,29 @@ use crate::{
     keeping::is_marked,
 };
 
-/// What tells a request's caller from others.
+/// The kind of credentials that distinguish a request's client from other clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Credentials {
-    /// Nothing.
+    /// The request is anonymous.
     None,
-    /// Cookies, which browsers send with every request.
+    /// The request has only cookies, which browsers send with every request.
     Cookies,
-    /// A header that is not known to be harmless, an authenticated connection, or a check of its route.
+    /// The request has a header that is not known to be harmless, arrived on an authenticated
+    /// connection, or uses a route that identifies its clients.
     Explicit,
 }
 
 impl Credentials {
-    /// Those of a request's fields. `named`: the service's own credentials.
+    /// Classifies the credentials in a request's headers. `named` lists the headers that the
+    /// service declares as credentials.
     pub fn of(request: &HeaderMap, named: &[HeaderName]) -> Self {
         Self::find(request, named, |_| false).0
     }
 
-    /// Like [`Self::of`], and also returns the header that decides. `is_exempt` extends the built-in list of harmless
-    /// headers. A header in `named` is a credential in any case.
+    /// Classifies credentials like [`Self::of`], and also returns the header that determined the
+    /// result. `is_exempt` extends the built-in list of harmless headers. A header in `named` is
+    /// always a credential.
     pub fn find<'h>(
         request: &'h HeaderMap,
         named: &[HeaderName],
@@ -53,19 +58,22 @@ impl Credentials {
         found
     }
 
-    /// Whether others may get this answer to such a request. A cookie that it sets is a credential, too.
+    /// Returns whether the response to a request with these credentials may be served to other
+    /// clients. A cookie that the response sets also counts as a credential.
     pub fn may_share(self, response: &HeaderMap, said: &Directives) -> bool {
         let is_anonymous = self == Self::None && !response.contains_key(header::SET_COOKIE);
         !said.private && (is_anonymous || is_marked(said))
     }
 
-    /// Whether a shared answer will do for such a request. A caller who has named itself expects its own.
+    /// Returns whether a request with these credentials may be served a shared response. A client
+    /// that sent explicit credentials expects a personal response, so it only gets responses that
+    /// are marked as public.
     pub fn accept(self, terms: &Terms) -> bool {
         self != Self::Explicit || terms.everybodys
     }
 }
 
-/// A request as the cache sees it.
+/// The parts of a request that determine which cached responses it may be served.
 #[derive(Debug, Clone, Copy)]
 pub struct Asker<'a> {
     pub(crate) route: u64,
@@ -74,7 +82,8 @@ pub struct Asker<'a> {
 }
 
 impl<'a> Asker<'a> {
-    /// `route` stands for its route and what that does to requests. `headers`: as backends get them.
+    /// Creates the cache's view of a request. `route` identifies the route and the changes that it
+    /// makes to requests. `headers` are the request headers as backends receive them.
     pub fn new(route: u64, headers: &'a HeaderMap, credentials: Credentials) -> Self {
         Self {
             route,
@@ -84,7 +93,8 @@ impl<'a> Asker<'a> {
     }
 }
 
-/// Whether some servers take one name for the other: CGI reads every sign as `_` (RFC 3875 §4.1.18).
+/// Returns whether some servers treat the two header names as the same. CGI reads every punctuation
+/// character as `_` (RFC 3875 §4.1.18).
 pub fn is_read_as(sent: &HeaderName, name: &HeaderName) -> bool {
     let (sent, name) = (sent.as_str().as_bytes(), name.as_str().as_bytes());
     let same =
@@ -92,7 +102,8 @@ pub fn is_read_as(sent: &HeaderName, name: &HeaderName) -> bool {
     sent.len() == name.len() && sent.iter().zip(name).all(same)
 }
 
-/// Tells caches between us and the client not to share an answer. The browser may still keep it.
+/// Marks a response as private, so that caches between the gateway and the client do not share it.
+/// The browser may still store the response.
 pub fn make_private(response: &mut HeaderMap) {
     let is_about_sharing = |member: &[u8]| {
         let name = member

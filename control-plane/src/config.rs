@@ -134,7 +134,9 @@ pub enum ApplyError {
     #[error("the fleet has no configuration yet")]
     NothingLive,
     /// The candidate does not have the same backends as the active configuration.
-    #[error("a candidate must have the same backends as the active configuration, but this one {0}")]
+    #[error(
+        "a candidate must have the same backends as the active configuration, but this one {0}"
+    )]
     OtherBackends(String),
     /// There is no candidate configuration to drop.
     #[error("there is no candidate configuration")]

@@ -87,15 +87,18 @@ pub(crate) async fn report(plane: &Plane, drain: &v1::EndpointDrain, caller: Opt
     let (kind, summary) = match (drain.expire_time, caller) {
         (Some(_), _) => {
             let lasts = time(drain.expire_time).since(drain.time()).as_secs_f64();
-            let text = format!("{actor} drained endpoint {endpoint} of {name} for {lasts:.0} s: {reason}");
+            let text =
+                format!("{actor} drained endpoint {endpoint} of {name} for {lasts:.0} s: {reason}");
             (v1::EventKind::DrainSet, text)
         }
         (None, Some(_)) => {
-            let text = format!("{actor} ended the drain of endpoint {endpoint} of {name}: {reason}");
+            let text =
+                format!("{actor} ended the drain of endpoint {endpoint} of {name}: {reason}");
             (v1::EventKind::DrainCleared, text)
         }
         (None, None) => {
-            let text = format!("the drain of endpoint {endpoint} of {name}, set by {actor}, expired");
+            let text =
+                format!("the drain of endpoint {endpoint} of {name}, set by {actor}, expired");
             (v1::EventKind::DrainCleared, text)
         }
     };

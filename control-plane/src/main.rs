@@ -126,7 +126,9 @@ async fn log_hang_ups(mut hang_ups: Signal, has_file: bool) {
                 "received SIGHUP, which is not needed: the fleet file is read every second and \
                  changes are applied automatically"
             ),
-            false => tracing::info!("received SIGHUP, but there is nothing to reload because --config is not set"),
+            false => tracing::info!(
+                "received SIGHUP, but there is nothing to reload because --config is not set"
+            ),
         }
     }
 }

@@ -203,7 +203,11 @@ impl Metrics {
                 "Values in agents' reports that were implausible and have been capped.",
                 &self.figures_cut,
             ),
-            ("trials_granted", "Trial request leases granted by this replica.", &self.trials),
+            (
+                "trials_granted",
+                "Trial request leases granted by this replica.",
+                &self.trials,
+            ),
             (
                 "commits_lost",
                 "Writes to the store that were discarded because another replica changed the \

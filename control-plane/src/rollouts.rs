@@ -121,13 +121,13 @@ pub(crate) fn of_input(plane: &Plane, digest: &str) -> Option<v1::Rollout> {
     all(plane, |one| one.input_digest == digest).pop()
 }
 
-/// Whether a token that is limited to these owners may steer or end a rollout.
+/// Returns whether a token that is limited to these owners may control or end a rollout.
 pub(crate) fn belongs_to(rollout: &v1::Rollout, owners: &BTreeSet<String>) -> bool {
     !rollout.owners.is_empty() && rollout.owners.iter().all(|owner| owners.contains(owner))
 }
 
-/// Fails while a rollout of somebody other than these owners is open, because any new revision would end that rollout.
-/// This replica begins no rollout until the returned guard is dropped.
+/// Fails if an open rollout does not belong to `owners`, because any new revision would end that
+/// rollout. This replica starts no rollout until the returned lock guard is dropped.
 pub(crate) async fn exclude_others<'p>(
     plane: &'p Plane,
     owners: &BTreeSet<String>,
@@ -136,7 +136,8 @@ pub(crate) async fn exclude_others<'p>(
     while journal::exchange(plane).await? {}
     match open(plane).into_iter().find(|one| !belongs_to(one, owners)) {
         Some(other) => Err(ChangeError::Forbidden(vec![format!(
-            "this change would end rollout {}, which is not theirs: wait for its end, or ask an admin",
+            "this change would end rollout {}, which is not limited to those services: wait for \
+             it to finish, or ask an admin",
             other.id
         )])),
         None => Ok(turn),

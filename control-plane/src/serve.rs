@@ -181,7 +181,8 @@ pub async fn serve_adapters(
             "some streams did not close before the shutdown timeout"
         ),
     }
-    // Otherwise the other replicas would wait for this one's slots to expire.
+    // Wait until this replica has released its concurrency slots, so that other replicas need not
+    // wait for them to expire.
     let _ = tokio::time::timeout(DRAIN, until_set(&plane.usage.has_left)).await;
     exports.join_next().await;
     tasks.shutdown().await;

@@ -138,7 +138,9 @@ fn shown(name: &str) -> String {
 /// Returns an `ABORTED` error for a change that repeatedly lost the race against other writers of
 /// the same record.
 pub fn too_fast(name: &str) -> Status {
-    Status::aborted(format!("{name} is being changed concurrently by other writers: try again"))
+    Status::aborted(format!(
+        "{name} is being changed concurrently by other writers: try again"
+    ))
 }
 
 /// Logs a store error and returns the `UNAVAILABLE` error that the client sees.

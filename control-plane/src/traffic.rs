@@ -252,8 +252,12 @@ pub(crate) fn problem(plane: &Plane) -> Option<String> {
             .iter()
             .map(|(_, seen)| seen.figures.demand().total())
             .sum::<f64>();
-    (100.0 * lost > all).then(|| format!("{lost:.1} requests/s match no route and get 404, such as {example}: check recent \
-         changes with `rampctl config --history`"))
+    (100.0 * lost > all).then(|| {
+        format!(
+            "{lost:.1} requests/s match no route and get 404, such as {example}: check recent \
+         changes with `rampctl config --history`"
+        )
+    })
 }
 
 /// Periodically shares this replica's route traffic with the other replicas, until the process

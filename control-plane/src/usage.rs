@@ -57,7 +57,7 @@ pub(crate) struct Usage {
     /// as of the last exchange.
     capacities: Mutex<BTreeMap<BackendName, f64>>,
     hurry: Notify,
-    /// Set when a replica that stops has made its last exchange.
+    /// Whether this replica has finished its last usage exchange during shutdown.
     pub(crate) has_left: watch::Sender<bool>,
 }
 

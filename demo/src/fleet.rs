@@ -197,8 +197,12 @@ impl Agents {
                 .filter(|change| change["to"] == "OPEN")
                 .filter_map(|change| change["unix_ms"].as_u64());
             let opened = opened.filter(|at| *at >= since_ms).min();
-            last = last
-                .max(opened.with_context(|| format!("agent {} never stopped sending to the failed backend", agent.id))?);
+            last = last.max(opened.with_context(|| {
+                format!(
+                    "agent {} never stopped sending to the failed backend",
+                    agent.id
+                )
+            })?);
         }
         Ok(Duration::from_millis(last - since_ms))
     }

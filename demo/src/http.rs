@@ -39,7 +39,8 @@ impl Reply {
     ///
     /// Fails if the body is not valid JSON.
     pub fn json(&self) -> anyhow::Result<serde_json::Value> {
-        serde_json::from_str(&self.body).with_context(|| format!("the response is not valid JSON: {}", self.body))
+        serde_json::from_str(&self.body)
+            .with_context(|| format!("the response is not valid JSON: {}", self.body))
     }
 }
 

@@ -80,10 +80,16 @@ pub async fn outage() -> anyhow::Result<Cost> {
     let agents = Agents::alone(&backends.fleet_file())?;
     let traffic = scene::load(&agents.addresses(), "payments", PAYMENTS_RATE, 1).start();
     let calm = 2 * PAYMENTS_RATE as u64;
-    until("traffic to reach the backend", || backends.east.receipts().count() >= calm).await?;
+    until("traffic to reach the backend", || {
+        backends.east.receipts().count() >= calm
+    })
+    .await?;
     let onset = Onset::now();
     backends.east.behave(Behaviour::status(503));
-    until("the first round of trial requests", || Instant::now() > onset.tried_by()).await?;
+    until("the first round of trial requests", || {
+        Instant::now() > onset.tried_by()
+    })
+    .await?;
     drop(traffic);
     Cost::of(&backends, &agents, onset).await
 }

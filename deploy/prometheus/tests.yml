@@ -84,7 +84,7 @@ tests:
       - {series: 'rampmeter_agent_service_requests_total{service="pay",fate="refused",instance="a"}', values: "0 40x4 90x2 120x4 200x1 230x4 300x3 330x4 400x4 470x2 520x4 600x4 670x40"}
       - {series: 'rampmeter_agent_service_requests_total{service="search",fate="refused",instance="a"}', values: "0 0 500x78"}
       # Both replicas report the outage, and one lags slightly. The outage's cause changes.
-      - {series: 'rampmeter_control_outage_start_seconds{service="pay",backend_name="pay/us-east",cause="the backend responds slowly",instance="c"}', values: "0x4 stale"}
+      - {series: 'rampmeter_control_outage_start_seconds{service="pay",backend_name="pay/us-east",cause="it is slow",instance="c"}', values: "0x4 stale"}
       - {series: 'rampmeter_control_outage_start_seconds{service="pay",backend_name="pay/us-east",cause="connections fail",instance="c"}', values: "_x5 0x75"}
       - {series: 'rampmeter_control_outage_start_seconds{service="pay",backend_name="pay/us-east",cause="connections fail",instance="d"}', values: "_x5 0x75"}
       - {series: 'rampmeter_control_outage_failed_trials{service="pay",backend_name="pay/us-east",instance="c"}', values: "3x80"}

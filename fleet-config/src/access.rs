@@ -164,7 +164,9 @@ pub(crate) fn read(at: &At<'_>, inherited: Option<&Access>) -> Option<Access> {
     ];
     fields.finish();
     if !written.contains(&true) {
-        at.error("no check is configured: give allow, deny, jwt or forward_auth, or write access: none");
+        at.error(
+            "no check is configured: give allow, deny, jwt or forward_auth, or write access: none",
+        );
     }
     Some(access)
 }

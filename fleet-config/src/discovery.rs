@@ -63,10 +63,10 @@ impl Backend {
             self.srv_scheme = Scheme::Https;
         }
         if fields.read("scheme", &mut self.srv_scheme, one_of(&SCHEMES)) && self.srv.is_none() {
-            fields
-                .at
-                .error("scheme applies only to the targets of srv: endpoints and kubernetes set \
-                     their own scheme");
+            fields.at.error(
+                "scheme applies only to the targets of srv: endpoints and kubernetes set \
+                     their own scheme",
+            );
         }
         fields.read("envoy_weights", &mut self.envoy_weights, envoy_weights);
         fields.read("envoy_clusters", &mut self.envoy_clusters, |at| {

@@ -186,8 +186,13 @@ impl Files {
         });
         for entry in of_teams.flat_map(|root| root.value.entries()) {
             if classes::is_admin_only(&entry.key) {
-                report.error(entry.line, &entry.key, "applies to the whole fleet, so a team's file cannot set it: share settings \
-                     with a YAML anchor".to_owned());
+                report.error(
+                    entry.line,
+                    &entry.key,
+                    "applies to the whole fleet, so a team's file cannot set it: share settings \
+                     with a YAML anchor"
+                        .to_owned(),
+                );
             }
         }
     }

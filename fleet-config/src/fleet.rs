@@ -137,7 +137,7 @@ fn sections(root: &At<'_>) -> Option<Fleet> {
     if root.report.count() == 0 {
         redirect::loops::check(&fleet, &places);
         guard::warnings::check(&fleet, &places);
-        // Another file may have the route that takes the preflights.
+        // Another file may have the route that matches the CORS preflights.
         if !root.report.is_partial {
             router::preflight::warn_of_lost(&fleet, &places);
         }
@@ -158,8 +158,10 @@ fn read_defaults(at: &At<'_>) -> Settings {
     };
     let settings = Settings::default().read(&mut fields);
     if settings.has_quota_by_address() {
-        at.error("a quota with key: client_address must be set on a service: in defaults, it would \
-             make older agents reject the whole file");
+        at.error(
+            "a quota with key: client_address must be set on a service: in defaults, it would \
+             make older agents reject the whole file",
+        );
     }
     for key in ["routes", "backends"] {
         fields.forbid(

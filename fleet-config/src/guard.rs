@@ -8,7 +8,7 @@
 
 mod hosts;
 pub(crate) mod reach;
-mod servers;
+pub(crate) mod servers;
 #[cfg(test)]
 mod tests;
 pub(crate) mod warnings;
@@ -66,8 +66,9 @@ impl Guard {
 }
 
 impl Fleet {
-    /// The [numbers](crate::model::RouteEntry::number) of the routes whose servers also have paths with a check that the
-    /// route itself lacks. A request that changes its path after such a route would bypass that check.
+    /// Returns the [numbers](crate::model::RouteEntry::number) of the routes whose servers also
+    /// have paths with an access rule that the route itself lacks. A request whose path changes
+    /// after such a route would bypass that rule.
     pub fn routes_beside_guards(&self) -> BTreeSet<usize> {
         if self.routes().all(|entry| Guard::of(entry.route).is_none()) {
             return BTreeSet::new();
@@ -77,7 +78,7 @@ impl Fleet {
         for entry in self.routes() {
             for root in roots.of(entry) {
                 let guards = by_server.entry(root.server).or_default();
-                // Most routes inherit their checks, so equal guards follow each other.
+                // Most routes inherit their checks, so equal access rules are adjacent.
                 let guard = Guard::of(entry.route).filter(|guard| guards.last() != Some(guard));
                 guards.extend(guard);
             }

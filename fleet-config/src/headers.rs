@@ -143,7 +143,7 @@ pub(crate) fn changeable_name(at: &At<'_>) -> Option<String> {
     changeable(at, header_name(at)?)
 }
 
-/// A name in `fallback.harmless_headers`.
+/// Reads a header name in `fallback.harmless_headers`.
 pub(crate) fn harmless_name(at: &At<'_>) -> Option<String> {
     let name = header_name(at)?;
     match name.as_str() {
@@ -151,7 +151,7 @@ pub(crate) fn harmless_name(at: &At<'_>) -> Option<String> {
             "a harmless header",
             "it carries credentials; let the backend mark shared responses with Cache-Control: public",
         ),
-        _ if name.contains('*') => at.refuse("a header's full name", "list each header, because wildcards are not supported"),
+        _ if name.contains('*') => at.refuse("a full header name", "list each header, because wildcards are not supported"),
         _ => Some(name),
     }
 }

@@ -295,9 +295,9 @@ fn listener_tls(fields: &mut Fields<'_>) -> ListenerTls {
         (ClientAuth::None, Some(_)) => fields.at.error(
             "client_ca_file has no effect while client_auth is none: use optional or required",
         ),
-        (ClientAuth::Optional | ClientAuth::Required, None) => fields
-            .at
-            .error("client_ca_file is missing: client certificates cannot be verified without a CA"),
+        (ClientAuth::Optional | ClientAuth::Required, None) => fields.at.error(
+            "client_ca_file is missing: client certificates cannot be verified without a CA",
+        ),
         _ => {}
     }
     ListenerTls {

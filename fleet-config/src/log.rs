@@ -16,9 +16,17 @@ pub fn log_filter(text: &str) -> Result<String, String> {
     for part in text.split(',').map(str::trim) {
         match part.rsplit_once('=') {
             None if is_level(part) => for_all = true,
-            None => return Err(format!("{part:?} is not a log level: use {}", LEVELS.join(", "))),
+            None => {
+                return Err(format!(
+                    "{part:?} is not a log level: use {}",
+                    LEVELS.join(", ")
+                ));
+            }
             Some((_, level)) if !is_level(level) => {
-                return Err(format!("{level:?} is not a log level: use {}", LEVELS.join(", ")));
+                return Err(format!(
+                    "{level:?} is not a log level: use {}",
+                    LEVELS.join(", ")
+                ));
             }
             Some((module, _)) if module.contains('-') => {
                 let name = module.replace('-', "_");

@@ -124,8 +124,9 @@ impl PathMatcher {
             .then_some(regex)
     }
 
-    /// Whether it matches a folded path. An expression is written for encoded paths, where `\S` also matches the `%20`
-    /// of a space, so it is tried on the path's encodings as well.
+    /// Returns whether a folded path matches. A regular expression is written for encoded paths,
+    /// where `\S` also matches the `%20` of a space, so it is tried on the path's encodings as
+    /// well.
     pub(crate) fn matches_loosely(&self, path: &str) -> bool {
         let matches = |path: &str| {
             self.matches(path)

@@ -1,7 +1,8 @@
-//! `owner` and `owners`, and the changes that an owner may make without the platform's admins.
+//! Reads the `owner` and `owners` keys, and decides which changes an owner may make without an
+//! admin of the whole fleet.
 //!
-//! `classes` assigns every key of the fleet file to a class. Each other module checks one way in which a key can
-//! affect the services of other owners.
+//! `classes` assigns every key of the fleet file to a class. Each other submodule checks one way in
+//! which a key can affect the services of other owners.
 
 pub(crate) mod classes;
 mod envoy;
@@ -25,24 +26,27 @@ use crate::{
     values::{file, header_name, items},
 };
 
-/// What an owner may use beyond what its services have.
+/// The grants of an owner: what it may use in addition to what its services already use.
 #[derive(Debug, Clone, Default, PartialEq)]
 #[non_exhaustive]
 pub struct Owner {
-    /// Hosts and paths that it may take from less specific routes of others.
+    /// The hosts and paths for which the owner may take requests from less specific routes of other
+    /// owners.
     pub routes: Vec<Route>,
-    /// Files and folders on agents' hosts that its services may name.
+    /// The files and directories on agents' hosts that the owner's services may refer to.
     pub files: Vec<PathBuf>,
-    /// Headers that its `access` may set although routes of other owners match them, in lower case.
+    /// The headers, in lower case, that the owner's `access` may set even though routes of other
+    /// owners match on them.
     pub identity_headers: Vec<String>,
-    /// Envoy clusters that its backends may be mapped to. A final `*` matches any ending.
+    /// The Envoy clusters that the owner's backends may be mapped to. A final `*` matches any
+    /// suffix.
     pub envoy_clusters: Vec<String>,
 }
 
-/// What an owner's name must be.
+/// The rule for an owner's name, as shown in error messages.
 pub const NAME_RULE: &str = "use 1 to 63 of a-z, 0-9, - and _";
 
-/// Whether this can be an owner's name.
+/// Returns whether `text` is a valid name for an owner.
 pub fn is_name(text: &str) -> bool {
     (1..=63).contains(&text.len())
         && text
@@ -66,7 +70,7 @@ pub(crate) fn read(at: &At<'_>) -> Option<BTreeMap<String, Owner>> {
     };
     let owners = at.fields()?.named().filter_map(|(name, at)| {
         if !is_name(name) {
-            at.error(format_args!("this is no owner's name: {NAME_RULE}"));
+            at.error(format_args!("this is not a valid owner name: {NAME_RULE}"));
         }
         let (mut fields, mut owner) = (at.fields()?, Owner::default());
         fields.read("routes", &mut owner.routes, |at| items(at, route));
@@ -83,19 +87,22 @@ pub(crate) fn read(at: &At<'_>) -> Option<BTreeMap<String, Owner>> {
     Some(owners.collect())
 }
 
-/// A change by somebody who acts for these owners only.
+/// A change of the fleet file, made by someone who may act only for `owners`.
 struct Change<'f> {
     live: &'f Fleet,
     next: &'f Fleet,
     owners: &'f BTreeSet<String>,
 }
 
-/// Why these owners may not make this change, in sentences; none if they may.
+/// Returns the reasons why `owners` may not change the fleet from `live` to `next`. The list is
+/// empty if the change is allowed.
 pub fn objections(live: &Fleet, next: &Fleet, owners: &BTreeSet<String>) -> Vec<String> {
     classes::objections(&Change { live, next, owners })
 }
 
-/// Further objections for a fleet that has Envoys, whose clusters are also mapped to backends without any setting.
+/// Returns the additional reasons to reject a change in a fleet that has Envoys. Envoy clusters are
+/// also mapped to backends implicitly, by name or address, so a change can affect them without any
+/// setting.
 pub fn objections_with_envoys(
     live: &Fleet,
     next: &Fleet,
@@ -104,7 +111,7 @@ pub fn objections_with_envoys(
     Change { live, next, owners }.implicit_clusters()
 }
 
-/// `ledger (owner: finance)`.
+/// Formats a service with its owner, for example `ledger (owner: finance)`.
 fn whose(name: &ServiceName, service: &Service) -> String {
     format!(
         "{name} (owner: {})",
@@ -112,7 +119,8 @@ fn whose(name: &ServiceName, service: &Service) -> String {
     )
 }
 
-/// The key that grants a service's owner something: `owners.payments.files`.
+/// Returns the key of one of the grant lists of a service's owner, for example
+/// `owners.payments.files`.
 fn grant_key(service: &Service, list: &str) -> String {
     format!(
         "owners.{}.{list}",
@@ -141,14 +149,14 @@ impl Change<'_> {
             .filter_map(|owner| self.live.owners.get(owner))
     }
 
-    /// The owners' services that are new or changed.
+    /// Returns the owners' services that are new or changed.
     fn own_changed(&self) -> impl Iterator<Item = (&ServiceName, &Service)> {
         self.next.services.iter().filter(|(name, service)| {
             self.owns(service) && self.live.services.get(*name) != Some(service)
         })
     }
 
-    /// The services of other owners, and those without an owner.
+    /// Returns the services of other owners, and the services without an owner.
     fn others(&self) -> impl Iterator<Item = (&ServiceName, &Service)> {
         self.live
             .services
@@ -156,7 +164,8 @@ impl Change<'_> {
             .filter(|(_, service)| !self.owns(service))
     }
 
-    /// Rejects any change to a service that the owners do not have both before and after it.
+    /// Rejects any change to a service that does not belong to the owners both before and after the
+    /// change.
     fn foreign_services(&self) -> Vec<String> {
         let changed = self.live.changed_services(self.next).into_iter();
         let found = changed.filter_map(|name| {
@@ -169,7 +178,8 @@ impl Change<'_> {
         found.collect()
     }
 
-    /// A target adds its own secrets to the requests that it gets.
+    /// Rejects a new or changed route that splits or mirrors to another owner's service, because
+    /// the target service adds its own secrets to the requests that it receives.
     fn foreign_targets(&self) -> Vec<String> {
         let found = self.own_changed().filter_map(|(name, service)| {
             let before = &self.live.service(name.as_str()).routes;

@@ -134,20 +134,23 @@ pub(crate) fn fold(path: &str) -> String {
     if out.is_empty() { "/".to_owned() } else { out }
 }
 
-/// Whether some server trims this character. U+FFFD stands for a byte that is not UTF-8, such as Latin-1's `%A0`.
+/// Returns whether some server trims this character. U+FFFD stands for a byte that is not UTF-8,
+/// such as Latin-1's `%A0`.
 fn is_blank(char: char) -> bool {
     char.is_whitespace() || char.is_control() || matches!(char, '\u{FEFF}' | '\u{FFFD}')
 }
 
-/// One character for all that Java or .NET compare as equal when they ignore case, such as `i`, `I` and the dotless `ı`.
+/// Returns one representative for all characters that Java or .NET compare as equal when they
+/// ignore case, such as `i`, `I` and the dotless `ı`.
 pub(crate) fn fold_case(char: char) -> char {
     let mut upper = char.to_uppercase();
     let upper = upper.next().filter(|_| upper.len() == 0).unwrap_or(char);
     upper.to_lowercase().next().unwrap_or(char)
 }
 
-/// The ways in which a client writes a decoded path: with only the escapes that a URL requires, and with all reserved
-/// characters escaped. There are none if the path needs no escape. Escapes are in lower case, like a folded path.
+/// Returns the ways in which a client writes a decoded path: with only the escapes that a URL
+/// requires, and with all reserved characters escaped. There are none if the path needs no escape.
+/// Escapes are in lower case, like a folded path.
 pub(crate) fn encodings(path: &str) -> impl Iterator<Item = String> {
     let optional: [&[u8]; 2] = [b"!$&'()*+,:;=@", b""];
     let differs = move |literal: &&[u8]| !path.bytes().all(|byte| stays_literal(byte, literal));

@@ -77,7 +77,7 @@ impl<'a> At<'a> {
     pub(crate) fn shown(&self) -> String {
         let typed = self.span.of(self.report.text).trim();
         match self.value {
-            // A token's file may have been given by mistake.
+            // Do not quote the text, because a token file may have been passed by mistake.
             Value::Text(_) if self.path.is_empty() => "the file".to_owned(),
             Value::Text(_) | Value::Integer(_) | Value::Float(_)
                 if secrets::may_be_secret_at(&self.path) =>
@@ -113,7 +113,10 @@ impl<'a> At<'a> {
     /// Returns the items of this list, or reports an error if the value is not a list.
     pub(crate) fn items(&self) -> Option<Vec<At<'a>>> {
         let Value::List(items) = self.value else {
-            return self.refuse("a list", "use [..., ...], or one item per line after a dash");
+            return self.refuse(
+                "a list",
+                "use [..., ...], or one item per line after a dash",
+            );
         };
         let item = |(index, node): (usize, &'a Node)| At {
             path: format!("{}[{index}]", self.path),
@@ -163,11 +166,15 @@ impl<'a> At<'a> {
 /// else an empty string.
 pub(crate) fn misleading_note(text: &str) -> String {
     let is_unseen = |c: &char| !matches!(c, '\r' | '\n');
-    misleading(text).filter(is_unseen).map_or_else(String::new, |c| {
-        let code = u32::from(c);
-        format!("; the text contains the character U+{code:04X}, which is invisible or looks like \
-             another character: retype it")
-    })
+    misleading(text)
+        .filter(is_unseen)
+        .map_or_else(String::new, |c| {
+            let code = u32::from(c);
+            format!(
+                "; the text contains the character U+{code:04X}, which is invisible or looks like \
+             another character: retype it"
+            )
+        })
 }
 
 fn looks_like_number(text: &str) -> bool {
@@ -261,8 +268,9 @@ impl<'a> Fields<'a> {
         let has_older = self.entries.iter().any(|entry| entry.key == older);
         match entry {
             Some(entry) if has_older => {
-                child(&self.at, entry)
-                    .error(format_args!("{older} is the older name of this key: give only {key}"));
+                child(&self.at, entry).error(format_args!(
+                    "{older} is the older name of this key: give only {key}"
+                ));
             }
             // Keep the quotes, because the file may be JSON.
             Some(entry) if entry.span.of(self.at.report.text).starts_with('"') => {
@@ -317,7 +325,8 @@ impl<'a> Fields<'a> {
             }
             _ if is_digits && entry.node.value == Value::Null => {
                 "unknown key: a comma ends a value here, so write numbers without commas, such \
-                 as 0.5 or 1000".to_owned()
+                 as 0.5 or 1000"
+                    .to_owned()
             }
             Some(known) => format!("unknown key: did you mean {known:?}?"),
             None => format!("unknown key: allowed are {}", self.known.join(", ")),

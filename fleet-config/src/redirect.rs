@@ -125,8 +125,10 @@ pub(crate) fn read(at: &At<'_>, route: &Route) -> Option<Redirect> {
     };
     fields.finish();
     if redirect.path_prefix.is_some() && (redirect.path.is_some() || route.regex().is_some()) {
-        at.error("path_prefix replaces the prefix that the route matches, so it cannot be used with \
-             path or path_regex: use only path");
+        at.error(
+            "path_prefix replaces the prefix that the route matches, so it cannot be used with \
+             path or path_regex: use only path",
+        );
     }
     Some(redirect)
 }

@@ -129,7 +129,8 @@ fn check_order(at: &At<'_>, order: &[RegionName], served: &BTreeSet<&RegionName>
     ));
 }
 
-/// Teams' files may have backends in regions that these files do not use, so only a likely typo gets a warning.
+/// Warns about misspelt regions in a `region_order`. Teams' files may have backends in regions that
+/// these files do not use, so only a likely typo gets a warning.
 fn warn_of_misspelt_regions(at: &At<'_>, order: &[RegionName], served: &BTreeSet<&RegionName>) {
     for region in order.iter().filter(|region| !served.contains(region)) {
         if let Some(meant) = served

@@ -50,7 +50,9 @@ pub(crate) fn read(at: &At<'_>) -> Option<Respond> {
         ));
     }
     if matches!(status, 204 | 205 | 304) && !body.is_empty() {
-        at.error(format_args!("a response with status {status} cannot have a body: leave body out"));
+        at.error(format_args!(
+            "a response with status {status} cannot have a body: leave body out"
+        ));
     }
     Some(Respond {
         status,

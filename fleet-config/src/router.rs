@@ -77,7 +77,7 @@ pub struct Router<T> {
     /// Whether there are access rules, and some backend also receives a different path than the
     /// client sent.
     has_rewrites: bool,
-    /// The guards that have `hosts`, by server. Filled only in a router with rewrites.
+    /// The access rules that have `hosts`, by server. Filled only if the router has rewrites.
     guards_with_hosts: HashMap<usize, Vec<Rc<Rule<T>>>>,
 }
 
@@ -397,7 +397,7 @@ impl<T> Router<T> {
 }
 
 impl<T> Rule<T> {
-    /// Whether the request meets the conditions on its method, headers and query.
+    /// Returns whether the request meets the route's conditions on method, headers and query.
     #[inline]
     fn accepts(&self, request: &RouteRequest<'_>) -> bool {
         self.conditions

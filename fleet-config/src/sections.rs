@@ -418,7 +418,9 @@ fn health_check(fields: &mut Fields<'_>, out: &mut HealthCheck) {
     let grpc = matches!(out.probe, Probe::Grpc { .. });
     fields.read("expected_status", &mut out.expected_status, |at| {
         if grpc {
-            at.error("applies only to protocol http: a gRPC server is healthy if it reports SERVING");
+            at.error(
+                "applies only to protocol http: a gRPC server is healthy if it reports SERVING",
+            );
             return None;
         }
         statuses(at)
@@ -464,7 +466,9 @@ fn probe_headers(at: &At<'_>) -> Option<Vec<(String, String)>> {
             None
         }
         Some((name, _)) => {
-            at.error(format_args!("{name} is managed by the gateway: leave it out"));
+            at.error(format_args!(
+                "{name} is managed by the gateway: leave it out"
+            ));
             None
         }
     }

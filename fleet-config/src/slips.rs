@@ -19,8 +19,10 @@ pub(crate) fn variable(at: &At<'_>, text: &str) {
         .split_once("${")
         .is_some_and(|(_, rest)| rest.contains('}'))
     {
-        at.warn("${…} is used literally, because variables are not substituted: fill it in first, \
-             for example with envsubst");
+        at.warn(
+            "${…} is used literally, because variables are not substituted: fill it in first, \
+             for example with envsubst",
+        );
     }
 }
 
@@ -80,7 +82,8 @@ pub(crate) fn path_regex(at: &At<'_>, route: &Route) {
     let Some(regex) = route.regex() else { return };
     let guard = Guard::of(route);
     let Some(path) = pattern::examples(regex).pop() else {
-        let effect = guard.map(|guard| format!(", so the route's {} protects nothing", guard.key()));
+        let effect =
+            guard.map(|guard| format!(", so the route's {} protects nothing", guard.key()));
         return at.warn(format_args!(
             "path_regex can never match{}: it must match the whole path, starting at the first \
              slash and without the query; start it with .* to allow any prefix",
@@ -220,8 +223,10 @@ pub(crate) fn srv_targets(services: &Services<'_>) {
                 .as_ref()
                 .is_some_and(|backend| backend.srv.is_some());
             if has_srv && read.settings.health_check.is_some() {
-                at.warn("health_check covers only the listed endpoints, not the targets of srv: let \
-                     the service registry check those");
+                at.warn(
+                    "health_check covers only the listed endpoints, not the targets of srv: let \
+                     the service registry check those",
+                );
             }
         }
     }
@@ -272,7 +277,9 @@ pub(crate) fn proxy_variable(at: &At<'_>, value: &str) {
         || value.starts_with("%[")
         || (value.len() > 4 && value.starts_with('%') && value.ends_with('%'))
     {
-        at.warn("the value is sent literally, because there are no variables: backends get \
-             X-Forwarded-For, -Host and -Proto automatically");
+        at.warn(
+            "the value is sent literally, because there are no variables: backends get \
+             X-Forwarded-For, -Host and -Proto automatically",
+        );
     }
 }

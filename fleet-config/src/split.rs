@@ -70,8 +70,10 @@ pub(crate) fn check(services: &Services<'_>) {
             let settings = &service.settings;
             let knows_users = settings.priority.shed_key.is_some() || settings.affinity.is_some();
             if !route.split.is_empty() && !knows_users {
-                at.warn("split assigns each request at random, because the service does not identify \
-                     users: set priority.shed_key or affinity to keep users on one version");
+                at.warn(
+                    "split assigns each request at random, because the service does not identify \
+                     users: set priority.shed_key or affinity to keep users on one version",
+                );
             }
         }
     }
@@ -104,7 +106,9 @@ fn check_target(
     match services.get(target) {
         None if at.report.is_partial => {}
         // The target may have been removed from this agent's file because it needs a newer agent.
-        None if at.report.lenient => at.warn(format_args!("{key} ignores the target {target}, which is not available to this agent")),
+        None if at.report.lenient => at.warn(format_args!(
+            "{key} ignores the target {target}, which is not available to this agent"
+        )),
         None => at.error(format_args!(
             "{key} names {target}, which is not a service in this file"
         )),

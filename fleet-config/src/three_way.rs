@@ -18,7 +18,7 @@ const COLLECTIONS: [&str; 3] = ["services", "pops", "owners"];
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Merged {
-    /// The file.
+    /// The text of the merged file.
     pub text: String,
     /// The keys whose value comes from the other file, such as `services.payments`.
     pub taken: Vec<String>,
@@ -162,7 +162,7 @@ fn is_same(one: Option<&Value>, other: Option<&Value>) -> bool {
     }
 }
 
-/// Whether two files list the services that they both have in a different order.
+/// Returns whether two files list the services that they both have in a different order.
 fn is_reordered(one: &Value, other: &Value) -> bool {
     fn common<'v>(services: &'v Value, others: &Value) -> Vec<&'v str> {
         let others = by_key(others);
@@ -173,8 +173,8 @@ fn is_reordered(one: &Value, other: &Value) -> bool {
     services.is_some_and(|(one, other)| common(one, other) != common(other, one))
 }
 
-/// Whether a change that its services' owners were allowed to make is no longer allowed when it is `repeated` on
-/// another file. Each pair is the file before and after.
+/// Returns whether a change that its services' owners were allowed to make is no longer allowed
+/// when it is `repeated` on another file. Each pair is the file before and after.
 fn exceeds_rights([before, after]: [&Fleet; 2], repeated: [&Fleet; 2]) -> bool {
     let changed = before.changed_services(after).into_iter();
     let versions = changed.flat_map(|name| [before, after].map(|fleet| fleet.services.get(name)));

@@ -160,7 +160,8 @@ impl Agent {
         let handover = sockets.handover;
         let takes_over = handover.as_ref().is_some_and(|h| h.predecessor.is_some());
         if takes_over && !control.is_ready() {
-            let why = "cannot take over from the running agent: this agent has no configuration yet";
+            let why =
+                "cannot take over from the running agent: this agent has no configuration yet";
             return Err(StartError::Config(why.to_owned()));
         }
         let copies = handover
@@ -318,7 +319,9 @@ fn prepare(
         }
         Source::ControlPlane(addresses) => {
             if addresses.is_empty() {
-                return Err(StartError::Config("no control plane address was given".to_owned()));
+                return Err(StartError::Config(
+                    "no control plane address was given".to_owned(),
+                ));
             }
             match state_dir {
                 Some(dir) => persist::restore(control, dir),
@@ -431,7 +434,10 @@ impl ControlParts {
             // Keep serving for `drain_delay`, so that load balancers can notice that this agent is
             // not ready.
             let delay = limits.load().limits.drain_delay;
-            tracing::info!(?delay, "shutting down: reporting not ready to load balancers");
+            tracing::info!(
+                ?delay,
+                "shutting down: reporting not ready to load balancers"
+            );
             sleep(delay).await;
         };
         let successor = tokio::select! {

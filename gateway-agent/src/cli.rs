@@ -44,7 +44,8 @@ Troubleshooting:
 /// certificate.
 const OF_TOKEN: &str = "of-token";
 
-const NO_POP: &str = "--pop NAME is required: give the name of this agent's POP as it appears in the fleet file";
+const NO_POP: &str =
+    "--pop NAME is required: give the name of this agent's POP as it appears in the fleet file";
 
 /// The address to listen on if neither `--listen` nor the host file gives one.
 const LISTEN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 8080);
@@ -294,9 +295,9 @@ impl Cli {
         let is_unplaced = self.pop.as_str() == OF_TOKEN;
         if !self.control_plane.iter().any(ControlPlane::is_tls) {
             return match () {
-                () if token.is_some() => {
-                    Err("--join: the control plane address is missing; use TOKEN@HOST:PORT".to_owned())
-                }
+                () if token.is_some() => Err(
+                    "--join: the control plane address is missing; use TOKEN@HOST:PORT".to_owned(),
+                ),
                 () if newer.admin_require_tls => {
                     Err("--admin-require-tls needs a certificate: see --join".to_owned())
                 }
@@ -308,7 +309,8 @@ impl Cli {
             };
         }
         let Some(dir) = dir else {
-            let why = "https:// control planes need --state-dir, where the agent stores its certificate";
+            let why =
+                "https:// control planes need --state-dir, where the agent stores its certificate";
             return Err(why.to_owned());
         };
         let mut credentials = Credentials::open(&dir, token.as_deref(), self.admin_login)?;

@@ -40,7 +40,10 @@ pub fn request(header: &[u8]) {
         assert!(!target.path.split('/').any(|segment| segment == ".."));
         let again =
             fleet_config::paths::normalise(&target.path).expect("it was well-formed before");
-        assert_eq!(again, target.path, "normalising a path twice must not change it");
+        assert_eq!(
+            again, target.path,
+            "normalising a path twice must not change it"
+        );
         assert!(!target.host.bytes().any(|byte| byte.is_ascii_uppercase()));
     }
     let named: Vec<HeaderName> = parts
@@ -65,7 +68,11 @@ pub fn request(header: &[u8]) {
 pub fn framing(bytes: &[u8]) {
     let whole = passed(bytes, bytes.len().max(1));
     for size in [1, 7] {
-        assert_eq!(passed(bytes, size), whole, "the result differs when the input is read in chunks of {size} bytes");
+        assert_eq!(
+            passed(bytes, size),
+            whole,
+            "the result differs when the input is read in chunks of {size} bytes"
+        );
     }
 }
 

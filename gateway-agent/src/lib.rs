@@ -31,7 +31,10 @@ mod core;
 pub mod fuzzing;
 mod in_place;
 pub mod limits;
-#[allow(clippy::disallowed_methods, reason = "this module does not affect decisions, so it need not be deterministic")]
+#[allow(
+    clippy::disallowed_methods,
+    reason = "this module does not affect decisions, so it need not be deterministic"
+)]
 pub mod logging;
 pub mod probe;
 mod request;
@@ -40,7 +43,10 @@ pub mod serve;
 pub mod simulation;
 mod sockets;
 mod stream;
-#[allow(clippy::disallowed_methods, reason = "this module does not affect decisions, so it need not be deterministic")]
+#[allow(
+    clippy::disallowed_methods,
+    reason = "this module does not affect decisions, so it need not be deterministic"
+)]
 mod telemetry;
 
 pub use fleet_client::{admit, clock, fleet};

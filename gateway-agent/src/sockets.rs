@@ -94,14 +94,18 @@ impl Handover {
         if let Some(stream) = self.predecessor {
             match Predecessor::attach(stream) {
                 Ok(predecessor) => predecessor.relieve().await,
-                Err(error) => tracing::error!(%error, "cannot notify the previous agent of the handover"),
+                Err(error) => {
+                    tracing::error!(%error, "cannot notify the previous agent of the handover");
+                }
             }
         }
         let waiting = Waiting::at(&self.path, copies);
         let path = self.path.display();
         waiting
             .inspect_err(|error| {
-                tracing::error!("cannot listen on --handover {path}, so no new agent can take over: {error}");
+                tracing::error!(
+                    "cannot listen on --handover {path}, so no new agent can take over: {error}"
+                );
             })
             .ok()
     }

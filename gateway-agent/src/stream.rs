@@ -100,7 +100,7 @@ impl Stream {
         }
     }
 
-    /// Whether the other end presented a certificate.
+    /// Returns whether the peer presented a certificate.
     pub(crate) fn has_peer_certificate(&self) -> bool {
         matches!(self, Self::Tls(stream) if stream.get_ref().1.peer_certificates().is_some())
     }

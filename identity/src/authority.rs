@@ -214,10 +214,7 @@ impl Authority {
                 });
             }
         }
-        Err(files(
-            "key",
-            "it does not match any of the CA certificates",
-        ))
+        Err(files("key", "it does not match any of the CA certificates"))
     }
 
     /// Cross-signs another CA, for peers that trust only this one. Returns the certificate in PEM.

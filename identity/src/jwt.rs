@@ -228,7 +228,9 @@ impl Keys {
         let problem = problem.map(|why| format!("{source}: {why}{}", (self.hint)(&why)));
         match &problem {
             Some(why) if state.problem != problem => tracing::error!("{why}"),
-            None if state.problem.is_some() => tracing::info!("the keys from {source} can be loaded again"),
+            None if state.problem.is_some() => {
+                tracing::info!("the keys from {source} can be loaded again");
+            }
             _ => {}
         }
         state.problem = problem;
@@ -263,7 +265,9 @@ impl Keys {
         if about["issuer"] != issuer {
             return Err(format!("it calls itself {}", about["issuer"]));
         }
-        let url = about["jwks_uri"].as_str().ok_or("the discovery document has no jwks_uri")?;
+        let url = about["jwks_uri"]
+            .as_str()
+            .ok_or("the discovery document has no jwks_uri")?;
         Ok(url.to_owned())
     }
 

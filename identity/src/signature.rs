@@ -61,12 +61,16 @@ impl Roots {
             self.check(&chain, Use::Server, now)?.holder,
             Holder::Replica(_)
         ) {
-            return Err(Refusal::Other("it does not belong to a control plane".to_owned()));
+            return Err(Refusal::Other(
+                "it does not belong to a control plane".to_owned(),
+            ));
         }
         let key = PublicAuthority::from_der(&chain[0]);
         match key.is_ok_and(|key| key.has_signed(&[CONTEXT, message].concat(), signature)) {
             true => Ok(()),
-            false => Err(Refusal::Other("the signature was not made with its key".to_owned())),
+            false => Err(Refusal::Other(
+                "the signature was not made with its key".to_owned(),
+            )),
         }
     }
 }

@@ -151,10 +151,15 @@ fn in_a_sentence(error: io::Error) -> io::Error {
     let cause = error.get_ref().and_then(|e| e.downcast_ref::<Error>());
     let text = match cause {
         Some(Error::General(why)) => why.clone(),
-        Some(Error::InvalidMessage(_)) => "the server does not speak TLS at this address".to_owned(),
-        Some(Error::AlertReceived(alert)) => format!("the control plane aborted the TLS handshake: {alert:?}"),
+        Some(Error::InvalidMessage(_)) => {
+            "the server does not speak TLS at this address".to_owned()
+        }
+        Some(Error::AlertReceived(alert)) => {
+            format!("the control plane aborted the TLS handshake: {alert:?}")
+        }
         _ if error.kind() == io::ErrorKind::UnexpectedEof => {
-            "the server closed the connection during the TLS handshake: does it run with --pki?".to_owned()
+            "the server closed the connection during the TLS handshake: does it run with --pki?"
+                .to_owned()
         }
         _ => return error,
     };
@@ -204,8 +209,10 @@ impl ControlPlanes {
             Trust::Pinned(fingerprint) => {
                 let found = Roots::pinned(fingerprint, chain);
                 pinned = found.map_err(|_| {
-                    format!("the server is a control plane of another fleet: the token is for the CA \
-                         {fingerprint}")
+                    format!(
+                        "the server is a control plane of another fleet: the token is for the CA \
+                         {fingerprint}"
+                    )
                 })?;
                 &pinned
             }
@@ -215,7 +222,10 @@ impl ControlPlanes {
             checked.map_err(|why| format!("the control plane is not trusted: {why}"))?;
         match certificate.holder {
             Holder::Replica(_) => Ok(()),
-            other => Err(format!("the server is not a control plane, but {}", other.in_words())),
+            other => Err(format!(
+                "the server is not a control plane, but {}",
+                other.in_words()
+            )),
         }
     }
 }

@@ -74,8 +74,10 @@ pub struct PersonToken {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
     /// The text is not a token, or is a token of a different kind.
-    #[error("not a valid token of this kind: expected one that begins with {kind}. as printed by \
-         {made_by}")]
+    #[error(
+        "not a valid token of this kind: expected one that begins with {kind}. as printed by \
+         {made_by}"
+    )]
     Malformed {
         /// The prefix of the expected kind of token.
         kind: &'static str,

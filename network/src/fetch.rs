@@ -106,7 +106,10 @@ impl Authorities {
         let pem = read.map_err(|error| format!("{} cannot be read: {error}", path.display()))?;
         roots.add_parsable_certificates(CertificateDer::pem_slice_iter(&pem).flatten());
         match roots.is_empty() {
-            true => Err(format!("{} has no certificate in PEM format", path.display())),
+            true => Err(format!(
+                "{} has no certificate in PEM format",
+                path.display()
+            )),
             false => Ok(Self(roots.roots)),
         }
     }

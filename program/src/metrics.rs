@@ -89,7 +89,8 @@ impl Families {
             .enumerate()
         {
             let name = format!("{prefix}_certificate_file_{word}_seconds");
-            let help = format!("When the certificate loaded from this file {what}, in Unix seconds.");
+            let help =
+                format!("When the certificate loaded from this file {what}, in Unix seconds.");
             let times = files
                 .iter()
                 .map(|(file, times)| (Labels::of([file]), times[at]));

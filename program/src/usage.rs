@@ -36,7 +36,11 @@ pub fn add_metrics(all: &mut Families) {
     )
     .set_if_known(process.map(|p| seconds(p.cpu_ticks)));
     for (name, help, value) in [
-        ("resident_memory_bytes", "Resident memory size in bytes.", resident),
+        (
+            "resident_memory_bytes",
+            "Resident memory size in bytes.",
+            resident,
+        ),
         (
             "virtual_memory_bytes",
             "Virtual memory size in bytes. Most of it is not backed by physical memory.",

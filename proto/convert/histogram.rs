@@ -27,7 +27,11 @@ pub fn sparse(buckets: &Buckets) -> (Vec<u32>, Vec<u32>) {
 pub fn from_sparse(deltas: &[u32], counts: &[u32]) -> Result<Buckets, WireError> {
     let field = "histogram";
     if deltas.len() != counts.len() || deltas.len() > BUCKETS {
-        let value = format!("encoded as {} deltas and {} counts", deltas.len(), counts.len());
+        let value = format!(
+            "encoded as {} deltas and {} counts",
+            deltas.len(),
+            counts.len()
+        );
         let allowed = format!("encoded with equal numbers of both, at most {BUCKETS}");
         return Err(WireError::range(field, value, allowed));
     }
@@ -37,7 +41,11 @@ pub fn from_sparse(deltas: &[u32], counts: &[u32]) -> Result<Buckets, WireError>
         index = index.saturating_add(*delta);
         if index as usize >= BUCKETS {
             let allowed = format!("in a bucket below {BUCKETS}");
-            return Err(WireError::range(field, format!("in bucket {index}"), allowed));
+            return Err(WireError::range(
+                field,
+                format!("in bucket {index}"),
+                allowed,
+            ));
         }
         *buckets.entry(index).or_default() += u64::from(*count);
     }

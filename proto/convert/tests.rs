@@ -255,7 +255,8 @@ fn events_of_a_ramp_name_the_pop_that_they_are_about() {
             v1::Scope::Pop,
             "fra1".into(),
             "new failures during the recovery of pay/us-east reduced its admitted traffic at POP \
-             fra1 to 25 %".into()
+             fra1 to 25 %"
+                .into()
         )
     );
     assert_eq!(

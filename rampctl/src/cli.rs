@@ -470,7 +470,9 @@ pub(crate) fn duration(text: &str) -> Result<Duration, String> {
     days.map(|days| Duration::from_hours(24 * u64::from(days)))
         .or_else(|| fleet_config::parse_duration(text))
         .filter(|duration| !duration.is_zero())
-        .ok_or_else(|| "use a positive number with the unit ms, s, m, h or d, for example 10m".to_owned())
+        .ok_or_else(|| {
+            "use a positive number with the unit ms, s, m, h or d, for example 10m".to_owned()
+        })
 }
 
 fn share(text: &str) -> Result<f64, String> {

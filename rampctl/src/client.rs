@@ -89,7 +89,8 @@ impl Client {
             .as_ref()
             .map(|token| format!("Bearer {token}").parse());
         let token = token.transpose().map_err(|_| {
-            let why = "--token: the value is not a valid token: create one with `rampctl token create`";
+            let why =
+                "--token: the value is not a valid token: create one with `rampctl token create`";
             Failure::Refused(why.to_owned())
         })?;
         let tls = match all.contains("https://") {
@@ -327,7 +328,8 @@ fn trust(proof: &Proof) -> Result<Trust, String> {
             .map_err(|error| format!("--ca: {error}"));
     }
     let Some(token) = &proof.token else {
-        let why = "an https:// control plane requires a token (`rampctl login` or --token) or --ca FILE";
+        let why =
+            "an https:// control plane requires a token (`rampctl login` or --token) or --ca FILE";
         return Err(why.to_owned());
     };
     let read = OwnerToken::unchecked(token)

@@ -39,8 +39,11 @@ impl Invitation {
             .map_or((word, None), |(text, hosts)| (text, Some(hosts)));
         let (token, _) = JoinToken::unchecked(text).map_err(|error| error.to_string())?;
         if token.uses.is_some() {
-            return Err("a token with a limited number of uses does not work for Envoy: create one \
-                 without --uses".to_owned());
+            return Err(
+                "a token with a limited number of uses does not work for Envoy: create one \
+                 without --uses"
+                    .to_owned(),
+            );
         }
         Ok(Self {
             text: text.to_owned(),
@@ -80,11 +83,13 @@ pub(crate) fn run(control_planes: &str, io: &mut Io<'_>, command: Envoy) -> Resu
     let address = first
         .rsplit_once(':')
         .and_then(|(host, port)| Some((host, port.parse().ok()?)));
-    let (host, port) =
-        address.ok_or_else(|| Failure::Refused(format!("{first:?} is not of the form HOST:PORT")))?;
+    let (host, port) = address
+        .ok_or_else(|| Failure::Refused(format!("{first:?} is not of the form HOST:PORT")))?;
     if all.contains(',') {
-        io.warn(&format!("Envoy uses only the first address, {first}: point that name or a load balancer at \
-             all replicas"))?;
+        io.warn(&format!(
+            "Envoy uses only the first address, {first}: point that name or a load balancer at \
+             all replicas"
+        ))?;
     }
     let of_token = invitation
         .as_ref()

@@ -137,7 +137,10 @@ pub(crate) async fn folded(
     if count == 0 {
         writeln!(io.notes, "{}", wanted.none())?;
     } else if count > folded.len() {
-        writeln!(io.notes, "Repeated events are combined; use --limit 1000 to list them separately.")?;
+        writeln!(
+            io.notes,
+            "Repeated events are combined; use --limit 1000 to list them separately."
+        )?;
     }
     Ok(())
 }

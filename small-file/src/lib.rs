@@ -2,7 +2,7 @@
 //!
 //! A path in the fleet file is opened on every agent, so one wrong path must not stop them or exhaust their memory.
 //! The file must be a regular file or a link to one, and its size is limited. Even a regular file can block, for
-//! example on a network mount whose server is down, so the caller waits for two seconds at most.
+//! example on a network mount whose server is down, so each operation times out after two seconds.
 
 mod worker;
 
@@ -19,13 +19,15 @@ pub const MAX_PEM_BYTES: u64 = 4 << 20;
 /// The size limit for a bearer token. Servers accept far less in a header.
 pub const MAX_TOKEN_BYTES: u64 = 1 << 20;
 
-/// How long a caller waits. A control plane considers an agent lost after five seconds of silence.
+/// The timeout for one file operation. A control plane considers an agent lost after five seconds
+/// of silence.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Reads a whole file.
 ///
 /// # Errors
-/// The file cannot be opened, is not a regular file, has more than `max_bytes`, or cannot be read in time.
+/// Fails if the file cannot be opened, is not a regular file, is larger than `max_bytes`, or cannot
+/// be read in time.
 pub fn read(path: &Path, max_bytes: u64) -> io::Result<Vec<u8>> {
     worker::run(path, TIMEOUT, move |path| read_regular(path, max_bytes))
 }
@@ -33,7 +35,7 @@ pub fn read(path: &Path, max_bytes: u64) -> io::Result<Vec<u8>> {
 /// Reads a whole file as text.
 ///
 /// # Errors
-/// The same as for [`read`], or the file is not UTF-8.
+/// Fails for the same reasons as [`read`], or if the file is not UTF-8.
 pub fn read_to_string(path: &Path, max_bytes: u64) -> io::Result<String> {
     String::from_utf8(read(path, max_bytes)?)
         .map_err(|_| io::Error::new(ErrorKind::InvalidData, "the file is not UTF-8"))
@@ -42,7 +44,7 @@ pub fn read_to_string(path: &Path, max_bytes: u64) -> io::Result<String> {
 /// Returns the time at which a file was last changed.
 ///
 /// # Errors
-/// The file does not exist, or its file system does not respond in time.
+/// Fails if the file does not exist, or its file system does not respond in time.
 pub fn modified(path: &Path) -> io::Result<SystemTime> {
     worker::run(path, TIMEOUT, |path| fs::metadata(path)?.modified())
 }
@@ -61,7 +63,8 @@ fn read_regular(path: &Path, max_bytes: u64) -> io::Result<Vec<u8>> {
     if metadata.len() > max_bytes {
         return Err(too_large());
     }
-    // The file may have grown since, and files in /proc report a length of 0.
+    // Limit the read too, because the file may have grown since the check, and files in /proc
+    // report a length of 0.
     let mut bytes = Vec::with_capacity(metadata.len() as usize);
     File::open(path)?
         .take(max_bytes.saturating_add(1))

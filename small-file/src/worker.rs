@@ -1,4 +1,4 @@
-//! Runs a file operation on another thread, so that the caller can stop waiting for it.
+//! Runs a file operation on another thread, so that the calling code can stop waiting for it.
 
 use std::{
     io::{self, ErrorKind},
@@ -10,7 +10,8 @@ use std::{
 
 type Job = Box<dyn FnOnce() + Send>;
 
-/// The thread ends when this value is dropped and its last job has returned.
+/// A thread that runs file operations. It exits once this value is dropped and its last job has
+/// returned.
 struct Worker {
     jobs: mpsc::Sender<Job>,
     thread: JoinHandle<()>,
@@ -27,7 +28,7 @@ impl Worker {
 }
 
 struct Workers {
-    /// One worker is kept, because agents check their files regularly.
+    /// An idle worker that is kept for reuse, because agents check their files regularly.
     idle: Option<Worker>,
     /// The threads that timed out, with their paths. A system call cannot be cancelled, so such a path is not tried
     /// again until its thread has ended. That limits the blocked threads to the number of configured files.

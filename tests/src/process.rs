@@ -51,9 +51,7 @@ pub fn binary(name: &str) -> anyhow::Result<PathBuf> {
     found
         .into_iter()
         .find(|path| path.is_file())
-        .with_context(|| {
-            format!("{name} is not built: run the tests with tests/run.sh")
-        })
+        .with_context(|| format!("{name} is not built: run the tests with tests/run.sh"))
 }
 
 impl Process {

@@ -18,7 +18,9 @@ async fn main() -> Result<(), BoxError> {
     };
     let mut channels = Vec::new();
     for region in regions {
-        let (name, url) = region.split_once('=').ok_or("each region must be given as REGION=URL")?;
+        let (name, url) = region
+            .split_once('=')
+            .ok_or("each region must be given as REGION=URL")?;
         channels.push((name, Endpoint::from_shared(url.to_owned())?.connect_lazy()));
     }
     let fleet = Fleet::builder(pop).control_plane(control_plane).start()?;

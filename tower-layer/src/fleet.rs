@@ -229,7 +229,9 @@ impl Builder {
                 .build();
             match runtime {
                 Ok(runtime) => runtime.block_on(run(control, planes, dir, stopping)),
-                Err(error) => tracing::error!("cannot start the connection to the control plane: {error}"),
+                Err(error) => {
+                    tracing::error!("cannot start the connection to the control plane: {error}");
+                }
             }
         };
         let thread = thread::Builder::new().name("rampmeter".to_owned());

@@ -235,7 +235,10 @@ where
                 FailureKind::Http5xx
             };
             permit.finish(OutcomeClass::Failure(kind), None);
-            let why = format!("this call to {} was failed deliberately by a drill", route.service.name);
+            let why = format!(
+                "this call to {} was failed deliberately by a drill",
+                route.service.name
+            );
             return Err(Refusal::new(Reason::Drill, Duration::from_secs(1), why).into());
         }
     }

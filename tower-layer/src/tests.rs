@@ -237,7 +237,10 @@ async fn a_refusal_has_its_reason_and_a_time_also_through_tonic() {
     let error = rig.repeat("/status/500", 40).await.unwrap_err();
     let status = tonic::Status::from_error(error);
     assert_eq!(status.code(), tonic::Code::Unavailable);
-    assert_eq!(status.message(), "pay/east is not admitting calls (reason: local)");
+    assert_eq!(
+        status.message(),
+        "pay/east is not admitting calls (reason: local)"
+    );
     let refusal = Refusal::find(&status).unwrap();
     assert_eq!(refusal.reason, Reason::Open);
     assert!(refusal.retry_after > Duration::from_secs(20), "{refusal}");

@@ -42,11 +42,12 @@ pub fn happening(name: &str, happening: &Happening, now: Timestamp) -> String {
             let how = match outcome {
                 TrialOutcome::Succeeded => "succeeded",
                 TrialOutcome::Failed => "failed",
-                TrialOutcome::Returned => {
-                    "ended without a result, so the trial will be reassigned"
-                }
+                TrialOutcome::Returned => "ended without a result, so the trial will be reassigned",
             };
-            format!("the trial request from agent {} to {name} {how}", lease.agent)
+            format!(
+                "the trial request from agent {} to {name} {how}",
+                lease.agent
+            )
         }
         Happening::TrialLost(lease) => format!(
             "agent {} reported no result before its trial lease for {name} expired, so the trial \
@@ -64,7 +65,10 @@ pub fn happening(name: &str, happening: &Happening, now: Timestamp) -> String {
             admission * 100.0
         ),
         Happening::RampFinished { pop } => {
-            format!("{name} finished ramping up and admits all traffic again{}", at(pop.as_ref()))
+            format!(
+                "{name} finished ramping up and admits all traffic again{}",
+                at(pop.as_ref())
+            )
         }
         Happening::ShadowTrip {
             pop,

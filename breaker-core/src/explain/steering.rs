@@ -16,7 +16,9 @@ const FULL: f64 = 0.995;
 pub fn steered(service: &str, happening: &Steered) -> String {
     match happening {
         Steered::PlanChanged { plan: new, .. } => plan(service, new),
-        Steered::PlanProposed(new) => format!("failover plan awaiting approval: {}", plan(service, new)),
+        Steered::PlanProposed(new) => {
+            format!("failover plan awaiting approval: {}", plan(service, new))
+        }
         Steered::PlanApproved(new) => format!("failover plan approved: {}", plan(service, new)),
         Steered::ShedStarted { shed, demand } => format!(
             "{service} is shedding {} of {} requests/s, lowest priority first: no region has \
@@ -24,7 +26,9 @@ pub fn steered(service: &str, happening: &Steered) -> String {
             whole(*shed),
             whole(*demand)
         ),
-        Steered::ShedEnded => format!("{service} stopped shedding requests: its regions have enough capacity again"),
+        Steered::ShedEnded => {
+            format!("{service} stopped shedding requests: its regions have enough capacity again")
+        }
         Steered::DrainSet(region, drain) => format!(
             "{} drained region {region} of {service} for {}: {}{}",
             by(&drain.actor),
@@ -88,7 +92,10 @@ fn reduced(name: &RegionName, figures: &RegionFigures) -> Option<String> {
     }
     match figures.admission {
         admission if admission <= 0.0 => Some(format!("{name} admits no requests")),
-        admission if admission < FULL => Some(format!("{name} admits {:.0} % of requests", admission * 100.0)),
+        admission if admission < FULL => Some(format!(
+            "{name} admits {:.0} % of requests",
+            admission * 100.0
+        )),
         _ => None,
     }
 }

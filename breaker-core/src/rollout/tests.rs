@@ -147,10 +147,9 @@ fn at_most_two_of_200_harmless_changes_are_taken_back_although_half_meet_an_outa
 
 #[test]
 fn each_harm_is_found_within_seconds_also_by_a_fleet_of_one() {
-    for (harm, words) in HARMS
-        .into_iter()
-        .zip(["failed", "rejected", "4xx", "as long", "as long", "no route"])
-    {
+    for (harm, words) in HARMS.into_iter().zip([
+        "failed", "rejected", "4xx", "as long", "as long", "no route",
+    ]) {
         for (seed, agents) in (0..10).zip([20, 1].into_iter().cycle()) {
             let (seconds, why) = taken_back(seed, agents, Some(harm), false).unwrap();
             assert!(

@@ -432,10 +432,7 @@ fn shed_priorities_are_listed_lowest_first() {
         (1.0, ""),
         (0.9, "50 % of LOW"),
         (0.6, "all LOW, 40 % of NORMAL"),
-        (
-            0.05,
-            "all LOW, all NORMAL, all HIGH, 50 % of CRITICAL",
-        ),
+        (0.05, "all LOW, all NORMAL, all HIGH, 50 % of CRITICAL"),
         (0.0, ""),
     ];
     for (admission, expected) in cases {

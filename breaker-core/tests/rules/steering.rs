@@ -72,7 +72,10 @@ fn a_region_that_nobody_prefers_may_fail_without_a_contradiction() {
     let mut service = pair();
     service.set("b", dead());
     for (demand, expected) in [
-        (3000.0, "all 3,000 requests/s go to their preferred region, a"),
+        (
+            3000.0,
+            "all 3,000 requests/s go to their preferred region, a",
+        ),
         (0.0, "there is almost no traffic"),
     ] {
         service.seen.demand.insert(order("a b"), normal(demand));
@@ -445,10 +448,12 @@ fn a_guard_ends_a_drill_once_its_grace_is_over() {
         state(&mut service, &seen, at(3300)),
         Some(DrillState::GuardTripped)
     );
-    assert!(service.take_events().pop().is_some_and(|last| last.contains(
+    assert!(service.take_events().pop().is_some_and(|last| {
+        last.contains(
         "was aborted by its safety limit: 49.0 % of requests succeeded in the last second, below \
          the minimum of 50.0 %"
-    )));
+    )
+    }));
 }
 
 #[test]

@@ -116,7 +116,10 @@ fn one_url_or_caller_that_fails_again_and_again_opens_nothing_for_others() {
         let verdict = judged(&all, 1, 1, vec![one]);
         assert!(!verdict.fleet && verdict.pops.is_empty());
         let text = explain::evidence(&verdict.evidence);
-        assert!(text.contains("other requests are not affected, so the breaker stays closed"), "{text}");
+        assert!(
+            text.contains("other requests are not affected, so the breaker stays closed"),
+            "{text}"
+        );
         // A URL or client that sends nearly all requests does open the breaker.
         assert!(judged(&all, 1, 1, vec![accused(kind, own.clone(), 0.9)]).fleet);
     }

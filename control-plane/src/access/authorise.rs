@@ -115,7 +115,10 @@ impl Access {
     /// network in plain text.
     fn pki_for_token(&self, peer: &Peer) -> Result<&Pki, String> {
         let Some(pki) = &self.pki else {
-            return Err("this control plane does not accept tokens, because it runs without --pki".to_owned());
+            return Err(
+                "this control plane does not accept tokens, because it runs without --pki"
+                    .to_owned(),
+            );
         };
         let has_crossed_network = !peer.ip().is_some_and(|ip| ip.is_loopback());
         if matches!(peer.proof, Proof::Plain) && has_crossed_network {
@@ -135,7 +138,8 @@ impl Access {
         if token.uses.is_some() {
             return Err(
                 "Envoys cannot use a join token with a usage limit: create the token without \
-                 --uses".to_owned(),
+                 --uses"
+                    .to_owned(),
             );
         }
         let agent = AgentId::new(&token.id).map_err(|error| error.to_string())?;

@@ -48,7 +48,7 @@ pub(crate) fn problem(plane: &Plane) -> Option<String> {
     is_at_risk.then(|| format!("no connected agent keeps a backup, and {WARNING}"))
 }
 
-/// Whether an agent that keeps a backup is connected to any replica.
+/// Returns whether an agent that keeps a backup is connected to any replica.
 fn has_backup(plane: &Plane) -> bool {
     let keeps = |version: &str| features::level_of(version) >= BACKUP_LEVEL;
     let (own, all) = (plane.agents.connected(), plane.peers.agents());

@@ -84,7 +84,10 @@ impl Oidc {
             TokenFault::Expired => "the token has expired: get a new one".to_owned(),
             TokenFault::WrongIssuer => format!("the token was not issued by {}", self.issuer),
             TokenFault::WrongAudience => {
-                format!("the token's audience is not {:?} (--oidc-audience)", self.audience)
+                format!(
+                    "the token's audience is not {:?} (--oidc-audience)",
+                    self.audience
+                )
             }
             TokenFault::Invalid(why) => format!("the token is invalid: {why}"),
             _ => format!(
@@ -121,7 +124,9 @@ impl Oidc {
                 }
                 None => "",
             };
-            return Err(format!("{name} has no role on this control plane (--oidc-role){why}"));
+            return Err(format!(
+                "{name} has no role on this control plane (--oidc-role){why}"
+            ));
         };
         Ok(Known {
             holder: Holder::Person { role, name },

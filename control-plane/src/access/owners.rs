@@ -29,7 +29,9 @@ pub(crate) struct OnlyOwners(pub(crate) BTreeSet<String>);
 impl OnlyOwners {
     pub(crate) fn refusal(&self, why: impl std::fmt::Display) -> Status {
         let names = Vec::from_iter(self.0.iter().map(String::as_str)).join(", ");
-        Status::permission_denied(format!("this token is limited to the services of {names}: {why}"))
+        Status::permission_denied(format!(
+            "this token is limited to the services of {names}: {why}"
+        ))
     }
 }
 

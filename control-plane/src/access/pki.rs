@@ -87,7 +87,8 @@ impl Files {
             key: folder.read(key)?,
             voucher: folder.read(VOUCHER)?,
         };
-        // With the CA's key, the replica signs a certificate for itself.
+        // Ignore a certificate that an agent left here. The replica has the CA's key, so it can
+        // sign its own.
         if files.authority_key.is_some() && files.key.is_none() {
             files.certificate.take_if(|pem| is_of_agent(pem));
         }
@@ -206,7 +207,9 @@ impl Pki {
                 Ok(()) => failed = None,
                 Err(error) => {
                     if failed.as_ref() != Some(&error) {
-                        tracing::error!("--pki: {error}; continuing with the previous certificates");
+                        tracing::error!(
+                            "--pki: {error}; continuing with the previous certificates"
+                        );
                     }
                     failed = Some(error);
                 }
@@ -319,7 +322,7 @@ impl Current {
             (Some(certificate), ..) if is_of_agent(certificate) => {
                 return Err(format!(
                     "{certificate_file} is an agent's certificate, but a control plane's URI is \
-                     spiffe://DOMAIN/control-plane/NAME. If an agent uses this folder, give it another \
+                     spiffe://DOMAIN/control-plane/NAME. If an agent uses this directory, give it another \
                      --state-dir, and restore the control plane's files from another control plane or a backup"
                 ));
             }

@@ -190,10 +190,7 @@ fn an_agent_needs_a_valid_certificate_and_can_renew_one_that_expired_lately() {
     let foreign = fleet.peer(THERE, &signed(&stranger, now));
     for path in [CONNECT, RENEW] {
         let (_, why) = fleet.ask(path, &foreign, None).expect_err("foreign");
-        assert!(
-            why.contains("not signed by this fleet's authority"),
-            "{why}"
-        );
+        assert!(why.contains("not signed by this fleet's CA"), "{why}");
     }
 }
 

@@ -171,7 +171,8 @@ impl<S: Stream<Item = Result<Bytes, Status>> + Unpin> Inbound<S> {
             Err(status) if status.code() == Code::OutOfRange => (Message::Oversized, Err(status)),
             Err(status) => return Err(status),
             Ok(Some(_)) if !self.limit.allows() => {
-                let why = format!("the Envoy sent more than {MESSAGES_A_SECOND} messages per second");
+                let why =
+                    format!("the Envoy sent more than {MESSAGES_A_SECOND} messages per second");
                 (Message::Flooding, Err(Status::resource_exhausted(why)))
             }
             Ok(Some(bytes)) => match M::decode(bytes) {

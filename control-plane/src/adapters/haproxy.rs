@@ -460,8 +460,13 @@ impl HaProxy {
                 self.asked
                     .is_empty()
                     .then(|| "no agent check has been received".to_owned()),
-                self.redispatched.filter(|at| at.elapsed() < REMEMBERED_FOR).map(|_| "this HAProxy redispatches requests, and its log does not name the servers \
-                     that failed them".to_owned()),
+                self.redispatched
+                    .filter(|at| at.elapsed() < REMEMBERED_FOR)
+                    .map(|_| {
+                        "this HAProxy redispatches requests, and its log does not name the servers \
+                     that failed them"
+                            .to_owned()
+                    }),
                 (!self.unmapped.is_empty())
                     .then(|| format!("unmapped servers: {}", some(self.unmapped.iter()))),
             ];

@@ -212,7 +212,10 @@ pub(crate) fn sentences(plane: &Plane, fleet: &Fleet, name: &BackendName) -> Str
 
 fn in_words(steering: &Steering) -> Option<String> {
     let (verb, weights) = match &steering.shadowed {
-        Some(weights) => ("are in SHADOW mode, and would otherwise get the weights", weights),
+        Some(weights) => (
+            "are in SHADOW mode, and would otherwise get the weights",
+            weights,
+        ),
         None => ("get the weights", steering.weights.as_ref()?),
     };
     let each = steering
@@ -220,8 +223,12 @@ fn in_words(steering: &Steering) -> Option<String> {
         .iter()
         .zip(weights.regions())
         .map(|(name, weight)| {
-            let refused = (weight.refused > 0.0)
-                .then(|| format!(" (Envoys reject {:.0} % of these requests)", weight.refused * 100.0));
+            let refused = (weight.refused > 0.0).then(|| {
+                format!(
+                    " (Envoys reject {:.0} % of these requests)",
+                    weight.refused * 100.0
+                )
+            });
             format!(
                 "{} {:.0} %{}",
                 name.region(),

@@ -344,7 +344,10 @@ fn lasting(over: &Override, now: Timestamp) -> Option<Override> {
     };
     (over.expires > now).then(|| Override {
         actor: or(&over.actor, "unknown operator"),
-        reason: or(&over.reason, "restored from agents that did not store the reason"),
+        reason: or(
+            &over.reason,
+            "restored from agents that did not store the reason",
+        ),
         ..over.clone()
     })
 }

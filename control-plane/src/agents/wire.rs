@@ -209,7 +209,9 @@ pub(crate) fn check_encoding(headers: &HeaderMap) -> Result<(), Status> {
         .get("grpc-encoding")
         .is_some_and(|encoding| encoding != "identity")
     {
-        true => Err(Status::unimplemented("compressed messages are not supported")),
+        true => Err(Status::unimplemented(
+            "compressed messages are not supported",
+        )),
         false => Ok(()),
     }
 }
@@ -290,7 +292,9 @@ fn framed(message: Bytes) -> (Bytes, Option<Bytes>) {
 }
 
 fn unreadable(error: prost::DecodeError) -> Status {
-    Status::invalid_argument(format!("cannot decode the message as a ConnectRequest: {error}"))
+    Status::invalid_argument(format!(
+        "cannot decode the message as a ConnectRequest: {error}"
+    ))
 }
 
 #[cfg(test)]

@@ -101,7 +101,8 @@ impl Dashboard {
         let access = &self.plane.access;
         origin::check(headers, access, peer)?;
         if !accepts(headers, "text/event-stream") {
-            let message = "this path is an event stream: request it with \"Accept: text/event-stream\"";
+            let message =
+                "this path is an event stream: request it with \"Accept: text/event-stream\"";
             return Err(Status::invalid_argument(message));
         }
         let who = access.authorise(AS_FEED, headers, peer, SystemTime::now());

@@ -37,8 +37,11 @@ fn replica(plane: &Plane, all: &mut Families) {
         "Agents connected to this replica.",
     )
     .set(plane.agents.connected().len());
-    all.gauge("rampmeter_control_store_up", "Whether the store is reachable.")
-        .set(*plane.store_up.borrow());
+    all.gauge(
+        "rampmeter_control_store_up",
+        "Whether the store is reachable.",
+    )
+    .set(*plane.store_up.borrow());
     all.gauge(
         "rampmeter_control_config_revision",
         "Revision of the active configuration, or 0 if there is none.",
@@ -47,7 +50,8 @@ fn replica(plane: &Plane, all: &mut Families) {
     let help = "Whether the fleet file on this replica's disk was rejected.";
     all.gauge("rampmeter_control_config_refused", help)
         .set(*plane.config_refused.borrow());
-    let help = "Whether the fleet file on this replica's disk differs from the active configuration.";
+    let help =
+        "Whether the fleet file on this replica's disk differs from the active configuration.";
     all.gauge("rampmeter_control_config_file_differs", help)
         .set(!plane.config_file.borrow().problem.is_empty());
     all.gauge(
@@ -65,7 +69,8 @@ fn replica(plane: &Plane, all: &mut Families) {
             split.rolled_back,
         )
     });
-    let help = "Whether a split is rolled back. Its target gets no requests until the split is resumed.";
+    let help =
+        "Whether a split is rolled back. Its target gets no requests until the split is resumed.";
     all.gauge("rampmeter_control_split_rolled_back", help)
         .by(&["service", "target"], splits);
 }
@@ -100,7 +105,8 @@ fn backends(plane: &Plane, all: &mut Families) {
         let counts = plane.metrics.transitions_of(name);
         counts.map(|(scope, to, count)| (labels.and(scope.word()).and(to.as_str()), count))
     });
-    let help = "Breaker state changes that this replica committed, for the whole fleet or for one POP.";
+    let help =
+        "Breaker state changes that this replica committed, for the whole fleet or for one POP.";
     all.counter("rampmeter_control_backend_transitions_total", help)
         .by(&with(&["scope", "to"]), transitions);
     let throttles = backends.iter().filter_map(|(labels, _, seen, _)| {
@@ -142,11 +148,10 @@ fn add_outages(plane: &Plane, all: &mut Families) {
         })
     };
     let starts = each().map(|(labels, outage)| {
-        let cause = outages::words::cause(outages::cause(outage.cause));
+        let cause = outages::words::cause_label(outages::cause(outage.cause));
         (labels.and(cause), outage.start_ms / 1000)
     });
-    let help =
-        "Start of the backend's ongoing outage in Unix time, labelled with its latest cause. \
+    let help = "Start of the backend's ongoing outage in Unix time, labelled with its latest cause. \
          Absent if there is no outage.";
     all.gauge("rampmeter_control_outage_start_seconds", help)
         .by(&with(&["cause"]), starts);

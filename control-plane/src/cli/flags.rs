@@ -123,7 +123,8 @@ impl Flags {
         // Check this conflict here, because clap would silently let a flag override the environment
         // variable.
         if self.newer.require_tls && self.args.insecure {
-            let why = "--require-tls (RAMPMETER_REQUIRE_TLS) and --insecure cannot be used together";
+            let why =
+                "--require-tls (RAMPMETER_REQUIRE_TLS) and --insecure cannot be used together";
             return Err(StartError::Usage(why.to_owned()));
         }
         let providers = self.providers.open().map_err(StartError::Usage)?;

@@ -114,7 +114,9 @@ impl Providers {
             match all.filter(|(named, _)| *named == of).collect::<Vec<_>>()[..] {
                 [] => Ok(None),
                 [(_, audience)] => Ok(Some(audience)),
-                _ => Err("--oidc-audience: give one audience, or one ISSUER#NAME for each --oidc-issuer"),
+                _ => Err(
+                    "--oidc-audience: give one audience, or one ISSUER#NAME for each --oidc-issuer",
+                ),
             }
         };
         let audience = audience(Some(issuer))?

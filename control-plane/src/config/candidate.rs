@@ -88,8 +88,13 @@ pub(crate) fn not_judged(changes: &[String]) -> Option<String> {
             .filter(|line| !line.contains(".breaker."))
             .cloned(),
     );
-    (!others.is_empty()).then(|| format!("a candidate evaluates only breaker settings, so these changes are not evaluated (use \
-         `rampctl apply --dry-run` or `--staged`): {}", in_words(&others)))
+    (!others.is_empty()).then(|| {
+        format!(
+            "a candidate evaluates only breaker settings, so these changes are not evaluated (use \
+         `rampctl apply --dry-run` or `--staged`): {}",
+            in_words(&others)
+        )
+    })
 }
 
 /// Removes the candidate configuration.

@@ -93,7 +93,10 @@ impl Change {
                     .difference(only)
                     .next()
                     .map(|other| format!("the files belong to {other}")),
-                None => Some("the files must contain owner and services, and must not contain pops".to_owned()),
+                None => Some(
+                    "the files must contain owner and services, and must not contain pops"
+                        .to_owned(),
+                ),
             };
             why.map_or(Ok(()), |why| Err(ChangeError::Forbidden(vec![why])))?;
         }
@@ -281,7 +284,7 @@ impl Change {
     }
 }
 
-/// Whether an Envoy is connected to any replica.
+/// Returns whether an Envoy is connected to any replica.
 fn has_envoys(plane: &Plane) -> bool {
     let is_envoy = |version: &str| Kind::of(version) == Kind::Envoy;
     plane

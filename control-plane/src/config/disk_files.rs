@@ -1,4 +1,5 @@
-//! Remembers which files the fleet has run from replicas' disks, so that a restart never takes one of them for a new file.
+//! Records which files the fleet has run from replicas' disks, so that a restarted replica never
+//! mistakes one of them for a new file.
 //!
 //! Other digests are dropped after 32 revisions, but a file stays on its disk for as long as nobody replaces it. The
 //! list is stored as one entry of the record's `digests`, because older control planes keep that field and reject
@@ -11,17 +12,18 @@ use breaker_core::Timestamp;
 use super::history::input_digest;
 use crate::store::ConfigChange;
 
-/// Begins the entry, which continues with `DIGEST@MILLISECONDS,…`.
+/// The prefix of the entry in `digests` that lists the files. `DIGEST@MILLISECONDS,…` follows it.
 const PREFIX: &str = "on-disk:";
 
-/// The most files that are remembered. A running replica adds its own file again if that was dropped.
+/// The maximum number of files in the list. A running replica adds its own file again if it was
+/// dropped.
 const KEPT: usize = 256;
 
 /// The digests of files on disks, each with the time when the fleet first ran it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct DiskFiles(BTreeMap<String, Timestamp>);
 
-/// Whether an entry of `digests` is such a list.
+/// Returns whether an entry of `digests` is a list of files on disks, rather than a single digest.
 pub(super) fn is_list(entry: &str) -> bool {
     entry.starts_with(PREFIX)
 }
@@ -43,7 +45,7 @@ impl DiskFiles {
         files
     }
 
-    /// When the fleet first ran this file from a disk.
+    /// Returns when the fleet first ran the file with this digest from a disk.
     pub(super) fn first_run(&self, digest: &str) -> Option<Timestamp> {
         self.0.get(digest).copied()
     }
@@ -59,14 +61,15 @@ impl DiskFiles {
         }
     }
 
-    /// Adds those of the changes that came from a disk.
+    /// Adds the files of the changes that came from a replica's disk.
     pub(super) fn add_changes(&mut self, changes: &[ConfigChange]) {
         for change in changes.iter().filter(|change| change.actor.is_empty()) {
             self.add(input_digest(change), change.applied);
         }
     }
 
-    /// The entry for `digests`, with the latest files; `None` if there are no files.
+    /// Returns the entry for `digests` that lists the most recent files, or `None` if there are no
+    /// files.
     pub(super) fn entry(&self) -> Option<String> {
         let mut files = Vec::from_iter(&self.0);
         files.sort_by_key(|(_, at)| Reverse(**at));
@@ -104,7 +107,8 @@ mod tests {
         );
     }
 
-    /// Otherwise the two versions would rewrite the store's record in turn, for ever.
+    /// If the list were changed, old and new control planes would keep overwriting each other's
+    /// record.
     #[test]
     fn a_list_that_an_older_control_plane_has_appended_is_left_alone() {
         let own = digests([1, 2]);

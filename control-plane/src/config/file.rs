@@ -185,9 +185,10 @@ impl WatchedFile {
         let mut problem = None;
         if let Some(fleet) = plane.in_force() {
             self.follow_backup(plane, &fleet);
-            // A file that changed nothing has no revision of its own, and must not count as new at a restart either.
+            // Record the file explicitly. A file that changed nothing has no revision of its own,
+            // but must not count as new after a restart.
             if self.has_run && !fleet.has_run_from_disk(&self.file.digest) {
-                // The next look tries again.
+                // If this fails, the next check tries again.
                 let _ = sync::remember_disk_file(plane, &self.file.digest).await;
             }
             problem = self.problem(plane, &fleet).await;
@@ -363,8 +364,10 @@ impl WatchedFile {
             return Some("was rejected: `rampctl events` shows why".to_owned());
         }
         if *revision == fleet.revision && !kept.is_empty() {
-            return Some(format!("removes {kept}, which was kept because clients still use it: drain it first, or \
-                 run `rampctl apply --break-glass`"));
+            return Some(format!(
+                "removes {kept}, which was kept because clients still use it: drain it first, or \
+                 run `rampctl apply --break-glass`"
+            ));
         }
         if fleet.digests.first() == Some(&self.file.digest) || self.means(fleet).await {
             return None;
@@ -375,8 +378,13 @@ impl WatchedFile {
         if let Some(rollout) = rollouts::of_input(plane, &self.file.digest)
             .filter(|last| last.state() != v1::RolloutState::Done)
         {
-            return (!rollout.is_open()).then(|| format!("is not active, because its rollout {} did not finish: fix the file, or try \
-                 again with `rampctl apply`", rollout.id));
+            return (!rollout.is_open()).then(|| {
+                format!(
+                    "is not active, because its rollout {} did not finish: fix the file, or try \
+                 again with `rampctl apply`",
+                    rollout.id
+                )
+            });
         }
         Some(match fleet.had(&self.file.digest) {
             Some(earlier) => format!(

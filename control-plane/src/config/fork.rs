@@ -1,8 +1,10 @@
-//! Finds and merges two histories of the configuration that each have changes which the other lacks. Pure.
+//! Finds and merges forks: two configuration histories that each have changes which the other
+//! lacks. This module does no I/O.
 //!
-//! Histories fork when both sides of a partition accept changes, or when a store that has lost writes accepts a change
-//! before it has them back. The later side's file stands, and the earlier side's changes are applied to it. A change
-//! that does not fit is lost, and the result says so.
+//! Histories fork when both sides of a partition accept changes, or when a store that has lost
+//! writes accepts a change before they are restored. The later side's file wins, and the earlier
+//! side's changes are applied to it. A change that cannot be applied is lost, and the result
+//! reports that.
 
 use std::{cmp::Reverse, time::Duration};
 
@@ -22,7 +24,7 @@ use crate::{
 const ACTOR: &str = "control-plane";
 const SOURCE: &str = "merge";
 
-/// The most changes or keys that one sentence names.
+/// The maximum number of changes or keys that one message lists.
 const NAMED: usize = 5;
 
 /// Two copies of the configuration, of which the later one lacks changes that somebody applied to the earlier one.
@@ -41,11 +43,11 @@ pub(super) struct Fork {
 pub(super) struct Joined {
     /// A new revision with both histories.
     pub(super) record: ConfigRecord,
-    /// A sentence about the changes that `record` lacks.
+    /// A message that describes the changes that could not be merged into `record`, if any.
     pub(super) loss: Option<String>,
 }
 
-/// Whether a control plane made this change to merge a fork.
+/// Returns whether a control plane made this change to merge a fork.
 pub(super) fn is_merge(change: &ConfigChange) -> bool {
     change.actor == ACTOR && change.source == SOURCE
 }
@@ -64,7 +66,8 @@ impl Fork {
             .iter()
             .take_while(|change| is_missing(change))
             .count();
-        // Behind an earlier merge, the changes of its two sides are interleaved.
+        // Search the whole history, because the changes from the two sides of an earlier merge are
+        // interleaved.
         if changes[..end].iter().any(is_merge) {
             end = changes.iter().rposition(is_missing)? + 1;
         }
@@ -80,17 +83,18 @@ impl Fork {
         })
     }
 
-    /// Identifies the fork, so that its loss is reported once.
+    /// Returns a key that identifies the fork, so that its lost changes are reported only once.
     pub(super) fn key(&self) -> String {
         format!("config-{}", self.missing[0].applied.as_millis())
     }
 
-    /// The bytes of both files.
+    /// Returns the combined size of both files, in bytes.
     pub(super) fn size(&self) -> usize {
         self.later.yaml.len() + self.earlier.yaml.len()
     }
 
-    /// The revisions under which a store may keep the common file.
+    /// Returns the revisions under which the store may hold the file from which both copies
+    /// descend.
     pub(super) fn base_revisions(&self) -> Vec<u64> {
         let changes = self.later.changes.iter().chain(&self.earlier.changes);
         let same = changes.filter(|change| Some(&change.digest) == self.base.as_ref());
@@ -100,7 +104,7 @@ impl Fork {
         revisions
     }
 
-    /// Whether this is the common file.
+    /// Returns whether `yaml` is the file from which both copies descend.
     pub(super) fn is_base(&self, yaml: &str) -> bool {
         self.base == Some(history::digest(yaml))
     }
@@ -120,8 +124,10 @@ impl Fork {
             }
             failed => {
                 let why = match failed {
-                    None => "the store no longer has their common revision",
-                    Some(Err(MergeError::Forbidden)) => "together they exceed an owner's rights",
+                    None => "their common revision could not be read from the store",
+                    Some(Err(MergeError::Forbidden)) => {
+                        "together they exceed an owner's permissions"
+                    }
                     Some(_) => "together they are not a valid file",
                 };
                 let lost = format!("only the later side's file was kept, because {why}");
@@ -130,7 +136,7 @@ impl Fork {
         };
         let loss = lost.as_ref().map(|lost| {
             format!(
-                "check {changes} and apply what is missing again: the configuration was changed on two \
+                "check {changes} and reapply whatever is missing: the configuration was changed on two \
                  sides of a partition or a data loss; {lost}"
             )
         });
@@ -144,14 +150,15 @@ impl Fork {
         }
     }
 
-    /// The new history has the changes of both copies, so that neither counts as a fork when it arrives again.
+    /// Builds the merged revision. Its history includes the changes of both copies, so that neither
+    /// counts as a fork if it arrives again.
     fn into_record(self, yaml: String, summary: String, now: Timestamp) -> ConfigRecord {
         let Self { later, earlier, .. } = self;
         let revision = later.revision.max(earlier.revision) + 1;
         let applied = now.max(later.applied.max(earlier.applied) + Duration::from_millis(1));
         let caller = Caller {
             actor: ACTOR.to_owned(),
-            reason: "two histories of the configuration met".to_owned(),
+            reason: "the configuration history had diverged".to_owned(),
             ..Caller::default()
         };
         let change = history::change(revision, &yaml, SOURCE, &caller, applied, summary);
@@ -175,20 +182,21 @@ impl Fork {
     }
 }
 
-/// Whether `later` only has files that replicas found on their disks when they started on an empty store. Such a file
-/// is new, and replaces the earlier configuration just as it would have without the loss.
+/// Returns whether `later` only has files that replicas found on their disks when they started with
+/// an empty store. Such a file is new, and replaces the earlier configuration just as it would have
+/// without the data loss.
 fn replaces_everything(later: &ConfigRecord, earlier: &ConfigRecord) -> bool {
     let mut changes = later.changes.iter();
     changes.all(|change| merge::is_at_start(change) && !has(earlier, change))
 }
 
-/// Whether this very change is in a record's history.
+/// Returns whether a record's history contains exactly this change.
 fn has(record: &ConfigRecord, change: &ConfigChange) -> bool {
     let mut changes = record.changes.iter();
     changes.any(|own| own.applied == change.applied && own.digest == change.digest)
 }
 
-/// Whether `later` descends from a change of `earlier`, or may do so.
+/// Returns whether `later` descends, or may descend, from a change of `earlier`.
 fn contains(later: &ConfigRecord, earlier: &ConfigRecord, change: &ConfigChange) -> bool {
     let same_file = Vec::from_iter(
         later
@@ -206,7 +214,7 @@ fn contains(later: &ConfigRecord, earlier: &ConfigRecord, change: &ConfigChange)
     has(later, change) || is_repeated || was_dropped || is_too_old
 }
 
-/// `revision 4 by ana (more instances)`.
+/// Formats a change for messages, for example `revision 4 by ana (more instances)`.
 fn describe(change: &ConfigChange) -> String {
     let text = format!("revision {} by {}", change.revision, change.actor);
     if change.reason.is_empty() {

@@ -15,8 +15,8 @@ use crate::{
     store::{ConfigChange, ConfigRecord, MAX_VERSION},
 };
 
-/// The number of entries kept in `digests`, one of which is the list of [`DiskFiles`]. A file from
-/// longer ago is treated as new.
+/// The number of entries kept in `digests`, one of which is the list of [`DiskFiles`]. An older
+/// file is treated as new unless it is in that list.
 const DIGESTS_KEPT: usize = 32;
 
 /// The number of changes kept with the active configuration, which equals the number of earlier
@@ -41,7 +41,8 @@ pub(super) fn digests(new: &str, earlier: &[String]) -> Vec<String> {
     with_disk_files(&all, &DiskFiles::read(earlier))
 }
 
-/// Replaces the list of files on disks. The list comes second, where an older control plane keeps it longest.
+/// Replaces the list of files on disks. The list is the second entry, so that an older control
+/// plane keeps it for as long as possible.
 pub(super) fn with_disk_files(digests: &[String], files: &DiskFiles) -> Vec<String> {
     let mut plain = digests
         .iter()

@@ -58,8 +58,8 @@ pub(super) fn later_first<'r>(
     }
 }
 
-/// The configuration that follows from both; `first` if they differ only in their candidate. Its revision is higher
-/// than that of a copy which it replaces.
+/// Merges two copies of the configuration. Returns `first` if they differ only in their candidate.
+/// The result has a higher revision than a copy that it replaces.
 pub(super) fn merge(first: &ConfigRecord, second: &ConfigRecord, disks: Disks) -> ConfigRecord {
     let (later, replaced) = later_first(first, second, disks);
     let mut merged = later.clone();

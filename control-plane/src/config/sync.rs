@@ -113,7 +113,8 @@ pub(crate) async fn restore(plane: &Plane, copy: &ConfigRecord) {
                 let own = own.into();
                 match Fork::find(&own, copy, disks(plane)) {
                     Some(fork) => {
-                        // The agent does not hand in its backup twice, so this cannot wait for the store.
+                        // Merge even if the store is unreachable, because the agent sends its
+                        // backup only once.
                         let base = common_file(plane, &fork).await.ok().flatten();
                         join(plane, fork, base).await
                     }

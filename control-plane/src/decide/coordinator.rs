@@ -337,7 +337,10 @@ impl Coordinator {
             return;
         }
         self.epoch = newest;
-        tracing::warn!(epoch = newest, "a new epoch began, because the store lost or changed its history");
+        tracing::warn!(
+            epoch = newest,
+            "a new epoch began, because the store lost or changed its history"
+        );
         if self.plane.peers.is_first(&self.plane.name) {
             let news = vec![events::of_epoch(&self.plane, newest)];
             self.plane.append(About::Fleet, news).await;

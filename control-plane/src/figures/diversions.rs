@@ -79,8 +79,12 @@ impl Diversions {
             let said = [wire.moved, wire.refused];
             let kept = group.limit(agent, said, now);
             if kept != said {
-                let words = || format!("{text}: the counts of moved and rejected requests {said:?} were capped at \
-                     {kept:?}");
+                let words = || {
+                    format!(
+                        "{text}: the counts of moved and rejected requests {said:?} were capped at \
+                     {kept:?}"
+                    )
+                };
                 intake.cut.note(words);
             }
             group.add(kept, covers, now);

@@ -319,10 +319,12 @@ pub(super) fn seen(backend: &str, slot: &v1::Slot, left: u32, cut: &mut Noted) -
         slot.late,
     ];
     if kept != said {
-        cut.note(|| format!(
-            "{backend}: one time slot's counts of requests, failures, overloads, slow, overdue \
+        cut.note(|| {
+            format!(
+                "{backend}: one time slot's counts of requests, failures, overloads, slow, overdue \
              and late calls {said:?} were capped at {kept:?}"
-        ));
+            )
+        });
     }
     Seen {
         counts: Counts {

@@ -104,8 +104,13 @@ pub(super) fn directed(wire: &v1::BackendReport, wanted: u64, cut: &mut Noted) -
         Ok(directed) if directed.total() <= wanted as f64 * 1.001 => directed,
         Ok(directed) => {
             let total = directed.total();
-            cut.note(|| format!("{}: the demand by priority adds up to {total}, more than the total demand of \
-                 {wanted}", wire.backend));
+            cut.note(|| {
+                format!(
+                    "{}: the demand by priority adds up to {total}, more than the total demand of \
+                 {wanted}",
+                    wire.backend
+                )
+            });
             ByPriority(directed.0.map(|count| count / total * wanted as f64))
         }
         Err(error) => {

@@ -303,7 +303,9 @@ impl ServiceFigures {
             return said;
         }
         let (rate, believed) = ((before + said.total()) / seconds, most / seconds);
-        cut.note(|| format!("the reported demand of {rate:.0} requests/s was capped at {believed:.0}"));
+        cut.note(|| {
+            format!("the reported demand of {rate:.0} requests/s was capped at {believed:.0}")
+        });
         scaled(said, (most - before).max(0.0) / said.total().max(1.0))
     }
 

@@ -360,7 +360,12 @@ mod tests {
         check(false, 0, None, ("east is down since 00:01 UTC", moved));
         check(true, 0, None, ("east is in a drill since 00:01 UTC", moved));
         let some = "2 services moved; 3 more still served there";
-        check(false, 3, None, ("east is partly down since 00:01 UTC", some));
+        check(
+            false,
+            3,
+            None,
+            ("east is partly down since 00:01 UTC", some),
+        );
         let ended = "east was down for 30 s from 1970-01-01 00:01:00 UTC";
         check(false, 1, Some(now), (ended, moved));
     }

@@ -95,6 +95,20 @@ pub(crate) const fn cause(cause: OutageCause) -> &'static str {
     }
 }
 
+/// Returns the value of the metric label `cause`. Queries and alert routes match these values, so
+/// they keep their released wording.
+pub(crate) const fn cause_label(of: OutageCause) -> &'static str {
+    match of {
+        OutageCause::Reset => "connections break",
+        OutageCause::Http5xx => "it answers with 5xx",
+        OutageCause::Grpc => "it answers with gRPC errors",
+        OutageCause::Abandoned => "callers give up waiting",
+        OutageCause::Overload => "it answers 503 or 429",
+        OutageCause::Slow => "it is slow",
+        other => cause(other),
+    }
+}
+
 fn causes(outage: &OutageRecord) -> String {
     let [first, latest] =
         [outage.first_cause, outage.cause].map(|stored| cause(super::cause(stored)));

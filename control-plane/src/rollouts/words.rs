@@ -41,7 +41,9 @@ pub(super) fn sentence(rollout: &Rollout) -> String {
         _ => format!("in stage 2 of 2 (POP {pop})"),
     };
     let what = match rollout.state() {
-        RolloutState::Running if *stage == 0 => "is choosing the agents for its first stage".to_owned(),
+        RolloutState::Running if *stage == 0 => {
+            "is choosing the agents for its first stage".to_owned()
+        }
         RolloutState::Running => format!("is {place}"),
         RolloutState::Paused => format!("is paused {place} {reason}"),
         RolloutState::Superseded => format!("was superseded {reason}"),

@@ -97,10 +97,12 @@ impl Limits {
                 || limit.demand.waiting > 0.0
                 || limit.demand.in_flight + 1.0 > limit.memory.places
         })?;
-        let heavy = pool
-            .heavy
-            .as_ref()
-            .map(|(path, share)| format!("; {path} accounts for {:.0} % of the backend's time", share * 100.0));
+        let heavy = pool.heavy.as_ref().map(|(path, share)| {
+            format!(
+                "; {path} accounts for {:.0} % of the backend's time",
+                share * 100.0
+            )
+        });
         Some(explain::limit(&limit) + &heavy.unwrap_or_default())
     }
 

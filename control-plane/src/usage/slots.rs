@@ -123,8 +123,9 @@ impl Slots {
         limits.iter().map(claim).collect()
     }
 
-    /// The last claims of a replica that stops, and whose agents lose their grants. Each claim covers the requests that
-    /// may still be in flight, and expires with the replica's register.
+    /// Returns the final claims of a replica that is shutting down, whose agents lose their grants.
+    /// Each claim covers the requests that may still be in flight, and expires with the replica's
+    /// snapshot.
     pub(super) fn release(&mut self) -> Vec<SlotsRegister> {
         let pools = std::mem::take(&mut self.0).into_iter();
         let claims = pools.map(|(name, pool)| {

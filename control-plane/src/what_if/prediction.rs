@@ -122,8 +122,12 @@ fn summary(prediction: &v1::Prediction, wanted: ByPriority, unserved: ByPriority
     parts.extend(match prediction.fate() {
         Fate::Unaffected => Some("no requests go to this region".to_owned()),
         Fate::Nowhere => Some(format!("{lost}/s have nowhere to go")),
-        Fate::NeedsApproval => Some(format!("{lost}/s are rejected until a failover plan is approved")),
-        Fate::Stays => Some(format!("{lost}/s stay in this region, because the service's mode is not ENFORCE")),
+        Fate::NeedsApproval => Some(format!(
+            "{lost}/s are rejected until a failover plan is approved"
+        )),
+        Fate::Stays => Some(format!(
+            "{lost}/s stay in this region, because the service's mode is not ENFORCE"
+        )),
         Fate::Shed => {
             let shed = Priority::ALL
                 .into_iter()
@@ -183,7 +187,10 @@ fn total<'a>(predictions: impl Iterator<Item = &'a v1::Prediction> + Clone) -> v
             Survival::Unknown,
             "unknown: no requests were seen".to_owned(),
         ),
-        Some(Fate::Unaffected) => (Survival::Yes, "yes: no requests go to this region".to_owned()),
+        Some(Fate::Unaffected) => (
+            Survival::Yes,
+            "yes: no requests go to this region".to_owned(),
+        ),
         Some(Fate::Moved) => (Survival::Yes, format!("yes: {counts}")),
         Some(Fate::Unknown) => (Survival::Unknown, format!("unknown: {counts}")),
         Some(_) => (

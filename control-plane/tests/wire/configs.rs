@@ -169,7 +169,12 @@ async fn an_operator_sees_what_would_change_before_it_does() {
     };
     let refused = operator.apply_config(stale).await.expect_err("stale");
     assert_eq!(refused.code(), Code::Aborted);
-    assert!(refused.message().contains("the active revision is 1, not 7"), "{refused}");
+    assert!(
+        refused
+            .message()
+            .contains("the active revision is 1, not 7"),
+        "{refused}"
+    );
     let answer = operator
         .apply_config(apply(&without_west()))
         .await

@@ -111,7 +111,13 @@ async fn errors_have_the_codes_of_grpc_in_the_words_of_connect() {
             "not_found",
             "did you mean",
         ),
-        (OVERRIDE, without_reason, 400, "invalid_argument", "whoever is on call"),
+        (
+            OVERRIDE,
+            without_reason,
+            400,
+            "invalid_argument",
+            "whoever is on call",
+        ),
         (OVERRIDE, misspelt, 400, "invalid_argument", "expires"),
         (
             OVERRIDE,

@@ -39,7 +39,9 @@ async fn every_replica_says_who_moves_how_many_requests_and_why() {
     for replica in [&pair.one, &pair.two] {
         soon("all is planned for the east", async || {
             let summary = replica.service("pay").await.summary;
-            summary.contains("go to their preferred region").then_some(())
+            summary
+                .contains("go to their preferred region")
+                .then_some(())
         })
         .await;
     }
@@ -56,7 +58,10 @@ async fn every_replica_says_who_moves_how_many_requests_and_why() {
         })
         .await;
         for text in [service.summary, service.plan.expect("a plan").summary] {
-            assert!(text.contains("planned for their preferred region"), "{text}");
+            assert!(
+                text.contains("planned for their preferred region"),
+                "{text}"
+            );
         }
         let summary = replica.explained(EAST).await.summary;
         assert!(summary.contains(SENTENCE), "{summary}");

@@ -336,7 +336,9 @@ async fn a_region_is_drained_for_all_services_or_for_none() {
         .await
         .expect_err("media has no other");
     assert!(
-        refused.message().contains("last region of media that admits requests"),
+        refused
+            .message()
+            .contains("last region of media that admits requests"),
         "{refused}"
     );
     for service in ["pay", "media"] {
@@ -353,7 +355,10 @@ async fn a_region_is_drained_for_all_services_or_for_none() {
         .drain_region(elsewhere)
         .await
         .expect_err("not there");
-    assert!(refused.message().contains("its regions are us-west"), "{refused}");
+    assert!(
+        refused.message().contains("its regions are us-west"),
+        "{refused}"
+    );
     let one = v1::DrainRegionRequest {
         service: "pay".into(),
         ..drain("us-west")

@@ -235,7 +235,9 @@ async fn findings_of_all_pops_decide_where_an_endpoint_takes_no_requests() {
     assert_eq!(oldest.kind(), EventKind::EndpointUnhealthy);
     assert_eq!(
         oldest.summary,
-        format!("{ONE} of {EAST} gets no requests at fra1, because health checks by f1 fail: status 503")
+        format!(
+            "{ONE} of {EAST} gets no requests at fra1, because health checks by f1 fail: status 503"
+        )
     );
     // A newly connected agent receives the current health check results.
     let mut late = replica.agent("i2", "iad1").await;

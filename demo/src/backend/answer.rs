@@ -224,7 +224,8 @@ fn control(remote: &Arc<watch::Sender<Behaviour>>, word: &str) -> Reply {
             (
                 StatusCode::OK,
                 "refusing connections until restarted; use refuse:30s to refuse for a limited \
-                 time\n".to_owned(),
+                 time\n"
+                    .to_owned(),
             )
         }
         Ok(behaviour) => {

@@ -124,11 +124,16 @@ pub async fn play(
         envoys.len(),
         POPS.len()
     ));
-    until("traffic to reach the backend", || east.count() >= 3 * RATE as u64).await?;
+    until("traffic to reach the backend", || {
+        east.count() >= 3 * RATE as u64
+    })
+    .await?;
 
     let onset = Instant::now();
     backends.east.behave(Behaviour::status(503));
-    view.tell(format!("outage begins: {VICTIM} now responds to every request with 503"));
+    view.tell(format!(
+        "outage begins: {VICTIM} now responds to every request with 503"
+    ));
     let stopped = onset + OPEN / 2;
     until("the Envoys to fail over", || Instant::now() > stopped).await?;
     let reached = Vec::from_iter(
@@ -181,7 +186,11 @@ pub async fn play(
         ),
         Check::exactly("trial requests per round", most_trials as u64, 1),
         Check::exactly("other requests that were not served", unserved, 0),
-        Check::share_at_most("largest difference between Envoys during the ramp", apart, 0.05),
+        Check::share_at_most(
+            "largest difference between Envoys during the ramp",
+            apart,
+            0.05,
+        ),
     ])
 }
 

@@ -99,7 +99,7 @@ agent:
   podAnnotations: {}
 
 # Adds the annotations by which many Prometheus servers find pods. If your scrape job gives targets a label `region`,
-# `service`, `owner` or `pop`, set `honor_labels: true` there (`honorLabels` in a PodMonitor): see docs/metrics.md.
+# `service`, `owner` or `pop`, set `honor_labels: true` there (`honorLabels` in a PodMonitor): see docs/reference/metrics.md.
 prometheusAnnotations: true
 # If false, Prometheus needs HTTPS and a token (see docs/guides/identity.md). If true, any pod can read /metrics over plain HTTP.
 publicMetrics: false

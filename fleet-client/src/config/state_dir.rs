@@ -31,7 +31,7 @@ const NAME: &str = "agent-id";
 /// some overhead.
 const MAX_BYTES: u64 = 64 << 20;
 
-/// The mode of every file: its owner can read and write it.
+/// The mode of every state file: only its owner can read and write it.
 const PRIVATE: u32 = 0o600;
 
 /// The directory in which one agent saves its state.
@@ -89,9 +89,13 @@ impl StateDir {
         let path = self.path.join(NAME);
         match fs::read_to_string(&path).map(|text| AgentId::new(text.trim())) {
             Ok(Ok(id)) => return Some(id),
-            Ok(Err(error)) => tracing::warn!(path = %path.display(), "ignoring the saved agent name, which is invalid: {error}"),
+            Ok(Err(error)) => {
+                tracing::warn!(path = %path.display(), "ignoring the saved agent name, which is invalid: {error}");
+            }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => tracing::warn!(path = %path.display(), "ignoring the saved agent name, which cannot be read: {error}"),
+            Err(error) => {
+                tracing::warn!(path = %path.display(), "ignoring the saved agent name, which cannot be read: {error}");
+            }
         }
         None
     }
@@ -182,8 +186,9 @@ fn write_whole(path: &Path, bytes: &[u8]) -> io::Result<()> {
     file.sync_all()
 }
 
-/// Makes the files with secrets private, which older releases wrote with the process's umask. The directory itself and
-/// other files in it stay as they are, because the operator may use it for other things.
+/// Restricts the files that contain secrets to their owner, because older releases created them
+/// with the process's umask. The directory and its other files are left unchanged, because the
+/// operator may use it for other things.
 fn restrict_existing_files(dir: &Path) {
     for name in [CONFIG, BACKUP] {
         for path in [dir.join(name), dir.join(format!("{name}.new"))] {

@@ -220,7 +220,10 @@ impl Credentials {
             }
             Err(end) if files.certificate.until <= now => Err(end),
             Err(end) => {
-                tracing::debug!(?end, "could not renew the certificate, but it is still valid");
+                tracing::debug!(
+                    ?end,
+                    "could not renew the certificate, but it is still valid"
+                );
                 Ok(channel)
             }
             Ok(_) => Ok(channel),
@@ -342,7 +345,8 @@ impl Credentials {
 
     fn keep(&self, certificate: &str, key: &str, authorities: &str) -> Result<Files, End> {
         let lost = |error: identity::FolderError| End::Lost(error.to_string());
-        // The list of CAs in a control plane's folder belongs to the control plane.
+        // Do not overwrite the list of CAs in a control plane's directory, which the control plane
+        // maintains.
         if !shared_folder::has_ca_key(&self.folder) {
             self.folder.write(AUTHORITY, authorities).map_err(lost)?;
         }

@@ -130,7 +130,10 @@ impl Control {
         match discovery.sentence(name) {
             after if after == before => {}
             Some(problem) => tracing::warn!("{problem}"),
-            None => tracing::info!("service discovery for {name} works again; {}", discovery.source),
+            None => tracing::info!(
+                "service discovery for {name} works again; {}",
+                discovery.source
+            ),
         }
         self.apply_list(name);
     }

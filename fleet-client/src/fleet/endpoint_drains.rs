@@ -31,7 +31,10 @@ impl Control {
                         .or_default()
                         .insert(drain.endpoint, now + left),
                 ),
-                _ => tracing::warn!(?drain, "ignoring an invalid endpoint drain from the control plane"),
+                _ => tracing::warn!(
+                    ?drain,
+                    "ignoring an invalid endpoint drain from the control plane"
+                ),
             }
         }
         self.apply_endpoint_drains(now);

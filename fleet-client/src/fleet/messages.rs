@@ -69,7 +69,10 @@ impl Control {
         for wire in &message.decisions {
             match decision::from_decision(wire, now) {
                 Err(error) => {
-                    tracing::warn!(backend = wire.backend, "ignoring an invalid backend decision from the control plane: {error}");
+                    tracing::warn!(
+                        backend = wire.backend,
+                        "ignoring an invalid backend decision from the control plane: {error}"
+                    );
                 }
                 Ok(decision) => {
                     let name = decision.backend.clone();
@@ -110,7 +113,10 @@ impl Control {
         for wire in services {
             match from_service_decision(wire, now) {
                 Err(error) => {
-                    tracing::warn!(service = wire.service, "ignoring an invalid service decision from the control plane: {error}");
+                    tracing::warn!(
+                        service = wire.service,
+                        "ignoring an invalid service decision from the control plane: {error}"
+                    );
                 }
                 Ok((name, steering)) => {
                     let offer = self.steerings.offer(name.clone(), steering, now, unix_ms());
@@ -218,7 +224,10 @@ impl Control {
                 }),
                 // The configuration may not have arrived yet, or the service was removed.
                 (None, _) => {}
-                _ => tracing::warn!(?quota, "ignoring an invalid quota grant from the control plane"),
+                _ => tracing::warn!(
+                    ?quota,
+                    "ignoring an invalid quota grant from the control plane"
+                ),
             }
         }
     }

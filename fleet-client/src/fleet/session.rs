@@ -377,8 +377,11 @@ impl<'a> Session<'a> {
                     return FleetText {
                         revision,
                         yaml: String::new(),
-                        parsed: Err("the fleet file could not be parsed; see this agent's log for the \
-                             cause".to_owned()),
+                        parsed: Err(
+                            "the fleet file could not be parsed; see this agent's log for the \
+                             cause"
+                                .to_owned(),
+                        ),
                     };
                 }
                 Err(_) => {

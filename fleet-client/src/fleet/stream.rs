@@ -65,7 +65,8 @@ impl ControlPlane {
     /// # Errors
     /// Fails if the URL has any other form, with a message that describes the allowed ones.
     pub fn new(url: &str) -> Result<Self, String> {
-        let allowed = "expected http://HOST:PORT or https://HOST:PORT, for example http://127.0.0.1:7700";
+        let allowed =
+            "expected http://HOST:PORT or https://HOST:PORT, for example http://127.0.0.1:7700";
         let uri: http::Uri = url
             .parse()
             .map_err(|error| format!("{url:?} is not a valid URL ({error}): {allowed}"))?;
@@ -73,7 +74,9 @@ impl ControlPlane {
         let has_scheme = matches!(uri.scheme_str(), Some("http" | "https"));
         let complete = has_scheme && uri.port().is_some();
         if !(plain && complete) {
-            return Err(format!("{url:?} is not a valid control plane address: {allowed}"));
+            return Err(format!(
+                "{url:?} is not a valid control plane address: {allowed}"
+            ));
         }
         let endpoint = Endpoint::from(uri)
             .connect_timeout(PATIENCE)
@@ -133,7 +136,8 @@ impl ControlPlane {
         }
         if self.is_tls() {
             return Err(End::Lost(
-                "an https:// control plane requires an agent certificate; get one with --join".to_owned(),
+                "an https:// control plane requires an agent certificate; get one with --join"
+                    .to_owned(),
             ));
         }
         // Add an outer timeout, because the endpoint's own timeout does not cover DNS resolution.
@@ -332,9 +336,13 @@ impl Dialer {
             Ok(Ok((down, Some(first)))) => match first.message {
                 Some(Down::Welcome(welcome)) => Ok((down, welcome, connection)),
                 Some(Down::GoAway(go)) => Err(go_away(&go)),
-                _ => Err(End::Lost("the control plane's first message was not Welcome".to_owned())),
+                _ => Err(End::Lost(
+                    "the control plane's first message was not Welcome".to_owned(),
+                )),
             },
-            Ok(Ok((_, None))) => Err(End::Lost("the stream closed before the control plane sent Welcome".to_owned())),
+            Ok(Ok((_, None))) => Err(End::Lost(
+                "the stream closed before the control plane sent Welcome".to_owned(),
+            )),
         }
     }
 
@@ -403,9 +411,16 @@ impl Dialer {
                 }
             }
             End::GoAway(_) => {
-                tracing::info!(address, again_in, "the control plane asked this agent to reconnect later or to another replica");
+                tracing::info!(
+                    address,
+                    again_in,
+                    "the control plane asked this agent to reconnect later or to another replica"
+                );
             }
-            End::Move(_) => tracing::warn!(address, "this replica cannot reach its store; moving to one that can"),
+            End::Move(_) => tracing::warn!(
+                address,
+                "this replica cannot reach its store; moving to one that can"
+            ),
             End::Spread(_) => tracing::info!(
                 address,
                 "moving to another replica, to spread agents evenly over the nearest replicas"
@@ -438,7 +453,10 @@ fn describe(end: &End) -> Option<String> {
     match end {
         End::Lost(why) => Some(why.clone()),
         End::Refused(status) => Some(format!("rejected: {}", status.message())),
-        End::GoAway(_) => Some("the control plane asked this agent to reconnect later or to another replica".to_owned()),
+        End::GoAway(_) => Some(
+            "the control plane asked this agent to reconnect later or to another replica"
+                .to_owned(),
+        ),
         End::Move(_) => Some("the control plane could not reach its store".to_owned()),
         End::Spread(_) | End::Stopped => None,
     }

@@ -58,8 +58,12 @@ impl Control {
         if self.probing.probed(target, limits, answer, now) {
             let ProbeTarget { backend, endpoint } = target;
             match why.is_empty() {
-                true => tracing::info!(%backend, endpoint, "endpoint passes its health checks again"),
-                false => tracing::warn!(%backend, endpoint, why, "endpoint fails its health checks"),
+                true => {
+                    tracing::info!(%backend, endpoint, "endpoint passes its health checks again");
+                }
+                false => {
+                    tracing::warn!(%backend, endpoint, why, "endpoint fails its health checks");
+                }
             }
             self.apply_health(backend);
         }
@@ -133,7 +137,9 @@ impl Control {
             || (!unhealthy.is_empty() && endpoints.all(|endpoint| unhealthy.contains(&endpoint)));
         if shared.avoid.set_unhealthy(all) {
             match all {
-                true if targets.is_empty() => tracing::warn!(%backend, "backend has no ready endpoint"),
+                true if targets.is_empty() => {
+                    tracing::warn!(%backend, "backend has no ready endpoint");
+                }
                 true => tracing::warn!(%backend, "every endpoint is unhealthy in this backend"),
                 false => tracing::info!(%backend, "an endpoint is healthy again in this backend"),
             }

@@ -13,7 +13,7 @@ use crate::{
 pub(crate) struct BackendHosts {
     /// The names that replace the client's host, without ports.
     fixed: Vec<String>,
-    /// Some backend receives the client's host.
+    /// Whether any backend receives the client's host.
     keeps_client_host: bool,
     /// The route's `hosts`.
     patterns: Vec<HostPattern>,
@@ -50,7 +50,8 @@ impl BackendHosts {
         }
     }
 
-    /// Whether `host_header` makes this route's request for `client_host` arrive under a name of `other`.
+    /// Returns whether `host_header` makes this route's request for `client_host` arrive under a
+    /// name of `other`.
     pub(crate) fn meets(&self, client_host: &str, other: &Self) -> bool {
         let is_fixed = |name: &str| other.fixed.iter().any(|fixed| fixed == name);
         let is_matched = |name: &str| {

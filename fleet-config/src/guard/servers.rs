@@ -3,19 +3,38 @@
 //! Two backends share a server if they have an address in common: an endpoint, a Kubernetes Service or an SRV name.
 //! They count as separate only if the file proves it, with two different `host_header` names or two different ports.
 
-use std::collections::{BTreeMap, HashMap};
+use std::{
+    collections::{BTreeMap, HashMap},
+    fmt,
+};
 
 use crate::model::{Backend, Endpoint, Fleet, Service};
 
-/// Most listeners of one address that a backend without a fixed host name is compared with. Above this number they all
-/// count as one server, which bounds the work for each request.
+/// The maximum number of listeners of one address that a backend without a fixed host name is
+/// compared with. Above this number they all count as one server, which bounds the work for each
+/// request.
 const MAX_LISTENERS: usize = 64;
 
-#[derive(Debug, PartialEq, Eq, Hash)]
-enum Address<'f> {
+/// An address of a backend, without details that may not distinguish two servers, such as the
+/// scheme.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) enum Address<'f> {
     Endpoint { host: &'f str, port: u16 },
     Kubernetes { namespace: &'f str, name: &'f str },
     Srv(&'f str),
+}
+
+impl fmt::Display for Address<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Endpoint { host, port } if host.contains(':') => write!(f, "[{host}]:{port}"),
+            Self::Endpoint { host, port } => write!(f, "{host}:{port}"),
+            Self::Kubernetes { namespace, name } => {
+                write!(f, "the Kubernetes Service {namespace}/{name}")
+            }
+            Self::Srv(name) => write!(f, "the SRV records {name}"),
+        }
+    }
 }
 
 /// How the file names a port of a Kubernetes Service. Only the cluster knows whether two ways name the same port.
@@ -30,7 +49,8 @@ enum Port<'f> {
 /// One virtual host and port at an address. Less specific listeners sort first.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Listener<'f> {
-    /// `None` may be any virtual host: the client chooses the name, or the server's default host responds.
+    /// The virtual host's name. `None` may be any virtual host: the client chooses the name, or the
+    /// server's default host responds.
     host: Option<String>,
     port: Port<'f>,
 }
@@ -45,11 +65,12 @@ impl Listener<'_> {
     }
 }
 
-/// The servers of a fleet. Each has the number of the first service that uses it.
-pub(super) struct Servers<'f>(HashMap<Address<'f>, BTreeMap<Listener<'f>, usize>>);
+/// The servers of a fleet. Each server is identified by the number of the first service that uses
+/// it.
+pub(crate) struct Servers<'f>(HashMap<Address<'f>, BTreeMap<Listener<'f>, usize>>);
 
 impl<'f> Servers<'f> {
-    pub(super) fn new(fleet: &'f Fleet) -> Self {
+    pub(crate) fn new(fleet: &'f Fleet) -> Self {
         let mut all = HashMap::<_, BTreeMap<_, _>>::new();
         for (number, service) in fleet.services.values().enumerate() {
             for backend in service.backends.values() {
@@ -69,11 +90,11 @@ impl<'f> Servers<'f> {
         Self(all)
     }
 
-    /// The servers that a backend's requests can reach.
+    /// Returns the servers that a backend's requests can reach.
     ///
-    /// A backend takes the numbers of the more specific listeners that it may be, and not the reverse. Two named hosts
-    /// therefore stay separate when a third service can reach both.
-    pub(super) fn of(&self, service: &'f Service, backend: &'f Backend) -> Vec<usize> {
+    /// A backend takes the numbers of the more specific listeners that it may be, and not the
+    /// reverse. Two named hosts therefore stay separate when a third service can reach both.
+    pub(crate) fn of(&self, service: &'f Service, backend: &'f Backend) -> Vec<usize> {
         let mut servers = Vec::new();
         for (address, own) in listeners(service, backend) {
             let later = self
@@ -100,6 +121,19 @@ fn listeners<'f>(
         .host_header_of(backend)
         .name()
         .map(|name| without_final_dot(name).to_owned());
+    addresses_with_ports(backend).map(move |(address, port)| {
+        let host = host.clone();
+        (address, Listener { host, port })
+    })
+}
+
+/// Returns every address under which a backend may share a server with another backend. The checks
+/// of an owner's change use this list too, so that they see the same addresses as the access rules.
+pub(crate) fn addresses(backend: &Backend) -> impl Iterator<Item = Address<'_>> {
+    addresses_with_ports(backend).map(|(address, _)| address)
+}
+
+fn addresses_with_ports(backend: &Backend) -> impl Iterator<Item = (Address<'_>, Port<'_>)> {
     let endpoints = backend.endpoints.iter().map(|endpoint| {
         let address = Address::Endpoint {
             host: without_final_dot(&endpoint.host),
@@ -127,18 +161,9 @@ fn listeners<'f>(
         .chain(backend.endpoints.iter().filter_map(service_by_dns_name))
         .chain(kubernetes)
         .chain(srv)
-        .map(move |(address, port)| {
-            (
-                address,
-                Listener {
-                    host: host.clone(),
-                    port,
-                },
-            )
-        })
 }
 
-/// The Kubernetes Service behind an endpoint such as `payments.shop.svc.cluster.local`.
+/// Returns the Kubernetes Service behind an endpoint such as `payments.shop.svc.cluster.local`.
 fn service_by_dns_name(endpoint: &Endpoint) -> Option<(Address<'_>, Port<'_>)> {
     let mut labels = endpoint.host.split('.');
     let name = labels.next()?;

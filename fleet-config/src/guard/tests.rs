@@ -251,9 +251,9 @@ fn a_route_that_matches_a_field_of_access_should_verify_it() {
             &format!("{{path: /b, headers: {{x-plan: paid}}, {own}}}"),
         ])
     };
-    assert!(
-        of("").contains("routes[1]: matches the header x-plan, which the access of services.s0.routes[0]")
-    );
+    assert!(of("").contains(
+        "routes[1]: matches the header x-plan, which the access of services.s0.routes[0]"
+    ));
     assert_eq!(of(login), "");
 }
 
@@ -319,7 +319,7 @@ fn named_hosts_stay_separate_beside_a_service_that_reaches_them_all() {
         (any_host, SERVER),
     ];
     check(&file(&services), "/v2/admin", "/v1/admin");
-    // With too many names to compare, the guard still holds.
+    // With too many names to compare, the access rule still applies.
     services.extend(
         routes
             .iter()

@@ -1,8 +1,9 @@
-//! The class of every key of the fleet file, and the checks that follow from it.
+//! Assigns a class to every key of the fleet file, and runs the checks that each class requires.
 //!
-//! [`TABLE`] is the only place that decides which checks a team's change must pass. A test compares it with
-//! docs/fleet.schema.json, so a new key fails that test until it is listed here. Before listing a key as confined,
-//! consider what agents, Envoys and the control plane do with it across services.
+//! [`TABLE`] is the only place that decides which checks a team's change must pass. A test compares
+//! it with docs/fleet.schema.json, so a new key fails that test until it is listed here. Before
+//! listing a key as confined, consider what agents, Envoys and the control plane do with it across
+//! services.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,20 +22,23 @@ pub enum KeyClass {
     AdminOnly,
 }
 
-/// A class, with the code that enforces it.
+/// A key class, with the code that enforces it.
 enum Rule {
     Confined,
-    /// The function returns its objections.
+    /// The key may need a grant. The function returns the reasons to reject a change.
     NeedsGrant(fn(&Change<'_>) -> Vec<String>),
-    /// The function tells whether the key differs between two fleets.
+    /// Only an admin may change the key. The function returns whether the key differs between two
+    /// fleets.
     AdminOnly(fn(&Fleet, &Fleet) -> bool),
 }
 
-/// Keys by section, separated by spaces. Sections of a service are named without `services.NAME`, and the top level of
-/// the file is `file`. A section that a route or backend shares with its service, such as `access`, is listed once.
+/// Pairs of a section and its keys, which are separated by spaces. Sections of a service are named
+/// without `services.NAME`, and the top level of the file is `file`. A section that a route or
+/// backend shares with its service, such as `access`, is listed once.
 type Keys = &'static [(&'static str, &'static str)];
 
-/// A key is in several rows if it can affect others in several ways.
+/// The rule for every key of the fleet file. A key is in several rows if it can affect other
+/// services in several ways.
 const TABLE: &[(Rule, Keys)] = &[
     (
         Rule::AdminOnly(|a, b| a.pops != b.pops),
@@ -153,7 +157,8 @@ fn names(keys: Keys) -> impl Iterator<Item = String> {
     })
 }
 
-/// Every key with its class. Names that the user chooses are left out of a key: `services.backends.endpoints`.
+/// Returns every key with its class. Names that the user chooses are left out of a key, as in
+/// `services.backends.endpoints`.
 pub fn key_classes() -> BTreeMap<String, KeyClass> {
     let mut classes = BTreeMap::new();
     for (rule, keys) in TABLE {
@@ -169,7 +174,8 @@ pub fn key_classes() -> BTreeMap<String, KeyClass> {
     classes
 }
 
-/// Whether a team's file cannot have this top-level key.
+/// Returns whether only an admin may set the top-level `key`, so that a team's file cannot contain
+/// it.
 pub(crate) fn is_admin_only(key: &str) -> bool {
     TABLE.iter().any(|(rule, keys)| {
         matches!(rule, Rule::AdminOnly(_)) && names(keys).any(|name| name == key)
@@ -181,7 +187,7 @@ pub(super) fn objections(change: &Change<'_>) -> Vec<String> {
     for (rule, keys) in TABLE {
         match rule {
             Rule::AdminOnly(differs) if differs(change.live, change.next) => {
-                // The rows that follow assume that these keys are unchanged.
+                // Stop here, because the remaining rows assume that admin-only keys are unchanged.
                 let objection = |key| {
                     format!("it changes {key}, which only an admin of the whole fleet may change")
                 };
@@ -191,7 +197,7 @@ pub(super) fn objections(change: &Change<'_>) -> Vec<String> {
             Rule::AdminOnly(_) | Rule::Confined => {}
         }
     }
-    // Several rows can object to the same thing.
+    // Remove duplicates, because several rows can report the same problem.
     let mut seen = BTreeSet::new();
     all.retain(|objection| seen.insert(objection.clone()));
     all

@@ -1,7 +1,8 @@
 //! Checks the Envoy clusters that an owner's backends would be mapped to.
 //!
-//! Whoever has a cluster can make Envoys reject its requests. The fleet file does not list all clusters, so a name that
-//! no other service has in the file may still be the cluster of another service.
+//! The owner of the backend that a cluster is mapped to can make Envoys reject the cluster's
+//! requests. The fleet file does not list all clusters, so a name that no other service has in the
+//! file may still be the cluster of another service.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -11,7 +12,7 @@ use std::{
 use super::{Change, grant_key, whose};
 use crate::model::{Backend, Service};
 
-/// The names that a service's backends have, explicitly or by default.
+/// Returns the Envoy cluster names of a service's backends, both explicit and default ones.
 fn clusters(service: &Service) -> impl Iterator<Item = String> {
     let backends = service.backends.values();
     backends.flat_map(|backend| {
@@ -22,7 +23,7 @@ fn clusters(service: &Service) -> impl Iterator<Item = String> {
     })
 }
 
-/// The addresses by which clusters are mapped to a service's backends.
+/// Returns the addresses by which clusters are mapped to a service's backends.
 fn addresses(service: &Service) -> impl Iterator<Item = SocketAddr> {
     let endpoints = service.backends.values().flat_map(|one| &one.endpoints);
     endpoints.filter_map(|one| Some((one.host.parse::<IpAddr>().ok()?, one.port).into()))
@@ -37,7 +38,8 @@ impl Change<'_> {
         })
     }
 
-    /// Rejects a new name that another service has, and a new explicit name that is not granted.
+    /// Rejects a new cluster name that another owner's service uses, and a new explicit cluster
+    /// name that is not granted.
     pub(super) fn foreign_clusters(&self) -> Vec<String> {
         let in_use = BTreeSet::from_iter(self.own_live().flat_map(clusters));
         let mut of_others = HashMap::new();
@@ -51,7 +53,7 @@ impl Change<'_> {
             {
                 let other = whose(other_name, other);
                 return Some(format!(
-                    "services.{name} has the Envoy cluster {cluster} of {other}"
+                    "services.{name} claims the Envoy cluster {cluster} of {other}"
                 ));
             }
             let cluster = service.backends.values().find_map(|backend| {
@@ -69,8 +71,9 @@ impl Change<'_> {
         found.collect()
     }
 
-    /// Rejects what would change the mapping without any setting: a new service claims the clusters `SERVICE-REGION`,
-    /// and an address that two backends have is mapped to neither.
+    /// Rejects changes that would alter the implicit mapping of Envoy clusters to backends. A new
+    /// service claims the clusters named `SERVICE-REGION`, and an address that two backends share
+    /// is mapped to neither.
     pub(super) fn implicit_clusters(&self) -> Vec<String> {
         let in_use = BTreeSet::from_iter(self.own_live().flat_map(addresses));
         let mut of_others = HashMap::new();
@@ -93,7 +96,7 @@ impl Change<'_> {
             {
                 let [cluster, ..] = backend.usual_clusters();
                 all.push(format!(
-                    "services.{name} is new and would steer any Envoy cluster named {cluster}: have an admin list that name under {}",
+                    "services.{name} is new and would control any Envoy cluster named {cluster}: have an admin list that name under {}",
                     grant_key(service, "envoy_clusters")
                 ));
             }

@@ -8,13 +8,13 @@ use std::{
 use super::{Change, grant_key};
 use crate::model::Service;
 
-/// The files whose contents a service sends, or authenticates itself with.
+/// Returns the files whose contents a service sends or uses to authenticate itself.
 pub(super) fn secret(service: &Service) -> Vec<&PathBuf> {
     let key = service.tls.client.iter().map(|pair| &pair.key_file);
     service.value_files().chain(key).collect()
 }
 
-/// All files that a service names, including certificates and public keys.
+/// Returns all files that a service refers to, including certificates and public keys.
 pub(super) fn all(service: &Service) -> Vec<&PathBuf> {
     let mut files = secret(service);
     files.extend(&service.tls.ca_file);
@@ -29,9 +29,10 @@ pub(super) fn all(service: &Service) -> Vec<&PathBuf> {
 }
 
 impl Change<'_> {
-    /// Rejects the `files_of` a service that are neither granted, nor already among the `files_of` the owners'
-    /// services or the defaults. Secrets are checked separately, so that a file which is only named as a certificate
-    /// cannot become the value of a header.
+    /// Rejects a file that is neither granted nor already used by the owners' services or the
+    /// defaults. `files_of` selects the files of a service to compare. Secrets are checked
+    /// separately, so that a file which is only used as a certificate cannot become the value of a
+    /// header.
     pub(super) fn foreign_files(&self, files_of: fn(&Service) -> Vec<&PathBuf>) -> Vec<String> {
         let known = self.own_live().chain([&self.live.defaults]);
         let in_use = BTreeSet::from_iter(known.flat_map(files_of));

@@ -14,7 +14,7 @@ use crate::{
     model::{Fleet, Route, RouteEntry, Service},
 };
 
-/// The headers that a route matches, and that its own `access` does not set.
+/// Returns the headers that a route matches on, but that the route's own `access` does not set.
 fn unverified(route: &Route) -> impl Iterator<Item = &String> {
     let is_verified = |name: &String| {
         let mut checks = route.filters.access.iter();
@@ -24,7 +24,7 @@ fn unverified(route: &Route) -> impl Iterator<Item = &String> {
     matched.filter(move |name| !Access::is_client_credential(name) && !is_verified(name))
 }
 
-/// Services, by the headers that their `access` sets.
+/// A map from each header to the services whose `access` sets it.
 type Setters<'f> = BTreeMap<&'f String, Vec<(&'f ServiceName, &'f Service)>>;
 
 fn setters(fleet: &Fleet) -> Setters<'_> {
@@ -55,7 +55,8 @@ impl Change<'_> {
         all
     }
 
-    /// `before` and `after` are the services that set `header`.
+    /// Returns the reason to reject the change if it affects how `header` is verified for the route
+    /// `other`. `before` and `after` are the services that set `header`.
     fn changed_verification(
         &self,
         header: &str,
@@ -81,7 +82,7 @@ impl Change<'_> {
             None => return None,
         };
         Some(format!(
-            "services.{name} {verb} the header {header}, which a route of {} matches: have an admin list it under {}",
+            "services.{name} {verb} the header {header}, which a route of {} matches: have an admin list the header under {}",
             whose(other.name, other.service),
             grant_key(service, "identity_headers")
         ))

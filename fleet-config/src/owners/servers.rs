@@ -1,67 +1,31 @@
 //! Checks the servers that an owner's services share with other services.
 //!
-//! A guard protects paths of a server, whichever route leads there. At a shared server, a team's guard can therefore
-//! reject the clients of another service, and a team's route can bypass the guard of another service. Conflicts are
-//! computed for both files and only new ones are rejected, so the result does not depend on the order of the steps,
-//! and an arrangement that an admin has applied stays usable.
+//! An access rule protects paths of a server, whichever route leads there. At a shared server, a
+//! team's access rule can therefore reject the clients of another service, and a team's route can
+//! bypass the access rule of another service. Conflicts are computed for the old and the new fleet
+//! file, and only new ones are rejected. The result therefore does not depend on the order of the
+//! changes, and an arrangement that an admin has applied stays usable.
 
-use std::{
-    collections::{BTreeMap, HashMap},
-    fmt,
-};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use breaker_core::ids::{BackendName, ServiceName};
 
 use super::{Change, whose};
 use crate::{
-    guard::Guard,
+    guard::{
+        Guard,
+        servers::{Address, Servers, addresses},
+    },
     matcher::PathMatcher,
     model::{Backend, Fleet, Route, RouteEntry},
     paths,
 };
 
-/// A destination, without the details that may not distinguish two servers, such as the scheme.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-enum Server<'f> {
-    Address { host: &'f str, port: u16 },
-    Kubernetes { namespace: &'f str, name: &'f str },
-    Srv(&'f str),
-}
-
-impl fmt::Display for Server<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Address { host, port } if host.contains(':') => write!(f, "[{host}]:{port}"),
-            Self::Address { host, port } => write!(f, "{host}:{port}"),
-            Self::Kubernetes { namespace, name } => {
-                write!(f, "the Kubernetes Service {namespace}/{name}")
-            }
-            Self::Srv(name) => write!(f, "the SRV records {name}"),
-        }
-    }
-}
-
-fn servers(backend: &Backend) -> impl Iterator<Item = Server<'_>> {
-    let addresses = backend.endpoints.iter().map(|endpoint| Server::Address {
-        host: endpoint.host.trim_end_matches('.'),
-        port: endpoint.port,
-    });
-    let kubernetes = backend.kubernetes.iter().map(|service| Server::Kubernetes {
-        namespace: &service.namespace,
-        name: &service.name,
-    });
-    let srv = backend
-        .srv
-        .iter()
-        .map(|name| Server::Srv(name.trim_end_matches('.')));
-    addresses.chain(kubernetes).chain(srv)
-}
-
-/// A route, as one backend sees it.
+/// A route that sends requests to one particular backend.
 struct Inbound<'f> {
     entry: RouteEntry<'f>,
     guard: Option<Guard>,
-    /// All paths that the backend gets through this route begin with this text, when folded.
+    /// The prefix, in folded form, of all paths that the backend receives through this route.
     start: String,
 }
 
@@ -84,7 +48,8 @@ impl<'f> Inbound<'f> {
         }
     }
 
-    /// Whether this route's guard may protect paths that `other` reaches without passing the same checks.
+    /// Returns whether this route's access rule may protect paths that `other` reaches without
+    /// passing the same checks.
     fn guards_against(&self, other: &Self) -> bool {
         (self.start.starts_with(&other.start) || other.start.starts_with(&self.start))
             && self
@@ -94,18 +59,21 @@ impl<'f> Inbound<'f> {
     }
 }
 
-/// How the owners' services and another owner's backend interfere.
+/// A way in which the owners' services and another owner's backend interfere with each other.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Conflict {
-    /// They share a server, and one of them has a guard.
+    /// The two backends share a server, and a route to one of them has an access rule.
     Shared,
-    /// The guard of the owners' route with this [`fingerprint`] covers paths that the other service uses.
+    /// The access rule of the owners' route with this [`fingerprint`] covers paths that the other
+    /// service uses.
     Blocks(String),
-    /// The owners' route with this [`fingerprint`] reaches paths that the other service guards.
+    /// The owners' route with this [`fingerprint`] reaches paths that the other service protects
+    /// with an access rule.
     Bypasses(String),
 }
 
-/// Everything that decides which requests a route sends to which paths of a backend.
+/// Returns a text with every setting that determines which requests a route sends to which paths of
+/// a backend.
 fn fingerprint(fleet: &Fleet, route: &Route, backend: &Backend) -> String {
     let host = fleet
         .service(backend.name.service())
@@ -114,8 +82,9 @@ fn fingerprint(fleet: &Fleet, route: &Route, backend: &Backend) -> String {
     format!("{} {rewrites:?} {host}", route.key())
 }
 
-/// For each conflict with another owner's backend: the owners' service, and one of the shared servers.
-type Conflicts<'f> = BTreeMap<(&'f BackendName, Conflict), (&'f str, Server<'f>)>;
+/// A map from each conflict with another owner's backend to the owners' service and one of the
+/// shared addresses.
+type Conflicts<'f> = BTreeMap<(&'f BackendName, Conflict), (&'f str, Address<'f>)>;
 
 impl Change<'_> {
     pub(super) fn shared_servers(&self) -> Vec<String> {
@@ -149,9 +118,18 @@ impl Change<'_> {
             .backends()
             .partition(|backend| is_own(backend.name.service()));
         let mut others_at = HashMap::<_, Vec<_>>::new();
+        // Access rules treat all addresses of one service as one server, so a third service can
+        // connect two backends that have no address in common.
+        let servers = Servers::new(fleet);
+        let numbers =
+            |backend: &'f Backend| servers.of(fleet.service(backend.name.service()), backend);
+        let mut others_by_number = HashMap::<_, Vec<_>>::new();
         for backend in other_backends {
-            for server in servers(backend) {
+            for server in addresses(backend) {
                 others_at.entry(server).or_default().push(backend);
+            }
+            for number in BTreeSet::from_iter(numbers(backend)) {
+                others_by_number.entry(number).or_default().push(backend);
             }
         }
         // A split or mirror between different owners was applied by an admin, and is not checked here.
@@ -170,9 +148,16 @@ impl Change<'_> {
         let mut conflicts = Conflicts::new();
         for own in own_backends {
             let mut neighbours = BTreeMap::new();
-            for server in servers(own) {
+            for server in addresses(own) {
                 for &other in others_at.get(&server).into_iter().flatten() {
                     neighbours.entry(&other.name).or_insert((other, server));
+                }
+            }
+            for number in BTreeSet::from_iter(numbers(own)) {
+                for &other in others_by_number.get(&number).into_iter().flatten() {
+                    if let Some(server) = addresses(other).next() {
+                        neighbours.entry(&other.name).or_insert((other, server));
+                    }
                 }
             }
             if neighbours.is_empty() {
@@ -189,7 +174,8 @@ impl Change<'_> {
     }
 }
 
-/// The conflicts between the routes to the owners' `backend` and the routes to another backend at the same server.
+/// Returns the conflicts between the routes to the owners' `backend` and the routes to another
+/// backend at the same server.
 fn between(
     fleet: &Fleet,
     backend: &Backend,

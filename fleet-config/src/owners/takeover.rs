@@ -1,5 +1,8 @@
-//! Finds an owner's routes that could win requests of others. It reads only the files, so it also protects a service that
-//! is idle now; where it cannot be sure, as between two regular expressions, it objects.
+//! Finds an owner's routes that could take requests away from other owners' services.
+//!
+//! The check reads only the fleet files, so it also protects a service that currently has no
+//! traffic. Where it cannot rule out an overlap, as between two regular expressions, it rejects the
+//! change.
 
 use std::cmp::Reverse;
 
@@ -12,13 +15,14 @@ use crate::{
     ties::contradict,
 };
 
-/// A route at one of its hosts.
+/// A route, restricted to one of its hosts.
 struct Claim<'f> {
     route: &'f Route,
     host: Option<&'f HostPattern>,
-    /// Its place in its file, which decides ties.
+    /// The route's position in the fleet file, which breaks ties.
     number: usize,
-    /// Guards also hold for other spellings of their paths.
+    /// A path matcher that ignores spelling differences, because access rules also apply to other
+    /// spellings of their paths.
     loose: PathMatcher,
 }
 
@@ -31,7 +35,7 @@ fn claims(route: &Route, number: usize) -> impl Iterator<Item = Claim<'_>> {
     })
 }
 
-/// Whether one request may match both routes, apart from their conditions on headers.
+/// Returns whether one request may match both routes, ignoring their header conditions.
 pub(super) fn overlap_without_headers(one: &Route, other: &Route) -> bool {
     claims(one, 0).any(|one| claims(other, 0).any(|other| one.overlaps_without_headers(&other)))
 }
@@ -50,7 +54,7 @@ impl Change<'_> {
                 .flat_map(|own| claims(own.route, own.number))
                 .chain(granted),
         );
-        // Others' routes are the same in both files, but for their numbers.
+        // Other owners' routes are the same in both files, except for their positions.
         let [before, after] =
             [self.live, self.next].map(|fleet| fleet.routes().filter(|entry| !is_own(entry)));
         let others = Vec::from_iter(before.zip(after).flat_map(|(before, after)| {
@@ -62,7 +66,7 @@ impl Change<'_> {
                 others.iter().find(|(before, other)| new.beats(other, other.number) && !covering.iter().any(|old| old.beats(other, before.number)) && new.overlaps(other))
             })?;
             Some(format!(
-                "services.{}.routes[{}] could take requests of {} from its route {}: narrow it, or have an admin list it under owners.{}.routes",
+                "services.{}.routes[{}] could take requests away from {}, whose route is {}: narrow your route, or have an admin list it under owners.{}.routes",
                 entry.name, entry.index, whose(victim.name, victim.service), victim.route.conditions(), entry.service.owner.as_ref()?
             ))
         });
@@ -71,7 +75,8 @@ impl Change<'_> {
 }
 
 impl Claim<'_> {
-    /// As the router ranks them, if the other has this number.
+    /// Returns whether the router prefers this route to `other`, if `other` is at position
+    /// `number`.
     fn beats(&self, other: &Self, number: usize) -> bool {
         let rank = |claim: &Self| {
             let of_host = match claim.host {
@@ -93,7 +98,7 @@ impl Claim<'_> {
         }
     }
 
-    /// Whether it surely matches all requests of the other.
+    /// Returns whether this route is certain to match every request that `other` matches.
     fn covers(&self, other: &Self) -> bool {
         let (own, theirs) = (self.route, other.route);
         let has_path = match (&own.path, &theirs.path) {
@@ -113,7 +118,7 @@ impl Claim<'_> {
             && own.query.iter().all(|one| theirs.query.contains(one))
     }
 
-    /// Whether one request may match both.
+    /// Returns whether one request may match both routes.
     fn overlaps(&self, other: &Self) -> bool {
         self.overlaps_without_headers(other)
             && !contradict(&self.route.headers, &other.route.headers)

@@ -35,8 +35,10 @@ pub(crate) fn check(fleet: &Fleet, places: &BTreeMap<ServiceName, Vec<At<'_>>>) 
         };
         let at = &places[entry.name][entry.index];
         if changes_nothing(redirect, entry.route) {
-            at.error("redirect loop: the target is the requested URL itself; give another scheme, \
-                 host, port or path");
+            at.error(
+                "redirect loop: the target is the requested URL itself; give another scheme, \
+                 host, port or path",
+            );
         } else if let Some(urls) = starts(entry.route, redirect)
             .into_iter()
             .find_map(|start| follow(&router, entry.route, start))

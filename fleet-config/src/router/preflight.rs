@@ -21,7 +21,7 @@ const OPTIONS: &str = "OPTIONS";
 pub(super) enum OwnPreflights {
     /// The service has no `cors`.
     None,
-    /// Those that the agent would otherwise reject.
+    /// The agent responds to the preflights that it would otherwise reject.
     Rejected,
     /// With `answers: all`, no preflight reaches a backend.
     All,
@@ -48,14 +48,15 @@ impl<'a> RouteRequest<'a> {
         self
     }
 
-    /// Whether [`detect_preflight`](Self::detect_preflight) found a preflight.
+    /// Returns whether [`detect_preflight`](Self::detect_preflight) found a preflight.
     pub fn is_preflight(&self) -> bool {
         self.requested_method.is_some()
     }
 }
 
 impl<T> Router<T> {
-    /// The rule for a preflight that asks about `method`. `by_options` is the rule that OPTIONS matches.
+    /// Returns the rule for a preflight that asks about `method`. `by_options` is the rule that
+    /// OPTIONS matches.
     #[cold]
     pub(super) fn find_for_preflight<'r>(
         &'r self,
@@ -94,7 +95,7 @@ fn lists_options(route: &Route) -> bool {
     route.methods.iter().any(|method| method == OPTIONS)
 }
 
-/// Warns of routes with `cors` whose preflights get 404, or go to a service without `cors`.
+/// Warns about routes with `cors` whose preflights get 404, or go to a service without `cors`.
 pub(crate) fn warn_of_lost(fleet: &Fleet, places: &BTreeMap<ServiceName, Vec<At<'_>>>) {
     let mut router = None;
     for entry in fleet.routes() {
@@ -114,7 +115,8 @@ pub(crate) fn warn_of_lost(fleet: &Fleet, places: &BTreeMap<ServiceName, Vec<At<
     }
 }
 
-/// What happens to the preflight for one example of the route's requests, if nothing handles it.
+/// Describes what happens to the preflight for one example of the route's requests, if nothing
+/// handles it.
 fn lost_preflight(router: &Router<RouteEntry<'_>>, route: &Route) -> Option<String> {
     let host = HostPattern::example(route.hosts.first());
     let path = match route.regex() {

@@ -77,7 +77,7 @@ fn every_key_has_a_class() {
 
 #[test]
 fn the_manual_names_every_key_that_is_not_confined() {
-    let page = include_str!("../../../docs/teams.md");
+    let page = include_str!("../../../docs/guides/teams.md");
     let (_, section) = page.split_once("## Which keys a team may set").unwrap();
     for (key, class) in owners::key_classes() {
         let name = key.rsplit('.').next().unwrap();
@@ -86,7 +86,7 @@ fn the_manual_names_every_key_that_is_not_confined() {
             .any(|before| section.contains(&format!("{before}{name}`")));
         assert!(
             class == KeyClass::Confined || is_named,
-            "docs/teams.md lacks {key}"
+            "docs/guides/teams.md lacks {key}"
         );
     }
 }
@@ -261,7 +261,7 @@ fn envoy_clusters_need_a_grant() {
         granted.check(
             PLAIN,
             &naming("site-r"),
-            "has the Envoy cluster site-r of site",
+            "claims the Envoy cluster site-r of site",
         );
     }
 }
@@ -309,6 +309,53 @@ fn a_guard_at_a_shared_server_is_rejected_in_any_order() {
         setup.check(&both, &both.replace("/cart", "/home"), "restricts paths");
         setup.check(&both, &shared, "");
     }
+}
+
+#[test]
+fn the_dns_name_of_a_kubernetes_service_is_the_same_server_as_the_service() {
+    let at = |backend: &str| format!("backends: {{r: {{{backend}}}}}");
+    let discovered = at("endpoints: ['http://seed'], kubernetes: {service: shop/web}");
+    let long_name = at("endpoints: ['http://web.shop.svc.cluster.local']");
+    let short_name = at("endpoints: ['http://web.shop.svc']");
+    let elsewhere = at("endpoints: ['http://web.other.svc']");
+    let rule =
+        "routes: [{path_prefix: /pay, prefix_rewrite: /cart, access: {allow: [10.0.0.0/8]}}]";
+    let rejected = "shares the Kubernetes Service shop/web with site";
+    for (site, pay, expected) in [
+        (&discovered, &long_name, rejected),
+        (&long_name, &discovered, rejected),
+        (&long_name, &short_name, rejected),
+        (&discovered, &elsewhere, ""),
+    ] {
+        let site = format!("{site}, routes: [{{path_prefix: /shop, strip_prefix: true}}]");
+        let setup = Setup {
+            site: &site,
+            ..SETUP
+        };
+        setup.check(PLAIN, pay, "");
+        setup.check(PLAIN, &format!("{pay}, {rule}"), expected);
+    }
+}
+
+#[test]
+fn a_third_service_cannot_extend_an_access_rule_to_another_owner() {
+    let file = |rule: &str| {
+        parse(&format!(
+            "pops: {{p: {{region_order: [r]}}}}
+owners: {{pay: {{}}}}
+services:
+  bridge: {{owner: pay, routes: [{{path: /bridge}}], backends: {{r: {{endpoints: ['http://pay', 'http://site']}}}}}}
+  pay: {{owner: pay, routes: [{{path_prefix: /pay, prefix_rewrite: /cart{rule}}}], backends: {{r: {{endpoints: ['http://pay']}}}}}}
+  site: {{routes: [{{path_prefix: /shop, strip_prefix: true}}], backends: {{r: {{endpoints: ['http://site']}}}}}}
+"
+        ))
+    };
+    let restricted = file(", access: {allow: [10.0.0.0/8]}");
+    let said = owners::objections(&file(""), &restricted, &["pay".to_owned()].into()).join("; ");
+    assert!(
+        said.contains("services.pay shares site:80 with site"),
+        "{said:?}"
+    );
 }
 
 #[test]

@@ -108,7 +108,10 @@ fn a_quota_is_read_under_both_names_and_sent_to_agents_under_the_older_one() {
         assert_eq!(FleetFile::parse(&sent, "f").unwrap(), read);
     }
     let both = refused("", "quota: {rate: 1}, throttle: {rate: 2}");
-    assert!(both.contains("throttle is the older name of this key"), "{both}");
+    assert!(
+        both.contains("throttle is the older name of this key"),
+        "{both}"
+    );
 }
 
 #[test]

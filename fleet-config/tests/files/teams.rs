@@ -117,21 +117,21 @@ fn an_owner_takes_neither_traffic_nor_secrets_of_others() {
         (&reads("/run/secrets/pay/key"), ""),
         (
             "{path_prefix: /, hosts: [api.example.com]}]",
-            "could take requests of",
+            "could take requests away from",
         ),
-        ("{path_prefix: /other}]", "requests of web (owner: none)"),
+        ("{path_prefix: /other}]", "away from web (owner: none)"),
         (
             "{path_prefix: /pay, hosts: ['*.example.com']}]",
-            "requests of shop",
+            "away from shop",
         ),
-        ("{path_regex: '/pay/.*'}]", "requests of shop"),
+        ("{path_regex: '/pay/.*'}]", "away from shop"),
         (
             "{path_prefix: /pay/cart, methods: [POST]}]",
-            "requests of shop",
+            "away from shop",
         ),
         (
             "{path_prefix: /pay/CART/x, respond: {status: 403}}]",
-            "requests of shop",
+            "away from shop",
         ),
         ("{path_prefix: /pay, mirror: {web: 1%}}]", "mirrors to web"),
         (

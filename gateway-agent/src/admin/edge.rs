@@ -58,7 +58,8 @@ pub(super) fn add_metrics(control: &Control, all: &mut Families) {
         one.stale_since
             .map_or(0.0, |since| now.since(since).as_secs_f64())
     };
-    let help = "Seconds for which the backend's discovery source (Kubernetes or DNS) has not responded.";
+    let help =
+        "Seconds for which the backend's discovery source (Kubernetes or DNS) has not responded.";
     all.gauge("rampmeter_agent_discovery_stale_seconds", help)
         .by(&BACKEND, each().map(|(labels, one)| (labels, stale(one))));
     let splits = || {

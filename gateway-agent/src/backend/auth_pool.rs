@@ -194,9 +194,9 @@ impl AuthPool {
         let Some(file) = &self.authorities else {
             return Ok(None);
         };
-        let trusted = file
-            .get()
-            .ok_or_else(|| AskError::Failed("cannot read the ca_file of the auth service".to_owned()))?;
+        let trusted = file.get().ok_or_else(|| {
+            AskError::Failed("cannot read the ca_file of the auth service".to_owned())
+        })?;
         let mut tls = self.tls.borrow_mut();
         if tls
             .as_ref()
@@ -222,7 +222,10 @@ impl AuthPool {
         )
         .await;
         let socket = raced.map_err(|last| {
-            last.map_or_else(|| AskError::Failed("the auth service's host name has no address".to_owned()), failed)
+            last.map_or_else(
+                || AskError::Failed("the auth service's host name has no address".to_owned()),
+                failed,
+            )
         })?;
         socket.set_nodelay(true).map_err(failed)?;
         let stream = match tls {

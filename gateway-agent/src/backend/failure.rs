@@ -75,12 +75,12 @@ impl Failure {
         })
     }
 
-    /// Whether the endpoint sent a GOAWAY that excludes the request.
+    /// Returns whether the endpoint sent a GOAWAY that excludes the request.
     pub(crate) fn is_go_away(&self) -> bool {
         self.remote_http2_error().is_some_and(h2::Error::is_go_away)
     }
 
-    /// The RST_STREAM or GOAWAY that the endpoint sent.
+    /// Returns the RST_STREAM or GOAWAY that the endpoint sent.
     fn remote_http2_error(&self) -> Option<&h2::Error> {
         let Self::Reset(error) = self else {
             return None;

@@ -38,7 +38,8 @@ impl Ties {
         Some(Tie { to, ties })
     }
 
-    /// Whether the client has sent such credentials, so that backends may take its later requests for that user's.
+    /// Returns whether the client has sent NTLM or Negotiate credentials, so that backends may
+    /// attribute later requests on the connection to that user.
     pub(crate) fn is_authenticated(&self) -> bool {
         self.0.get().is_some()
     }

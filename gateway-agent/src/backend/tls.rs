@@ -159,7 +159,9 @@ impl Tls {
             .and_then(|_| check_replacement(&self.expiries, &next.expiries));
         match (usable, &self.loaded) {
             (Err(why), Ok(_)) => {
-                tracing::warn!("cannot use the changed TLS files, keeping the previous ones: {why}");
+                tracing::warn!(
+                    "cannot use the changed TLS files, keeping the previous ones: {why}"
+                );
                 None
             }
             _ => Some(next),
@@ -267,7 +269,10 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     let read: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&read_pem(path)?).collect();
     let found = read.map_err(|error| format!("{}: {error}", path.display()))?;
     match found.is_empty() {
-        true => Err(format!("{}: the file contains no certificate", path.display())),
+        true => Err(format!(
+            "{}: the file contains no certificate",
+            path.display()
+        )),
         false => Ok(found),
     }
 }

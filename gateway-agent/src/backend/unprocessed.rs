@@ -17,13 +17,15 @@ use crate::backend::{
     pool::{Pool, Protocol},
 };
 
-/// Most resends of one request after its connection closed. A burst can use up several connections in a row.
+/// The maximum number of resends of one request after its connection closed. A burst can use up
+/// several connections in a row.
 const MAX_AFTER_CLOSE: u8 = 3;
 
-/// Most resends after REFUSED_STREAM, which can also mean that the endpoint is overloaded.
+/// The maximum number of resends after REFUSED_STREAM, which can also mean that the endpoint is
+/// overloaded.
 const MAX_AFTER_REFUSED_STREAM: u8 = 1;
 
-/// Whether the request of a failed send is resent to the same endpoint.
+/// Returns whether the request of a failed send is resent to the same endpoint.
 pub(super) fn may_resend(failed: &Failed, call: &Call<'_>) -> bool {
     let limit = match &failed.why {
         why if why.is_go_away() => MAX_AFTER_CLOSE,

@@ -179,7 +179,9 @@ impl<T: PartialEq> FileValue<T> {
         if let Some(why) = problem.as_ref().filter(|_| *known != problem) {
             match self.is_read() {
                 true => tracing::error!("{why}; keeping the previous content"),
-                false => tracing::error!("{why}; requests that need this file are rejected with 503"),
+                false => {
+                    tracing::error!("{why}; requests that need this file are rejected with 503");
+                }
             }
         }
         *known = problem;

@@ -243,7 +243,9 @@ pub(crate) async fn watch(
         // Reading files and checking keys can be slow, so keep that work off the control thread.
         let reloaded = tokio::task::spawn_blocking(move || (file.reload(), file)).await;
         let Ok((outcome, same)) = reloaded else {
-            tracing::error!("reloading the host file panicked; further changes to it will be ignored");
+            tracing::error!(
+                "reloading the host file panicked; further changes to it will be ignored"
+            );
             return;
         };
         file = same;
@@ -332,7 +334,10 @@ mod tests {
         ] {
             fs::write(&path, other).expect("written");
             let error = file.reload().expect_err(other);
-            assert!(error.ends_with("restart the agent to apply this change"), "{error}");
+            assert!(
+                error.ends_with("restart the agent to apply this change"),
+                "{error}"
+            );
         }
         let same = "listeners: [{address: \"127.0.0.1:8080\", proxy_protocol: true}]\n";
         fs::write(&path, same).expect("written");

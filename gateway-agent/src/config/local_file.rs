@@ -80,9 +80,7 @@ fn take(control: &Shared, path: &Path) {
     let now = control.clock.now();
     let taken = read.and_then(|(_, file)| control.install_file(ConfigSource::File, 0, file, now));
     if let Err(error) = &taken {
-        tracing::error!(
-            "rejected the changed fleet file, keeping the previous one: {error}"
-        );
+        tracing::error!("rejected the changed fleet file, keeping the previous one: {error}");
     }
     control.config_error = taken.err().map(cut);
 }

@@ -159,7 +159,9 @@ async fn http1(
     driver.spawn_local(connection);
     let mut request = request(job, Method::GET, path, Empty::<Bytes>::new())?;
     let host = HeaderValue::try_from(&job.host).map_err(|error| error.to_string())?;
-    *request.uri_mut() = path.parse().map_err(|_| "the health check path is invalid".to_owned())?;
+    *request.uri_mut() = path
+        .parse()
+        .map_err(|_| "the health check path is invalid".to_owned())?;
     request.headers_mut().insert(HOST, host);
     let close = HeaderValue::from_static("close");
     request.headers_mut().insert(CONNECTION, close);

@@ -95,7 +95,8 @@ impl Sharing {
         }
     }
 
-    /// What could identify the user of a request. `sent` are the client's headers, and `forwarded` those for backends.
+    /// Determines what could identify the user of a request. `sent` are the client's headers, and
+    /// `forwarded` are the headers that backends receive.
     fn identify(
         &self,
         client: &Client,
@@ -112,14 +113,15 @@ impl Sharing {
             self.harmless.contains(name)
                 || !forwarded.contains_key(name)
                 || (self.matched.contains(name) && sent.get_all(name).iter().count() == 1)
-                // These are part of the key.
+                // Headers that override the path are part of the cache key.
                 || overrides_path(name)
         };
         let (credentials, name) = Credentials::find(sent, &self.credentials, is_exempt);
         (credentials, name.cloned().map(Identifier::Header))
     }
 
-    /// Stands for the route, and for the headers with which a trusted proxy changes the path that backends serve.
+    /// Returns a hash of the route and of the headers with which a trusted proxy changes the path
+    /// that backends serve.
     fn route_of(&self, forwarded: &HeaderMap) -> u64 {
         let overrides = forwarded.iter().filter(|(name, _)| overrides_path(name));
         overrides.fold(self.route, |route, header| {
@@ -130,10 +132,11 @@ impl Sharing {
     }
 }
 
-/// Why a request counts as one user's. `Cache-Status` shows it, so that operators can see why a response was not stored.
+/// The reason why a request counts as personal. `Cache-Status` shows the reason, so that operators
+/// can see why a response was not stored.
 #[derive(Debug)]
 pub(crate) enum Identifier {
-    /// The route checks or counts each client.
+    /// The route identifies every client, through an `access` check or by client address.
     Route,
     /// The client has used NTLM or Negotiate on this connection.
     Connection,
@@ -142,7 +145,8 @@ pub(crate) enum Identifier {
 }
 
 impl Identifier {
-    /// A trusted proxy's certificate does not count, because it identifies the proxy and not a user.
+    /// Returns how the client's connection identifies a user, if it does. A trusted proxy's
+    /// certificate does not count, because it identifies the proxy and not a user.
     fn of_connection(client: &Client) -> Option<Self> {
         if client.ties.is_authenticated() {
             return Some(Self::Connection);
@@ -291,7 +295,7 @@ impl Get {
         }
     }
 
-    /// The part of this request that keeps a response out of the cache, if any does.
+    /// Returns the part of this request that keeps a response out of the cache, if any does.
     pub(crate) fn prevents_sharing(&self, response: &HeaderMap) -> Option<&Identifier> {
         let identifier = self.identifier.as_ref();
         identifier.filter(|_| !keeping::is_marked(&freshness::directives(response)))

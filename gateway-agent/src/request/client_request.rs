@@ -29,7 +29,7 @@ pub(crate) struct Client {
     /// The host settings that were active when the client connected.
     pub(crate) host: Arc<Host>,
     pub(crate) ties: Ties,
-    /// The client presented a certificate in the TLS handshake.
+    /// Whether the client presented a certificate in the TLS handshake.
     pub(crate) has_certificate: bool,
 }
 

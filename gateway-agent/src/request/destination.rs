@@ -54,7 +54,7 @@ pub(crate) struct Destination {
     pub(crate) renames: bool,
     /// Whether paths are forwarded without normalisation.
     pub(crate) as_it_came: bool,
-    /// Its servers also have paths with an access rule that this route lacks.
+    /// Whether the route's servers also have paths with an access rule that this route lacks.
     pub(crate) is_beside_guard: bool,
     pub(crate) repeatable: Repeatable,
     pub(crate) sharing: Sharing,

@@ -38,7 +38,8 @@ pub(super) const fn lengths(names: &[&str]) -> u32 {
     lengths
 }
 
-/// Whether a server may read `name` as one of `names`, which have these [`lengths`].
+/// Returns whether a server may read `name` as one of `names`. The last argument is the result of
+/// [`lengths`] for `names`.
 #[inline]
 pub(super) fn passes_for(name: &HeaderName, names: &[&str], lengths: u32) -> bool {
     let name = name.as_str().as_bytes();

@@ -37,7 +37,8 @@ static NAMES: [&str; 19] = [
 
 static LENGTHS: u32 = lengths(&NAMES);
 
-/// Whether this is such a header, with any punctuation in place of its hyphens.
+/// Returns whether `name` is a header that overrides the path, with any punctuation in place of its
+/// hyphens.
 #[inline]
 pub(crate) fn overrides_path(name: &HeaderName) -> bool {
     passes_for(name, &NAMES, LENGTHS)

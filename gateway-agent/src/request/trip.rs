@@ -44,9 +44,10 @@ pub(crate) struct Trip<'a> {
     /// A backend connection that the request had to wait for. The next attempt uses this
     /// connection.
     pub(crate) connected: Cell<Option<Box<Connection>>>,
-    /// How often it was resent because an HTTP/2 endpoint did not process it.
+    /// The number of times the request was resent because an HTTP/2 endpoint did not process it.
     pub(crate) resends: Cell<u8>,
-    /// Its `Idempotency-Key` was sent again while an earlier attempt may still have been running.
+    /// Whether the request's `Idempotency-Key` was sent again while an earlier attempt may still
+    /// have been running.
     has_duplicate_key: Cell<bool>,
 }
 

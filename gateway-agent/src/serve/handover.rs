@@ -89,8 +89,10 @@ fn check_user(stream: &UnixStream) -> io::Result<()> {
         true => Ok(()),
         false => Err(io::Error::new(
             io::ErrorKind::PermissionDenied,
-            format!("the other agent runs as user {theirs}, but this one runs as user {ours}; both \
-                 must use the same user"),
+            format!(
+                "the other agent runs as user {theirs}, but this one runs as user {ours}; both \
+                 must use the same user"
+            ),
         )),
     }
 }
@@ -172,7 +174,9 @@ impl Predecessor {
         };
         match timeout(LEAVE, left).await {
             Ok(Ok(GONE)) => tracing::info!("took over from the previous agent"),
-            Ok(Ok(_) | Err(_)) => tracing::warn!("the previous agent exited before confirming the handover"),
+            Ok(Ok(_) | Err(_)) => {
+                tracing::warn!("the previous agent exited before confirming the handover");
+            }
             Err(_) => tracing::warn!("the previous agent did not confirm the handover in time"),
         }
     }
@@ -249,7 +253,9 @@ impl Waiting {
             match self.hand_over(stream).await {
                 Ok(successor) => return successor,
                 Err(error) => {
-                    tracing::warn!("the new agent did not start serving, so this agent continues: {error}");
+                    tracing::warn!(
+                        "the new agent did not start serving, so this agent continues: {error}"
+                    );
                 }
             }
         }

@@ -166,7 +166,9 @@ impl Outputs {
         for thread in &self.running {
             let left = until.saturating_duration_since(Instant::now());
             if thread.recv_timeout(left) == Err(RecvTimeoutError::Timeout) {
-                tracing::warn!("timed out flushing the access log or spans; the last records are lost");
+                tracing::warn!(
+                    "timed out flushing the access log or spans; the last records are lost"
+                );
             }
         }
     }

@@ -73,7 +73,9 @@ pub(super) struct Key {
 
 /// Returns the signing keys in a JWKS document. Symmetric keys are skipped.
 pub(super) fn from_jwks(set: &Value) -> Result<Vec<Key>, String> {
-    let keys = set["keys"].as_array().ok_or("the JWKS document has no keys")?;
+    let keys = set["keys"]
+        .as_array()
+        .ok_or("the JWKS document has no keys")?;
     let public = keys.iter().filter(|key| key["kty"] != "oct");
     let keys = public.filter_map(|key| {
         let jwk = serde_json::from_value::<Jwk>(key.clone()).ok()?;

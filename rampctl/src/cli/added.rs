@@ -161,8 +161,7 @@ impl AddedFlags {
                 .mut_arg("reason", unless("dry-run", "-"))
         };
         let failover = |failover: Command| {
-            let help =
-                "Instead of one SERVICE, drill every service that has traffic in the region and \
+            let help = "Instead of one SERVICE, drill every service that has traffic in the region and \
                  another region to fail over to";
             failover
                 .arg(

@@ -213,8 +213,10 @@ impl Job<'_> {
                 message: reason, ..
             } = &mut failure
         {
-            reason.push_str("\nthe outcome is unknown: the file may have been applied. Check with `rampctl \
-                 config --history` and `rampctl rollout`");
+            reason.push_str(
+                "\nthe outcome is unknown: the file may have been applied. Check with `rampctl \
+                 config --history` and `rampctl rollout`",
+            );
         }
         failure
     }

@@ -81,9 +81,9 @@ pub(crate) async fn fleet(client: &Client) -> Result<GetFleetResponse, Failure> 
     // An empty message decodes successfully, but a real control plane always reports its version
     // and at least one replica.
     if fleet.version.is_empty() || fleet.replicas.is_empty() {
-        return Err(
-            client.unreachable("the server is not a control plane: its response has no version or no replicas")
-        );
+        return Err(client.unreachable(
+            "the server is not a control plane: its response has no version or no replicas",
+        ));
     }
     Ok(fleet)
 }

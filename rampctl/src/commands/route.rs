@@ -132,7 +132,9 @@ impl Request {
 fn find(file: &Fleet, request: &Request, asked: &Route) -> Result<Found, Failure> {
     let uri = &request.uri;
     let path = paths::normalise(uri.path());
-    let path = path.map_err(|_| Failure::Refused("the URL's path contains an invalid percent-encoding".to_owned()))?;
+    let path = path.map_err(|_| {
+        Failure::Refused("the URL's path contains an invalid percent-encoding".to_owned())
+    })?;
     let host = uri
         .host()
         .unwrap_or_default()
@@ -156,8 +158,11 @@ fn find(file: &Fleet, request: &Request, asked: &Route) -> Result<Found, Failure
     });
     let (router, merged) = (Router::of(file, Some), paths::merged(&path));
     let entry = router.route(&routed, &merged);
-    let entry = entry
-        .ok_or_else(|| Failure::NotFound("no route matches this request, so gateways would respond with 404".to_owned()))?;
+    let entry = entry.ok_or_else(|| {
+        Failure::NotFound(
+            "no route matches this request, so gateways would respond with 404".to_owned(),
+        )
+    })?;
     let sent = if entry.route.normalize_path {
         &path
     } else {

@@ -140,7 +140,9 @@ pub(super) fn why(backend: &Backend, outages: &Ongoing) -> String {
     match (change, Condition::of(backend).is_well(), backend.throttle) {
         ("", true, _) => "the breaker has never changed state".to_owned(),
         ("", false, None) => "some requests to this backend are failing".to_owned(),
-        ("", false, Some(_)) => "throttled, because demand exceeds what the backend accepts".to_owned(),
+        ("", false, Some(_)) => {
+            "throttled, because demand exceeds what the backend accepts".to_owned()
+        }
         (change, ..) => change.to_owned(),
     }
 }
@@ -187,7 +189,9 @@ pub(super) fn next(backend: &Backend, eye: Eye) -> String {
                 some => format!("{trial}; {some} succeeded"),
             }
         }
-        _ if backend.throttle.is_some() => "the throttle is raised as the backend accepts more requests".to_owned(),
+        _ if backend.throttle.is_some() => {
+            "the throttle is raised as the backend accepts more requests".to_owned()
+        }
         _ if backend.admission() < 1.0 => {
             let share = words::percent(backend.admission());
             format!("traffic is ramping up, now at {share}")

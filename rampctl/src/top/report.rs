@@ -128,7 +128,8 @@ fn list_events(fleet: &Fleet, search: &str, eye: Eye) -> String {
         false => events::table(found.into_iter(), "", eye),
     };
     if fleet.events.len() == EVENTS {
-        text += &format!("Showing the newest {EVENTS} events. Run `rampctl events` for older ones.");
+        text +=
+            &format!("Showing the newest {EVENTS} events. Run `rampctl events` for older ones.");
     }
     text
 }

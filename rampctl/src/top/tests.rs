@@ -301,7 +301,10 @@ fn an_override_is_asked_for_confirmed_and_made() {
     let form = screen.form.as_ref().expect("it is open");
     assert_eq!(
         (form.step, &*form.error),
-        (Step::Asking, "enter a reason, which is recorded in the event log")
+        (
+            Step::Asking,
+            "enter a reason, which is recorded in the event log"
+        )
     );
     press(&mut screen, &fleet, "\x1bo\nINC-42: slow disk\n\n");
     insta::assert_snapshot!(picture(&fleet, &mut screen, (80, 24), eye()), @r"

@@ -36,7 +36,15 @@ pub(crate) fn revocations(all: &ListRevocationsResponse, eye: Eye) -> String {
 }
 
 pub(crate) fn tokens(all: &ListTokensResponse, eye: Eye) -> String {
-    let mut table = Table::new(&["ID", "NAME", "ROLE", "EXPIRES", "CREATED (UTC)", "BY", "REASON"]);
+    let mut table = Table::new(&[
+        "ID",
+        "NAME",
+        "ROLE",
+        "EXPIRES",
+        "CREATED (UTC)",
+        "BY",
+        "REASON",
+    ]);
     for token in &all.tokens {
         table.row([
             Word::plain(&token.id),

@@ -61,7 +61,14 @@ pub(crate) fn render(agents: &[Agent], hosts: &Hosts, eye: Eye) -> String {
 /// Renders the table of agents with fewer columns, to fit in `rampctl top`.
 pub(crate) fn brief(agents: &[&Agent], hosts: &Hosts, eye: Eye) -> String {
     let mut table = Table::new(&[
-        "AGENT", "POP", "SYNC", "LAST SEEN", "CONFIG", "VERSION", "HOST", "NOTE",
+        "AGENT",
+        "POP",
+        "SYNC",
+        "LAST SEEN",
+        "CONFIG",
+        "VERSION",
+        "HOST",
+        "NOTE",
     ]);
     for agent in agents {
         let host = hosts.get(&agent.name);

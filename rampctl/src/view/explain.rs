@@ -115,7 +115,10 @@ fn facts(answer: &ExplainBackendResponse, plan: Option<&Plan>, eye: Eye) -> Tabl
 /// Formats a forced mode, noting that it takes precedence over the breaker's state.
 fn overrules(backend: &Backend) -> Word {
     let mode = words::mode(backend.mode());
-    Word::new(format!("{mode}, regardless of the breaker state"), Tone::Warn)
+    Word::new(
+        format!("{mode}, regardless of the breaker state"),
+        Tone::Warn,
+    )
 }
 
 fn throttle(share: f64) -> String {
@@ -254,7 +257,13 @@ fn witnesses(out: &mut String, evidence: &Evidence, eye: Eye) {
     if !evidence.pops.is_empty() {
         *out += "\nPOPs\n";
         let mut table = Table::new(&[
-            "POP", "SCORE", "FAILED/SLOW", "REQUESTS", "AGENTS", "VOTE", "EXCLUDED AGENT",
+            "POP",
+            "SCORE",
+            "FAILED/SLOW",
+            "REQUESTS",
+            "AGENTS",
+            "VOTE",
+            "EXCLUDED AGENT",
         ]);
         for pop in &evidence.pops {
             let vote = match (pop.failing, pop.votes_failing) {

@@ -197,7 +197,12 @@ pub(crate) fn drills(answer: &ListDrillsResponse, eye: Eye) -> String {
 }
 
 pub(crate) fn shadow(report: &GetShadowReportResponse, eye: Eye) -> String {
-    let mut table = Table::new(&["SERVICE", "SAVED", "REJECTED", "REJECTED BUT SERVED IN SHADOW"]);
+    let mut table = Table::new(&[
+        "SERVICE",
+        "SAVED",
+        "REJECTED",
+        "REJECTED BUT SERVED IN SHADOW",
+    ]);
     for one in &report.services {
         table.row([
             Word::plain(&one.service),

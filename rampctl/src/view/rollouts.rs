@@ -53,10 +53,7 @@ pub(crate) fn one(rollout: &Rollout, eye: Eye) -> String {
     let mut sides = Table::new(&[
         "AGENTS", "REQUESTS", "FAILED", "REJECTED", "NO ROUTE", "4XX", "SLOW",
     ]);
-    for (name, counts) in [
-        ("new config", rollout.staged),
-        ("others", rollout.others),
-    ] {
+    for (name, counts) in [("new config", rollout.staged), ("others", rollout.others)] {
         let of = counts.unwrap_or_default();
         let [failed, refused, unrouted, errors, slow] = [
             of.failed,

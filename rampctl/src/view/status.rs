@@ -64,7 +64,10 @@ fn store(fleet: &GetFleetResponse) -> Word {
     match fleet.store_available {
         true => Word::plain(format_args!("{}, available", fleet.store)),
         false => Word::new(
-            format_args!("{}, NOT available: fleet-wide decisions cannot change", fleet.store),
+            format_args!(
+                "{}, NOT available: fleet-wide decisions cannot change",
+                fleet.store
+            ),
             Tone::Bad,
         ),
     }

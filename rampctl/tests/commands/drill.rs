@@ -53,7 +53,10 @@ async fn a_drill_is_followed_to_its_report_and_succeeds_if_it_passed() {
 #[tokio::test]
 async fn a_drill_that_did_not_pass_is_exit_code_6_and_says_why() {
     for (ends, why) in [
-        (DrillState::GuardTripped, "aborted by its safety limit after 1m"),
+        (
+            DrillState::GuardTripped,
+            "aborted by its safety limit after 1m",
+        ),
         (DrillState::Failed, "the pass criteria were not met"),
         (DrillState::Stopped, "stopped after 1m"),
     ] {

@@ -35,7 +35,10 @@ fn a_backend_that_still_serves_a_quarter_is_not_opened_again_and_again() {
 #[test]
 fn a_request_that_moves_out_of_a_hang_is_no_caller_that_left() {
     let text = output("replay hang regions=2 agents=2 deadline=30 end=21");
-    assert!(text.contains("The backend is slow: responses take "), "{text}");
+    assert!(
+        text.contains("The backend is slow: responses take "),
+        "{text}"
+    );
     assert!(!text.contains("clients give up after"), "{text}");
 }
 

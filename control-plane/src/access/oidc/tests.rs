@@ -82,7 +82,11 @@ async fn a_providers_token_has_the_highest_role_that_its_claims_allow() {
     let rules = rules.map(|rule| rule.parse().expect("a rule"));
     let oidc = Oidc::new(&provider.url, "rampmeter", rules.to_vec()).expect("local");
     let early = oidc.check(&provider.token(json!({})));
-    assert!(early.expect_err("no keys").contains("could not be fetched yet"));
+    assert!(
+        early
+            .expect_err("no keys")
+            .contains("could not be fetched yet")
+    );
     oidc.keys.update().await;
 
     let known = oidc.check(&provider.token(json!({}))).expect("ana");
@@ -99,7 +103,10 @@ async fn a_providers_token_has_the_highest_role_that_its_claims_allow() {
     for (change, why) in [
         (json!({"exp": 1_000_000_000}), "has expired"),
         (json!({"aud": "other"}), "audience is not \"rampmeter\""),
-        (json!({"iss": "https://other.example"}), "was not issued by http://"),
+        (
+            json!({"iss": "https://other.example"}),
+            "was not issued by http://",
+        ),
         (json!({"groups": []}), "has no role on this control plane"),
     ] {
         let error = oidc.check(&provider.token(change)).expect_err("refused");

@@ -244,10 +244,19 @@ impl Envoy {
                 .map(|(backend, _)| backend.clone())
                 .collect(),
         );
-        let unknown = self.steered.unknown.iter().take(PROBLEMS_NAMED).map(|(backend, names)| {
-            format!("{} gets no weights, because {backend} has several clusters ({}): set their \
-                 proportions in envoy_weights", backend.service(), some(names.iter()))
-        });
+        let unknown = self
+            .steered
+            .unknown
+            .iter()
+            .take(PROBLEMS_NAMED)
+            .map(|(backend, names)| {
+                format!(
+                    "{} gets no weights, because {backend} has several clusters ({}): set their \
+                 proportions in envoy_weights",
+                    backend.service(),
+                    some(names.iter())
+                )
+            });
         let unmapped = Some(self.clusters.unmapped()).filter(|names| !names.is_empty());
         self.cluster_notes = unknown
             .chain(unmapped.map(|names| format!("unmapped clusters: {}", some(names.into_iter()))))
@@ -267,16 +276,23 @@ impl Envoy {
             .send_if_modified(|layer| std::mem::replace(layer, next) != *layer);
 
         let obeys = self.paired.0.has(Role::Runtime);
-        let reports_only = (!obeys && self.connected.elapsed() >= PAIRED_WITHIN)
-            .then(|| "reports only: this Envoy has not requested a runtime layer, so it applies no \
-                 decisions".to_owned());
+        let reports_only = (!obeys && self.connected.elapsed() >= PAIRED_WITHIN).then(|| {
+            "reports only: this Envoy has not requested a runtime layer, so it applies no \
+                 decisions"
+                .to_owned()
+        });
         let disobeyed = self.proxy.disobeyed().next().filter(|_| obeys).map(|name| {
-            format!("a route to {name} ignored its weight: set runtime_key_prefix to rampmeter.{} on \
-                 the route", name.service())
+            format!(
+                "a route to {name} ignored its weight: set runtime_key_prefix to rampmeter.{} on \
+                 the route",
+                name.service()
+            )
         });
         let stopped = self.proxy.stopped().next().map(|name| {
-            format!("requests to {name} have stopped: Envoy reports no requests while a cluster has \
-                 no healthy host")
+            format!(
+                "requests to {name} have stopped: Envoy reports no requests while a cluster has \
+                 no healthy host"
+            )
         });
         self.proxy.set_notes(
             [reports_only, disobeyed, stopped]
@@ -334,5 +350,8 @@ impl Drop for Envoy {
 }
 
 fn silent() -> Status {
-    Status::deadline_exceeded(format!("no load report was received within {} s", SILENCE.as_secs()))
+    Status::deadline_exceeded(format!(
+        "no load report was received within {} s",
+        SILENCE.as_secs()
+    ))
 }

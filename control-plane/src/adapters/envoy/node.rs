@@ -77,10 +77,9 @@ pub(super) fn join(
         };
         Proxy::join(plane, who, ip).ok()
     };
-    names
-        .into_iter()
-        .find_map(join)
-        .ok_or_else(|| Status::already_exists("another connected agent already has this Envoy's name"))
+    names.into_iter().find_map(join).ok_or_else(|| {
+        Status::already_exists("another connected agent already has this Envoy's name")
+    })
 }
 
 /// Returns the Envoy's credential under its agent name, so that revoking that name disconnects the

@@ -48,9 +48,13 @@ async fn run(
     outbound: mpsc::Sender<Outbound>,
 ) -> Result<Infallible, Status> {
     let first = timeout(SILENCE, inbound.next::<DiscoveryRequest>()).await;
-    let first = first.map_err(|_| Status::deadline_exceeded("no discovery request was received in time"))??;
+    let first = first
+        .map_err(|_| Status::deadline_exceeded("no discovery request was received in time"))??;
     let Ok([name]) = <[String; 1]>::try_from(first.resource_names) else {
-        return Err(status::invalid("resource_names", "must name exactly one runtime layer"));
+        return Err(status::invalid(
+            "resource_names",
+            "must name exactly one runtime layer",
+        ));
     };
     let id = node::decode(&plane, first.node)?.id;
     let paired = plane
@@ -86,7 +90,9 @@ async fn run(
             }
         }
     }
-    Err(Status::unavailable("the stream has run out of version numbers"))
+    Err(Status::unavailable(
+        "the stream has run out of version numbers",
+    ))
 }
 
 fn response(name: &str, layer: &Layer, version: u64) -> DiscoveryResponse {

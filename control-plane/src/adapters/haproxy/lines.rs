@@ -19,7 +19,8 @@ pub(super) const LINE_LIMIT: usize = 512;
 const RAMP: &str = "ramp";
 const LAST: &str = "last";
 
-/// Begins the word with the bytes that the client has sent, and the size of its whole request.
+/// The prefix of the log field that gives the number of bytes received from the client and the size
+/// of the whole request.
 const UPLOAD: &str = "upload=";
 
 /// The cap on the request durations that are read from a log line.
@@ -47,7 +48,12 @@ fn text(line: &[u8]) -> Result<&str, Refused> {
     let text = str::from_utf8(line)
         .ok()
         .filter(|_| line.iter().all(|byte| (b' '..=b'~').contains(byte)));
-    text.ok_or_else(|| (Message::Malformed, "the line is not printable ASCII".to_owned()))
+    text.ok_or_else(|| {
+        (
+            Message::Malformed,
+            "the line is not printable ASCII".to_owned(),
+        )
+    })
 }
 
 /// A log line in the format `%b/%s %ST %Tr %Ta %ts %rc`, optionally followed by
@@ -57,7 +63,7 @@ pub(super) struct LogLine<'a> {
     pub(super) server: &'a str,
     /// The request's outcome, or `None` if HAProxy itself ended the request.
     class: Option<OutcomeClass>,
-    /// Whether the client sent its whole request; `None` if the line does not say.
+    /// Whether the client sent its whole request, or `None` if the log line does not say.
     is_complete: Option<bool>,
     /// The time until the response headers arrived.
     latency: Option<Duration>,
@@ -118,8 +124,9 @@ impl<'a> LogLine<'a> {
         words.next().is_none().then_some(line)
     }
 
-    /// Attributes a timeout to the client if the request may be incomplete and the server keeps its pace. Every line must
-    /// pass through here, as `paces` also learns from the responses.
+    /// Attributes a timeout to the client if the request may be incomplete and the server is
+    /// responding at its baseline rate. Call this for every log line, because `paces` also counts
+    /// the successful responses.
     pub(super) fn check_timeout(&mut self, paces: &mut Paces, now: Instant) {
         match self.class {
             Some(OutcomeClass::Success) => {
@@ -178,7 +185,8 @@ impl<'a> LogLine<'a> {
     }
 }
 
-/// Reads `upload=RECEIVED/EXPECTED`. HAProxy writes `-` for a size that it does not know, as of a chunked body.
+/// Returns whether `upload=RECEIVED/EXPECTED` shows a complete request. Returns `None` if HAProxy
+/// logged `-` for an unknown size, as it does for a chunked body.
 fn is_complete(word: &str) -> Option<bool> {
     let (received, expected) = word.strip_prefix(UPLOAD)?.split_once('/')?;
     Some(received.parse::<u64>().ok()? >= expected.parse().ok()?)

@@ -1,25 +1,28 @@
 //! Decides whether a timeout is the server's fault when the log line does not say whether the request was complete.
 //!
-//! HAProxy logs `504 sH` both when a server hangs and when a client stops sending its request body. A server that hangs
-//! answers fewer requests than before, while stalled uploads come on top of the normal traffic. So such a timeout counts
-//! as a failure unless the server has kept answering promptly at about its usual rate.
+//! HAProxy logs `504 sH` both when a server hangs and when a client stops sending its request body.
+//! A server that hangs responds to fewer requests than before, whereas stalled uploads add to the
+//! normal traffic. Such a timeout therefore counts as a failure unless the server is still
+//! responding promptly at about its baseline rate.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use breaker_core::shed::ShedKey;
 use tokio::time::Instant;
 
-/// The time constants of the recent rate and of the usual rate.
+/// The time constants of the moving averages for a server's recent and baseline (`USUAL`) response
+/// rates.
 const RECENT: Duration = Duration::from_secs(5);
 const USUAL: Duration = Duration::from_mins(5);
 
-/// A server keeps its pace while the recent rate is at least this share of the usual rate.
+/// The minimum share of its baseline response rate at which a server still counts as healthy.
 const KEPT_SHARE: f64 = 0.7;
 
-/// The most servers of one HAProxy that are followed. Every timeout of the others counts as a failure.
+/// The maximum number of servers tracked for one HAProxy. Every timeout of an untracked server
+/// counts as a failure.
 const SERVERS_LIMIT: usize = 4096;
 
-/// The responses of one HAProxy's servers, by the hash of the server's name.
+/// The response rates of one HAProxy's servers, keyed by the hash of the server's name.
 #[derive(Debug, Default)]
 pub(super) struct Paces(BTreeMap<u64, Pace>);
 
@@ -28,7 +31,7 @@ struct Pace {
     /// When the first and the latest response arrived.
     first: Instant,
     latest: Instant,
-    /// The duration of the request that ended last.
+    /// The latency of the server's latest response.
     took: Duration,
     /// Exponentially decayed counts of responses as of `latest`, for [`RECENT`] and [`USUAL`].
     counts: [f64; 2],
@@ -43,7 +46,7 @@ fn decay(elapsed: Duration, constant: Duration) -> f64 {
 }
 
 impl Paces {
-    /// Counts a response whose header arrived after `took`.
+    /// Counts a response whose headers arrived after `took`.
     pub(super) fn count_response(&mut self, server: &str, took: Duration, now: Instant) {
         let key = key(server);
         if self.0.len() >= SERVERS_LIMIT && !self.0.contains_key(&key) {
@@ -62,7 +65,7 @@ impl Paces {
         pace.took = took;
     }
 
-    /// Whether a server has been answering normally while a request `waited` for it in vain.
+    /// Returns whether a server kept responding normally while a request timed out after `waited`.
     pub(super) fn is_kept(&self, server: &str, waited: Duration, now: Instant) -> bool {
         self.0.get(&key(server)).is_some_and(|pace| {
             // An overloaded server also keeps its rate, but its responses take nearly as long as the timeout.
@@ -71,14 +74,15 @@ impl Paces {
         })
     }
 
-    /// Forgets servers that have not answered for a long time.
+    /// Removes servers that have not responded for a long time.
     pub(super) fn sweep(&mut self, now: Instant) {
         self.0.retain(|_, pace| now - pace.latest < USUAL);
     }
 }
 
 impl Pace {
-    /// Responses per second. The divisor corrects for a server that has been followed for a short time only.
+    /// Returns the rate in responses per second. The divisor corrects for a server that has only
+    /// been tracked for a short time.
     fn rate(&self, index: usize, constant: Duration, now: Instant) -> f64 {
         let covered = constant.as_secs_f64() * (1.0 - decay(now - self.first, constant));
         self.counts[index] * decay(now - self.latest, constant) / covered
@@ -91,7 +95,8 @@ mod tests {
 
     const TIMEOUT: Duration = Duration::from_secs(30);
 
-    /// A server answers 10 requests a second for two minutes, and then as given for the length of the timeout.
+    /// Returns whether a server counts as healthy after it serves 10 requests per second for two
+    /// minutes, and then `per_second` for the length of the timeout.
     fn is_kept(per_second: u32, took: Duration) -> bool {
         let (mut paces, start) = (Paces::default(), Instant::now());
         let onset = start + Duration::from_mins(2);

@@ -206,7 +206,9 @@ impl Reader<'_> {
             (Err(error), _) | (_, Err(error)) => {
                 tracing::warn!(%agent, %error, "cannot decode a trial result");
             }
-            (Ok(_), Ok(_)) => tracing::warn!(%agent, "ignoring a trial result with a lease ID that this control plane did not issue"),
+            (Ok(_), Ok(_)) => {
+                tracing::warn!(%agent, "ignoring a trial result with a lease ID that this control plane did not issue");
+            }
         }
     }
 

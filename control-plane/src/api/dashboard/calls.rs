@@ -142,8 +142,9 @@ async fn message(body: Incoming, limit: usize, kind: MessageDescriptor) -> Resul
         some => some,
     };
     let name = kind.name().to_owned();
-    let wrong =
-        |error: serde_json::Error| Status::invalid_argument(format!("the body is not valid JSON for {name}: {error}"));
+    let wrong = |error: serde_json::Error| {
+        Status::invalid_argument(format!("the body is not valid JSON for {name}: {error}"))
+    };
     let mut json = Deserializer::from_slice(&body);
     let message = DynamicMessage::deserialize(kind, &mut json).map_err(wrong)?;
     json.end().map_err(wrong)?;

@@ -20,7 +20,9 @@ pub(super) fn check(headers: &HeaderMap, access: &Access, peer: &Peer) -> Result
     let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
     let host = text(header::HOST).and_then(|host| host.parse::<Authority>().ok());
     let Some(host) = host else {
-        return Err(Status::permission_denied("the Host header is missing or invalid"));
+        return Err(Status::permission_denied(
+            "the Host header is missing or invalid",
+        ));
     };
     let site = text(header::HeaderName::from_static("sec-fetch-site"));
     if site.is_some_and(|site| site != "same-origin" && site != "none") {

@@ -38,7 +38,8 @@ pub(super) fn add(plane: &Plane, all: &mut Families) {
             )
         })
     });
-    let help = "Services that are down in the region's ongoing outage, by what happens to their traffic.";
+    let help =
+        "Services that are down in the region's ongoing outage, by what happens to their traffic.";
     all.gauge("rampmeter_control_region_outage_services", help)
         .by(&["region", "fate"], services);
 

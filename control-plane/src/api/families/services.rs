@@ -19,9 +19,11 @@ pub(super) fn add(plane: &Plane, all: &mut Families) {
             "Revision of the service's plan, drains and drill, or 0 before the first plan.",
             |seen| seen.steering.version.revision as f64,
         ),
-        ("plan_proposed", "Whether a failover plan is waiting for approval.", |seen| {
-            f64::from(seen.steering.proposed.is_some())
-        }),
+        (
+            "plan_proposed",
+            "Whether a failover plan is waiting for approval.",
+            |seen| f64::from(seen.steering.proposed.is_some()),
+        ),
         (
             "service_demand_per_second",
             "Demand for the service in requests per second, before any are moved or shed.",

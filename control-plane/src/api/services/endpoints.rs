@@ -38,7 +38,8 @@ impl EndpointService for Endpoints {
         let lasting = fields::expiry(request.expires_in.as_ref())?;
         let in_force = self.in_force().await?;
         if in_force.len() + drains.len() > MOST {
-            let message = format!("at most {MOST} endpoints can be drained: drain a region instead");
+            let message =
+                format!("at most {MOST} endpoints can be drained: drain a region instead");
             return Err(status::precondition("TOO_MANY_DRAINS", message));
         }
         for drain in &mut drains {
@@ -69,9 +70,10 @@ impl EndpointService for Endpoints {
         let caller = fields::caller(&request.actor, &request.reason, from)?;
         if drains.is_empty() {
             let endpoint = status::shorten(&request.endpoint, 300);
-            let message =
-                format!("{endpoint:?} is not drained: `rampctl endpoint list` shows the drained \
-                     endpoints");
+            let message = format!(
+                "{endpoint:?} is not drained: `rampctl endpoint list` shows the drained \
+                     endpoints"
+            );
             return Err(status::precondition("NO_DRAIN", message));
         }
         drains.iter_mut().for_each(|drain| drain.expire_time = None);
@@ -119,7 +121,10 @@ impl Endpoints {
             );
         }
         if journal::exchange(plane).await.is_err() {
-            return vec!["the store is unreachable: agents get this change once it is reachable again".to_owned()];
+            return vec![
+                "the store is unreachable: agents get this change once it is reachable again"
+                    .to_owned(),
+            ];
         }
         for drain in &*drains {
             endpoint_drains::report(plane, drain, Some(caller)).await;

@@ -68,7 +68,10 @@ impl Rollouts {
             )
         })?;
         if let Some(only) = only.filter(|only| !rollouts::belongs_to(&rollout, &only.0)) {
-            return Err(only.refusal(format_args!("rollout {} is not limited to those services", rollout.id)));
+            return Err(only.refusal(format_args!(
+                "rollout {} is not limited to those services",
+                rollout.id
+            )));
         }
         let why = format!("by {} ({})", caller.actor, caller.reason);
         let mut rollout = match state {
@@ -80,12 +83,11 @@ impl Rollouts {
             state => rollouts::set_state(plane, rollout, state, why, Some(&caller)).await,
         };
         fields::audit(call, &rollout.id, &caller);
-        rollout
-            .notes
-            .extend((!is_shared).then(|| {
-                "the store is unreachable: other replicas get this change once it is reachable \
-                 again".to_owned()
-            }));
+        rollout.notes.extend((!is_shared).then(|| {
+            "the store is unreachable: other replicas get this change once it is reachable \
+                 again"
+                .to_owned()
+        }));
         Ok(Response::new(rollout))
     }
 }

@@ -110,7 +110,8 @@ async fn a_file_is_taken_when_it_is_the_same_at_two_looks() {
     }
 }
 
-/// A platform's file with this capacity. The team `pay` has a file of its own if `has_owners` is set.
+/// Returns a platform's fleet file with this capacity. The team `pay` has its own file if
+/// `has_owners` is set.
 fn platform(capacity: usize, has_owners: bool) -> String {
     let owners = if has_owners {
         "owners: {pay: {}}\n"
@@ -123,7 +124,7 @@ fn platform(capacity: usize, has_owners: bool) -> String {
     )
 }
 
-/// An operator, as opposed to a file on a disk.
+/// Returns an operator's identity, so that changes do not count as coming from a file on disk.
 fn ana() -> Caller {
     Caller {
         actor: "ana".to_owned(),

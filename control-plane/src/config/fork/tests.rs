@@ -1,4 +1,5 @@
-//! Two replicas with a store each, as on the two sides of a partition.
+//! Tests merging with two replicas that each have their own store, as on the two sides of a
+//! partition.
 
 use std::sync::Arc;
 
@@ -10,7 +11,7 @@ use crate::{
     store::{PutConfig, ReplicaId, memory::MemoryStore},
 };
 
-/// The services `maps` and `pay` with these ports.
+/// Returns a fleet file in which the services `maps` and `pay` use these ports.
 fn file(maps: u16, pay: u16) -> String {
     let service = |name, port| {
         format!(
@@ -29,7 +30,7 @@ fn replica() -> Plane {
     plane
 }
 
-/// An operator, as opposed to a file on a disk.
+/// Returns an operator's identity, so that changes do not count as coming from a file on disk.
 fn ana() -> Caller {
     Caller {
         actor: "ana".to_owned(),
@@ -47,7 +48,7 @@ fn record(plane: &Plane) -> ConfigRecord {
     (&*plane.fleet().unwrap()).into()
 }
 
-/// Two sides that share two revisions. The second has port 1 for both services.
+/// Returns two replicas that share two revisions. In the second revision, both services use port 1.
 async fn sides() -> [Plane; 2] {
     let sides = [replica(), replica()];
     for port in [9, 1] {

@@ -44,7 +44,9 @@ pub(super) async fn check(connection: &mut Connection, shown: &str) -> Result<()
             Ok(())
         }
         Err(Trouble::Link(why) | Trouble::Command(why)) => Err(StoreError::Unavailable(why)),
-        Err(Trouble::Late) => Err(StoreError::Unavailable("timed out waiting for a response".to_owned())),
+        Err(Trouble::Late) => Err(StoreError::Unavailable(
+            "timed out waiting for a response".to_owned(),
+        )),
     }
 }
 
@@ -60,7 +62,8 @@ fn judge(info: &str, shown: &str) -> Result<(), StoreError> {
     }
     if value("cluster_enabled") == Some("1") {
         return wrong(
-            "the server is a node of a Redis Cluster: use redis+cluster:// instead of redis://".into(),
+            "the server is a node of a Redis Cluster: use redis+cluster:// instead of redis://"
+                .into(),
         );
     }
     if value("role") == Some("slave") {

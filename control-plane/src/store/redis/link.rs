@@ -427,7 +427,9 @@ impl Builder {
                 // all nodes that they report.
                 let connecting = timeout(4 * connect, client.get_async_connection());
                 let connected = connecting.await.map_err(|_| {
-                    StoreError::Unavailable("timed out connecting to the cluster's nodes".to_owned())
+                    StoreError::Unavailable(
+                        "timed out connecting to the cluster's nodes".to_owned(),
+                    )
                 })?;
                 return connected.map(Connection::Cluster).map_err(explain_cluster);
             }

@@ -87,12 +87,19 @@ impl Sentinels {
         let place = || logins[0].addr().to_string();
         match timeout(within, asked).await {
             Ok(Ok(fields)) => named(&fields).ok_or_else(|| {
-                let why = format!("sentinel {} returned no address for master {:?}", place(), self.name);
+                let why = format!(
+                    "sentinel {} returned no address for master {:?}",
+                    place(),
+                    self.name
+                );
                 StoreError::Unavailable(why)
             }),
             Ok(Err(error)) if error.to_string().contains("No such master") => {
                 let name = &self.name;
-                let why = format!("sentinel {} does not monitor a master named {name:?}", place());
+                let why = format!(
+                    "sentinel {} does not monitor a master named {name:?}",
+                    place()
+                );
                 Err(StoreError::Wrong(why))
             }
             Ok(Err(error)) => Err(self.explain(&place(), &error)),

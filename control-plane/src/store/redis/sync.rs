@@ -193,8 +193,10 @@ impl RedisStore {
                 Err(reason) => {
                     let is_later = reason.is_of_later_version();
                     let reason = match is_later {
-                        true => format!("{reason}; the record may come from a later version, so decisions \
-                             about it are left to replicas of that version"),
+                        true => format!(
+                            "{reason}; the record may come from a later version, so decisions \
+                             about it are left to replicas of that version"
+                        ),
                         false => reason.to_string(),
                     };
                     let corrupt = unreadable(Group::of(&about), "records", &about, &reason);

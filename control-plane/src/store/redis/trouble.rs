@@ -76,9 +76,12 @@ impl Trouble {
             return Self::Wrong(format!("Redis rejects writes: {what} ({said})"));
         }
         match code {
-            _ if contains("user_script") => Self::Wrong(format!("a Lua script of the control plane failed ({said})")),
+            _ if contains("user_script") => {
+                Self::Wrong(format!("a Lua script of the control plane failed ({said})"))
+            }
             "NOAUTH" => Self::Wrong(
-                "Redis requires a password: give it in the URL, as redis://USER:PASSWORD@HOST".to_owned(),
+                "Redis requires a password: give it in the URL, as redis://USER:PASSWORD@HOST"
+                    .to_owned(),
             ),
             "WRONGPASS" => Self::Wrong(format!("Redis rejected the user or password ({said})")),
             "WRONGTYPE" | "MOVED" | "CROSSSLOT" => Self::Wrong(said),
@@ -88,7 +91,9 @@ impl Trouble {
                  disabled it; docs/guides/operations.md lists the required commands"
             )),
             _ if contains("db index") || contains("switch database") || contains("select") => {
-                Self::Wrong(format!("Redis does not have the database named in the URL ({said})"))
+                Self::Wrong(format!(
+                    "Redis does not have the database named in the URL ({said})"
+                ))
             }
             _ => Self::Command(said),
         }
@@ -100,7 +105,9 @@ pub(super) const OLDEST: (u32, u32) = (6, 2);
 
 pub(super) fn too_old(found: &str) -> String {
     let (major, minor) = OLDEST;
-    format!("the server is too old ({found}); Redis {major}.{minor} or later, or Valkey, is required")
+    format!(
+        "the server is too old ({found}); Redis {major}.{minor} or later, or Valkey, is required"
+    )
 }
 
 #[cfg(test)]

@@ -123,7 +123,8 @@ pub(super) fn parse(url: &str, settings: &Settings) -> Result<Target, OpenError>
     }
     let Hosts { url, hosts, master } = hosts(url, security, kind == "sentinel");
     if kind.is_empty() && hosts.len() > 1 {
-        let reason = format!("several hosts are only allowed with +sentinel or +cluster; {ALLOWED}");
+        let reason =
+            format!("several hosts are only allowed with +sentinel or +cluster; {ALLOWED}");
         return Err(refuse(reason));
     }
     if kind == "sentinel" && master.is_empty() {
@@ -158,15 +159,20 @@ pub(super) fn parse(url: &str, settings: &Settings) -> Result<Target, OpenError>
     let info = info.set_redis_settings(settings).set_tcp_settings(tcp);
     let is_pem = |pem: &Vec<u8>| pem.windows(PEM.len()).any(|text| text == PEM);
     if tls.authority.as_ref().is_some_and(|pem| !is_pem(pem)) {
-        return Err(refuse("the --store-ca file contains no certificate".to_owned()));
+        return Err(refuse(
+            "the --store-ca file contains no certificate".to_owned(),
+        ));
     }
     let tls = secure.then(|| certificates(tls));
     if tls.is_some() {
         let checked = client(info.clone(), tls.as_ref());
-        checked.map_err(|error| refuse(format!("the store's certificates cannot be used: {error}")))?;
+        checked
+            .map_err(|error| refuse(format!("the store's certificates cannot be used: {error}")))?;
     }
     if kind == "cluster" && db != 0 {
-        return Err(refuse("a Redis Cluster supports only database 0".to_owned()));
+        return Err(refuse(
+            "a Redis Cluster supports only database 0".to_owned(),
+        ));
     }
     let default = match kind {
         "sentinel" => SENTINEL_PORT,
@@ -293,8 +299,13 @@ fn certificates(tls: &StoreTls) -> TlsCertificates {
 /// Hides the credentials in a URL. Everything before the last `@` is hidden, because a password may
 /// contain any character.
 fn without_password(url: &str) -> String {
-    // Other clients take the password as a parameter: `?password=…`, or `,password=…` in Azure's connection strings.
+    // Other Redis clients accept the password as a parameter: `?password=…`, or `,password=…` in
+    // Azure's connection strings.
     let parameter = url.to_ascii_lowercase().find("password=");
+    // If an `@` follows, the match may be inside `user:password@`, so hide the whole URL.
+    if parameter.is_some_and(|at| url[at..].contains('@')) {
+        return "***".to_owned();
+    }
     let url = &parameter.map_or_else(
         || url.to_owned(),
         |at| format!("{}password=***", &url[..at]),
@@ -380,10 +391,14 @@ mod tests {
             "redis,host://:secret@host",
             "memcached://:secret@host",
             "redis://host/0?password=secret",
+            "memcached://:secretpassword=@host",
             "host:6380,Password=a@secret,ssl=True",
         ] {
             let said = refusal(url);
-            assert!(said.contains("allowed forms are memory, redis://"), "{said}");
+            assert!(
+                said.contains("allowed forms are memory, redis://"),
+                "{said}"
+            );
             assert!(!said.contains("secret"), "{said}");
         }
     }

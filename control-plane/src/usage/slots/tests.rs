@@ -144,7 +144,7 @@ fn a_replica_that_stops_keeps_only_the_slots_in_use() {
     assert_eq!(pair[0].register.slots[0].claimed, LIMIT);
     pair[0].register.slots = pair[0].slots.release();
 
-    // Its agent moves to the other replica, which reads the last register.
+    // The stopped replica's agent moves to the other replica, which reads the final snapshot.
     let others = [(pair[0].name.clone(), pair[0].register.clone())];
     let mut next = replica("b", 1);
     let sessions = [next.agents[0].session.clone()];

@@ -138,7 +138,10 @@ impl Credentials {
                 match checked.map_err(|why| why.to_string())?.holder {
                     Holder::Person { .. } => Ok(()),
                     own if own == files.certificate.holder => Ok(()),
-                    other => Err(format!("{} is not allowed to read this page", other.in_words())),
+                    other => Err(format!(
+                        "{} is not allowed to read this page",
+                        other.in_words()
+                    )),
                 }
             }
             _ => {

@@ -1,18 +1,19 @@
-//! Keeps an agent from writing its certificate into a control plane's `--pki` folder.
+//! Keeps an agent from writing its certificate into a control plane's `--pki` directory.
 
 use identity::{AUTHORITY_KEY, Certificate, Folder, Holder};
 
 use super::Joined;
 
-/// Whether the folder has the key of the fleet's CA, which only control planes hold.
+/// Returns whether the directory contains the key of the fleet's CA, which only control planes
+/// hold.
 pub(super) fn has_ca_key(folder: &Folder) -> bool {
     folder.path(AUTHORITY_KEY).exists()
 }
 
-/// Rejects a control plane's folder before an agent joins with a token.
+/// Rejects a control plane's directory before an agent joins with a token.
 ///
-/// An agent that has already joined in a folder with the CA's key keeps running, because it has requests to serve and
-/// control planes ignore its certificate there.
+/// An agent that has already joined in a directory with the CA's key keeps running, because it has
+/// requests to serve and control planes ignore its certificate there.
 pub(super) fn check(folder: &Folder) -> Result<(), String> {
     let own = folder.read_bytes(folder.names()[1]).ok().flatten();
     let own = own.and_then(|pem| Certificate::from_pem(&pem).ok());
@@ -21,7 +22,7 @@ pub(super) fn check(folder: &Folder) -> Result<(), String> {
         return Ok(());
     }
     let problem = format!(
-        "{} is a control plane's --pki folder. Give this agent a folder of its own, such as \
+        "{} is a control plane's --pki directory. Give this agent its own directory, such as \
          --state-dir /var/lib/rampmeter/agent",
         folder.path("").display()
     );
@@ -29,7 +30,7 @@ pub(super) fn check(folder: &Folder) -> Result<(), String> {
         return Err(problem);
     }
     tracing::warn!(
-        "{problem}, and move cert.pem and joined-with into its subfolder pki with a copy of ca.pem"
+        "{problem}, and move cert.pem and joined-with into its subdirectory pki, with a copy of ca.pem"
     );
     Ok(())
 }

@@ -126,7 +126,8 @@ fn requests(listed: &Listed<'_>, all: &mut Families) {
     listed.each(all.gauge("rampmeter_agent_queued", help), |w| {
         w.backend.shared.queue.len()
     });
-    let help = "Requests queued at the agent because the backend is at its learned concurrency limit.";
+    let help =
+        "Requests queued at the agent because the backend is at its learned concurrency limit.";
     listed.each(all.gauge("rampmeter_agent_held", help), |w| {
         w.backend.shared.stall.held()
     });
@@ -168,7 +169,8 @@ fn states(control: &Control, listed: &Listed<'_>, all: &mut Families) {
     listed.by(all.gauge("rampmeter_agent_state", help), "state", |w| {
         one_hot(w.state)
     });
-    let help = "The state of this agent's local breaker: 1 for the current state, 0 for the others.";
+    let help =
+        "The state of this agent's local breaker: 1 for the current state, 0 for the others.";
     listed.by(
         all.gauge("rampmeter_agent_local_state", help),
         "state",
@@ -238,7 +240,8 @@ fn latencies(listed: &Listed<'_>, all: &mut Families) {
     listed.each(all.counter("rampmeter_agent_slow_calls_total", help), |w| {
         w.counters().slow()
     });
-    let help = "Slow requests that were counted while still in flight. A subset of slow_calls_total.";
+    let help =
+        "Slow requests that were counted while still in flight. A subset of slow_calls_total.";
     listed.each(
         all.counter("rampmeter_agent_overdue_calls_total", help),
         counter(Tally::Overdue),

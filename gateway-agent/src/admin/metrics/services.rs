@@ -85,7 +85,8 @@ fn plans(control: &Control, listed: &Listed<'_>, all: &mut Families) {
     listed.each(all.gauge("rampmeter_agent_plan_shed", help), |s| {
         s.way().plan().map_or(0.0, |(bands, _)| bands.shed())
     });
-    let help = "1 if a drill is injecting failures or delays into the service's requests at this agent.";
+    let help =
+        "1 if a drill is injecting failures or delays into the service's requests at this agent.";
     listed.each(all.gauge("rampmeter_agent_drill", help), |s| {
         s.way().drill.is_some()
     });

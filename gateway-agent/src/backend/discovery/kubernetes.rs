@@ -111,8 +111,10 @@ struct Api<'a> {
 impl<'a> Api<'a> {
     async fn new(cluster: &'a Cluster, service: &KubernetesService) -> Result<Self, String> {
         let server = cluster.api_server.clone().or_else(api_server_from_env);
-        let server = server.ok_or("KUBERNETES_SERVICE_HOST is not set; when running outside a pod, set \
-             kubernetes.api_server in the host file")?;
+        let server = server.ok_or(
+            "KUBERNETES_SERVICE_HOST is not set; when running outside a pod, set \
+             kubernetes.api_server in the host file",
+        )?;
         let ca_file = server
             .starts_with("https:")
             .then(|| cluster.ca_file.clone());
@@ -171,9 +173,12 @@ impl<'a> Api<'a> {
             // has just started rejects all clients.
             StatusCode::FORBIDDEN => Err(Finding::Unreachable(
                 "the API server responded with 403: the agent's service account needs the list \
-                 and watch permissions on endpointslices in that namespace".to_owned(),
+                 and watch permissions on endpointslices in that namespace"
+                    .to_owned(),
             )),
-            status => Err(Finding::Unreachable(format!("the API server responded with {status}"))),
+            status => Err(Finding::Unreachable(format!(
+                "the API server responded with {status}"
+            ))),
         }
     }
 }

@@ -40,7 +40,10 @@ pub(crate) async fn watch(
             Ok(Err(why @ LookupError::NoSuchName(_))) => {
                 (Finding::Unusable(why.to_string()), RETRY)
             }
-            Ok(Err(why)) => (Finding::Unreachable(format!("DNS lookup failed: {why}")), RETRY),
+            Ok(Err(why)) => (
+                Finding::Unreachable(format!("DNS lookup failed: {why}")),
+                RETRY,
+            ),
             Err(_) => (
                 Finding::Unreachable("DNS lookup timed out".to_owned()),
                 RETRY,

@@ -132,11 +132,14 @@ impl Files {
     }
 }
 
-/// The command line names this file, and may name a special one such as `/dev/null`.
+/// Reads the host file. The command line names this file, and may name a special file such as
+/// `/dev/null`.
 fn read_host_file(path: &Path) -> Result<Vec<u8>, String> {
     let length = fs::metadata(path).map_err(|error| error.to_string())?.len();
     if length > MAX_FILE_BYTES {
-        return Err(format!("the file is too large ({length} bytes; the limit is {MAX_FILE_BYTES})"));
+        return Err(format!(
+            "the file is too large ({length} bytes; the limit is {MAX_FILE_BYTES})"
+        ));
     }
     fs::read(path).map_err(|error| error.to_string())
 }

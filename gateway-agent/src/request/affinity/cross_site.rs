@@ -4,9 +4,11 @@ use std::net::Ipv4Addr;
 
 use http::{Uri, header, request::Parts, uri::Authority};
 
-/// Whether a page of another site sent this request with an unsafe method, such as the POST that ends a SAML login.
+/// Returns whether a page of another site sent this request with an unsafe method, such as the POST
+/// that ends a SAML login.
 ///
-/// Browsers send `Sec-Fetch-Site` only over HTTPS and to localhost. Without that header, `Origin` decides.
+/// Browsers send `Sec-Fetch-Site` only over HTTPS and to localhost. Without that header, `Origin`
+/// decides.
 pub(crate) fn is_cross_site_write(request: &Parts) -> bool {
     if request.method.is_safe() {
         return false;
@@ -27,8 +29,8 @@ pub(crate) fn is_cross_site_write(request: &Parts) -> bool {
     }
 }
 
-/// An address, or the last two labels of a name. The agent has no list of public suffixes, so all names under `co.uk`
-/// count as one site.
+/// Returns the site of a host: an IP address, or the last two labels of a name. The agent has no
+/// list of public suffixes, so all names under `co.uk` count as one site.
 fn site(host: &str) -> &str {
     match host.rmatch_indices('.').nth(1) {
         Some((dot, _)) if host.parse::<Ipv4Addr>().is_err() => &host[dot + 1..],

@@ -163,7 +163,8 @@ pub(crate) fn forwarded(headers: &mut HeaderMap, why: &str, stored: bool) {
     append(headers, &format!("rampmeter; fwd={why}{stored}"));
 }
 
-/// Writes why a request was forwarded, and what about it kept the response from being stored.
+/// Records in `Cache-Status` why a request was forwarded, and which part of the request kept the
+/// response from being stored.
 pub(crate) fn unshared(headers: &mut HeaderMap, why: &str, identifier: &Identifier) {
     append(
         headers,

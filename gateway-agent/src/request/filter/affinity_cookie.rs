@@ -19,7 +19,7 @@ pub(super) struct AffinityCookie {
 }
 
 impl AffinityCookie {
-    /// `None`: the service has no affinity by cookie.
+    /// Creates the filter, or returns `None` if the service does not use cookie affinity.
     pub(super) fn new(service: &Service) -> Option<Self> {
         Some(Self {
             name: service.affinity_cookie()?.into(),

@@ -11,7 +11,8 @@ const SENT: &str = "GET /x/admin HTTP/1.1\r\nhost: a\r\nSCRIPT_NAME: /forged\r\n
 
 const OFFICE: &str = "access: {allow: [127.0.0.0/8]}";
 
-/// The header that the backend receives when service `s` has `keys`, and another service at its endpoint has `other`.
+/// Returns the request headers that the backend receives when service `s` has `keys`, and another
+/// service at its endpoint has `other`.
 async fn received(rig: &Rig, keys: &str, other: &str) -> String {
     let backend = Scripted::start().await;
     let backends = format!(

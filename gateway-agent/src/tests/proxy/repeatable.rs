@@ -210,7 +210,7 @@ async fn a_conflict_with_an_attempt_that_may_still_run_is_a_gateway_timeout() {
             status => {
                 first
                     .write(&format!("HTTP/1.1 {status}\r\ncontent-length: 0\r\n\r\n"))
-                    .await
+                    .await;
             }
         }
         if first_attempt != "409 Conflict" {

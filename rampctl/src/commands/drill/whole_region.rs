@@ -42,7 +42,8 @@ pub(in crate::commands) async fn whole_region(
         let tripped = drills
             .iter()
             .find(|drill| drill.state() == DrillState::GuardTripped);
-        let reason = tripped.map(|drill| format!("the drill of {} reached its safety limit", drill.backend));
+        let reason =
+            tripped.map(|drill| format!("the drill of {} reached its safety limit", drill.backend));
         let reason = reason.or_else(|| interrupted.is_finished().then(|| BY_CTRL_C.to_owned()));
         for drill in drills.iter_mut().filter(|drill| is_running(drill)) {
             *drill = match (&reason, latest.iter().find(|one| one.id == drill.id)) {
@@ -88,10 +89,9 @@ async fn start(client: &Client, io: &mut Io<'_>, args: Failover) -> Result<Vec<D
             });
             match client.answer(client.operator().start_drill(request).await) {
                 Ok(answer) => drills.extend(answer.drill),
-                Err(failure) => io.warn(&format!(
-                    "skipping {service}: {}",
-                    refusal.insert(failure)
-                ))?,
+                Err(failure) => {
+                    io.warn(&format!("skipping {service}: {}", refusal.insert(failure)))?;
+                }
             }
         }
     }

@@ -189,7 +189,9 @@ fn problems(fleet: &Fleet, room: usize) -> Vec<Vec<Word>> {
     if all.len() > room {
         let more = all.len() - (room - 1);
         all.truncate(room - 1);
-        all.push(format!("{more} more problems: see `rampctl status` and `rampctl agents`"));
+        all.push(format!(
+            "{more} more problems: see `rampctl status` and `rampctl agents`"
+        ));
     }
     let word = |text| Word::new(format_args!("▲ {text}"), Tone::Warn);
     all.into_iter().map(|text| vec![word(text)]).collect()

@@ -25,7 +25,10 @@ const WIDTH: u16 = 76;
 
 const KEYS: [(&str, &str); 10] = [
     ("↑ ↓ j k", "select a backend; also PgUp, PgDn, Home, End"),
-    ("Enter e", "explain the backend's state, and what happens next"),
+    (
+        "Enter e",
+        "explain the backend's state, and what happens next",
+    ),
     (
         "Tab",
         "next page: service traffic, agents, events, manual actions",

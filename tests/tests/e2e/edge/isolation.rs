@@ -16,7 +16,8 @@ const REQUESTS: usize = 50;
 const JWT: &str =
     "jwt: {issuer: id, audience: shop, jwks_file: DIR/keys, claims_to_headers: {sub: x-user}}";
 
-/// The headers with which the test scripts and observes backends. They must not be what keeps users apart.
+/// The headers that the test uses to control and observe backends. They are declared harmless, so
+/// that they do not separate users in the cache.
 const SCRIPTING: &str =
     "x-caller, x-view, x-status, x-none, answer-cache-control, answer-set-cookie";
 

@@ -279,7 +279,11 @@ async fn a_file_is_taken_back_if_its_agent_rejects_it_or_dies_or_nobody_calls() 
         .await;
     let staged = site.until_staged(1).await;
     site.fleet.agent(&staged[0]).process.kill();
-    site.until_says("rollout", "1 of 1 agents with the new configuration disconnected").await;
+    site.until_says(
+        "rollout",
+        "1 of 1 agents with the new configuration disconnected",
+    )
+    .await;
     site.file["rollout"]["stage_time"] = "3s".into();
     let (code, said) = site
         .apply(&site.with("services.flags.gzip", true.into()), "")
@@ -306,7 +310,11 @@ async fn what_an_urgent_change_breaks_is_shown_and_reverted() {
             json!([{"path_prefix": "/pa"}]),
             "match no route and get 404, such as 127.0.0.1/pay",
         ),
-        ("defaults.timeouts.total", json!("1ms"), "after configuration revision 4"),
+        (
+            "defaults.timeouts.total",
+            json!("1ms"),
+            "after configuration revision 4",
+        ),
     ] {
         assert_eq!(
             site.apply(&site.with(path, value), " --skip-stages")

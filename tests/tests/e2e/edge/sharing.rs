@@ -2,7 +2,8 @@
 
 use super::gateway::Gateway;
 
-/// The headers that script the backend identify no user.
+/// The cache settings. The headers that control the test backend are harmless, because they
+/// identify no user.
 const FRESH: &str =
     "fallback: {serve_fresh: true, harmless_headers: [x-nth, answer-cache-control]}";
 

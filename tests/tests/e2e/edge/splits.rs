@@ -116,7 +116,10 @@ async fn twenty_gateways_take_a_failing_canary_back_until_somebody_resumes_it() 
     println!("{failed:?}; the canary's last request came after {last:?}");
     assert!(failed.failed + failed.refused <= 20 && last < Duration::from_secs(2));
     let events = canary.rampctl("events");
-    assert!(events.contains("requests failed, compared with 0 of"), "{events}");
+    assert!(
+        events.contains("requests failed, compared with 0 of"),
+        "{events}"
+    );
 
     canary.new.behave(Behaviour::ok());
     let kept = canary.fleet.agents[0].start.state_dir.join("rollbacks");

@@ -186,7 +186,7 @@ async fn stalled_uploads_do_not_open_a_region_but_a_hanging_server_does() {
             assert_eq!(&status, b"HTTP/1.1 504");
         }
     };
-    // The control plane has long counted the first round when the second ends.
+    // Run two rounds, so that the control plane has counted the first by the time the second ends.
     for _ in 0..2 {
         time_out("half").await;
     }

@@ -174,7 +174,8 @@ async fn the_examples_call_the_chosen_region_and_name_a_refusal() {
     ]);
     let [hyper, tonic] = both().await;
     assert!(
-        hyper.contains("rejected: Override, retry after") && tonic.contains("Unavailable: Override"),
+        hyper.contains("rejected: Override, retry after")
+            && tonic.contains("Unavailable: Override"),
         "{hyper}\n{tonic}"
     );
 }

@@ -27,11 +27,7 @@ async fn an_issuers_files_replace_an_authority_that_was_made_before_they_came() 
     let site = Site::new();
     let mut plane = site.control_plane("--pki pki").await;
     Issuer::new().issue(&site, "pki", "control-plane/a", LATER);
-    plane
-        .process
-        .line("loaded new certificates")
-        .await
-        .unwrap();
+    plane.process.line("loaded new certificates").await.unwrap();
     says(Ok(site.admin(&plane, "whoami")), "admin@a, admin");
 }
 

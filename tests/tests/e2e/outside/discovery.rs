@@ -302,7 +302,11 @@ async fn an_agent_serves_through_whatever_its_api_server_does() {
     );
     site.write("token", "second");
     first.answer(403).await;
-    until_problem(&agent, "needs the list and watch permissions on endpointslices").await;
+    until_problem(
+        &agent,
+        "needs the list and watch permissions on endpointslices",
+    )
+    .await;
     served_by(&["file"]).await;
 
     let mut watch = Call::next(&server)
@@ -350,7 +354,8 @@ async fn an_agent_serves_through_whatever_its_api_server_does() {
 
     drop(watch);
     Call::next(&server).await.answer(403).await;
-    let forbidden = "uses the last discovered endpoints; Service t/s: the API server responded with 403";
+    let forbidden =
+        "uses the last discovered endpoints; Service t/s: the API server responded with 403";
     until_problem(&agent, forbidden).await;
     served_by(&["a"]).await;
     let _hung = Call::next(&server).await;

@@ -193,7 +193,10 @@ async fn a_service_account_logs_in() {
         call(site, &plane, &token("rampmeter"), "whoami"),
         "system:serviceaccount:t:deploy, admin",
     );
-    refuses(call(site, &plane, &token(url), "whoami"), "the token's audience is not");
+    refuses(
+        call(site, &plane, &token(url), "whoami"),
+        "the token's audience is not",
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

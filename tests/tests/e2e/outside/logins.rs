@@ -113,7 +113,10 @@ async fn a_group_can_have_its_role_for_one_owner_only() {
     }
     says(call(&site, &plane, &token, "apply ads"), "is active");
     for command in ["apply shop", "token create --name x --role admin"] {
-        refuses(call(&site, &plane, &token, command), "is limited to the services of ads");
+        refuses(
+            call(&site, &plane, &token, command),
+            "is limited to the services of ads",
+        );
     }
 }
 
@@ -211,7 +214,8 @@ async fn a_token_that_is_made_while_the_store_is_away_goes_with_its_maker() {
     })
     .await;
     until("it is revoked", || {
-        call(&site, &other, &made, "whoami").is_err_and(|why| why.contains("its creator person/ana was revoked"))
+        call(&site, &other, &made, "whoami")
+            .is_err_and(|why| why.contains("its creator person/ana was revoked"))
     })
     .await;
 }

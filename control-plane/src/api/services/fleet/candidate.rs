@@ -12,7 +12,8 @@ use crate::{
 pub(super) fn render(plane: &Plane, fleet: &InForce, service: &str) -> v1::GetCandidateResponse {
     let Some(candidate) = &fleet.candidate else {
         return v1::GetCandidateResponse {
-            summary: "there is no candidate configuration: set one with `rampctl candidate set`".to_owned(),
+            summary: "there is no candidate configuration: set one with `rampctl candidate set`"
+                .to_owned(),
             ..v1::GetCandidateResponse::default()
         };
     };
@@ -99,7 +100,9 @@ fn in_words(
     let slow = policy.and_then(|policy| policy.slow_call_duration);
     match live.and_then(|live| live.slow_call_duration) {
         _ if slow.is_none() => {}
-        None => text += "; slow calls are not evaluated, because the live configuration does not count them",
+        None => {
+            text += "; slow calls are not evaluated, because the live configuration does not count them";
+        }
         counted if counted != slow => {
             text += "; slow calls are counted by the live configuration's threshold";
         }
@@ -184,8 +187,10 @@ fn summary(
         clock(candidate.applied, now)
     );
     if backends.is_empty() {
-        return format!("{since}: no breaker settings differ, so the candidate would have made the same \
-             decisions");
+        return format!(
+            "{since}: no breaker settings differ, so the candidate would have made the same \
+             decisions"
+        );
     }
     let opened = backends.iter().filter(|b| !b.episodes.is_empty()).count();
     let rejected: u64 = backends.iter().map(|b| b.would_have_rejected).sum();

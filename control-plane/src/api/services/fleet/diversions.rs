@@ -41,7 +41,9 @@ fn sentences(views: &[DiversionView]) -> String {
     if !rest.is_empty() {
         let rest = rest.iter().map(|(_, sum)| sum.total_milli());
         let rest = rate(rest.fold(0, u64::saturating_add));
-        text.push_str(&format!(" Agents move or reject another {rest} requests/s."));
+        text.push_str(&format!(
+            " Agents move or reject another {rest} requests/s."
+        ));
     }
     text
 }
@@ -112,17 +114,25 @@ impl<'a> Sum<'a> {
 
 fn why(reason: DiversionReason) -> &'static str {
     match reason {
-        DiversionReason::RetryAfter => "the backend keeps rejecting requests with a Retry-After header",
+        DiversionReason::RetryAfter => {
+            "the backend keeps rejecting requests with a Retry-After header"
+        }
         DiversionReason::Resets => "connections to all of the backend's endpoints keep breaking",
-        DiversionReason::Loaded => "the backend is a heavily loaded standby, and another standby has more spare capacity",
+        DiversionReason::Loaded => {
+            "the backend is a heavily loaded standby, and another standby has more spare capacity"
+        }
         DiversionReason::Slow => "the backend's latency from there is far above its baseline",
         DiversionReason::Unhealthy => "all of the backend's endpoints fail their health checks",
         DiversionReason::FailingUrl => "the requests are for a URL that fails at this backend",
         DiversionReason::LocalOpen => "the local breaker is open",
         DiversionReason::LocalRamp => "the local breaker is ramping up after being open",
         DiversionReason::Limit => words::cause(OutageCause::Limit),
-        DiversionReason::AfterRefusal => "the backend rejected the requests, so they are retried in another region",
-        DiversionReason::AfterFailure => "the requests failed at the backend, so they are retried in another region",
+        DiversionReason::AfterRefusal => {
+            "the backend rejected the requests, so they are retried in another region"
+        }
+        DiversionReason::AfterFailure => {
+            "the requests failed at the backend, so they are retried in another region"
+        }
         DiversionReason::Decision => {
             "the requests are not admitted by the fleet or POP breaker, the concurrency limit, \
              the throttle or an override"

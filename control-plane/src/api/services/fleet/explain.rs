@@ -57,7 +57,8 @@ pub(super) async fn explain(
         && evidence.summary == explain::NO_TROUBLE
     {
         if plane.peers.population().is_empty() {
-            "no agent is connected, so there is no data about the backend's requests".clone_into(&mut evidence.summary);
+            "no agent is connected, so there is no data about the backend's requests"
+                .clone_into(&mut evidence.summary);
         } else if is_troubled || is_refusing(plane, name) {
             "no request has failed in the window".clone_into(&mut evidence.summary);
         }
@@ -260,7 +261,9 @@ fn decided(
         ));
     } else if policy.mode != Mode::Enforce {
         let mode = policy.mode.as_str();
-        text.push_str(&format!(" The mode is {mode}, so decisions are not enforced."));
+        text.push_str(&format!(
+            " The mode is {mode}, so decisions are not enforced."
+        ));
     }
     text
 }
@@ -278,7 +281,9 @@ fn would_have_refused(
     let refused = wanted * (1.0 - breaker.fleet.admission(now).min(throttle));
     match breaker.mode(policy) {
         Mode::Shadow if refused > 0.0 => {
-            format!(" Without SHADOW mode, {refused:.1} of {wanted:.1} requests/s would be rejected.")
+            format!(
+                " Without SHADOW mode, {refused:.1} of {wanted:.1} requests/s would be rejected."
+            )
         }
         _ => String::new(),
     }
@@ -327,7 +332,8 @@ fn health(fleet: &Fleet, name: &BackendName, figures: Option<&ReplicaView>) -> P
     let hopeless = probes::is_hopeless(&fleet.config, name, &unhealthy, None);
     let mut text = match (figures.endpoints.is_empty(), unhealthy.len()) {
         (true, _) => {
-            " There are no recent health check results, so every endpoint counts as healthy.".to_owned()
+            " There are no recent health check results, so every endpoint counts as healthy."
+                .to_owned()
         }
         (false, 0) => format!(
             " All endpoints ({}) pass their health checks.",
@@ -372,8 +378,10 @@ fn next(
             let left = now.until(*until).as_secs_f64();
             let text = match policy.tries_side_by_side() {
                 true => {
-                    format!("HALF_OPEN in {left:.1} s, because no other region can serve all of this \
-                         backend's clients")
+                    format!(
+                        "HALF_OPEN in {left:.1} s, because no other region can serve all of this \
+                         backend's clients"
+                    )
                 }
                 false => format!("HALF_OPEN in {left:.1} s, then one trial request at a time"),
             };
@@ -503,13 +511,21 @@ mod tests {
         };
         let closed = Breaker::new(1, now).fleet;
         for (mode, fleet, met) in [
-            (Mode::ForcedOpen, closed, "no requests because it is forced open"),
+            (
+                Mode::ForcedOpen,
+                closed,
+                "no requests because it is forced open",
+            ),
             (
                 Mode::ForcedClosed,
                 open.clone(),
                 "all requests because it is forced closed",
             ),
-            (Mode::Disabled, open, "all requests because its breaker is disabled"),
+            (
+                Mode::Disabled,
+                open,
+                "all requests because its breaker is disabled",
+            ),
         ] {
             let over = Override {
                 mode,

@@ -61,7 +61,10 @@ pub(super) fn all(plane: &Plane, fleet: Option<&Fleet>, agents: &[v1::Agent]) ->
     );
     add(refusing(plane), "services are rejecting requests");
     if let Some(live) = plane.in_force() {
-        add(requires::unmet(plane, &live.file), "required features are unsupported");
+        add(
+            requires::unmet(plane, &live.file),
+            "required features are unsupported",
+        );
     }
     add(
         splits::sentences(plane, None),
@@ -164,8 +167,9 @@ fn foreign(plane: &Plane) -> Vec<String> {
 fn waiting(plane: &Plane) -> Vec<String> {
     let services = plane.board.services.all().into_iter();
     let waiting = services.filter(|(_, seen)| seen.steering.proposed.is_some());
-    let waiting = waiting
-        .map(|(name, _)| format!("a failover plan for {name} is waiting for approval: `rampctl plan {name}`"));
+    let waiting = waiting.map(|(name, _)| {
+        format!("a failover plan for {name} is waiting for approval: `rampctl plan {name}`")
+    });
     waiting.collect()
 }
 

@@ -124,10 +124,18 @@ fn usage(plane: &Plane, name: &BackendName, steering: &Steering) -> String {
         1 => format!(" 1 request or connection remains at {name}."),
         count => format!(" {count} requests or connections remain at {name}."),
     });
-    let load = plane.usage.load_limit(name).map(|LoadLimit { load, full_at, rate }| {
-        format!(" {name} reports a load of {load:.2} and counts as full at {full_at}, so it is \
-             limited to {rate:.0} requests/s.")
-    });
+    let load = plane.usage.load_limit(name).map(
+        |LoadLimit {
+             load,
+             full_at,
+             rate,
+         }| {
+            format!(
+                " {name} reports a load of {load:.2} and counts as full at {full_at}, so it is \
+             limited to {rate:.0} requests/s."
+            )
+        },
+    );
     remaining.into_iter().chain(load).collect()
 }
 
@@ -146,8 +154,10 @@ fn summary(
 ) -> String {
     let mut text = match in_force {
         Some(plan) => format!("{}.", plan.summary),
-        None => format!("{name} has no failover plan yet, so each POP tries the regions in its configured \
-             order."),
+        None => format!(
+            "{name} has no failover plan yet, so each POP tries the regions in its configured \
+             order."
+        ),
     };
     text.push_str(diverted);
     for (region, drain) in &steering.drains {

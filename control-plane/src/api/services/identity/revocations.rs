@@ -27,7 +27,8 @@ impl Identities {
         }
         let caller = fields::caller(&request.actor, &request.reason, from)?;
         if self.plane.access.pki.is_none() {
-            let message = "there is nothing to revoke, because this control plane runs without --pki";
+            let message =
+                "there is nothing to revoke, because this control plane runs without --pki";
             return Err(status::precondition("NO_AUTHORITY", message));
         }
         let subject = match &request.what {
@@ -96,7 +97,9 @@ impl Identities {
                 let agents = self.plane.peers.agents();
                 Ok(match agents.iter().any(|(_, a)| a.agent == agent) {
                     true => String::new(),
-                    false => format!("agent {agent} is not connected: check that the name is correct"),
+                    false => {
+                        format!("agent {agent} is not connected: check that the name is correct")
+                    }
                 })
             }
             // Accept any printable name, because identity providers allow arbitrary names.

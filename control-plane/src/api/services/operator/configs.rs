@@ -134,14 +134,16 @@ pub(in crate::api) async fn earlier(
     let found = plane.store.earlier_config(revision);
     let found = plane.look("earlier_config", found).await;
     let found = found.map_err(|e| status::of_store(&e))?;
-    found.filter(|record| !fleet.contradicts(record)).ok_or_else(|| {
-        let message = format!(
-            "revision {revision} is not stored; the active revision is {}, and `rampctl config \
+    found
+        .filter(|record| !fleet.contradicts(record))
+        .ok_or_else(|| {
+            let message = format!(
+                "revision {revision} is not stored; the active revision is {}, and `rampctl config \
              --history` lists the earlier ones",
-            fleet.revision
-        );
-        Status::not_found(message)
-    })
+                fleet.revision
+            );
+            Status::not_found(message)
+        })
 }
 
 fn change(mut change: ConfigChange) -> v1::ConfigChange {
@@ -166,7 +168,9 @@ pub(in crate::api) fn apply_status(error: ApplyError) -> Status {
     match error {
         ApplyError::Invalid(errors) => invalid_config(&errors),
         ApplyError::Conflict { .. } => {
-            let message = format!("{error}: read the current configuration with `rampctl config` and try again");
+            let message = format!(
+                "{error}: read the current configuration with `rampctl config` and try again"
+            );
             status::with_details(
                 Code::Aborted,
                 message,

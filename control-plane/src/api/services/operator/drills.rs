@@ -57,7 +57,11 @@ pub(super) async fn start(
             .iter()
             .all(|(_, agent)| !Kind::of(&agent.version).can().reads_fleet_file)
     {
-        return Err(status::precondition("NO_AGENT_DRILLS", "all agents are Envoys or HAProxys, which cannot run a drill: drain the region instead".to_owned()));
+        return Err(status::precondition(
+            "NO_AGENT_DRILLS",
+            "all agents are Envoys or HAProxys, which cannot run a drill: drain the region instead"
+                .to_owned(),
+        ));
     }
     for _ in 0..ATTEMPTS {
         // Check again on every attempt, because another replica's change may now forbid the drill.
@@ -257,7 +261,9 @@ fn share(field: &str, value: f64, default: f64) -> Result<f64, Status> {
         0.0 => Ok(default),
         value if value > 0.0 && value <= 1.0 => Ok(value),
         value => {
-            let message = format!("is {value}, but must be above 0 and at most 1; 0 means the default, {default}");
+            let message = format!(
+                "is {value}, but must be above 0 and at most 1; 0 means the default, {default}"
+            );
             Err(status::invalid(field, message))
         }
     }

@@ -63,7 +63,10 @@ async fn an_unknown_master_is_named() {
     let url = watched.sentinels.url().replace("/main/", "/other/");
     match RedisStore::open(&url, ReplicaId::new("a")).await {
         Err(OpenError::Wrong { reason, .. }) => {
-            assert!(reason.contains("does not monitor a master named \"other\""), "{reason}");
+            assert!(
+                reason.contains("does not monitor a master named \"other\""),
+                "{reason}"
+            );
         }
         other => panic!("{:?}", other.err()),
     }
