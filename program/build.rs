@@ -22,8 +22,9 @@ fn main() {
     println!("cargo:rustc-env=RAMPMETER_VERSION={version}");
 }
 
-/// Returns whether this is a build with the `dist` profile. `PROFILE` says `release` for it too, so
-/// this checks for the output directory `dist/build/program-HASH/out`.
+/// Returns whether this build uses the `dist` profile. Cargo sets `PROFILE` to `release` for that
+/// profile, so this function instead checks whether `OUT_DIR` ends in
+/// `dist/build/program-HASH/out`.
 fn is_dist() -> bool {
     let out = env::var_os("OUT_DIR").unwrap_or_default();
     let profile = Path::new(&out).ancestors().nth(3);

@@ -39,8 +39,9 @@ const MAX_ADDRESSES: usize = 1024;
 /// The maximum number of a DNS name's addresses that one connection attempt tries.
 const MAX_CANDIDATES: usize = 4;
 
-/// How long the state of an address is kept after DNS stops returning it. The address gets no
-/// traffic meanwhile. Some DNS names return a different subset of their addresses each time.
+/// How long the health and ejection state of an address is kept after DNS stops returning it. Some
+/// DNS names return a different subset of their addresses each time, so the address may soon be
+/// back. It gets no traffic meanwhile.
 pub const REMEMBERED: Duration = Duration::from_secs(300);
 
 /// The maximum number of addresses remembered per backend after DNS stops returning them.
@@ -87,7 +88,8 @@ pub struct TargetAddress {
     /// Whether a connection to this address has failed since the health checker last read this
     /// flag.
     refused: AtomicBool,
-    /// Whether a connection to this address has failed since its DNS name was last looked up.
+    /// Whether a connection to this address has failed since its DNS name was last looked up. If
+    /// so, the name should be looked up again early.
     look_up: AtomicBool,
     /// Whether DNS has stopped returning this address. The address may reappear later.
     absent: AtomicBool,
@@ -128,10 +130,13 @@ impl TargetAddress {
         take(&self.look_up)
     }
 
-    /// Counts a new connection to this address, or returns `None` if the limit of `all` connections
-    /// is reached. `own` is the number that the calling core already has. Clients are not spread
-    /// evenly, so a core may exceed its share (`part`), but must then leave a few connections for
-    /// other cores.
+    /// Counts a new connection to this address, or returns `None` if the connection limit is
+    /// reached.
+    ///
+    /// `all` is the limit for all cores together, `part` is one core's share of it, and `own` is
+    /// the number of connections that the calling core already has. A core may exceed its share,
+    /// because clients are not spread evenly over cores. It must then leave 1/64 of the limit free
+    /// for other cores.
     pub fn count(self: &Arc<Self>, own: u32, part: u32, all: u32) -> Option<TargetConnection> {
         let most = match own {
             // Every core may open at least one connection.
@@ -230,8 +235,8 @@ impl Addresses {
         }
     }
 
-    /// Applies the configured endpoints and ejection settings. If `anew` is set, all existing state
-    /// and connections of the endpoints are dropped.
+    /// Applies the configured endpoints and ejection settings. If `anew` is set, all endpoints are
+    /// treated as new, so their health state and open connections are discarded.
     pub fn configure(&self, endpoints: &[Endpoint], ejection: Ejection, anew: bool) {
         self.ejection.store(Arc::new(ejection));
         let mut lists = self.lists.lock().unwrap_or_else(PoisonError::into_inner);
@@ -343,8 +348,8 @@ impl Addresses {
                 && (!other.is_failing() || target.is_failing())
         };
         let mut all: Vec<_> = targets.iter().filter(sibling).collect();
-        // Start with the addresses that follow `target`, so that different targets fall back to
-        // different addresses.
+        // Start with the addresses that sort after `target`. Otherwise all failing addresses would
+        // fall back to the same one.
         all.sort_by_cached_key(|other| {
             (
                 self.ejected_for(other, now),
@@ -359,8 +364,8 @@ impl Addresses {
         all.into_iter().take(MAX_CANDIDATES).cloned().collect()
     }
 
-    /// Records that connecting to `target` failed, which brings its next health check and DNS
-    /// lookup forward.
+    /// Records that connecting to `target` failed, so that its next health check and DNS lookup
+    /// happen early.
     pub fn refused(&self, target: &TargetAddress) {
         target.refused.store(true, Relaxed);
         target.look_up.store(true, Relaxed);
@@ -390,8 +395,9 @@ fn take(flag: &AtomicBool) -> bool {
     flag.load(Relaxed) && flag.swap(false, Relaxed)
 }
 
-/// Returns `before` with the endpoint's entries replaced by `addresses`, at the same position.
-/// Changes nothing if the endpoint has been removed from the configuration.
+/// Returns a copy of the address list `before`, in which one endpoint's addresses are replaced by
+/// `addresses`, at the same position. The list is unchanged if that endpoint has been removed from
+/// the configuration.
 fn with_addresses(
     before: &[Arc<TargetAddress>],
     endpoint: &Endpoint,

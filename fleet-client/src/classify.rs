@@ -84,7 +84,8 @@ fn of_grpc(headers: &HeaderMap) -> Verdict {
     let wait = pushback.and_then(|v| v.to_str().ok()?.parse().ok());
     Verdict {
         class: OutcomeClass::of_grpc_status(status, pushback.is_some()),
-        // A negative pushback means "do not retry", and yields no delay.
+        // In gRPC, a negative retry delay (`grpc-retry-pushback-ms`) means "do not retry", so it
+        // results in `None`.
         retry_after: wait.map(|ms| Duration::from_millis(ms).min(MAX_RETRY_AFTER)),
     }
 }
@@ -121,8 +122,9 @@ pub struct OverloadAnswer {
     pub(crate) wait: Option<Duration>,
 }
 
-/// Detects a response in which the backend rejects a request: 429, 503 with Retry-After, or a gRPC
-/// status with a pushback. A pushback that forbids retries is treated as a final response instead.
+/// Detects a response in which the backend rejects a request as overloaded: a 429, a 503 with
+/// Retry-After, or a gRPC status with a retry delay (pushback). Returns `None` if the pushback
+/// forbids retries, because that response must go to the client as it is.
 pub fn refusal(grpc: bool, status: StatusCode, headers: &HeaderMap) -> Option<OverloadAnswer> {
     let wait = match status {
         StatusCode::OK if grpc && headers.contains_key("grpc-status") => {

@@ -3,8 +3,8 @@
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-/// A fast per-core random number generator (xorshift). It is atomic only so that a gate can be sent
-/// to its core's thread.
+/// A fast per-core random number generator (xorshift). Only one core uses it. The state is atomic
+/// only so that the admission gate that holds it can be moved to that core's thread.
 #[derive(Debug)]
 pub struct Dice(AtomicU64);
 

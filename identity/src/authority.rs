@@ -58,8 +58,9 @@ impl Validity {
         }
     }
 
-    /// Moves the start of the period to after `time`, so that a revocation at that time does not
-    /// cover the new certificate.
+    /// Moves the start of the validity period to after `time`. A revocation applies to all
+    /// certificates issued up to its time, so this keeps an earlier revocation from applying to a
+    /// new certificate.
     #[must_use]
     pub fn after(self, time: SystemTime) -> Self {
         // Add a whole second, because certificate times have a resolution of one second.
@@ -217,7 +218,8 @@ impl Authority {
         Err(files("key", "it does not match any of the CA certificates"))
     }
 
-    /// Cross-signs another CA, for peers that trust only this one. Returns the certificate in PEM.
+    /// Signs the certificate of the CA `other` with this CA (cross-signing), so that peers that
+    /// trust only this CA also accept certificates from `other`. Returns the certificate in PEM.
     ///
     /// # Errors
     /// Fails if the system's random number generator is unavailable.

@@ -21,9 +21,11 @@ pub struct Expiry {
 }
 
 impl Expiry {
-    /// Returns the validity of a certificate chain, which ends when its first certificate expires,
-    /// or `None` if there is no certificate. Expired certificates beyond the direct issuer are
-    /// ignored, because some chains include one for old clients.
+    /// Returns the period in which a certificate chain is valid, or `None` if `pem` has no
+    /// certificate. The period ends at the earliest expiry in the chain.
+    ///
+    /// From the third certificate on, those that have already expired are ignored, because some
+    /// chains include an expired one for the sake of old clients.
     pub fn of_chain(file: &Path, pem: &[u8]) -> Option<Self> {
         let mut all = Self::each(file, pem).into_iter();
         let mut own = all.next()?;
@@ -37,8 +39,8 @@ impl Expiry {
         })
     }
 
-    /// Returns the validity of a CA bundle, or `None` if it has no certificate. The valid CA that
-    /// expires last is used, because bundles often keep retired ones.
+    /// Returns the validity period of a CA bundle, or `None` if it has no certificate. Bundles
+    /// often keep retired CAs, so the period is that of the currently valid CA that expires last.
     pub fn of_authorities(file: &Path, pem: &[u8]) -> Option<Self> {
         let all = Self::each(file, pem).into_iter();
         all.max_by_key(|one| (one.check().is_ok(), one.until))
@@ -89,7 +91,8 @@ impl Expiry {
 /// Checks that the certificate files `next` may replace those `in_use`.
 ///
 /// # Errors
-/// Fails if a new file is not currently valid, unless the version in use is invalid too.
+/// Fails if a new file has expired or is not valid yet, and the version in use is still
+/// valid.
 pub fn check_replacement(in_use: &[Expiry], next: &[Expiry]) -> Result<(), String> {
     let was_invalid = |new: &Expiry| {
         in_use

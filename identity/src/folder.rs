@@ -1,6 +1,6 @@
-//! The directory that holds a program's certificate files: `ca.pem`, `cert.pem` and `key.pem`. A
-//! control plane that issues certificates also has `ca.key`. The names that cert-manager uses for
-//! the first three are accepted too.
+//! The directory that holds a program's certificate files: `ca.pem`, `cert.pem` and `key.pem`.
+//! cert-manager's names for them (`ca.crt`, `tls.crt` and `tls.key`) are accepted too. A control
+//! plane that issues certificates also has `ca.key`.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -13,7 +13,8 @@ use std::{
 pub const AUTHORITY: &str = "ca.pem";
 /// The name of the file with the CA's private key.
 pub const AUTHORITY_KEY: &str = "ca.key";
-/// The name of the file in which the previous CA cross-signs the current one.
+/// The name of the file with the current CA's certificate as signed by the previous CA. It lets
+/// peers that only trust the previous CA connect after a rotation.
 pub const VOUCHER: &str = "voucher.pem";
 /// The name of the file with the program's own certificate.
 pub const CERTIFICATE: &str = "cert.pem";

@@ -33,7 +33,8 @@ pub use self::key::{Expected, TokenFault};
 /// How often the keys are reloaded.
 const READ_EVERY: Duration = Duration::from_mins(10);
 
-/// How often the keys are reloaded after a failure, or if they come from a file.
+/// The interval between reloads of the keys after a load has failed. Keys from a file are always
+/// reloaded at this interval.
 const RETRY_EVERY: Duration = Duration::from_secs(10);
 
 /// The minimum time between two reloads. It is needed because anyone can trigger a reload by
@@ -46,8 +47,8 @@ const WAIT: Duration = Duration::from_secs(5);
 /// The maximum size of a key file, in bytes.
 const MAX_FILE_BYTES: u64 = 1 << 20;
 
-/// The `Accept` header for fetching keys. Kubernetes serves its keys only with the first of these
-/// types.
+/// The `Accept` header for fetching keys. `application/jwk-set+json` must be listed, because
+/// Kubernetes serves its keys only as that type.
 const ACCEPT: &str = "application/jwk-set+json, application/json";
 
 /// Where an issuer's public keys are loaded from.

@@ -1,5 +1,6 @@
-//! Lets a control plane sign data that others relay. The signature uses the key of the control
-//! plane's own certificate, because the CA's key may be kept elsewhere.
+//! Lets a control plane sign data that reaches its recipient through others, so that the recipient
+//! can verify its origin. The signature uses the key of the control plane's own certificate,
+//! because the control plane may not have the CA's key.
 
 use std::time::SystemTime;
 

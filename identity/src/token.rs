@@ -47,7 +47,8 @@ pub struct JoinToken {
     pub id: String,
     /// The POP that joining agents are assigned to.
     pub pop: PopId,
-    /// When the token was created. A revocation applies to tokens created before it.
+    /// When the token was created. It is compared with the time of a revocation, which does not
+    /// affect tokens created later.
     pub made: SystemTime,
     /// When the token expires.
     pub until: SystemTime,
@@ -64,7 +65,8 @@ pub struct PersonToken {
     pub name: String,
     /// The role, which determines what the token's holder may do.
     pub role: Role,
-    /// When the token was created. A revocation applies to tokens created before it.
+    /// When the token was created. It is compared with the time of a revocation, which does not
+    /// affect tokens created later.
     pub made: SystemTime,
     /// When the token expires.
     pub until: SystemTime,
@@ -197,8 +199,9 @@ fn new_id() -> String {
     id[..12].to_owned()
 }
 
-/// Returns the current time rounded up to whole seconds, the resolution of tokens. Rounding up
-/// keeps a new token from being covered by a revocation just before it.
+/// Returns the current time rounded up to whole seconds, the resolution of tokens. If it were
+/// rounded down, a token created just after a revocation would appear older than the revocation,
+/// and be rejected.
 fn now() -> SystemTime {
     UNIX_EPOCH + Duration::from_secs(seconds(SystemTime::now()) + 1)
 }
@@ -306,8 +309,9 @@ impl Claims for PersonToken {
     }
 }
 
-/// A person's or script's token whose role applies only to the services of certain owners. It is a
-/// separate kind of token, so that older control planes reject it.
+/// A token for a person or script whose role applies only to the services of certain owners
+/// (teams). It is a separate kind of token, so that older control planes reject it instead of
+/// ignoring the restriction.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct OwnerToken {

@@ -52,7 +52,7 @@ pub enum Refusal {
     /// The certificate expired this long ago.
     #[error("the certificate expired {} ago", in_words(*.0))]
     Expired(Duration),
-    /// The certificate becomes valid only after this time.
+    /// The certificate is not valid yet. The value is the time remaining until it is.
     #[error("the certificate becomes valid in {}: is a clock wrong?", in_words(*.0))]
     Early(Duration),
     /// No certificate was presented.
@@ -135,8 +135,8 @@ impl Roots {
         &self.authorities
     }
 
-    /// Returns whether any trusted CA was not created by Rampmeter, in which case others can issue
-    /// certificates.
+    /// Returns whether any trusted CA was created outside Rampmeter. Such a CA can issue
+    /// certificates without the control plane's involvement.
     pub fn has_external(&self) -> bool {
         let is_ours =
             |der: &CertificateDer<'_>| der.windows(NAME.len()).any(|part| part == NAME.as_bytes());
@@ -202,8 +202,9 @@ impl Roots {
         match self.verify(first, rest, usage, at) {
             Ok(()) => Ok(certificate),
             Err(Error::CertExpired { .. }) => {
-                // The error may refer to an expired CA, so check that the chain was valid until
-                // this certificate's own expiry.
+                // Check that the chain was valid at the moment this certificate expired. Otherwise
+                // the real problem is a different one, such as an expired CA, and must be reported
+                // instead.
                 let then = UnixTime::since_unix_epoch(since_epoch(certificate.until));
                 let before = self.verify(first, rest, usage, then);
                 before.map_err(|error| self.refusal(&error))?;

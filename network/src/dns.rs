@@ -92,8 +92,9 @@ impl Resolver {
         })
     }
 
-    /// Resolves a name's SRV records to addresses, using the lowest priority value that yields any.
-    /// IPv4 is preferred for targets that have both families. An empty result means that the
+    /// Resolves a name's SRV records to addresses. Records are tried in groups of equal priority,
+    /// lowest value first, and the first group that yields any addresses is used. If a target has
+    /// both IPv4 and IPv6 addresses, only the IPv4 ones are used. An empty result means that the
     /// records declare the service unavailable (RFC 2782).
     ///
     /// # Errors
@@ -103,8 +104,9 @@ impl Resolver {
     }
 
     async fn srv_addresses(&self, name: &str) -> Result<Answer, LookupError> {
-        // Use a new connection for each query, because dnsmasq serves few connections at a time,
-        // and responds on each with the data it had when the connection opened.
+        // Use a new TCP connection for each query, because keeping one open works badly with
+        // dnsmasq. It serves only a few connections at a time, and keeps responding with the data
+        // that it had when the connection was opened.
         let asked = build((*self.records).clone()).map_err(error)?;
         let found = asked.srv_lookup(name).await.map_err(error)?;
         drop(asked);
@@ -141,8 +143,8 @@ impl Resolver {
                     Err(why) => failures.push(why),
                 }
             }
-            // Fail if most lookups failed, so that a failing DNS server does not concentrate all
-            // requests on a few targets.
+            // If most of the targets could not be resolved, fail instead of returning the rest.
+            // Otherwise a failing DNS server would concentrate all requests on a few targets.
             if (answer.addresses.is_empty() || 2 * failures.len() > group.len())
                 && let Some(why) = failures.pop()
             {
@@ -157,7 +159,8 @@ impl Resolver {
 }
 
 impl Answer {
-    /// Adds a target's addresses of only one IP family, so that no instance is counted twice.
+    /// Adds the addresses of one SRV target. If it has both IPv4 and IPv6 addresses, only the IPv4
+    /// ones are added, so that the same instance is not listed twice.
     fn add(&mut self, target: Self) {
         let has_ipv4 = target.addresses.iter().any(SocketAddr::is_ipv4);
         let addresses = target.addresses.into_iter();

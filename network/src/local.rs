@@ -16,20 +16,22 @@ const OF_PROXIES: [&str; 7] = [
 ];
 
 /// Returns whether a client's address is 127.0.0.1 or ::1. Other loopback addresses do not count,
-/// because Istio's sidecar forwards connections from other pods from 127.0.0.6.
+/// because Istio's sidecar uses the source address 127.0.0.6 for connections that really come from
+/// other pods.
 pub fn is_this_machine(caller: IpAddr) -> bool {
     let caller = caller.to_canonical();
     caller == Ipv4Addr::LOCALHOST || caller == Ipv6Addr::LOCALHOST
 }
 
-/// Returns whether a request has a header that shows it came through a proxy. Many proxies add no
-/// such header.
+/// Returns whether a request has a header that shows it came through a proxy. `false` does not
+/// prove a direct connection, because many proxies add no such header.
 pub fn is_forwarded(headers: &HeaderMap) -> bool {
     OF_PROXIES.iter().any(|name| headers.contains_key(*name))
 }
 
-/// Returns whether a request's only proxy header is an `X-Forwarded-For` with a single address of
-/// this machine. Envoy adds that header to its own calls.
+/// Returns whether a request's only proxy header is an `X-Forwarded-For` with a single address,
+/// which belongs to this machine. Such a request can still be local, because Envoy adds that header
+/// even to calls that it makes itself.
 pub fn is_forwarded_for_this_machine(headers: &HeaderMap) -> bool {
     let mut signs = OF_PROXIES.iter().flat_map(|name| headers.get_all(*name));
     let only = signs
@@ -40,8 +42,8 @@ pub fn is_forwarded_for_this_machine(headers: &HeaderMap) -> bool {
         .is_some_and(is_own_address)
 }
 
-/// Returns whether `address` belongs to this machine, by checking that the route to it has the same
-/// source address. No packet is sent.
+/// Returns whether `address` belongs to this machine. It does if the kernel picks `address` itself
+/// as the source address for reaching it. No packet is sent.
 fn is_own_address(address: IpAddr) -> bool {
     let any = match address {
         IpAddr::V4(_) => IpAddr::from(Ipv4Addr::UNSPECIFIED),

@@ -28,8 +28,8 @@ use messages::{
 /// The interval between two exports.
 const EVERY: Duration = Duration::from_secs(30);
 
-/// The maximum number of data points in one export call. They take one or two MiB, and collectors
-/// accept four.
+/// The maximum number of data points in one export call. This many take 1 to 2 MiB, which is safely
+/// below the 4 MiB that collectors accept.
 const POINTS: usize = 4000;
 
 /// The timeout for one export call.

@@ -57,8 +57,9 @@ fn read(command: Command, arguments: Vec<OsString>) -> Result<ArgMatches, clap::
         }
     }
     match read {
-        // The usage line in an error message lists the given arguments as if they were required.
-        // Hide those from the environment, because the user did not type them.
+        // The usage line in clap's error message lists all given arguments as if they were
+        // required. Parse again with the arguments that came from environment variables hidden,
+        // because the user did not type those.
         Err(error) if error.get(ContextKind::Usage).is_some() => {
             hide_given(command).try_get_matches_from(arguments)
         }
@@ -66,7 +67,8 @@ fn read(command: Command, arguments: Vec<OsString>) -> Result<ArgMatches, clap::
     }
 }
 
-/// Ignores the environment variables of arguments that conflict with one on the command line.
+/// Lets the command line win over the environment. If an argument conflicts with one that the user
+/// typed, its environment variable is ignored.
 fn prefer_typed(command: Command, given: &ArgMatches) -> Command {
     let is_typed =
         |arg: &&Arg| given.value_source(arg.get_id().as_str()) == Some(ValueSource::CommandLine);

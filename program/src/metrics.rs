@@ -37,8 +37,8 @@ pub enum Kind {
     Histogram,
 }
 
-/// A sample's label values, in the order of [`Family::labels`]. Clones share the leading values,
-/// because one backend has dozens of samples.
+/// A sample's label values, in the order of [`Family::labels`]. Clones share the storage of the
+/// leading values, such as the backend's name, because dozens of samples repeat them.
 #[derive(Debug, Clone, Default)]
 pub struct Labels {
     first: Arc<[String]>,

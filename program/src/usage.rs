@@ -104,8 +104,8 @@ fn boot_time() -> Option<u64> {
 /// The directory that has one entry for each open file descriptor.
 const DESCRIPTORS: &str = "/proc/self/fd";
 
-/// The maximum number of descriptors that are counted synchronously, which takes about a
-/// millisecond.
+/// The maximum number of open file descriptors that the calling thread counts itself, which takes
+/// about a millisecond. Larger numbers are counted on a background thread.
 const COUNTED_AT_ONCE: usize = 500;
 
 fn open_files() -> Option<u64> {
@@ -117,9 +117,9 @@ fn open_files() -> Option<u64> {
     }
 }
 
-/// Counts the open descriptors directly if there are fewer than `at_once`, and otherwise returns
-/// the last count from a background thread. Counting tens of thousands takes tens of milliseconds,
-/// and the calling thread may have decisions to apply.
+/// Returns the number of open file descriptors. If there are fewer than `at_once`, they are counted
+/// immediately. Otherwise the latest count from a background thread is returned, because counting
+/// tens of thousands would block the calling thread for tens of milliseconds.
 fn count_open_files(at_once: usize, many: &'static LastCount) -> Option<u64> {
     match list_open_files(at_once)? {
         count if count < at_once => Some(count as u64),

@@ -28,8 +28,9 @@ pin_project! {
     impl<B> PinnedDrop for ResponseBody<B> {
         fn drop(this: Pin<&mut Self>) {
             let this = this.project();
-            // An HTTP client may drop the body because it only needs the status, so the status
-            // decides the outcome. A gRPC call dropped before its trailers counts as cancelled.
+            // The body was dropped before its end. For plain HTTP, the calling code may only have
+            // needed the status, so the status decides the outcome. A gRPC call has no status until
+            // its trailers arrive, so it counts as cancelled.
             if let Some(call) = this.call.take_if(|call| !call.grpc) {
                 call.ended(*this.status, None);
             }

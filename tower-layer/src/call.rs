@@ -95,8 +95,8 @@ fn is_deadline(headers: &HeaderMap) -> bool {
     headers.get("grpc-status").is_some_and(|code| code == "4")
 }
 
-/// Classifies an error from the inner client. Returns `None` if it comes from the calling code's
-/// own mistake or limit.
+/// Classifies an error from the inner client. Returns `None` if the backend is not at fault,
+/// because the calling code made a mistake or hit a limit that it set itself.
 fn failure(error: &(dyn Error + 'static)) -> Option<FailureKind> {
     use io::ErrorKind::{ConnectionRefused, HostUnreachable, NetworkUnreachable, TimedOut};
     for cause in causes(error) {

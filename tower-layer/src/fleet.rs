@@ -135,8 +135,8 @@ impl Fleet {
         }
     }
 
-    /// Creates a `Fleet` without a background thread, whose state the calling code drives. Intended
-    /// only for this repository's tests and benchmarks.
+    /// Creates a `Fleet` that has no background thread, so the calling code must update `control`
+    /// itself. Intended only for this repository's tests and benchmarks.
     #[doc(hidden)]
     pub fn of(control: &Shared) -> Self {
         Self::stopping(control, watch::Sender::new(false), mpsc::sync_channel(0).1)
@@ -302,8 +302,9 @@ async fn run(
     }
 }
 
-/// Expires the health check results received from the fleet while the control plane is unreachable.
-/// This process runs no health checks of its own.
+/// While the control plane is unreachable, discards the health check results received from it once
+/// they are too old. Nothing else would replace them, because this process runs no health checks of
+/// its own.
 async fn expire_findings(control: &Shared) {
     loop {
         sleep(LOOK).await;

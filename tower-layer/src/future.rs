@@ -19,8 +19,9 @@ pub(crate) type Outcome<B> = Result<Response<ResponseBody<B>>, BoxError>;
 pin_project! {
     /// The response future of a [`FleetService`](crate::FleetService).
     ///
-    /// Dropping the future does not count as a backend failure. It counts as a slow call if it had
-    /// waited for at least a second, and much longer than similar calls normally take.
+    /// Dropping the future does not count as a backend failure. However, the call counts as slow if
+    /// it had already waited for at least a second, and for much longer than similar calls normally
+    /// take.
     pub struct ResponseFuture<F, B> {
         #[pin]
         state: State<F, B>,

@@ -215,8 +215,8 @@ where
                 .and_then(|value| classify::grpc_timeout(value.to_str().ok()?));
             let deadline =
                 timeout.and_then(|timeout| tokio::time::Instant::now().checked_add(timeout));
-            // The body already lives in the application's memory, so it does not count towards the
-            // queue's size.
+            // Pass a body size of 0. The application holds the body in memory anyway, so it should
+            // not count towards the queue's byte limit.
             let waiter = Waiter::new(&route.service, &info, deadline).with_request(&head, Some(0));
             let waited = gate.wait_in_queue(waiter, full, &|_| false).await;
             waited.map_err(|denied| Refusal::of(denied, route.service.name.as_str()))?

@@ -25,7 +25,8 @@ use http_body::Body;
 pub(crate) struct Route {
     pub(crate) service: Arc<Service>,
     ranking: Ranking,
-    /// A random key that replaces the client address, which calls from this process do not have.
+    /// A random key that identifies this process as the client. It takes the place of the client's
+    /// IP address, which in-process calls do not have.
     caller: ShedKey,
     /// The usable endpoints of each backend, in the order of the service's regions.
     endpoints: Box<[ArcSwap<Endpoints>]>,

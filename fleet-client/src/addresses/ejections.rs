@@ -38,7 +38,8 @@ pub(super) struct Ejections {
     /// Whether the address was still serving some requests when it was last ejected, and has not
     /// failed a health check since.
     served_some: AtomicBool,
-    /// Whether a passing health check ended the last ejection, and no request has succeeded since.
+    /// Whether the last ejection ended early because a health check passed, and no request to this
+    /// address has succeeded since.
     vouched: AtomicBool,
 }
 
@@ -62,8 +63,8 @@ impl TargetAddress {
         REASONS[usize::from(self.ejections.reason.load(Relaxed))]
     }
 
-    /// Records a failed health check. The failure shows that health checks can detect this
-    /// address's fault, so a later passing check may end its ejection.
+    /// Records a failed health check. An ejected address may then return as soon as a later check
+    /// passes, because the checks evidently detect its fault.
     pub fn check_failed(&self) {
         self.ejections.served_some.store(false, Relaxed);
     }
@@ -123,9 +124,12 @@ impl Addresses {
                 && self.targets.load().iter().any(|t| shares_trouble(t)))
     }
 
-    /// Ejects `target` if the limit on ejected addresses allows it, and returns the duration of the
-    /// ejection. `served_some` means that the address still serves some requests, so a passing
-    /// health check does not show that it has recovered.
+    /// Ejects `target` from load balancing, and returns the duration of the ejection. Returns
+    /// `None` if it is not ejected, for example because too many addresses already are.
+    ///
+    /// `served_some` means that the address was failing only some of its requests. A passing health
+    /// check then does not end the ejection, because it does not show that the address has
+    /// recovered.
     pub fn eject(
         &self,
         target: &TargetAddress,
@@ -156,8 +160,9 @@ impl Addresses {
         record.left(time)
     }
 
-    /// Ends an ejection that has not helped, without putting the address on probation. Returns
-    /// whether the address was still ejected.
+    /// Returns an address to load balancing early, because ejecting it has not helped. Unlike after
+    /// a normal ejection, it is not on probation, during which one failure would eject it again.
+    /// Returns whether the address was still ejected.
     pub fn end_ejection(&self, target: &TargetAddress, now: Instant) -> bool {
         let lasts = self.ejected_for(target, now).is_some();
         if lasts {
@@ -167,8 +172,8 @@ impl Addresses {
         lasts
     }
 
-    /// Ends the ejection of an address that passed a health check, unless earlier requests have
-    /// shown that its health checks pass while requests fail.
+    /// Ends the ejection of an address because it passed a health check. Does nothing if this
+    /// address is known to pass health checks even while its requests fail.
     pub(super) fn vouch_for(&self, target: &TargetAddress, now: Instant) {
         let own = &target.ejections;
         let is_no_news = own.vouched.load(Relaxed) || own.served_some.load(Relaxed);
@@ -196,7 +201,7 @@ impl Addresses {
     }
 
     /// Returns whether an address other than `target` is healthy and not drained. If `serving` is
-    /// set, that address must also not be ejected, and must not have failed its last request.
+    /// set, ejected addresses and those that failed their last request do not count either.
     pub(crate) fn has_sibling(&self, target: &TargetAddress, serving: bool, now: Instant) -> bool {
         let unhealthy = self.unhealthy.load();
         self.undrained().iter().any(|other| {

@@ -28,9 +28,12 @@ impl Newcomer {
         }
     }
 
-    /// Returns the warm-up state for a newly resolved address, given an `earlier` entry of the same
-    /// DNS name. The first addresses of a name inherit the name's state. Later ones get a slow
-    /// start, which waits for their own health check if `is_checked` is set.
+    /// Returns the warm-up state for an address that DNS has just returned. `earlier` is an
+    /// existing entry for the same DNS name.
+    ///
+    /// If the name was unresolved until now, the address inherits that entry's state. Otherwise the
+    /// address is an addition, and its traffic ramps up gradually (slow start). If `is_checked` is
+    /// set, it must first pass a health check.
     pub(super) fn after(earlier: &TargetAddress, now: Duration, is_checked: bool) -> Self {
         match earlier.address {
             None => Self::new(
@@ -61,8 +64,9 @@ impl TargetAddress {
 }
 
 impl Addresses {
-    /// Sets whether endpoints that are added later must first pass a health check. If the service
-    /// has no health check, all waiting endpoints are admitted.
+    /// Sets whether the service has a health check, which newly added endpoints must pass before
+    /// they get traffic. If it has none, endpoints that are waiting for a check start getting
+    /// traffic.
     pub(crate) fn set_health_check(&self, has_one: bool) {
         self.has_health_check.store(has_one, Relaxed);
         if !has_one {
@@ -81,8 +85,9 @@ impl Addresses {
         self.those(TargetAddress::is_unchecked)
     }
 
-    /// Returns the warm-up state for an endpoint added by configuration or discovery. If none of
-    /// the previous endpoints remain, the new one must serve immediately.
+    /// Returns the warm-up state for an endpoint that was added by configuration or discovery. The
+    /// warm-up is skipped unless `has_siblings` is set, because without any of the previous
+    /// endpoints, nothing else could serve requests meanwhile.
     pub(super) fn newcomer(&self, has_siblings: bool, is_checked: bool, now: Instant) -> Newcomer {
         let unchecked = is_checked && self.has_health_check.load(Relaxed);
         match has_siblings {
@@ -91,7 +96,8 @@ impl Addresses {
         }
     }
 
-    /// Begins the slow start of an address that waited for a health check.
+    /// Lets an address that was waiting for its first health check receive traffic, starting with a
+    /// gradual ramp (slow start).
     pub(super) fn admit(&self, target: &TargetAddress, now: Instant) {
         if take(&target.newcomer.unchecked) {
             let warm_ms = warm_ms(self.since_start(now));

@@ -24,12 +24,14 @@ pub const AVOID_REASONS: [DiversionReason; 4] = [
     DiversionReason::Slow,
 ];
 
-/// The number of consecutive rejections after which a backend is avoided. Fewer may be caused by
-/// one client's quota or by one endpoint shutting down, and must not divert all other traffic.
+/// The number of consecutive requests that a backend must reject before this agent prefers other
+/// regions. One or two rejections are not enough, because they may be due to one client's quota or
+/// to one endpoint shutting down.
 const REFUSALS: u32 = 3;
 
-/// The minimum time between the first and the last of the consecutive rejections. At higher traffic
-/// the control plane reacts sooner, and it needs to see these rejections to do so.
+/// How long a backend must keep rejecting requests before this agent prefers other regions. The
+/// delay lets the control plane react first when traffic is high, which it can do only while the
+/// backend still gets requests to reject.
 const REFUSED_FOR: Duration = Duration::from_secs(1);
 
 /// The current reasons to avoid one backend. Requests read this state, but rarely write it.
@@ -42,7 +44,8 @@ pub struct Avoid {
     /// When the backend stops being avoided for broken connections, in milliseconds on the agent's
     /// clock.
     resets_until_ms: AtomicU64,
-    /// The latest of the three deadlines, so that a request needs to read only one value.
+    /// The latest of `retry_after_until_ms`, `slow_until_ms` and `resets_until_ms`, so that a
+    /// request needs to read only one value.
     until_ms: AtomicU64,
     /// The number of rejections since the backend last served a request.
     refusals: AtomicU32,
@@ -58,8 +61,8 @@ pub struct Avoid {
 }
 
 impl Avoid {
-    /// Records a rejection by the backend, with its Retry-After (`wait`) if it sent one. Returns
-    /// whether this rejection starts a period of avoiding the backend.
+    /// Records that the backend rejected a request, with the Retry-After (`wait`) if it sent one.
+    /// Returns `true` if the agent now starts to prefer other regions because of this.
     pub fn refused(&self, now: Timestamp, wait: Option<Duration>) -> bool {
         let before = self.refusals.fetch_add(1, Relaxed);
         if before == 0 {
@@ -99,8 +102,8 @@ impl Avoid {
         }
     }
 
-    /// Stops avoiding the backend for slowness. Used when no other region is better, or during a
-    /// traffic spike.
+    /// Stops avoiding the backend because of its slowness. This is called when no other region
+    /// could take its requests, or when the slowness is caused by a traffic spike.
     pub(crate) fn end_slow(&self, now: Timestamp) {
         self.end(&self.slow_until_ms, now);
     }
@@ -123,8 +126,8 @@ impl Avoid {
         }
     }
 
-    /// Extends one reason's deadline to at least `wait` from now. Returns whether the previous
-    /// deadline had already passed.
+    /// Extends `deadline_ms`, the time until which the backend is avoided for one reason, to at
+    /// least `wait` from now. Returns whether the previous deadline had already passed.
     fn extend(&self, deadline_ms: &AtomicU64, now: Timestamp, wait: Duration) -> bool {
         let until = (now + wait).as_millis();
         let before = deadline_ms.fetch_max(until, AcqRel);

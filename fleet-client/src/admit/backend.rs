@@ -72,7 +72,8 @@ pub struct Backend {
 }
 
 impl Backend {
-    /// Creates a backend that admits all requests until the first decision arrives.
+    /// Creates a backend that admits all requests until the control plane's first decision about it
+    /// arrives.
     pub fn new(
         name: BackendName,
         index: BackendIndex,
@@ -144,7 +145,8 @@ impl Backend {
         Availability::admitting(admission).unhealthy(self.shared.avoid.is_on(now))
     }
 
-    /// Returns whether the backend admits only trial requests.
+    /// Returns whether the backend's breaker is open or half-open, so that only trial requests,
+    /// which test for recovery, are admitted.
     pub(crate) fn is_shut(&self) -> bool {
         self.shared.stance.load().is_shut()
     }
@@ -195,7 +197,8 @@ struct Apart<T>(T);
 pub struct SharedState {
     pub name: BackendName,
     pub(crate) index: BackendIndex,
-    /// The hash salt that makes this backend's load shedding independent of the failover plan's.
+    /// A salt for the hash that selects which users this backend sheds. It keeps that selection
+    /// independent of the users that the failover plan sheds.
     pub(crate) salt: ShedKey,
     pub stance: ArcSwap<AdmissionRule>,
     /// Reasons to use other regions first.
@@ -213,8 +216,8 @@ pub struct SharedState {
     pub departure: Departure,
     /// The number of requests in flight that have switched protocols, such as WebSockets.
     pub tunnels: AtomicU32,
-    /// The number of requests that found neither a free concurrency slot nor a stalled client to
-    /// evict on their core.
+    /// The number of requests that found no free concurrency slot, and could not free one by
+    /// disconnecting a stalled client on the same core.
     pub missed: AtomicU32,
     /// The number of requests awaiting response headers, and the learned concurrency limit on them.
     pub(crate) places: Arc<Places>,
@@ -222,18 +225,20 @@ pub struct SharedState {
     pub queue: Queue,
     pub stall: Stall,
     pub round_trip: RoundTrip,
-    /// A view of the learned concurrency limit, kept because it is part of the released API.
+    /// Gives access to the learned concurrency limit. This field exists only for compatibility with
+    /// the released API.
     pub failover: FailoverRoom,
-    /// The configured latency above which a call is slow, in microseconds. `u64::MAX` means that
-    /// `slow_factor` applies instead.
+    /// The configured latency above which a call counts as slow, in microseconds. `u64::MAX` means
+    /// that none is configured, and `slow_factor` applies instead.
     slow_us: AtomicU64,
-    /// The multiple of the baseline latency above which a call is slow, stored as the bits of an
-    /// `f32`. Zero disables the check.
+    /// A call counts as slow if its latency exceeds the baseline latency times this factor. The
+    /// factor is stored as the bits of an `f32`, and zero disables the check.
     slow_factor: AtomicU32,
     /// The approximate time of the backend's last response, in milliseconds on the agent's clock.
     pub(crate) answered_ms: AtomicU64,
-    /// Whether some requests are failing or many are slow. While set, each outcome is recorded with
-    /// its URL and client. The background task resets the flag.
+    /// Whether some requests are failing or many are slow. While this is set, each outcome is
+    /// recorded with its URL and client, to find out whether one of them is the cause. The
+    /// background task resets the flag.
     pub(crate) failing: AtomicBool,
     /// The URLs that fail only at this backend, and are therefore sent to other regions first.
     pub moved: Moved,
@@ -267,8 +272,9 @@ impl SharedState {
         }
     }
 
-    /// Returns the configured slow-call latency, and the multiple of the baseline latency that
-    /// applies if none is configured. A multiple of 0 disables the check.
+    /// Returns the two thresholds above which a call counts as slow: a fixed latency, if one is
+    /// configured, and a multiple of the baseline latency, which applies otherwise. A multiple of 0
+    /// disables the check.
     pub(crate) fn slow_calls(&self) -> (Option<Duration>, f32) {
         let typed = self.slow_us.load(Relaxed);
         let typed = (typed != u64::MAX).then(|| Duration::from_micros(typed));
@@ -306,10 +312,11 @@ pub struct Shard {
     /// Counts the requests that were meant for this backend but were diverted or rejected.
     pub(crate) diversions: DiversionCounters,
     pub waits: WaitCounts,
-    /// Generates hash positions, per priority, for requests that have no shed key.
+    /// For requests without a shed key, generates the numbers in `[0, 1)` that take the place of
+    /// the key's hash in deciding which requests are shed.
     pub(crate) places: ByPriority,
-    /// The baseline latencies. Only this core takes the lock, so it never blocks. The background
-    /// task takes it once, when the backend is removed.
+    /// The baseline latency of each kind of request. The lock is practically uncontended, because
+    /// only this core uses it until the background task clears the data of a removed backend.
     usuals: Mutex<Usuals>,
     /// Request outcomes by URL and client.
     pub(crate) notes: Notes,
@@ -325,8 +332,8 @@ impl Shard {
         self.waits.start(admitted);
     }
 
-    /// Returns whether this request should try other regions first. In SHADOW mode, only failed
-    /// health checks count as a reason.
+    /// Returns whether this request should try other regions before this backend. In SHADOW
+    /// (dry-run) mode, that is only the case if the backend fails its health checks.
     pub(crate) fn is_avoided(&self, info: &RequestInfo, now: Timestamp) -> bool {
         let has_reason =
             self.shared.avoid.is_on(now) || self.shared.moved.is_on(info.kind.url, now);
@@ -335,8 +342,8 @@ impl Shard {
                 || self.shared.avoid.holds(DiversionReason::Unhealthy, now))
     }
 
-    /// Returns why this request should try other regions first, or `None` if the reason has expired
-    /// in the meantime.
+    /// Returns why this request should try other regions before this backend, or `None` if no
+    /// reason applies any longer.
     pub(crate) fn avoided_for(
         &self,
         info: &RequestInfo,
@@ -376,8 +383,9 @@ impl Shard {
         *self.usuals.lock().unwrap_or_else(PoisonError::into_inner) = Usuals::default();
     }
 
-    /// Records an outcome with its URL and client, but only while some requests are failing. A slow
-    /// call alone does not start the recording, because some calls are slow by chance.
+    /// Records a request's outcome with its URL and client, so that failures can be traced to one
+    /// of them. Recording starts when a request fails, and stays off while the backend is healthy.
+    /// A slow call does not start it, because some calls are slow by chance.
     pub(crate) fn note(&self, permit: &Permit, seen: Seen) {
         if seen.overdue == 0 {
             self.lately.add(&permit.info);
@@ -408,8 +416,8 @@ impl Shard {
         if !room {
             self.shared.slots.note_short();
             self.shared.in_flight.0.fetch_sub(1, SeqCst);
-            // Another core may have seen the temporarily incremented count and missed a free slot,
-            // so wake the queue.
+            // The count was briefly one too high, so another core may have overlooked a free slot.
+            // Wake a queued request in case it did.
             self.shared.offer_room();
             self.shared.queue.note_wanted();
         }

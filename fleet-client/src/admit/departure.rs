@@ -18,8 +18,8 @@ use crate::{admit::backend::SharedState, dice::uniform};
 /// streams can finish normally.
 const GRACE: f64 = 1.0 / 3.0;
 
-/// How long a connection lives before it starts watching for a drain. Short calls therefore never
-/// take the shared lock.
+/// How long a connection must be open before it starts watching for a drain of its region. Watching
+/// takes a lock that all cores share, and this delay spares short calls that cost.
 const LONG: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]

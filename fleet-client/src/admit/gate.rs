@@ -36,9 +36,12 @@ use crate::{
     extension::{Extension, ExtensionSlot},
 };
 
-/// A request whose deadline is too short for a meaningful trial may claim a trial lease only this
-/// close to the lease's expiry, when no other request has taken it. A success still counts, but a
-/// missed deadline only returns the lease.
+/// The length of the period, just before a trial lease (permission to send one test request to a
+/// recovering backend) expires, in which even requests with a very short deadline may claim it.
+///
+/// Such requests make poor trials, so others get the first chance. If one succeeds, the trial
+/// counts as a success. If it misses its deadline, the lease is returned without counting a
+/// failure.
 const LEFT_OVER: Duration = Duration::from_millis(100);
 
 /// One core's admission gate. Clones are cheap and share the core's counters.

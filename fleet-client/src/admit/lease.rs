@@ -38,11 +38,13 @@ const RETURNED: u8 = 4;
 const SLOW: u8 = 5;
 
 impl Lease {
-    /// Creates a lease that expires after `expires_in`, for requests that take up to `total`.
+    /// Creates a lease, which permits one trial request and expires after `expires_in`. `total` is
+    /// the longest that a request can take.
     ///
-    /// The lease can be claimed only while the request is sure to finish before the lease expires.
-    /// Otherwise the next lease could be granted while this request is still in flight. If the
-    /// service has `idempotent` requests, the first half of that time is reserved for them.
+    /// The lease can be claimed only while at least `total` remains, so that the trial ends before
+    /// the next lease is granted. For example, a lease of 11 s with a `total` of 10 s can be
+    /// claimed during its first second. If the service has `idempotent` requests, only those may
+    /// claim it during the first half of that period.
     pub fn new(
         id: String,
         now: Timestamp,

@@ -111,7 +111,7 @@ impl Permit {
         self.shard.shared.index
     }
 
-    /// Returns the version of the decision under which the request was admitted.
+    /// Returns the version of the control plane's decision under which the request was admitted.
     pub fn version(&self) -> Version {
         self.version
     }
@@ -296,7 +296,8 @@ impl Permit {
     /// Records how long the request waited until it was served, failed or was given up.
     fn count_wait(&self, class: OutcomeClass) {
         if matches!(class, OutcomeClass::Failure(_) | OutcomeClass::Overload) {
-            // Measure the time over all attempts, as for a trial request.
+            // Measure the time from the start of the first attempt, including retries, because that
+            // is how long a trial request would take to fail.
             self.shard.waits.failed(clock::elapsed(self.started));
         }
         let waited = || self.latency.unwrap_or_else(|| clock::elapsed(self.started));
@@ -308,7 +309,7 @@ impl Permit {
             OutcomeClass::ClientGone => {
                 self.shard.waits.left(self.queued + waited());
             }
-            // A timed-out attempt that may be retried does not count as given up, because its
+            // A timeout counts as the client giving up, unless a retry may follow, because then the
             // client is still waiting.
             OutcomeClass::Failure(FailureKind::Timeout) if !has_header && !self.tentative => {
                 self.shard.waits.left(waited());

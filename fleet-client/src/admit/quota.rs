@@ -46,19 +46,23 @@ const COMMON: u64 = 0;
 /// Retry-After when the quota is zero.
 const NEVER: Duration = Duration::from_secs(60);
 
-/// The longest time for which a granted share of the rate stays unchanged.
+/// The longest Retry-After for a request that exceeds this agent's granted share of a quota. The
+/// control plane revises that share within this time, so a longer wait would be based on an
+/// outdated rate.
 const PART_LASTS: Duration = Duration::from_secs(2);
 
-/// How long a grant of the whole rate stays usable after it expires. This leaves time to abandon a
-/// silent stream and connect to another replica.
+/// How long the agent keeps using an expired grant, if that grant was for the quota's full rate.
+/// This gives the agent time to notice an unresponsive control plane and connect to another
+/// replica.
 const GRACE: Duration = Duration::from_secs(10);
 
-/// The extra burst, in requests, of a bucket that has only a share of the rate. It is needed
-/// because low traffic arrives unevenly.
+/// The number of requests added to a bucket's burst size when this agent has only a share of the
+/// quota. A proportional burst would be too small, because requests arrive unevenly at low rates.
 const SPARE: f64 = 2.0;
 
-/// A client counts as busy only if it uses at least this share of the burst, and at least
-/// `BUSY_REQUESTS` requests, between two reports.
+/// The share of the quota's burst that a client must use between two reports before it counts as
+/// busy, which makes the agent report sooner. The client must also have sent at least
+/// `BUSY_REQUESTS` requests.
 const BUSY_SHARE: f64 = 0.05;
 const BUSY_REQUESTS: f64 = 2.0;
 
@@ -69,8 +73,9 @@ type Nanos = u64;
 #[derive(Debug)]
 pub struct Quota {
     settings: fleet_config::Quota,
-    /// Whether, since the last report, a client has used more than this agent's equal share of one
-    /// second of the quota.
+    /// Whether a client has sent enough requests since the last report that the next report should
+    /// be sent early. The threshold is at least one second's worth of this agent's equal share of
+    /// the quota.
     is_busy: AtomicBool,
     /// The bucket shared by all clients or, with per-client quotas, by the clients that have no
     /// bucket of their own.
@@ -185,7 +190,8 @@ impl Quota {
         bucket.wanted.fetch_add(1, Relaxed);
         let (rate, alone) = (self.granted(bucket, now), self.alone.get());
         let taken = bucket.take(rate.unwrap_or(alone), &self.settings, now);
-        // Cap the suggested wait, because a small granted share grows as the client sends more
+        // Cap the Retry-After. A wait computed from a small share of the quota would be too long,
+        // because the control plane raises that share when the client sends this agent more
         // requests.
         let one_request = Duration::from_nanos(nanos(self.settings.rate.recip()));
         let longest = rate.map_or(NEVER, |_| PART_LASTS).max(one_request);
@@ -223,8 +229,9 @@ impl Quota {
             COMMON => self.common.lend(grant),
             key => {
                 let mut shard = self.shard(key);
-                // Create a bucket in advance for a client that is over its quota, because its next
-                // request may arrive at this agent.
+                // A grant below the full rate means that the client is over its quota. Create its
+                // bucket now, so that the lower rate already applies if its next request arrives at
+                // this agent.
                 if grant.rate < self.settings.rate && shard.len() < MAX_KEYS / SHARDS {
                     shard.entry(key).or_default();
                 }
@@ -285,9 +292,12 @@ impl Bucket {
         self.lent_until.store(grant.until, Relaxed);
     }
 
-    /// Changes the bucket's rate while keeping its remaining tokens. When the rate drops from the
-    /// whole quota to a share, only that share of the tokens is kept. The result is rounded
-    /// randomly, because with many agents each share is less than one token.
+    /// Changes the bucket's refill rate, and keeps its remaining tokens.
+    ///
+    /// The exception is a drop from the quota's full rate to a share of it. With a share of 10 %,
+    /// for example, only 10 % of the tokens are kept. That number is rounded up or down at random,
+    /// because in a large fleet it is less than one token, and would otherwise always round to
+    /// zero.
     fn change_rate(&self, rate: f64, quota: &fleet_config::Quota, now: Nanos) {
         let before = f64::from_bits(self.fills_at.0.swap(rate.to_bits(), Relaxed));
         let before = if before > 0.0 { before } else { quota.rate };

@@ -16,8 +16,8 @@ pub struct Refusal {
     /// How long the client should wait before retrying. The value includes jitter and is at least 1
     /// s.
     pub retry_after: Duration,
-    /// The version of the decision that caused the rejection, or zero if the agent decided on its
-    /// own.
+    /// The version of the control plane's decision that caused the rejection, or zero if the agent
+    /// rejected the request on its own.
     pub version: Version,
     /// The backend that the request was not admitted to.
     pub backend: BackendName,

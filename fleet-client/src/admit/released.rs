@@ -8,30 +8,32 @@ pub use super::{
     outliers::{counts as blame, samples as accused},
 };
 
-/// Kept for compatibility. Retries get no special treatment, and wait in the queue like other
-/// requests.
+/// Kept only for compatibility with the released API. The agent does not detect repeated requests,
+/// so a client's retry waits in the queue like any other request.
 pub mod repeats {
     pub use super::holds::Fingerprint;
 }
 
-/// The released path of [`request_class`](super::latency::request_class).
+/// Re-exports [`request_class`](super::latency::request_class) under its old name, for
+/// compatibility.
 pub mod kind {
     pub use crate::admit::latency::request_class::RequestClass as Kind;
 }
 
-/// The released path of items in [`rule`](super::rule) and [`breaker_core::admission`].
+/// Re-exports items of [`rule`](super::rule) and [`breaker_core::admission`] under their old path,
+/// for compatibility.
 pub mod stance {
     pub use breaker_core::admission::Shares;
 
     pub use crate::admit::rule::{AdmissionRule as Stance, Inputs, Rule, ruling};
 }
 
-/// The released path of [`breaker_core::plan::bands`].
+/// Re-exports [`breaker_core::plan::bands`] under its old path, for compatibility.
 pub mod steer {
     pub use breaker_core::plan::bands::{Band, Bands, Placed};
 }
 
-/// The released path of [`routing`](super::routing).
+/// Re-exports [`routing`](super::routing) under its old path, for compatibility.
 pub mod way {
     pub use crate::admit::routing::{
         Directions, Injection, RegionRouting as Way, Strategy as Course,

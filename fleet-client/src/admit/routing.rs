@@ -20,8 +20,9 @@ pub struct RegionRouting {
     pub course: Strategy,
     /// The version of the decision that this routing is based on, or zero if there is none.
     pub version: Version,
-    /// The share of each priority in the demand. It covers the agents with the same region order if
-    /// they have a failover plan, and all agents otherwise.
+    /// Each priority's share of the service's requests. If there is a failover plan, the shares are
+    /// measured over the agents whose POPs have the same region order as this one. Otherwise they
+    /// are measured over all agents.
     pub mix: Mix,
     /// The drill that is running at this agent, if any.
     pub drill: Option<Injection>,
@@ -59,7 +60,8 @@ pub struct Directions<'a> {
 }
 
 impl RegionRouting {
-    /// Returns the routing used without a decision, which tries all `regions` in order.
+    /// Returns the routing that applies until the control plane sends a decision. It tries all
+    /// `regions` in this POP's order of preference.
     pub fn in_order(regions: usize) -> Self {
         Self {
             course: Strategy::InOrder((0..regions).collect()),

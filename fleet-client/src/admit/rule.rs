@@ -32,9 +32,11 @@ pub struct AdmissionRule {
 pub enum Rule {
     /// Admit all requests.
     Pass,
-    /// Admit a share of the requests. The smallest of the given shares applies.
+    /// Admit only a share of the requests. If several limits apply, such as a recovery ramp and a
+    /// throttle, the smallest share is used.
     Share(Shares),
-    /// Admit only requests that claim a trial lease.
+    /// Reject all requests, except for trial requests that test whether the backend has recovered.
+    /// Each of those must claim a lease.
     Refuse {
         /// The reason given for rejecting all other requests.
         reason: RefusalReason,
@@ -83,8 +85,8 @@ pub struct Inputs<'a> {
     pub now: Timestamp,
 }
 
-/// Returns the circuit that applies to this POP, which is the stricter of the fleet's and the
-/// POP's.
+/// Returns the breaker state that applies to this POP. A backend has a fleet-wide breaker and may
+/// have one for this POP, and the stricter of the two applies.
 pub fn ruling<'a>(decision: &'a Decision, pop: &PopId, now: Timestamp) -> &'a Circuit {
     decision.for_pop(pop).circuit(now)
 }
@@ -132,8 +134,8 @@ impl AdmissionRule {
         }
     }
 
-    /// Returns this rule with its throttle capped at `share`, for a demand with the priority mix
-    /// `mix`.
+    /// Returns this rule, changed to admit at most `share` of the requests. `mix` gives each
+    /// priority's share of the requests, which determines the priorities that are shed.
     pub(crate) fn throttled(mut self, share: f64, mix: Mix) -> Self {
         let shares = match self.rule {
             Rule::Pass => Shares::default(),
@@ -195,8 +197,8 @@ impl AdmissionRule {
         self.share(now, false)
     }
 
-    /// Returns the share that the throttle admits, if one is active. The throttle comes from the
-    /// control plane or, without one, from the agent itself.
+    /// Returns the share of requests that the throttle admits, if one is active. The control plane
+    /// normally sets the throttle. Without a control plane, the agent computes it itself.
     pub fn throttle(&self) -> Option<f64> {
         match &self.rule {
             Rule::Share(shares) => shares.throttle,
@@ -232,8 +234,9 @@ impl AdmissionRule {
         }
     }
 
-    /// Returns the Retry-After for a rejected request: the time until the next trial, plus a random
-    /// point in the ramp that follows. `dice` is uniformly distributed in `[0, 1)`.
+    /// Returns the Retry-After for a rejected request. While the breaker is open, this is the time
+    /// until the next trial request plus a random part of the recovery ramp, so that clients return
+    /// gradually. `dice` is a uniformly distributed random number in `[0, 1)`.
     pub(crate) fn retry_after(&self, reason: RefusalReason, now: Timestamp, dice: f64) -> Duration {
         match (&self.rule, reason) {
             (_, RefusalReason::Limit) | (Rule::Pass, _) => retry_after::soon(dice),

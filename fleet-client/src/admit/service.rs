@@ -38,8 +38,8 @@ pub struct Service {
     /// The service's backends, in the order that this agent's POP prefers them.
     pub regions: Box<[Arc<Backend>]>,
     pub way: ArcSwap<RegionRouting>,
-    /// The hash salt that makes the failover plan's load shedding independent of the backends'
-    /// throttles.
+    /// A salt for the hash that selects which users the failover plan sheds. It keeps that
+    /// selection independent of the users that each backend's throttle sheds.
     pub(crate) salt: ShedKey,
     /// The service's quota. Its state survives configuration changes that leave the quota settings
     /// the same.
@@ -137,7 +137,8 @@ impl Service {
 #[derive(Debug, Default)]
 pub(crate) struct ServiceShard {
     pub(crate) counts: Counts,
-    /// Generates hash positions, per priority, for requests that have no shed key.
+    /// For requests without a shed key, generates the numbers in `[0, 1)` that take the place of
+    /// the key's hash in deciding which requests are shed.
     pub(crate) places: ByPriority,
     pub(crate) callers: Callers,
     /// Selects the requests that a drill affects.

@@ -12,14 +12,14 @@ use crate::dice::unit;
 /// of any other number (Knuth, TAOCP 3, 6.4, theorem S).
 const GOLDEN: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// An evenly spread sequence of positions in `[0, 1)`. Of any `n` consecutive positions, `n * a`
-/// are below `a`, give or take two or three. Only one core advances the sequence.
+/// An evenly spread sequence of numbers in `[0, 1)`. For example, of any 100 consecutive numbers,
+/// 30 are below 0.3, give or take two or three. Only one core advances the sequence.
 #[derive(Debug)]
 pub struct Places(AtomicU64);
 
 impl Default for Places {
-    /// Starts at a random position, so that many agents with one request each still admit the right
-    /// share overall.
+    /// Starts the sequence at a random point. Otherwise agents that get only one request each would
+    /// all admit it or all shed it.
     fn default() -> Self {
         Self(AtomicU64::new(fastrand::u64(..)))
     }

@@ -29,13 +29,14 @@ pub struct Snapshot {
     /// The configuration's revision, or 0 if it was loaded from a local file.
     pub revision: u64,
     fleet: Arc<Fleet>,
-    /// The per-route counters of responses to clients. During a rollout stage they still follow the
-    /// routes of the active file, not those of the staged one.
+    /// The per-route counters of responses to clients. While this agent tries out a new fleet file
+    /// in a rollout, responses are still counted by the routes of the fleet's active file.
     pub(crate) answers: Arc<Answers>,
     /// The fleet file in the form used by the released API, or `None` if no file has been loaded
     /// yet.
     pub config: Option<Arc<FleetConfig>>,
-    /// The settings that `config` has no field for.
+    /// The fleet file's settings that cannot be stored in `config`, because its released type has
+    /// no fields for them.
     pub options: FleetOptions,
     /// State that the proxy attaches to this configuration.
     pub attachment: Attachment,
@@ -180,8 +181,8 @@ impl Snapshot {
             let tuning = of_service.tuning;
             let found = self.config.as_ref().and_then(|c| c.backend(&backend.name));
             backend.shared.queue.set_options(of_service);
-            // Do not wait out stalls for a service with a latency target, because its owner prefers
-            // a quick rejection.
+            // Requests normally wait for a stalled backend to recover. Disable that if the service
+            // has a latency target, because a quick rejection is then better than a late response.
             let holding = found.filter(|_| tuning.latency_target.is_none());
             let longest = holding.map(|(service, _)| service.timeouts.total);
             backend.shared.stall.configure(longest.unwrap_or_default());

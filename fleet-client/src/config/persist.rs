@@ -25,8 +25,8 @@ pub const CONFIG: &str = "config";
 /// The name of the file that holds the latest decisions.
 pub const DECISIONS: &str = "decisions";
 
-/// The name of the file that lists the fleet's rolled-back traffic splits. It exists only after a
-/// first rollback, and is written together with the decisions.
+/// The name of the file that lists the fleet's rolled-back traffic splits. It is written together
+/// with the decisions, and does not exist until a split has been rolled back.
 pub const ROLLBACKS: &str = "rollbacks";
 
 /// The name of the file that holds the control plane's backup. If the backup has changed, it is
@@ -115,8 +115,8 @@ fn take(control: &mut Control) -> Changed {
     let mut unsaved = std::mem::take(&mut control.unsaved);
     let backup = &mut control.backup;
     let backup = std::mem::take(&mut backup.is_unsaved).then(|| backup.whole.encode_to_vec());
-    // Save the decisions along with a backup, because their file records which fleet the backup
-    // belongs to.
+    // Whenever the backup is saved, save the decisions too, because only the decisions file records
+    // which fleet the backup belongs to.
     unsaved.decisions |= backup.is_some();
     let config = control.yaml.as_ref().filter(|_| unsaved.config).cloned();
     let config = config.map(|(revision, yaml)| v1::Config {

@@ -172,7 +172,8 @@ impl StateDir {
 }
 
 fn write_whole(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    // A file left by an interrupted write may have another mode, or be open in another user's process.
+    // Do not reuse a temporary file left by an interrupted write. It may have looser permissions,
+    // or another user's process may still have it open.
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}

@@ -59,14 +59,15 @@ impl<N, D> Default for Decisions<N, D> {
     }
 }
 
-/// The result of offering a decision.
+/// The result of trying to store a decision from the control plane.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Offer {
-    /// The offered decision was newer, and replaced the stored one.
+    /// The received decision was newer, and replaced the stored one.
     Applied,
-    /// The offered decision had the same version as the stored one, whose times were refreshed.
+    /// The received decision had the same version as the stored one, so only the stored timestamps
+    /// were refreshed.
     Confirmed,
-    /// The offered decision was older than the stored one, and was dropped.
+    /// The received decision was older than the stored one, and was dropped.
     Older,
 }
 
@@ -110,7 +111,8 @@ impl<N: Ord + Borrow<str>, D: Versioned> Decisions<N, D> {
         offer
     }
 
-    /// Marks all decisions as unconfirmed when a new stream begins.
+    /// Marks all decisions as unconfirmed. This is called when a new stream to the control plane
+    /// begins, and each decision stays unconfirmed until it is received again.
     pub fn begin_stream(&mut self) {
         self.held
             .values_mut()

@@ -40,7 +40,7 @@ pub struct Context<'a> {
     pub identity: &'a Identity,
     /// The control plane's decision for the backend, if any.
     pub held: Option<&'a Held<Decision>>,
-    /// The age at which an unconfirmed decision becomes stale.
+    /// How long a decision stays valid after the control plane last confirmed it.
     pub valid_for: Duration,
     /// Whether no other region of the service can take this backend's requests.
     pub alone: bool,
@@ -96,13 +96,15 @@ pub struct BackendState {
     /// The recent demand per priority, as exponentially decaying counts.
     wanted: ByPriority,
     wanted_at: Timestamp,
-    /// Whether the local breaker has taken over from a stale decision of the control plane.
+    /// Whether the local breaker is continuing from the state in the control plane's last decision,
+    /// because that decision has become stale.
     taken_over: bool,
     /// Whether an override is active. Overrides expire without a message, so the backend must be
     /// rechecked regularly.
     overridden: bool,
-    /// Whether the backend is avoided because it is slow. Changes in other regions can end that, so
-    /// the backend must be rechecked regularly.
+    /// Whether this agent prefers other regions because the backend is slow. If so, the backend
+    /// must be rechecked regularly, because the preference ends when the other regions can no
+    /// longer take its requests.
     is_avoided: bool,
 }
 
@@ -143,7 +145,8 @@ impl BackendState {
         }
     }
 
-    /// Discards the evidence against the backend, because its endpoints have been replaced.
+    /// Discards the backend's recorded failures, because they came from endpoints that have been
+    /// replaced.
     pub(super) fn forget_evidence(&mut self, now: Timestamp) {
         self.local.reset(now);
         self.backend.shared.avoid.end_slow(now);
@@ -200,7 +203,8 @@ impl BackendState {
         self.backend.shared.stance.load_full()
     }
 
-    /// Returns whether the backend's state stays the same until a request or a decision arrives.
+    /// Returns whether the backend is idle, meaning that its state cannot change until a request or
+    /// a decision arrives.
     pub fn is_quiet(&self) -> bool {
         let passes = self.backend.shared.stance.load().rule == Rule::Pass;
         passes

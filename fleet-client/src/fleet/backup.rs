@@ -13,8 +13,8 @@ pub(crate) struct HeldBackup {
 }
 
 impl HeldBackup {
-    /// Replaces the stored backup. Unchanged parts arrive without their records, which are taken
-    /// from the previous backup.
+    /// Replaces the stored backup with `next`. The control plane omits the records of parts that
+    /// have not changed, so those are copied from the previous backup.
     pub(super) fn replace(&mut self, mut next: v1::Backup) {
         for part in next.parts.iter_mut().filter(|part| part.records.is_empty()) {
             let mut held = self.whole.parts.iter_mut();

@@ -47,19 +47,20 @@ use crate::{
 /// time.
 pub const VALID_FOR: Duration = Duration::from_secs(30);
 
-/// The number of background ticks per second. Each tick checks a fraction of the idle backends, so
-/// that changes caused only by time passing are noticed.
+/// The number of background ticks per second. Each tick also checks a few idle backends, because
+/// their state can change without any request or message, for example when a decision expires.
 const TURNS: usize = 50;
 
 /// The maximum number of idle backends that one tick checks.
 const PATROLLED: usize = 40;
 
-/// A gap between two background ticks that is longer than this means that the agent or its machine
-/// was suspended, and that requests have piled up.
+/// The gap between two background ticks above which the agent assumes that its process or machine
+/// was suspended, and that requests have piled up meanwhile.
 const STOOD_STILL: Duration = Duration::from_millis(500);
 
-/// The maximum number of trial results buffered while there is no stream. A backend has only one or
-/// two leases at a time, so older results have expired.
+/// The maximum number of trial results that are buffered while the agent is disconnected from the
+/// control plane. Dropping older results is harmless, because a backend has only one or two trial
+/// leases at a time, so their leases have expired.
 const MAX_RESULTS: usize = 256;
 
 /// The state of one agent's background task, which exchanges decisions and reports with the control
@@ -89,8 +90,9 @@ pub struct Control {
     pub(super) refusing: BTreeSet<ServiceName>,
     /// When a decision last caused requests to be rejected.
     pub(super) refused_at: Option<Timestamp>,
-    /// After the control plane's store recovers, heartbeats do not confirm existing decisions until
-    /// this time, because those may be outdated.
+    /// The time until which heartbeats do not extend the validity of stored decisions. It is set
+    /// when the control plane's store recovers from an outage, because decisions from before the
+    /// outage may be outdated.
     pub(super) unconfirmed_until: Timestamp,
     /// Whether the control plane has failed to respond to a heartbeat.
     pub(super) is_unanswered: bool,
@@ -112,15 +114,16 @@ pub struct Control {
     /// The service discovery state of each backend whose endpoints this agent discovers.
     pub discovery: BTreeMap<BackendName, Discovery>,
     pace: Pace,
-    /// The backends to evaluate on every tick: those with requests, failures, a time-dependent
-    /// decision or something to report. `awake_services` is the same for services.
+    /// The backends that must be evaluated on every background tick, because they have requests,
+    /// failures, a decision that changes over time, or something to report. `awake_services` is the
+    /// same for services.
     awake: BTreeSet<BackendName>,
     awake_services: BTreeSet<ServiceName>,
     /// The index of the next backend in the round-robin check of idle backends.
     patrol: usize,
     /// The time of the last background tick.
     last_turn: Timestamp,
-    /// The end and start times of the last suspension of the agent's process.
+    /// The last period during which the agent's process was suspended, as (end, start).
     stood_still: Option<(Timestamp, Timestamp)>,
     results: VecDeque<v1::TrialResult>,
     pub source: ConfigSource,
@@ -442,8 +445,8 @@ impl Control {
             || awake_services().any(|service_state| service_state.is_urgent());
         let urgent = urgent && self.pace.allow(now);
         let hot = link.hot;
-        // Backends and services in steady state report together, so that one message covers them
-        // all.
+        // Backends and services without problems all report at the same moment, so that their
+        // reports fit into one message.
         let calm = match link.calm_round.due_at() <= now {
             true => Duration::ZERO,
             false => Duration::MAX,

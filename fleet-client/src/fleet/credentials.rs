@@ -173,8 +173,9 @@ impl Credentials {
             .lock()
             .unwrap_or_else(std::sync::PoisonError::into_inner);
         let read = Files::read(&self.folder);
-        // A certificate issued by the control plane is always used, even if its validity starts
-        // slightly in the future.
+        // An agent that joined with a token gets its certificate from the control plane. Skip the
+        // validity check for it, because clock skew can make a new certificate appear not yet
+        // valid.
         match self.token.is_some() || Joined::read(&self.folder).is_some() {
             true => read,
             false => in_use.replace(read),
@@ -242,8 +243,8 @@ impl Credentials {
         (!has_joined).then_some(token)
     }
 
-    /// Falls back to the certificate on disk after the join token was rejected, provided that the
-    /// certificate belongs to this agent.
+    /// Falls back to the certificate on disk after the control plane has rejected the join token.
+    /// Fails unless that certificate belongs to this agent.
     fn without(&self, token: &JoinToken, end: End, who: &Identity) -> Result<Files, End> {
         let End::Refused(why) = &end else {
             return Err(end);
@@ -255,8 +256,8 @@ impl Credentials {
         let Some(files) = files else {
             return Err(end);
         };
-        // On a name conflict, try the token again later, because the other agent with this name may
-        // be shutting down.
+        // Stop using the rejected token, unless it was rejected because another agent has this
+        // name. That agent may be shutting down, so a later attempt can succeed.
         if why.code() != Code::AlreadyExists {
             self.refused.store(true, Relaxed);
             let (token, why) = (&token.id, why.message());
@@ -357,8 +358,9 @@ impl Credentials {
 
     /// Replaces the trusted CAs with those that the control plane has sent.
     pub(crate) fn trust(&self, authorities: &str) {
-        // An agent that never joined uses an external CA, whose operator maintains the CA file.
-        // A control plane that shares the directory also maintains that file itself.
+        // Leave the CA file alone if something else maintains it. That is the operator of an
+        // external CA if this agent never joined with a token, or a control plane if it shares this
+        // directory.
         if Joined::read(&self.folder).is_none() || shared_folder::has_ca_key(&self.folder) {
             return;
         }
@@ -385,8 +387,8 @@ impl Credentials {
     pub(crate) async fn keep_valid(&self, channel: Channel) -> std::convert::Infallible {
         let _connected = self.admin.ask_over(channel.clone());
         while Joined::read(&self.folder).is_none() {
-            // An external CA renews this certificate. Reread the files regularly, so that a bad
-            // renewal is logged.
+            // This certificate comes from an external CA, so the agent does not renew it. Reread
+            // the files regularly anyway, so that an invalid replacement is logged.
             sleep(LOOK_EVERY).await;
             drop(self.files());
         }

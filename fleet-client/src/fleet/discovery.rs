@@ -85,8 +85,8 @@ impl Discovery {
         };
     }
 
-    /// Drops a stale list if it is too old or all its endpoints fail. Returns whether the list was
-    /// dropped.
+    /// Drops the last endpoint list of an unreachable discovery source, once the list is too old or
+    /// all its endpoints fail. Returns whether the list was dropped.
     fn expire(&mut self, all_fail: impl FnOnce() -> bool, now: Timestamp) -> bool {
         let Some(since) = self.stale_since else {
             return false;

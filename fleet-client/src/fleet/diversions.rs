@@ -51,8 +51,9 @@ pub(super) struct UnreportedDiversions {
 }
 
 impl UnreportedDiversions {
-    /// Starts from the current counts, because a backend keeps its counters when it is removed from
-    /// the configuration and added again.
+    /// Uses the backends' current diversion counts as the starting point. They may be above zero,
+    /// because a backend keeps its counters when it is removed from the configuration and added
+    /// again.
     pub(super) fn new(service: &Service) -> Self {
         let backends = service.regions.iter();
         let read = backends.map(|backend| (backend.index, DiversionCounts::of(backend)));

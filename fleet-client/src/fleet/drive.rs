@@ -1,5 +1,5 @@
-//! Runs the ticks of the agent's background task: one per time slot, and an extra one immediately
-//! after a request fails.
+//! Runs the agent's background task, which ticks every 20 ms, and also immediately after a request
+//! fails.
 
 use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},

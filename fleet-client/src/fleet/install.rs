@@ -37,9 +37,9 @@ impl Control {
         installed
     }
 
-    /// Returns whether `config` has the same revision and text as the active configuration, and if
-    /// so records the control plane as its source. The revision alone is not enough, because
-    /// revisions restart at 1 when the store is lost.
+    /// Returns whether `config` has the same revision and text as the active configuration. If so,
+    /// the active configuration is marked as coming from the control plane. The text is compared
+    /// too, because revisions restart at 1 when the control plane loses its store.
     pub fn keeps(&mut self, config: &v1::Config) -> bool {
         let running = self.yaml.as_ref();
         let same = running

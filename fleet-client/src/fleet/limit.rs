@@ -18,11 +18,12 @@ use crate::{
 /// The maximum number of time steps in one report. The newest are kept.
 const MOST_STEPS: usize = 300;
 
-/// The fraction of the concurrency limit above which the agent reports at the faster rate.
+/// The utilisation of the concurrency limit above which the agent reports to the control plane more
+/// often, because limiting may soon be needed.
 const NEAR: f64 = 0.7;
 
-/// The maximum credit, in slot-seconds, that can be saved up from an unused fraction of a
-/// concurrency slot.
+/// The cap on `LocalLimit::credit`, in seconds. It keeps an agent with a fractional concurrency
+/// limit from saving up a long period of using one extra slot.
 const MOST_CREDIT: f64 = 0.2;
 
 /// The inputs of the learned concurrency limit, other than the backend's requests.
@@ -43,13 +44,15 @@ pub(super) struct Settings {
 pub(super) struct LocalLimit {
     law: Law,
     meter: Meter,
-    /// The limit that the agent computed itself, while that limit is the active one.
+    /// The concurrency limit that the agent computed itself, or `None` if that limit is not the one
+    /// in use.
     own: Option<Limit>,
     granted: Option<Grant>,
     granted_replaces_throttle: bool,
     is_in_force: bool,
-    /// The time, in seconds, for which one extra concurrency slot may be used. This is how
-    /// fractional limits are realised.
+    /// The time, in seconds, for which the agent may still use one concurrency slot more than the
+    /// whole part of its limit. A limit of 2.25, for example, earns a third slot for a quarter of
+    /// the time.
     credit: f64,
     sampled: Timestamp,
     wanted: ByPriority,
@@ -66,8 +69,8 @@ impl LocalLimit {
         (self.granted, self.granted_replaces_throttle) = (wire.grant(), wire.replaces_throttle);
     }
 
-    /// Returns the share of the demand that is served under the agent's own limit, or `None` if all
-    /// of it is.
+    /// Returns the share of requests that can be served under the concurrency limit that the agent
+    /// computed itself, or `None` if all can.
     pub(super) fn share(&self) -> Option<f64> {
         self.own
             .map(|limit| limit.share)
@@ -82,7 +85,8 @@ impl LocalLimit {
         self.is_in_force || self.granted.is_some() || own.is_limiting || is_near
     }
 
-    /// Returns whether there are requests whose completion has not been sampled yet.
+    /// Returns whether any requests have arrived, are queued or are in flight, so that sampling
+    /// must continue.
     pub(super) fn is_busy(&self) -> bool {
         self.unreported
             .in_flight
@@ -92,8 +96,8 @@ impl LocalLimit {
             .any(|count| *count > 0.0)
     }
 
-    /// Samples the requests and applies the limit, at most once per time step. Returns whether
-    /// there is anything new to report.
+    /// Samples the backend's request counts and latencies, and updates its concurrency limit. This
+    /// happens at most once per time step. Returns whether there is anything new to report.
     pub(super) fn follow(
         &mut self,
         backend: &Backend,
@@ -178,8 +182,8 @@ impl LocalLimit {
             .set_limit(grant.map(|grant| self.whole_places(&grant, shared.places.in_flight())));
     }
 
-    /// Returns a whole number of concurrency slots for the next time step, such that the average
-    /// over time matches the fractional grant.
+    /// Converts the granted concurrency limit, which may be fractional, to a whole number of slots
+    /// for the next time step. A limit of 2.5, for example, alternates between 2 and 3.
     fn whole_places(&mut self, grant: &Grant, in_flight: u32) -> u32 {
         let (whole, step) = (grant.places as u32, STEP_MS as f64 / 1e3);
         let gained = (grant.places.fract() - f64::from(in_flight > whole)) * step;
@@ -191,8 +195,8 @@ impl LocalLimit {
         }
     }
 
-    /// Resets the state for a new stream. Drops the last grant, and the unreported samples, which
-    /// the control plane would mistake for recent ones.
+    /// Resets the state for a new stream to the control plane. Drops the last granted limit. Also
+    /// drops the unreported samples, because the control plane would mistake them for recent ones.
     pub(super) fn begin_stream(&mut self) {
         self.steps.clear();
         (

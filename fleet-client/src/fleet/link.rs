@@ -23,7 +23,8 @@ use crate::{
     health::findings::Findings,
 };
 
-/// The capacity of the queue, in messages. It holds several seconds of reports at the faster rate.
+/// The capacity of the queue to the control plane, in messages. It holds several seconds of
+/// reports, even at the short interval that is used while a backend has problems.
 pub const QUEUE: usize = 64;
 
 /// The report interval in steady state, unless the `Welcome` message sets another.
@@ -32,8 +33,9 @@ pub const CALM: Duration = reporting::CALM;
 /// otherwise.
 pub const HOT: Duration = reporting::HOT;
 
-/// The maximum size of one entry in a report, in bytes: a backend's 500 time slots, 300 steps and
-/// full histogram, or a service's 256 quotas.
+/// An upper bound, in bytes, on one backend's or service's entry in a report. The largest backend
+/// entry has 500 time slots of outcomes, 300 concurrency samples and a full latency histogram. The
+/// largest service entry has the quota usage of 256 clients.
 const LARGEST_PART: usize = 48 * 1024;
 
 /// The sending side of an established stream to the control plane.
@@ -57,7 +59,8 @@ pub struct Link {
 #[derive(Debug)]
 enum Outbox {
     Messages(mpsc::Sender<AgentMessage>),
-    /// A queue of `ConnectRequest`s, which carry only the fields that the first releases sent.
+    /// A queue of `ConnectRequest`s, the message type of the first releases. It lacks the fields
+    /// that were added later.
     Requests(mpsc::Sender<v1::ConnectRequest>),
 }
 

@@ -41,8 +41,8 @@ impl Identity {
         if let Some(agent) = given {
             return Ok((Self { agent, pop }, false));
         }
-        // Shorten the POP's name, because it may be as long as the 63 characters allowed for the
-        // whole agent name.
+        // Truncate the POP's name to leave room for the suffix. An agent name may have at most 63
+        // characters, and the POP's name alone can be that long.
         let start: String = pop.as_str().chars().take(40).collect();
         let fresh = AgentId::new(&format!("{start}-{:016x}", random()))?;
         let (agent, is_unsaved) = match dir.map(|dir| dir.agent_id(fresh.clone())) {
@@ -64,8 +64,8 @@ pub struct Moment<'a> {
     pub total: Duration,
     /// Whether the service has recently had idempotent requests.
     pub idempotent: bool,
-    /// Whether the control plane's decisions are up to date, in which case its throttle handles
-    /// overload.
+    /// Whether the control plane's decisions are up to date. If so, the local breaker leaves
+    /// overload to the control plane's throttle.
     pub metered: bool,
     /// Whether no other region of the service can take this backend's requests.
     pub alone: bool,
@@ -126,8 +126,8 @@ impl Local {
         self.breaker.record(now, seen);
     }
 
-    /// Closes the local breaker and drops its evidence, for when the control plane's decision
-    /// applies instead.
+    /// Closes the local breaker and discards its recorded outcomes. This is called when the control
+    /// plane's decision applies instead.
     pub fn reset(&mut self, now: Timestamp) {
         self.breaker.reset(now);
         self.withdraw_ended_leases();
@@ -146,7 +146,8 @@ impl Local {
         self.withdraw_ended_leases();
     }
 
-    /// Continues the fleet's OPEN or HALF_OPEN circuit after losing the control plane.
+    /// Puts the local breaker into the OPEN or HALF_OPEN state of the fleet's breaker, so that the
+    /// backend stays protected after the agent loses the control plane.
     pub fn take_over(&mut self, fleet: &Circuit, now: Timestamp) {
         self.breaker.take_over(fleet, now);
         self.withdraw_ended_leases();

@@ -29,15 +29,17 @@ const MAX_GRANT: Duration = Duration::from_secs(60);
 const DECIDES_AGAIN: Duration = Duration::from_secs(3);
 
 impl Control {
-    /// Sets the fleet's name. Decisions of another fleet are dropped, whatever their version.
-    /// Older control planes send no name and count as the same fleet.
+    /// Records which fleet the connected control plane belongs to. If it is a different fleet than
+    /// before, the earlier fleet's decisions are dropped, even if their versions are higher. Older
+    /// control planes send an empty name, which is treated as no change.
     pub fn enter(&mut self, fleet: &str, now: Timestamp) {
         if fleet.is_empty() || fleet == self.fleet {
             return;
         }
         let before = std::mem::replace(&mut self.fleet, fleet.to_owned());
         self.unsaved.decisions = true;
-        // Decisions received on this stream belong to this fleet.
+        // Keep only the decisions received on the current stream, because the others came from the
+        // previous fleet.
         let dropped = self.decisions.keep_confirmed() + self.steerings.keep_confirmed();
         if dropped == 0 {
             return;
@@ -165,8 +167,9 @@ impl Control {
         }
     }
 
-    /// Marks the current decisions as confirmed, unless the control plane's store is unavailable or
-    /// has only just recovered.
+    /// Renews the validity of the stored decisions, because the control plane has been heard from.
+    /// Does nothing if the control plane's store is unavailable or has only just recovered, because
+    /// the decisions may then be outdated.
     pub fn heard(&mut self, now: Timestamp) {
         if !self.status.store_unavailable && now >= self.unconfirmed_until {
             self.decisions.heard(now);
@@ -232,7 +235,8 @@ impl Control {
         }
     }
 
-    /// Applies a newer decision, which invalidates the trial leases of earlier rounds.
+    /// Applies a newer decision about a backend. Leases for trial requests that were granted in an
+    /// earlier round of trials become invalid.
     fn decided(&mut self, name: &BackendName, now: Timestamp) {
         let held = self.decisions.get(name.as_str()).map(|held| &held.decision);
         if let (Some(backend_state), Some(decision)) = (self.backends.get_mut(name), held) {

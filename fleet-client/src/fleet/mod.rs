@@ -28,13 +28,13 @@ pub mod stream;
 mod traffic;
 mod usage;
 
-/// The released path of [`service_state`].
+/// Re-exports [`service_state`] under its old path, for compatibility.
 #[doc(hidden)]
 pub mod steered {
     pub use super::service_state::ServiceState as Steered;
 }
 
-/// The released path of [`backend_state`].
+/// Re-exports [`backend_state`] under its old path, for compatibility.
 #[doc(hidden)]
 pub mod watched {
     pub use super::backend_state::{BackendState as Watched, Change, Context};

@@ -62,8 +62,8 @@ impl LocalQueue {
         for shard in &backend.shards {
             shard.waits.take(&mut waits, now);
         }
-        // The local estimate uses only this agent's data, so no other agent needs to confirm the
-        // wait times.
+        // The control plane trusts long wait times only if other agents confirm them. This estimate
+        // uses only one agent's data, so treat all wait times as confirmed.
         waits.confirmed = Duration::MAX;
         self.monitor.observe(&waits, now);
         backend.shared.avoid.set_loaded(self.monitor.is_loaded());

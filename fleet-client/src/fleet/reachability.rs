@@ -1,6 +1,6 @@
-//! Checks the regions that this agent uses when the control plane stops responding or loses its
-//! store, because a region may have failed together with it. A low-traffic agent would otherwise
-//! find out only by failing several client requests.
+//! Checks whether this agent's regions are reachable, whenever the control plane stops responding
+//! or loses its store. The same outage may have taken a region down. An agent with little traffic
+//! would otherwise find that out only after several client requests had failed.
 //!
 //! A check opens a TCP connection without sending a request. A region that accepts no connection is
 //! avoided, as long as another region accepts one.
@@ -28,9 +28,9 @@ const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// How long after its last request a service still counts as in use.
 const USED_FOR: Duration = Duration::from_secs(300);
 
-/// The maximum number of services that are checked, starting with the most recently used.
-/// `ENDPOINTS` limits the endpoints tried in the preferred region, and also those tried in the
-/// other regions.
+/// The maximum number of services whose regions are checked. The most recently used services are
+/// chosen. For each, up to `ENDPOINTS` endpoints are tried in the preferred region, and up to as
+/// many in the other regions together.
 const SERVICES: usize = 16;
 const ENDPOINTS: usize = 8;
 

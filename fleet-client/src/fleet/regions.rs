@@ -10,15 +10,16 @@ use breaker_core::{
 use crate::fleet::control::Control;
 
 /// How long a decision that rejects requests stays valid once the control plane stops responding.
-/// It is short because a silent control plane cannot lift the decision.
+/// It is short because the agent would otherwise keep rejecting requests after the backend has
+/// recovered.
 const REFUSED_FOR: Duration = Duration::from_secs(2);
 
 /// The latency, in seconds, assumed for a region that has not responded to this agent yet. The
 /// region may be on another continent.
 const UNKNOWN_LATENCY: f64 = 0.2;
 
-/// The share of the requests that must fit into other regions. It is slightly below 1 to allow for
-/// rounding.
+/// The share of a backend's requests that other regions must have capacity for, to count as able to
+/// take all of them. It is slightly below 1 to allow for rounding.
 const ALL_FIT: f64 = 0.99;
 
 impl Control {
@@ -68,7 +69,8 @@ impl Control {
         })
     }
 
-    /// Returns how long requests stay at the slowest of the service's other regions.
+    /// Returns the time, in seconds, that a request spends at the slowest of the service's other
+    /// regions.
     pub(super) fn stay_elsewhere(&self, name: &BackendName) -> f64 {
         let table = self.table.load();
         let service = table.services.get(name.service());
@@ -85,8 +87,8 @@ impl Control {
         self.link.is_none() || self.is_unanswered
     }
 
-    /// Returns whether the failover plan has capacity for all of this backend's requests in other
-    /// regions that admit everything.
+    /// Returns whether, according to the failover plan, other regions have the capacity to take all
+    /// of this backend's requests. Regions that currently reject some requests do not count.
     pub(super) fn fits_elsewhere(&self, name: &BackendName, now: Timestamp) -> bool {
         let table = self.table.load();
         let Some(service) = table.services.get(name.service()) else {

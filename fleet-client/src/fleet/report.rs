@@ -80,8 +80,8 @@ pub struct Pending {
     /// The cumulative latency histogram as of the last report.
     latencies: Option<Box<Latencies>>,
     latencies_sent: Timestamp,
-    /// The `throttle` and `limit` rejections that were carried over, because they exceeded the
-    /// demand in earlier reports.
+    /// The numbers of `throttle` and `limit` rejections that still have to be reported. They were
+    /// held back because a report may not contain more rejections than requests.
     carried: [u64; 2],
 }
 
@@ -149,8 +149,8 @@ impl Pending {
         self.rhythm.put_off(now);
     }
 
-    /// Handles the control plane's request for reports. The first is sent within one time slot, and
-    /// later ones follow promptly.
+    /// Handles the control plane's request for an immediate report. That report is sent within one
+    /// time slot (20 ms), and the following ones are expedited too.
     pub fn asked(&mut self, now: Timestamp) {
         self.rhythm.asked(now);
     }
@@ -221,9 +221,9 @@ impl Pending {
         }
     }
 
-    /// Caps the reported rejections at the report's demand, and carries the excess over to later
-    /// reports. A queued request is rejected some time after it was counted as demand, and the
-    /// control plane ignores rejections that exceed a report's demand.
+    /// Caps the rejections in a report at its number of requests (`demand`), because the control
+    /// plane ignores any excess. The excess is carried over to later reports. It arises because a
+    /// queued request can be counted in one report and rejected in a later one.
     fn within_demand(&mut self, mut refused: v1::Rejections, demand: u64) -> v1::Rejections {
         let mut room = demand.saturating_sub(refused.ramp);
         for (count, carried) in [&mut refused.throttle, &mut refused.limit]

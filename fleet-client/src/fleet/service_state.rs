@@ -24,7 +24,8 @@ use crate::{
 /// requests that piled up.
 const CATCHES_UP: Duration = Duration::from_secs(1);
 
-/// The report interval while a client uses more than this agent's equal share of its quota.
+/// The interval between reports while a client is using a lot of its quota at this agent, meaning
+/// more than if the quota were split equally among all agents.
 const BUSY_QUOTA_EVERY: Duration = Duration::from_millis(200);
 
 /// The background task's state for one service of the active configuration.
@@ -36,7 +37,7 @@ pub struct ServiceState {
     rhythm: Rhythm,
     read: Reading,
     pub(super) diversions: UnreportedDiversions,
-    /// The end and start times of the last suspension of the agent's process.
+    /// The last period during which the agent's process was suspended, as (end, start).
     stood_still: Option<(Timestamp, Timestamp)>,
     /// The time span that the last report's counts cover.
     covered: Duration,

@@ -32,19 +32,21 @@ use crate::{
 /// The maximum number of problems in a host report. `/state` lists all of them.
 const PROBLEMS_REPORTED: usize = 5;
 
-/// The longest silence before a heartbeat that the `Welcome` message may set. It must stay well
-/// below the 30 s after which decisions become stale.
+/// The upper limit on how long the agent waits for a message from the control plane before it sends
+/// a heartbeat. The `Welcome` message sets the actual time. The limit must stay well below the 30 s
+/// after which decisions become stale.
 const HEARD_LATELY_MOST: Duration = Duration::from_secs(15);
 
-/// The factor by which heartbeats are sent sooner on a silent stream while a decision is causing
-/// requests to be rejected.
+/// While a decision is causing requests to be rejected, the silence after which the agent sends a
+/// heartbeat is divided by this factor. The agent then notices sooner if the control plane is gone.
 const SOONER: u32 = 5;
 
-/// The longest delay over which a control plane may ask agents to spread their acknowledgements.
+/// The upper limit on the time by which the agent delays acknowledging decisions. The control plane
+/// asks for a delay so that agents do not all acknowledge at once.
 const ACKNOWLEDGED_WITHIN: Duration = Duration::from_secs(5);
 
-/// How long an acknowledgement is postponed while the outgoing queue is half full. It then covers
-/// the newest decisions.
+/// How long an acknowledgement is postponed if the outgoing queue is more than half full. The
+/// postponed acknowledgement also covers any decisions that arrive meanwhile.
 const ACKNOWLEDGE_AGAIN: Duration = Duration::from_millis(20);
 
 /// How long a stopping agent waits for its last messages to be delivered.
@@ -61,8 +63,8 @@ pub(crate) struct Session<'a> {
     up: mpsc::Sender<AgentMessage>,
     diversions: mpsc::Sender<v1::DiversionsReport>,
     activity: Pulse,
-    /// The sequence number of the newest decisions that were applied. `applied` is the time of
-    /// that.
+    /// The sequence number of the newest decisions message that was applied. The next field holds
+    /// the time at which it was applied.
     decisions_sequence: u64,
     applied: Instant,
     /// The time within which decisions must be acknowledged, as set by [`v1::Welcome`].
@@ -70,8 +72,8 @@ pub(crate) struct Session<'a> {
     heartbeat_after: Duration,
     /// When to send the next acknowledgement, if any decisions are unacknowledged.
     acknowledge_at: Option<Instant>,
-    /// Whether the agent has received a quota grant, which stays valid for two seconds after the
-    /// agent's last message.
+    /// Whether the agent has received a quota grant. If so, it must send messages more often,
+    /// because a grant expires two seconds after the agent's last message.
     has_quota: bool,
     /// The last host report that was sent, or `None` before the first one.
     host_reported: Option<v1::HostReport>,
@@ -385,8 +387,9 @@ impl<'a> Session<'a> {
                     };
                 }
                 Err(_) => {
-                    // Keep sending heartbeats while parsing. Responses are read afterwards, and a
-                    // full queue is noticed then.
+                    // Keep sending heartbeats while the file is parsed. Replies are not read until
+                    // parsing ends, so do not count these heartbeats as unanswered. A full outgoing
+                    // queue is also detected only then.
                     let beat = self.activity.next();
                     self.activity.unanswered = 0;
                     let _ = self.say(Up::Heartbeat(beat));

@@ -1,6 +1,6 @@
-//! The background task's handling of traffic splits. It reports the outcomes of both versions, and
-//! applies the control plane's rollbacks. Without a control plane, the agent decides on rollbacks
-//! from its own requests.
+//! The background task's handling of traffic splits, such as canaries. It reports request outcomes
+//! for both the original service and the split's target, and applies the control plane's rollbacks.
+//! Without a control plane, the agent decides on rollbacks from its own requests.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -19,14 +19,15 @@ use crate::{
     fleet::control::Control,
 };
 
-/// The report interval while neither version has failed or slow requests.
+/// The interval between reports about a traffic split, while neither the original service nor the
+/// split's target has failed or slow requests.
 const CALM: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
 pub struct Splits {
     pub all: Vec<WatchedSplit>,
-    /// The splits that the control plane has rolled back, or `None` if there has never been one. A
-    /// rollback may arrive before the configuration that defines its split.
+    /// The splits that the control plane has rolled back, or `None` if it has never rolled one
+    /// back. The list may name splits that this agent's configuration does not define yet.
     pub(crate) of_fleet: Option<v1::RolledBackSplits>,
 }
 
@@ -35,8 +36,8 @@ pub struct WatchedSplit {
     pub service: ServiceName,
     pub target: ServiceName,
     pub state: Arc<SplitState>,
-    /// The counts of the route's own service that have already been reported or evaluated. The next
-    /// two fields hold the target's counts, and the time they were taken.
+    /// The original service's counts as of the last report or local evaluation. The next two fields
+    /// hold the split target's counts at that moment, and the time.
     taken_own: [u64; 3],
     taken_target: GroupCounts,
     taken_at: Timestamp,
@@ -114,9 +115,10 @@ impl Splits {
 }
 
 impl WatchedSplit {
-    /// Takes the new outcomes if a report is due. Failed or slow requests of either version are
-    /// reported promptly. If only the target's were, a problem that affects both versions would
-    /// look like the target's fault.
+    /// Takes the split's new outcomes if a report is due. A report is due sooner if requests failed
+    /// or were slow, whether at the split's target or at the original service. Otherwise, in a
+    /// problem that affects both, the target's failures would arrive first and it would wrongly be
+    /// blamed.
     fn take(&mut self, least_interval: Duration, now: Timestamp) -> Option<NewOutcomes> {
         let (own, target) = (self.state.own_counts(), self.state.target_counts());
         if (own, target) == (self.taken_own, self.taken_target) {

@@ -1,5 +1,6 @@
-//! Runs this agent's part in a rollout stage. A staged fleet file is never saved, and is dropped
-//! when the stream closes, because without a control plane nothing could roll it back.
+//! Tries out a new fleet file at this agent during one stage of a gradual rollout. This staged file
+//! is never saved to disk. It is also dropped when the stream to the control plane closes, because
+//! nothing could roll it back then.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -10,7 +11,8 @@ use rampmeter_api::v1;
 use super::{control::Control, traffic};
 use crate::config::configuration::cut;
 
-/// How long requests that were routed by a staged file may still fail after the file is withdrawn.
+/// How long after a rollout's staged fleet file is withdrawn failures may still be due to it,
+/// because requests that it routed are still in flight.
 const LINGERS: Duration = Duration::from_secs(3);
 
 /// The maximum number of services in one stage report, which must stay below 256 KiB. The busiest
@@ -30,8 +32,9 @@ pub(super) struct Stage {
 }
 
 impl Stage {
-    /// Returns whether this service's backend outcomes must be left out of reports, so that the
-    /// staged file cannot affect fleet-wide decisions.
+    /// Returns whether the outcomes of this service's requests must be left out of backend reports.
+    /// That is the case while a rollout is testing a change to the service, so that a bad change
+    /// cannot open breakers for the whole fleet.
     pub(super) fn isolates(&self, service: &str) -> bool {
         self.is_isolated && self.affected.contains(service)
     }

@@ -201,8 +201,8 @@ pub(crate) enum End {
     Refused(Status),
     /// The control plane asked the agent to reconnect after this delay.
     GoAway(Duration),
-    /// The control plane has lost its store, and the one at this index in the address list still
-    /// has it.
+    /// The connected replica cannot reach its store, so the agent moves to one that can. The value
+    /// is that replica's index in the address list.
     Move(usize),
     /// To spread agents evenly, this agent should move to the control plane at this index in the
     /// address list.
@@ -222,10 +222,11 @@ pub struct Dialer {
     address: SocketAddr,
     /// The number of failed connection attempts since the last `Welcome` message.
     attempts: u32,
-    /// Whether the agent has compared the response times of all control planes since it last lost a
-    /// connection.
+    /// Whether the agent has finished choosing a replica, by comparing the response times of all of
+    /// them. It is reset when a connection is lost.
     is_settled: bool,
-    /// Since when the agent has had no control plane, and when that was last logged.
+    /// The time at which the agent lost the control plane, and the time at which it last logged
+    /// that.
     alone: (Instant, Option<Instant>),
 }
 

@@ -70,9 +70,10 @@ impl Traffic {
         self.read_at = now;
     }
 
-    /// Builds a report of the routes that have had new requests, if one is due. The interval scales
-    /// with `hot`, which grows with the size of the fleet. Routes that do not fit wait for the next
-    /// report.
+    /// Builds a report of the routes that have had new requests, if one is due. Larger fleets
+    /// report less often: the interval is derived from `hot`, the control plane's short report
+    /// interval, which grows with the fleet. Routes that do not fit into the report wait for the
+    /// next one.
     pub(super) fn report(&mut self, hot: Duration, now: Timestamp) -> Option<v1::TrafficReport> {
         let covers = now.since(self.reported_at);
         if covers

@@ -20,8 +20,8 @@ use crate::{
 /// The minimum interval between two reports of a backend's concurrency slots.
 const SLOTS_EVERY: Duration = Duration::from_millis(60);
 
-/// The interval between reports of busy clients and backend load, as a multiple of the faster
-/// report interval.
+/// The interval between reports of busy clients and backend load, as a multiple of the short report
+/// interval (`Link::hot`).
 const HOT_REPORTS: u32 = 3;
 
 /// The interval between reports of the requests still in flight at drained backends.
@@ -40,7 +40,8 @@ pub(super) struct Usage {
     loaded: Vec<(Arc<Backend>, u64)>,
     /// The services that have a shed key configured.
     keyed: Vec<Arc<Service>>,
-    /// When each kind of usage was last checked: slots, then clients and load, then drains.
+    /// The times at which three kinds of usage were last checked: concurrency slots, busy clients
+    /// together with backend load, and requests at drained backends.
     looked: [Timestamp; 3],
 }
 

@@ -69,8 +69,9 @@ impl Control {
         }
     }
 
-    /// Updates whether this agent runs all health checks itself, and which endpoints requests have
-    /// found dead. Returns the endpoints to check ahead of schedule.
+    /// Updates which endpoints this agent health-checks beyond those assigned to it: all of them if
+    /// it has lost the control plane, and otherwise those at which requests have failed. Returns
+    /// the endpoints to check ahead of schedule.
     pub fn look_at_probes(&mut self, now: Timestamp) -> Vec<ProbeTarget> {
         if self.probing.look(now) {
             self.apply_all_health();

@@ -18,8 +18,8 @@ use fleet_config::{
 use rampmeter_api::v1;
 use tokio::sync::Notify;
 
-/// The number of health check intervals without a control plane after which the agent checks all
-/// endpoints itself. Until then, the fleet's last results apply.
+/// How long the agent must be without a control plane, in health check intervals, before it checks
+/// all endpoints itself. Until then, it uses the last results that it received from the fleet.
 const ALONE_AFTER: u32 = 2;
 
 /// The maximum number of health check results in one report. With the longest names and errors,
@@ -158,8 +158,8 @@ impl Findings {
     /// Records that the stream to the control plane was established (`up`) or closed.
     pub fn connected(&mut self, up: bool, now: Timestamp) {
         if up {
-            // The agent's own results are newer than the fleet's last ones, so use them until the
-            // control plane sends new results.
+            // The agent has just reconnected. Its own results are newer than those it last received
+            // from the fleet, so keep using them until the control plane sends new ones.
             for backend in &*self.checked() {
                 let mut unhealthy = self.unhealthy(backend);
                 let in_part = self
@@ -248,8 +248,8 @@ impl Findings {
                 .is_some_and(|by_fleet| by_fleet.contains(&partly_unhealthy(&target.endpoint)))
     }
 
-    /// Adds to a successful health check the `error` that describes which other addresses of the
-    /// endpoint are failing.
+    /// Records that some addresses of an otherwise healthy endpoint are failing. `error` describes
+    /// them, and is empty if there are none.
     pub fn set_failing_addresses(&mut self, target: &ProbeTarget, error: String) {
         if let Some(found) = self
             .found

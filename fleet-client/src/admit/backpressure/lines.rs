@@ -38,7 +38,8 @@ pub(super) struct Entry {
 #[derive(Debug, Default)]
 pub(super) struct Lines {
     asleep: BTreeMap<Key, Arc<Entry>>,
-    /// The sleeping requests that have a shed key, ordered by line, `luck` and arrival number.
+    /// The waiting requests that have a shed key, ordered by sub-queue, then by the key's hash
+    /// (`luck`), then by arrival.
     by_luck: BTreeSet<(Line, u64, u64)>,
     /// The number of queued requests per priority, including those that were woken but have not run
     /// yet.
@@ -99,18 +100,21 @@ impl Lines {
         })
     }
 
-    /// Returns whether this request is among the fraction that an agent may forward when its share
-    /// of the concurrency limit is less than one request.
+    /// Returns whether this request won the draw for being forwarded. The draw is used when this
+    /// agent's share of the concurrency limit is less than one request, so that only a random
+    /// fraction of its requests may be sent.
     pub(super) fn is_drawn(&self, entry: &Entry) -> bool {
         self.grant
             .is_some_and(|grant| entry.luck < grant.chance[entry.key.0.priority as usize])
     }
 
-    /// Returns the fraction of the concurrency slots that the next request must leave free.
+    /// Returns the fraction of the concurrency slots that the next queued request must leave free.
+    /// The fraction is 0 unless only long-running requests are next in line.
     ///
-    /// The slots beyond a backend's worker count add little delay when filled with quick requests,
-    /// but seconds of delay when filled with long ones. So long requests leave a reserve, unless
-    /// only requests of a lower priority would use it.
+    /// The limit is usually higher than the backend's number of workers, so some requests queue
+    /// inside the backend. That adds little delay if they are quick, but seconds if they are
+    /// long-running. Long-running requests therefore leave some slots free, except where those
+    /// would only go to requests of a lower priority.
     pub(super) fn reserve(&self) -> f64 {
         let mut firsts = Priority::ALL
             .iter()
@@ -120,8 +124,8 @@ impl Lines {
             .map_or(0.0, |grant| grant.reserve)
     }
 
-    /// Wakes the next queued request, and returns whether there was one. With `by_lot`, only
-    /// requests selected by `is_drawn` are considered.
+    /// Wakes the next queued request, and returns whether there was one. If `by_lot` is set, only
+    /// requests that won the random draw (see `is_drawn`) are considered.
     pub(super) fn wake_next(&mut self, by_lot: bool) -> bool {
         let next = self.next(by_lot).and_then(|key| self.take(key));
         next.inspect(|entry| entry.wake.notify_one()).is_some()
@@ -143,8 +147,9 @@ impl Lines {
         }
     }
 
-    /// Rejects the request that would be served last, provided that a new request in sub-queue
-    /// `new` would go before it. Returns whether a request was rejected.
+    /// Makes space in the queue for a new request that belongs in sub-queue `new`, by rejecting the
+    /// queued request that would be served last. Nothing is rejected if the new request would
+    /// itself be last. Returns whether a request was rejected.
     pub(super) fn displace(&mut self, new: Line) -> bool {
         let Some((&newest @ (line, _), _)) = self.asleep.last_key_value() else {
             return false;
@@ -161,8 +166,8 @@ impl Lines {
         last.map(|key| self.refuse(key)).is_some()
     }
 
-    /// Rejects the requests that have waited at least `longest` in a sub-queue that cannot be
-    /// served in full.
+    /// Rejects requests that have waited for `longest` or more, if the backend lacks the capacity
+    /// to serve their whole sub-queue.
     pub(super) fn refuse_excess(&mut self, longest: Duration, now: Timestamp) {
         let is_excess =
             |entry: &&Arc<Entry>| now.since(entry.arrived) >= longest && !self.fits(entry.key.0);

@@ -27,12 +27,14 @@ use crate::{
     clock,
 };
 
-/// The number of time steps in each core's ring of counters. Half of them allow for the delay until
-/// the background task reads the ring.
+/// The number of time steps in each core's ring buffer of counters. Only responses that arrive
+/// within half this many steps are counted in the ring. The other half gives the background task
+/// time to read an entry before it is reused.
 const RING: u64 = 32;
 
-/// The unit of the sent-request count in a packed ring entry. From high to low bits, each `u64`
-/// holds the requests sent, the responses received, and the sum of their speeds in thousandths.
+/// The amount to add to a ring entry to count one sent request. Each entry packs three numbers into
+/// a `u64`: requests sent (top 16 bits), responses received (next 16 bits), and the sum of those
+/// responses' speeds in thousandths (low 32 bits).
 const SENT: u64 = 1 << 48;
 const ANSWERED: u64 = 1 << 32;
 
@@ -40,8 +42,9 @@ const ANSWERED: u64 = 1 << 32;
 /// task.
 const MOST_ENDINGS: u32 = 1 << 16;
 
-/// The decay time constant, in milliseconds, of a backend's recent rejections. When choosing among
-/// standby regions, a rejected request counts as in flight until it has decayed.
+/// The time constant, in milliseconds, with which a backend's count of recent rejections decays
+/// exponentially. That count is added to the requests in flight when standby regions are compared,
+/// so that a region that rejects requests looks busy.
 const REFUSAL_FADES: f64 = 30_000.0;
 
 /// The value below which the decayed count of rejections is treated as zero.
@@ -52,8 +55,9 @@ const LEAST_REFUSALS: f64 = 0.1;
 pub(crate) struct Places {
     /// The agent's share of the learned concurrency limit, or `u32::MAX` if there is no limit.
     limit: AtomicU32,
-    /// Whether the throttle in the control plane's decision merely represents this limit, and is
-    /// therefore not applied as well.
+    /// Whether to ignore the throttle (the share of requests to admit) in the control plane's
+    /// decision. That is the case when the throttle only restates this concurrency limit, so that
+    /// applying both would limit traffic twice.
     pub(crate) replaces_throttle: AtomicBool,
     /// When the count of recent rejections will have decayed to zero, in milliseconds on the
     /// agent's clock.
@@ -130,8 +134,8 @@ impl Places {
         }
     }
 
-    /// Returns the number of free concurrency slots. A limit of 0 still provides one slot, and the
-    /// queue randomly selects the requests that may use it.
+    /// Returns the number of free concurrency slots. A limit of 0 is treated as one slot, which
+    /// only a random fraction of the queued requests may use.
     pub(crate) fn free(&self) -> u32 {
         self.limit().map_or(u32::MAX, |limit| {
             limit.max(1).saturating_sub(self.in_flight())
@@ -182,8 +186,8 @@ impl Places {
             .map(|step| step.answered + step.lost + step.ignored)
             .sum();
         if ended > 0.0 {
-            // These requests finished since the last call, one time step ago, so attribute them to
-            // the middle of that interval.
+            // The exact finish times are unknown. They all fall within the time step since the last
+            // call, so use the middle of that step.
             steps
                 .entry(step_of(now - Duration::from_millis(STEP_MS / 2)))
                 .or_default()
@@ -227,8 +231,9 @@ impl Shard {
         counts.word(step_of(now)).fetch_add(SENT, Relaxed);
     }
 
-    /// Releases a request's concurrency slot and records its latency. `is_recent` means that the
-    /// request had no upload phase, so it was sent exactly `took` ago.
+    /// Releases a request's concurrency slot, and records its latency `took`. `is_recent` means
+    /// that the request had no large body to upload, so that `sent` is known to be only `took` in
+    /// the past.
     pub(crate) fn leave_place(
         &self,
         priority: Priority,
@@ -281,8 +286,9 @@ impl Drop for KeptPlace {
 }
 
 impl Permit {
-    /// Takes over the concurrency slot of a request whose client is leaving. Returns `None` unless
-    /// the backend is at its limit.
+    /// Keeps a request's concurrency slot occupied after its client disconnects, because the
+    /// backend may still be working on it. Returns `None`, and keeps nothing, if the backend is
+    /// below its concurrency limit.
     pub fn keep_place(&self) -> Option<KeptPlace> {
         self.shard.shared.is_at_limit().then_some(())?;
         let sent = self.place.take()?;

@@ -19,12 +19,13 @@ use fleet_config::{Limits, Service, model};
 use super::lines::Lines;
 use crate::admit::backend::{Backend, SharedState};
 
-/// How long a request may wait during a burst or a backend stall, in addition to the backend's
-/// baseline latency.
+/// The maximum time that a request may wait in the queue during a burst or a backend stall. The
+/// backend's baseline latency is added to it.
 pub(super) const LONGEST_WAIT: Duration = Duration::from_secs(10);
 
-/// How long a request may wait during a sustained overload. Including the delay until the
-/// background task checks the queue, the wait stays below one second.
+/// The maximum time that a request may wait in the queue during a sustained overload. The
+/// background task enforces it with some delay, so this value keeps the actual wait below one
+/// second.
 const SHORT_WAIT: Duration = Duration::from_millis(850);
 
 /// How long the queue serves the newest request first after a client has given up.
@@ -42,7 +43,8 @@ pub struct Queue {
     pub(super) for_slots: AtomicU32,
     /// All backends of the same service, including this one.
     regions: ArcSwap<Vec<Weak<SharedState>>>,
-    /// Whether a request found this backend full, and may now be queued for another region.
+    /// Whether a request has found this backend full. That request may now be in another region's
+    /// queue, so those queues must be checked when a slot becomes free here.
     is_wanted: AtomicBool,
     /// The number of requests that were rejected or abandoned after waiting, since the background
     /// task last reset this counter.
@@ -141,8 +143,9 @@ impl Queue {
         self.opened_ms.store(now.as_millis(), Relaxed);
     }
 
-    /// Returns whether queued requests keep waiting although the breaker is open. They do so for a
-    /// short time, because timeouts during a brief stall may have opened the breaker.
+    /// Returns whether the breaker opened so recently that queued requests should keep waiting. A
+    /// brief backend stall can open the breaker through timeouts, and the requests can still be
+    /// served when the stall ends.
     pub(super) fn outlasts_opening(&self, now: Timestamp) -> bool {
         now.since(Timestamp::from_millis(self.opened_ms.load(Relaxed))) < LONGEST_WAIT / 2
     }

@@ -147,9 +147,13 @@ impl CoreGate {
 }
 
 impl Admission<'_> {
-    /// Chooses the region to queue for while the backend `shut` admits only trial requests. Prefers
-    /// a region that is at its concurrency limit. Otherwise returns `shut` itself, if requests are
-    /// still waiting there for a stall to end.
+    /// Chooses the region in whose queue a request should wait, after the breaker of the backend
+    /// `shut` has rejected it. Returns the region's index, or `None` if the request should not
+    /// wait.
+    ///
+    /// The first choice is a region that accepts requests but is at its concurrency limit. The
+    /// second is `shut` itself, if its breaker has just opened and other requests are still queued
+    /// there, because it may only have stalled.
     pub(in crate::admit) fn awaited_instead(
         &self,
         shut: &Backend,
@@ -233,8 +237,9 @@ impl<'a> Queued<'a> {
         lines.add(&entry);
         let latency = Duration::from_secs_f64(lines.grant.map_or(0.0, |grant| grant.latency));
         drop(lines);
-        // Leave time for the backend to respond before the deadline. Always allow a short wait,
-        // because priorities have no effect without queueing.
+        // Of the available time, reserve the backend's latency for the response, and let the
+        // request wait for the rest. Always allow a tenth of the time for waiting, because
+        // priorities take effect only in the queue.
         let spare = |time: Duration| time.saturating_sub(latency).max(time / 10);
         let longest = match for_slot {
             true => settings.limits.queue_timeout,
@@ -356,8 +361,8 @@ impl<'a> Queued<'a> {
         }
     }
 
-    /// Builds the rejection for a queued request. The smaller the served share of the request's
-    /// priority, the longer the Retry-After.
+    /// Builds the rejection for a queued request. Its Retry-After grows with the share of requests
+    /// of the same priority that the backend cannot serve.
     fn refusal(&self, full: &Refusal, reason: RefusalReason) -> Denied {
         let grant = self.backend.shared.queue.lock().grant;
         let refused = grant.map_or(0.0, |grant| {

@@ -11,19 +11,21 @@ const COUNTERS: usize = 256;
 /// The number of requests after which all counts are halved, so that old traffic fades out.
 const HALVED_AFTER: u32 = 128;
 
-/// The number of imaginary requests added to the total, so that the first few clients do not look
-/// heavy.
+/// The number of imaginary requests that are added to the total when a client's share of the load
+/// is computed. Without them, the first few clients would each seem to cause a large share.
 const DOUBT: f32 = 8.0;
 
-/// Thresholds for the share of the backend's time. A client's weight rises by one for each
-/// threshold that it exceeds. For a kind of request, only the last threshold counts.
+/// The shares of the backend's time above which a client is served later. Each threshold that the
+/// client exceeds adds one to its requests' weight, and requests with a higher weight wait longer.
+/// A kind of request adds one only if it exceeds the last threshold.
 const HEAVY: [f32; 2] = [0.125, 0.5];
 
-/// The extra weight of a long request, which is large enough to put it behind all others.
+/// The weight added to a long-running request. It exceeds all other weights together, so such a
+/// request queues behind all others of the same priority.
 const LONG: usize = HEAVY.len() + 2;
 
-/// A kind of request counts as long if it takes more than this multiple of the backend's base
-/// latency, plus one second.
+/// A kind of request counts as long-running if its latency exceeds `TIMES_BASE * base + 1 s`, where
+/// `base` is the backend's base latency. For a base of 100 ms, the threshold is 1.4 s.
 const TIMES_BASE: f32 = 4.0;
 
 /// A sub-queue for requests of the same priority and weight. Lines that sort lower are served
@@ -56,7 +58,8 @@ pub(super) struct Weights {
     lines: [[f32; 2 * LONG]; Priority::ALL.len()],
     all: f32,
     requests: u32,
-    /// The bucket and path of the kind of request that was most recently found to be heavy.
+    /// The hash bucket and path of the most recent kind of request that took more than half of the
+    /// backend's time.
     heavy: Option<(usize, String)>,
 }
 
@@ -123,8 +126,9 @@ impl Weights {
         }
     }
 
-    /// Returns whether `line` and the lighter sub-queues of the same priority together demand at
-    /// most `share` of that priority's time.
+    /// Returns whether sub-queue `line` can be served in full if the backend can serve only `share`
+    /// of the demand at that priority. Sub-queues with a lower weight are served first, so their
+    /// demand is counted too.
     pub(super) fn fits(&self, line: Line, share: f64) -> bool {
         let lines = &self.lines[line.priority as usize];
         lines[..=line.weight].iter().sum::<f32>() <= share as f32 * lines.iter().sum::<f32>()

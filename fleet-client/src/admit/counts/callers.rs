@@ -1,5 +1,6 @@
-//! Finds the busiest shed keys on one core, and holds the keys that are heavy across the fleet.
-//! Keys are counted only while the service is shedding load.
+//! Finds the shed keys (typically users) that send the most requests on one core, and stores the
+//! list of the busiest keys in the whole fleet. Keys are counted only while the service is shedding
+//! load.
 
 use std::sync::{
     Arc, Mutex, PoisonError,
@@ -9,8 +10,8 @@ use std::sync::{
 use arc_swap::ArcSwapOption;
 use breaker_core::{Priority, heavy::HeavyCallers, shed::ShedKey};
 
-/// The maximum number of keys counted at a time. A key's count is too low by at most the total
-/// number of requests divided by this value (Misra and Gries, 1982).
+/// The maximum number of keys counted at a time. The counts are approximate (Misra and Gries,
+/// 1982): after `n` requests, each is too low by at most `n / COUNTED`.
 const COUNTED: usize = 64;
 
 #[derive(Debug, Default)]

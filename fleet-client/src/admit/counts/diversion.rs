@@ -1,7 +1,9 @@
-//! Counts diversions: requests that this agent sends to another region, or rejects, although the
-//! failover plan (or, without a plan, the POP's region order) assigned them a region. A diversion
-//! is counted for the backend that did not get the request. Other requests never touch these
-//! counters.
+//! Counts diversions. A request is diverted if this agent sends it to another region than the
+//! intended one, or rejects it. The intended region comes from the failover plan or, without a
+//! plan, from the POP's region order.
+//!
+//! Each diversion is counted for the intended backend. Requests that are not diverted never touch
+//! these counters.
 
 use std::sync::{
     OnceLock,
@@ -36,9 +38,9 @@ pub enum DiversionReason {
     AfterRefusal,
     /// The request failed at this backend, and was then retried in another region.
     AfterFailure,
-    /// The control plane made a decision that the failover plan does not reflect. This can be the
-    /// POP's breaker, the throttle, or any other decision while the plan is late or awaiting
-    /// approval.
+    /// A decision of the control plane rejects the request, although the failover plan still sends
+    /// it to this backend. This happens with a POP's breaker and with the throttle. It also happens
+    /// with any other decision while the updated plan is late or awaiting approval.
     Decision,
     /// Connections to all of the backend's endpoints keep breaking.
     Resets,

@@ -26,8 +26,8 @@ pub enum Tally {
     Demand,
     /// Idempotent requests meant for the backend, including rejected ones.
     IdempotentDemand,
-    /// Demand from CRITICAL requests. A backend's count excludes requests that the failover plan
-    /// sent elsewhere; a service's count includes all.
+    /// Incoming requests of CRITICAL priority. The counter of a service includes all of them. The
+    /// counter of a backend excludes those that the failover plan sent to other regions.
     WantedCritical,
     /// Demand from HIGH priority requests, counted like `WantedCritical`.
     WantedHigh,
@@ -51,11 +51,12 @@ pub enum Tally {
     Grpc,
     /// Requests whose client disconnected before they finished.
     ClientGone,
-    /// Requests whose client gave up after waiting much longer than normal for response headers. A
-    /// service's count also includes clients that gave up after any wait in the queue.
+    /// Requests whose client gave up after waiting much longer than normal for response headers.
+    /// The counter of a service also includes clients that gave up in the agent's queue, however
+    /// briefly they waited.
     Abandoned,
-    /// Requests that were cancelled because their client had stalled and their concurrency slot was
-    /// needed.
+    /// Requests that the agent cancelled to free their concurrency slot, because their client had
+    /// stalled.
     Evicted,
     /// Requests sent before the breaker last opened. Their outcomes say nothing about the backend's
     /// current health.

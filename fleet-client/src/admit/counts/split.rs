@@ -1,6 +1,6 @@
-//! The state of one traffic split from a service to a target, shared by all cores. It records
-//! whether the split is rolled back, and counts the requests, failures and slow calls of both
-//! versions.
+//! The state of one traffic split, which sends part of a service's requests to another service (the
+//! target), such as a canary. All cores share this state. It records whether the split is rolled
+//! back, and counts the requests, failures and slow calls of both services.
 
 use std::{
     collections::BTreeMap,
@@ -18,7 +18,7 @@ pub type SplitStates = BTreeMap<(ServiceName, ServiceName), Arc<SplitState>>;
 #[derive(Debug, Clone, Copy)]
 #[non_exhaustive]
 pub enum Version {
-    /// The route's own service.
+    /// The service that the route names, which gets the requests that are not split off.
     Own,
     Target,
 }
@@ -114,9 +114,12 @@ impl SplitState {
         }
     }
 
-    /// Records that the target's breaker rejected a request. The breaker may open before there is
-    /// enough evidence for a rollback, and then hides further failures. The rejection therefore
-    /// counts as another failure of a user group that failed most recently, if there is one.
+    /// Records that the breaker of the split's target rejected a request.
+    ///
+    /// The breaker may open before enough requests have failed to roll the split back. No further
+    /// requests reach the target then, so the rollback would never happen. To prevent that, the
+    /// rejection counts as a failure of one of the user groups that have failed since the target's
+    /// last success. If there is no such group, it is not counted.
     pub fn count_refusal(&self, core: usize, user: UserGroup) {
         let failing = self.failing.load(Relaxed);
         if failing != 0 {

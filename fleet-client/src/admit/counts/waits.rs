@@ -18,8 +18,9 @@ use breaker_core::{
 /// they started.
 const STEP_MS: u64 = 64;
 
-/// The number of time steps in the ring. They cover 65 s, the default timeout. An older request
-/// wraps around and counts as a recent one.
+/// The number of time steps in the ring buffer of waiting requests. Together they cover 65 s, the
+/// default timeout. The index wraps around after that, so a request that has waited longer is
+/// mistaken for a recent one.
 const STEPS: u64 = 1024;
 
 /// One core's wait-time histograms for a backend. They are allocated on the first request, because
@@ -78,7 +79,7 @@ impl WaitCounts {
         self.counts().answered[waits::bucket(waited)].fetch_add(1, Relaxed);
     }
 
-    /// Records the wait time of a request that was given up.
+    /// Records how long a request had waited when its client disconnected or it timed out.
     pub(crate) fn left(&self, waited: Duration) {
         self.counts().left[waits::bucket(waited)].fetch_add(1, Relaxed);
     }

@@ -31,11 +31,12 @@ pub(in crate::admit) struct Admission<'a> {
     pub(in crate::admit) info: &'a RequestInfo,
     pub(in crate::admit) started: Instant,
     pub(in crate::admit) now: Timestamp,
-    /// The backend in whose queue the request has waited, if any. The request goes before new ones
-    /// there, and is not counted as demand a second time.
+    /// The backend in whose queue the request has waited, if any. At that backend, the request
+    /// takes precedence over new arrivals, and is not counted as demand a second time.
     pub(in crate::admit) waited_for: Option<BackendIndex>,
-    /// Whether the request may be sent to the backend it queued for, even if this agent's share of
-    /// the concurrency limit is less than one request.
+    /// Whether the queued request may be sent once a slot is free. If this agent's share of the
+    /// concurrency limit is less than one request, this is true only for a randomly drawn fraction
+    /// of requests.
     pub(in crate::admit) is_drawn: bool,
     /// The time remaining until the client's deadline, if known.
     pub(in crate::admit) time_left: Option<Duration>,
@@ -46,8 +47,9 @@ pub(in crate::admit) struct Admission<'a> {
 #[derive(Clone, Copy)]
 pub(in crate::admit) struct Refused {
     pub(in crate::admit) reason: RefusalReason,
-    /// The request's position, in `[0, 1)`, among the requests rejected for the same reason. `None`
-    /// means that all requests are rejected.
+    /// If only a share of requests is rejected, this request's relative position within that share,
+    /// in `[0, 1)`. It is used to choose an alternative region. `None` means that the backend
+    /// rejects all requests.
     pub(in crate::admit) among: Option<f64>,
     retry_after: Duration,
     version: Version,
@@ -97,8 +99,9 @@ impl Admission<'_> {
             self.count_demand(shard);
             shard.recorder.count(Tally::wanted(self.info.priority));
         }
-        // Read the number of breaker openings before the rule. If the breaker opens in between,
-        // this request's outcome is then ignored as outdated.
+        // Read how often the breaker has opened before reading the admission rule. With this order,
+        // if the breaker opens between the two reads, the request counts as sent before the opening
+        // and its outcome is ignored.
         let shuts = shard.shared.shuts.load(Relaxed);
         let rule = shard.shared.stance.load();
         let mut asked = self.take(shard, &rule, planned);
@@ -123,8 +126,8 @@ impl Admission<'_> {
         }
     }
 
-    /// Takes a concurrency slot and, if needed, a trial lease. On failure, returns the rejection
-    /// reason.
+    /// Takes a concurrency slot and, if the breaker is half-open, a lease to send a trial request.
+    /// On failure, returns the rejection reason.
     pub(super) fn take(
         &self,
         shard: &Shard,
@@ -141,8 +144,8 @@ impl Admission<'_> {
                 let lease = self.claim(shard, leases, reason);
                 lease.map(Some).map_err(|reason| (reason, None))
             }
-            // A queued request was already within the admitted share when it arrived, so it is not
-            // checked again.
+            // A request that waited in the queue passed this check when it arrived, so do not check
+            // it against the admitted share again.
             Answer::Share(..) if self.has_waited(shard) => self.pass(shard),
             Answer::Share(share, reason) => {
                 let rank = self.rank(shard, rule);
@@ -178,8 +181,8 @@ impl Admission<'_> {
         if shard.shared.addresses.is_empty() {
             return false;
         }
-        // If the backend has a queue, the request must wait there before it may evict a stalled
-        // client.
+        // If queueing is enabled, a request must wait in the queue first. Only then may it take a
+        // concurrency slot by disconnecting a stalled client.
         let waited = self.has_waited(shard);
         let may_evict = || waited || !shard.shared.queue.is_on();
         shard.enter(waited)
@@ -216,15 +219,15 @@ impl Admission<'_> {
         self.time_left.and_then(too_short) == Some(true)
     }
 
-    /// Returns the request's position, from 0 to 1, in the shedding order of the service's demand.
-    /// Higher positions are shed first.
+    /// Returns the request's position, from 0 to 1, among all of the service's requests. When load
+    /// is shed, requests with the highest positions are rejected first.
     pub(in crate::admit) fn position(&self, service: &Service) -> f64 {
         let place = self.place(service.salt, &self.served.places);
         self.routing.mix.position(self.info.priority, place)
     }
 
-    /// Returns the request's position, from 0 to 1, in the shedding order of the backend's demand.
-    /// Higher positions are shed first.
+    /// Returns the request's position, from 0 to 1, among the requests for this backend. If the
+    /// backend admits a share of 0.7, for example, requests with a position below 0.7 are admitted.
     pub(in crate::admit) fn rank(&self, shard: &Shard, rule: &AdmissionRule) -> f64 {
         let place = self.place(shard.shared.salt, &shard.places);
         rule.mix.position(self.info.priority, place)

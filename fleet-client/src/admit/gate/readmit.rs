@@ -31,9 +31,9 @@ impl CoreGate {
         request.elsewhere(at, refused, service)
     }
 
-    /// Returns whether a failed request may be retried at the same backend. The request still holds
-    /// its concurrency slot, and its lease if it is a trial, but a backend that is shedding load
-    /// gets no retries.
+    /// Returns whether a failed request may be retried at the same backend. The retry needs no new
+    /// concurrency slot or trial lease, because the request still holds those. It is denied only if
+    /// the backend's admission rule would now shed the request.
     pub fn may_go_on(&self, service: &Service, permit: &Permit) -> bool {
         let routing = service.way.load();
         let request = self.asking(service, &routing, &permit.info, clock::instant());
@@ -68,8 +68,9 @@ impl CoreGate {
 }
 
 impl Admission<'_> {
-    /// Admits a retry to a region other than the failed one. The region must have headroom in the
-    /// failover plan and no known problems. Busier standbys are tried last.
+    /// Admits a retry to a region other than the one that failed. That region must have no known
+    /// problems and, if there is a failover plan, spare capacity in it. Among standby regions, the
+    /// less loaded ones are preferred.
     fn elsewhere(
         &self,
         failed: usize,
@@ -90,8 +91,9 @@ impl Admission<'_> {
             Strategy::Stale { bands, .. } => (bands, false),
         };
         let position = self.position(service);
-        // If the plan sends no traffic to the failed region, its breaker is open and this request
-        // was a trial. Retry it in the region that the plan assigns to it.
+        // If the plan sends no traffic to the failed region, that region's breaker is open, and the
+        // request only went there as a trial. Retry it in the region where the plan would normally
+        // have sent it.
         let was_trial = bands.regions()[failed].share <= 0.0;
         let home = bands.place(position).map(|placed| placed.region);
         if let Some(home) = home.filter(|home| was_trial && !is_out(*home))

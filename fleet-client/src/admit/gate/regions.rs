@@ -19,12 +19,15 @@ use crate::admit::{
 };
 
 impl Admission<'_> {
-    /// Admits the request to the first region in `order` that accepts it. Busier standbys are tried
-    /// after the others, and avoided regions last. If all reject it, the rejection of the first
-    /// region is returned, because this POP's traffic will go back to that region.
+    /// Admits the request to the first region in `order` that accepts it. Heavily loaded standby
+    /// regions are moved towards the end of the order, and regions with known problems come last.
+    ///
+    /// If all regions reject the request, the rejection from `order[0]` is returned, because that
+    /// is where this POP's traffic will go once the regions recover.
     pub(in crate::admit) fn in_order(&self, order: &[usize]) -> Result<Permit, Denied> {
-        // Compute each region's pass (0, 1 or 2) once and pack it into two bits, because the inputs
-        // may change during the loop.
+        // Regions are tried in three passes: normal (0), heavily loaded (1) and avoided (2). Assign
+        // each region its pass up front, in two bits per region, because its state may change
+        // during the loop.
         let turns = order.iter().enumerate().fold(0_u128, |bits, (nth, at)| {
             let turn = match self.avoids(*at) {
                 true => 2,
@@ -54,8 +57,9 @@ impl Admission<'_> {
         }))
     }
 
-    /// Counts a request that was diverted from the backend `from` and got `permit` elsewhere. If
-    /// `refused` is `None`, the backend was skipped because it is avoided or is a busier standby.
+    /// Counts a request that was meant for the backend `from`, but got its `permit` in another
+    /// region. `refused` is the rejection by `from`. It is `None` if `from` was skipped because of
+    /// known problems or high load.
     fn moved(&self, from: &Backend, refused: Option<Refused>, mut permit: Permit) -> Permit {
         let shard = &from.shards[self.gate.core()];
         let is_loaded = || self.is_loaded(from) || from.shared.is_at_limit();
@@ -84,9 +88,13 @@ impl Admission<'_> {
         self.regions[at].shards[self.gate.core()].is_avoided(self.info, self.now)
     }
 
-    /// Returns whether the region at index `at` is a standby that should be tried later. That is
-    /// the case if it is at its concurrency limit, or if it is under high load and another standby
-    /// with spare capacity has fewer requests in flight. All regions but the first are standbys.
+    /// Returns whether the region at index `at` is a standby that is too busy to be tried in its
+    /// normal turn. Every region except this POP's first choice is a standby. A standby is too busy
+    /// in two cases:
+    ///
+    /// * It is at its concurrency limit.
+    /// * It is under high load, and another standby has both spare capacity and fewer requests in
+    ///   flight.
     pub(in crate::admit) fn is_busier(&self, at: usize) -> bool {
         let (region, mut standbys) = (&self.regions[at], self.regions.iter().skip(1));
         let taken = |of: &Backend| {
@@ -103,8 +111,8 @@ impl Admission<'_> {
         region.shared.avoid.is_loaded() || region.shared.places.refusals(self.now) > 0.0
     }
 
-    /// Picks another region with headroom, choosing a busier standby only as a last resort. See
-    /// [`Bands::alternate`].
+    /// Picks an alternative region that has spare capacity in the failover plan. A heavily loaded
+    /// standby region is chosen only if there is no other. See [`Bands::alternate`].
     pub(in crate::admit) fn alternate(
         &self,
         bands: &Bands,
@@ -122,9 +130,11 @@ impl Admission<'_> {
         bands.alternate(placed, refused).or(Some(first))
     }
 
-    /// Routes a request by an up-to-date failover plan. The request becomes a trial if a more
-    /// preferred region is HALF_OPEN and has a free lease. Otherwise it goes to the planned region,
-    /// or to another one with headroom.
+    /// Routes a request according to an up-to-date failover plan.
+    ///
+    /// If this POP prefers another region to the planned one, and that region is HALF_OPEN and
+    /// waiting for a trial request, the request goes there as the trial. Otherwise it goes to the
+    /// planned region or, failing that, to another region with spare capacity.
     pub(in crate::admit) fn planned(
         &self,
         bands: &Bands,
@@ -139,8 +149,8 @@ impl Admission<'_> {
         self.ask_placed(bands, placed, true)
     }
 
-    /// Routes a request when the failover plan is stale: to the home region, or to another region
-    /// within the share that the last plan gave it.
+    /// Routes a request when the failover plan is out of date. The request goes to the region
+    /// `home` if possible. Other regions get no more traffic than the last plan allowed them.
     pub(in crate::admit) fn stale(
         &self,
         home: usize,
@@ -177,8 +187,9 @@ impl Admission<'_> {
         match other.map(|at| self.ask(&self.regions[at], planned)) {
             Some(Ok(permit)) => Ok(self.moved(backend, Some(refused), permit)),
             Some(Err(_)) => Err(self.refuse(backend, refused)),
-            // Offer the request as a trial to less preferred regions, because a region that admits
-            // only trials would otherwise never see one.
+            // Before rejecting the request, offer it as a trial request to the less preferred
+            // regions. A half-open region among them gets no other traffic, so its breaker could
+            // otherwise never close.
             None => {
                 let trial = self.claim_trial_among(&self.regions[placed.region + 1..]);
                 let trial = trial.map(|trial| self.moved(backend, Some(refused), trial));
@@ -193,8 +204,8 @@ impl Admission<'_> {
         1.0 - rule.share(self.now, planned)
     }
 
-    /// Tries to admit the request to another region that is not avoided, within the headroom that
-    /// the plan gives that region.
+    /// Tries to admit the request to an alternative region that has no known problems, and that has
+    /// spare capacity according to the failover plan.
     fn ask_instead(&self, bands: &Bands, placed: Placed, planned: bool) -> Option<Permit> {
         let refused_by = |at: usize| match at == placed.region || self.avoids(at) {
             true => 1.0,
@@ -205,8 +216,8 @@ impl Admission<'_> {
         is_better.then(|| self.ask(&self.regions[other], planned).ok())?
     }
 
-    /// Handles a request that the failover plan sheds. The request may still be used as a trial in
-    /// some region.
+    /// Handles a request for which the failover plan has no capacity. The request is rejected,
+    /// unless a half-open region can use it as a trial request.
     fn shed(&self, bands: &Bands, service: &Service) -> Result<Permit, Denied> {
         let Some(home) = self.regions.first() else {
             return Err(Denied::NoRegion);
@@ -222,7 +233,8 @@ impl Admission<'_> {
         }
         let shed = bands.shed();
         match rule.answer(self.now, true) {
-            // No region admits any requests, so report the home region's rejection reason.
+            // No region admits any requests, so report why this POP's first-choice region rejects
+            // them.
             Answer::Refuse(reason) | Answer::Trial(_, reason) if shed >= 1.0 => {
                 let shard = &home.shards[self.gate.core()];
                 if self.waited_for.is_none() {

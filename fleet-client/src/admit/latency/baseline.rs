@@ -20,16 +20,17 @@ use crate::admit::latency::request_class::RequestClass;
 /// allocated on demand.
 const MAX_KINDS: usize = PLACES * SETS;
 
-/// The number of table entries in which a given request kind can be stored. It is small so that a
-/// lookup takes only nanoseconds.
+/// The number of table entries in which a given request kind can be stored, as in a set-associative
+/// cache. It is small because a lookup scans all of them.
 const PLACES: usize = 4;
 const SETS: usize = 32;
 
 /// The number of responses needed before a request kind has a baseline latency.
 const KNOWN_FROM: f32 = 20.0;
 
-/// The length of a measurement period. It is short because the beginning of a slowdown can fall
-/// into a period that still counts as normal.
+/// The length of a measurement period. A period in which a slowdown begins may still count as
+/// normal, and be merged into the baseline. Short periods limit how much that distorts the
+/// baseline.
 const PERIOD: Duration = Duration::from_secs(10);
 
 /// The factor by which old counts decay after each period. This value keeps about five minutes of
@@ -45,17 +46,19 @@ const FOR_GOOD: Duration = Duration::from_secs(600);
 /// How long a request kind must be idle before its table entry may be replaced.
 const UNUSED: Duration = Duration::from_secs(600);
 
-/// The minimum extra latency of a slow call, in microseconds. A busy host or a lost packet can add
-/// this much.
+/// The minimum amount, in microseconds, by which a call must exceed the baseline latency to count
+/// as slow. Smaller delays can be caused by a busy host or a lost packet.
 const LEAST_MORE_US: u32 = 20_000;
 
-/// If the 95th percentile exceeds the 5th by more than this factor, latency is assumed to depend on
-/// the request rather than on the backend. Latencies below [`QUICK_US`] count as equal.
+/// The ratio of the 95th to the 5th latency percentile above which latencies count as varying
+/// widely. Latency is then assumed to depend on the request rather than on the backend's health. In
+/// this ratio, the 5th percentile counts as at least [`QUICK_US`].
 const FAR_APART: u32 = 40;
 const QUICK_US: u32 = 10_000;
 
-/// The multiple of the baseline latency that is used to detect slowdowns when slow-call detection
-/// is disabled.
+/// The multiple of the baseline latency above which a call counts as slow, if the service has
+/// disabled slow-call detection. Slow calls must still be recognised then, to keep slowdowns out of
+/// the baseline.
 const DEFAULT_FACTOR: f32 = 3.0;
 
 /// The number of histogram buckets per doubling of the latency, which keeps the error within 10 %.
@@ -96,8 +99,8 @@ struct Learned {
     /// When the current slowdown began, if there is one.
     slow_since: Option<Timestamp>,
     used: Timestamp,
-    /// For an entry that covers a folder of URLs: the URL hash of the latest call, if that call was
-    /// slow.
+    /// The URL hash of the latest call, if that call was slow. It is only used in entries that
+    /// combine all URLs with the same parent path.
     slow_kind: Option<u64>,
 }
 
@@ -150,8 +153,9 @@ impl Usuals {
         {
             return judged;
         }
-        // Rare URLs are compared with the baseline of their folder. One URL may be slow by nature,
-        // so two different URLs in a row must be slow.
+        // This URL is too rare to have its own baseline, so compare it with all URLs under the same
+        // parent path. One of those may be slow by nature, so the call counts as slow only if the
+        // previous call was slow too and had a different URL.
         let folder = self.learned(kind.timed_with_neighbours(), at);
         let slow = folder.is_some_and(|folder| {
             let slow = folder.answered(took_us, at, factor).slow;
@@ -273,16 +277,17 @@ impl Learned {
             }
             Some(since) if slow && at.since(since) < FOR_GOOD => {}
             Some(since) if slow => {
-                // Give the whole slowdown the weight of a single period, so that the baseline
-                // adapts quickly if the backend recovers.
+                // The slowdown has lasted long enough to become the new baseline. Scale its counts
+                // down to those of a single period, so that new latencies quickly outweigh them if
+                // the backend recovers.
                 let periods = at.since(since).as_secs_f32() / PERIOD.as_secs_f32();
                 self.known = std::mem::take(&mut self.lately);
                 self.known.scale(1.0 / periods.max(1.0));
                 self.slow_since = None;
                 self.usual = self.known.usual();
             }
-            // The slowdown ended partway through this period, so the period's latencies are
-            // discarded.
+            // The slowdown ended partway through this period. Discard the period's latencies,
+            // because the slow ones would distort the baseline.
             Some(_) => {
                 self.slow_since = None;
                 self.lately = Times::default();

@@ -27,9 +27,10 @@ impl Permit {
         Some(!self.shard.is_too_short(&self.info.kind, waited)?)
     }
 
-    /// Returns whether a wait that was ended by the client's deadline counts against the backend.
-    /// If the baseline latency is unknown, it counts only if the wait was long and the backend
-    /// responded to no other request meanwhile.
+    /// Returns whether the backend is to blame for a client's deadline expiring after `waited`. It
+    /// is to blame if this kind of request normally takes less time. If the normal latency is
+    /// unknown, it is to blame only if the wait was at least a second and the backend responded to
+    /// no other request meanwhile.
     pub fn is_late(&self, waited: Duration) -> bool {
         self.had_time(waited).unwrap_or_else(|| {
             let answered = self.shard.shared.answered_ms.load(Relaxed);

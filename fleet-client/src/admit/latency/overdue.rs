@@ -11,16 +11,17 @@ use crate::{
     clock,
 };
 
-/// The minimum wait before a response can count as overdue. Browsers and impatient clients often
-/// cancel requests sooner.
+/// The minimum wait before a response can count as overdue. A shorter wait says little about the
+/// backend, because browsers and impatient clients often cancel requests within this time.
 pub const NOTICED: Duration = Duration::from_secs(1);
 
-/// A client that gives up after a longer wait than this is assumed to have been on a long poll or
-/// an idle stream. By then, the agent's own timeouts have detected real failures.
+/// The longest wait after which a client's disconnect still counts against the backend. A client
+/// that waited longer was probably on a long poll or an idle stream, because the agent's own
+/// timeouts would have caught a real failure by then.
 const LEAVES_BEFORE: Duration = Duration::from_secs(10);
 
-/// The resolution, in milliseconds, of the time of a backend's last response. More frequent writes
-/// would slow down other cores.
+/// The minimum interval, in milliseconds, between updates of a backend's last-response timestamp.
+/// All cores read that timestamp, so writing it on every response would slow them down.
 pub(in crate::admit) const ANSWERED_MS: u64 = 100;
 
 /// The counts that one overdue request adds to the breaker's statistics.

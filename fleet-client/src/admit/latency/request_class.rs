@@ -8,15 +8,16 @@ use breaker_core::shed::ShedKey;
 /// API endpoint.
 const MAX_SEGMENTS: usize = 8;
 
-/// The number of digits from which a path segment counts as an identifier. `v1` and `oauth2` have
-/// fewer; numbers, dates, UUIDs and hashes have more.
+/// The minimum number of digits that makes a path segment count as an identifier. `v1` and `oauth2`
+/// have fewer; numbers, dates, UUIDs and hashes have more.
 const DIGITS_OF_IDENTIFIER: usize = 3;
 
 /// The maximum length of a path segment that is displayed. Longer segments are shown as `*`.
 const LONGEST_WORD: usize = 60;
 
-/// The largest body size, in bytes, that does not affect a request's kind. Above it, each factor of
-/// four is a separate kind, because upload time is proportional to size.
+/// The body size, in bytes, up to which requests are classified without regard to their size.
+/// Larger requests are grouped into size classes, each four times as large as the previous one,
+/// because upload time is proportional to size.
 const SMALL_BODY: u64 = 64 * 1024;
 
 /// The hash multiplier: 2^64 divided by the golden ratio, which is odd and has well-mixed bits.
@@ -70,7 +71,8 @@ impl RequestClass {
         joined(self.url, u64::from(self.size))
     }
 
-    /// Returns the key under which the baseline latency of this URL's whole folder is stored.
+    /// Returns the key of the baseline latency that is shared by all URLs with the same parent path
+    /// as this one.
     pub(crate) fn timed_with_neighbours(&self) -> u64 {
         joined(self.folder, u64::from(self.size))
     }

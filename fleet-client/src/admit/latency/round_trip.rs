@@ -1,6 +1,6 @@
-//! Estimates the round-trip time to a backend from the duration of TCP handshakes. Reports include
-//! the estimate, so that outcomes from near and distant agents can be dated by when the backend
-//! responded.
+//! Estimates the round-trip time to a backend from the duration of TCP handshakes. The agent
+//! reports the estimate, so that the control plane can work out when the backend sent each
+//! response, however far away the agent is.
 
 use std::{
     sync::atomic::{AtomicU32, Ordering::Relaxed},

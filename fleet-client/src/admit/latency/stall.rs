@@ -1,5 +1,5 @@
-//! Tracks when a backend last served a request, to decide whether it has only stalled and clients
-//! should wait for it.
+//! Tracks when a backend last served a request. A backend that did so recently may only have
+//! stalled, in which case requests should wait for it instead of being rejected.
 
 use std::{
     sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed},

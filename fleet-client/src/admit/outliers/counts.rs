@@ -15,14 +15,15 @@ const MAX_ACCUSED: usize = 16;
 /// The maximum number of URLs, and of clients, that one report includes.
 const MAX_REPORTED: usize = 4;
 
-/// How long an entry with only one failure is kept before it may be replaced.
+/// How long a URL or client that has failed only once keeps its entry in the table. After that, the
+/// entry may be given to another one.
 const REPLACEABLE_AFTER: Duration = Duration::from_secs(1);
 
-/// The minimum number of outcomes for other URLs that is needed to conclude that only one URL is
-/// failing.
+/// The minimum number of requests to other URLs that must have finished before one URL can be
+/// singled out as the only failing one.
 const LEAST_OTHERS: u64 = 5;
-/// The other URLs count as healthy if at most one in this many of their requests failed or was
-/// slow.
+/// The maximum ratio of failed or slow requests, as 1 in `WELL`, at which the URLs other than the
+/// failing one still count as healthy.
 const WELL: u64 = 10;
 
 /// The property by which failing requests are grouped.
@@ -41,8 +42,8 @@ pub struct Accused {
     pub by: By,
     /// The hash of the URL or client.
     pub hash: u64,
-    /// The outcomes of this URL or client within the evidence window, starting at its first failed
-    /// or slow request.
+    /// The outcomes of this URL's or client's requests, counted from its first failed or slow
+    /// request. Outcomes older than the breaker's evidence window are dropped.
     pub outcomes: Window,
     /// This URL's or client's share of the backend's requests before it started failing, from 0 to
     /// 1.
@@ -54,9 +55,9 @@ pub struct Accused {
     /// This entry's outcomes since its first failed or slow request, or since its URL was last
     /// diverted to another region.
     own: Seen,
-    /// The outcomes of all other URLs or clients over the same time, up to this entry's last
-    /// failure. Later ones are kept separately, because the whole backend may have recovered by
-    /// then.
+    /// The outcomes of all other URLs or clients, from the start of `own` until this entry's last
+    /// failure. Outcomes after that failure go into `others_later`. Otherwise, if the whole backend
+    /// failed and then recovered, this entry would look like the only one that failed.
     others: Seen,
     others_later: Seen,
 }
@@ -152,8 +153,8 @@ impl Blame {
         }
     }
 
-    /// Returns the URLs that keep failing while the backend serves all others. A URL's counts are
-    /// reset when it is returned, so it is returned again only after as many new failures.
+    /// Returns the URLs that keep failing while the backend serves all other URLs. The counts of
+    /// each returned URL are reset, so it is returned again only if it keeps failing.
     pub fn failing_alone(&mut self, policy: &BreakerPolicy) -> Vec<u64> {
         let urls = self.accused.iter_mut().filter(|a| a.by == By::Url);
         let alone = urls.filter(|accused| accused.fails_alone(policy));
@@ -164,7 +165,8 @@ impl Blame {
         named.collect()
     }
 
-    /// Takes the worst entries with unreported outcomes and marks them as reported.
+    /// Returns the URLs and clients with the most failed or slow requests, among those that have
+    /// unreported outcomes. Those outcomes are then marked as reported.
     pub fn take_worst(&mut self) -> Vec<breaker_core::Accused> {
         let mut worst: Vec<&mut Accused> = self.accused.iter_mut().collect();
         worst.sort_by_key(|accused| std::cmp::Reverse(accused.weight()));

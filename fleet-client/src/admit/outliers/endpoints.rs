@@ -11,8 +11,9 @@ use breaker_core::{Accused, Counts, FailureKind, OutcomeClass, Timestamp, Window
 
 use crate::{addresses::TargetAddress, admit::permit::Permit, clock};
 
-/// The maximum number of failures whose endpoint is buffered between two runs of the background
-/// task. It exceeds the number of requests that one endpoint has in flight.
+/// The capacity of the buffer that records, between two runs of the background task, at which
+/// endpoint each failure occurred. It is large enough for all of one endpoint's requests in flight
+/// to fail at once.
 const MAX_NAMED: usize = 16_384;
 
 /// The maximum number of endpoints tracked at a time. Those that failed most recently are kept.
@@ -31,7 +32,8 @@ pub(crate) enum FailedAt {
     #[default]
     Nowhere,
     Endpoint(ShedKey),
-    /// The request failed at several endpoints, or at one while no other endpoint was serving.
+    /// The failure is attributed to the whole backend, because the request failed at several
+    /// endpoints or because no other endpoint was serving requests.
     Backend,
 }
 
@@ -44,8 +46,10 @@ impl Permit {
             return;
         };
         let own = FailedAt::Endpoint(endpoint.salt());
-        // After a reset, any healthy endpoint counts as an alternative, even an ejected one. All
-        // requests in flight break at once, before any of them could have tried that endpoint.
+        // A failure is blamed on one endpoint only if the backend has another one that works. After
+        // a connection reset, even an ejected endpoint counts, if it passes its health checks. The
+        // reason is that all requests in flight break at once, before any of them could show that
+        // the other endpoint works.
         let has_sibling = || {
             self.shard.shared.addresses.has_sibling(
                 endpoint,
@@ -92,8 +96,8 @@ struct Tracked {
 }
 
 impl EndpointFailures {
-    /// Takes the endpoints of the next `failures` failures from `named`, and counts them in the
-    /// time slot of `now`. Later failures stay buffered for their own time slot.
+    /// Takes the oldest `failures` entries from the buffer `named`, and counts each as a failure of
+    /// its endpoint at the time `now`. Any further entries stay in the buffer for a later call.
     pub(crate) fn add(&mut self, named: &FailedEndpoints, failures: u64, now: Timestamp) {
         for key in (0..failures).map_while(|_| named.lock().pop_front()) {
             let mut tracked = match self.0.iter().position(|tracked| tracked.key == key) {

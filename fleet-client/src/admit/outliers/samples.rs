@@ -29,7 +29,7 @@ use crate::admit::{
 const MAX_NOTES: usize = 2048;
 
 /// The maximum number of a backend's URLs that are diverted to other regions at a time. If more
-/// URLs fail, the backend itself is the cause.
+/// URLs than this fail, the fault is assumed to affect the whole backend.
 const MAX_MOVED: usize = 8;
 
 /// The outcome of one request.
@@ -72,8 +72,8 @@ impl Notes {
     }
 }
 
-/// The number of recent requests that a core remembers. It is enough to tell a tenth of the traffic
-/// from a majority.
+/// The number of recent requests that a core remembers, to estimate a URL's or client's share of
+/// the traffic. A sample of this size can distinguish a share of 10 % from one above 50 %.
 const LATELY: usize = 64;
 
 /// The URLs and clients of one core's most recent requests. They are used to estimate the traffic
@@ -140,15 +140,16 @@ struct MovedUrl {
 }
 
 impl Moved {
-    /// Returns whether a request for this URL should go to another region. After each pause, one
-    /// request may try this backend; [`Self::sent`] then starts the next pause.
+    /// Returns whether a request for this URL should go to another region, because the URL fails at
+    /// this backend. Periodically, one request is let through to test whether it still fails;
+    /// [`Self::sent`] then restarts the timer.
     pub(crate) fn is_on(&self, url: u64, now: Timestamp) -> bool {
         let moved = self.any.load(Relaxed).then(|| self.find(url)).flatten();
         moved.is_some_and(|moved| now.as_millis() < moved.until_ms.load(Acquire))
     }
 
-    /// Records that a request for this URL is being sent to this backend. If the URL is diverted
-    /// and its pause has expired, the next pause begins.
+    /// Records that a request for this URL is being sent to this backend. If the URL is normally
+    /// diverted and this request is its periodic test, the timer for the next test starts.
     pub(crate) fn sent(&self, url: u64, now: Timestamp) {
         let moved = self.any.load(Relaxed).then(|| self.find(url)).flatten();
         let Some(moved) = moved else { return };
@@ -191,8 +192,9 @@ impl Moved {
         true
     }
 
-    /// Removes the URLs that were due for another attempt but have had no request for a whole
-    /// pause. Returns the number of URLs that remain. Only the background task calls this.
+    /// Stops diverting URLs that no longer get requests. A URL is dropped if it has been due for a
+    /// test request for a whole `pause_ms` without getting one. Returns the number of URLs that are
+    /// still diverted. Only the background task calls this.
     pub(crate) fn sweep(&self, now: Timestamp) -> usize {
         for moved in self.urls() {
             let (until, pause) = (moved.until_ms.load(Relaxed), moved.pause_ms.load(Relaxed));

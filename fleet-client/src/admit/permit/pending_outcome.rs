@@ -9,8 +9,8 @@ use breaker_core::outcome::OutcomeClass;
 
 use crate::{admit::permit::Permit, clock};
 
-/// A failed attempt that may be retried. If dropped, it counts as a failure of the backend that the
-/// client saw.
+/// A failed attempt that may be retried. Dropping it means that there is no retry, so the failure
+/// is counted both against the backend and as an error that the client received.
 #[derive(Debug)]
 #[must_use = "dropping this immediately records that the client saw the failure"]
 pub struct PendingOutcome {

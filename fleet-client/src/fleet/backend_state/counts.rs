@@ -104,8 +104,8 @@ impl BackendState {
         }
         if shared.moved.sweep(now) == 0 && !self.pending.is_hot(now) {
             shared.failing.store(false, Relaxed);
-            // A low-traffic backend's evidence can be older than the window, and its entries must
-            // then be kept.
+            // With little traffic, the breaker looks further back than its configured window. Keep
+            // the per-URL and per-client counts in that case, because it still needs them.
             if self.local.reach(now) <= self.local.configured.window {
                 self.blame = Blame::default();
             }

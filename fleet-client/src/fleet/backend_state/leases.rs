@@ -12,8 +12,8 @@ use crate::admit::{lease::Lease, rule::ruling};
 const IDEMPOTENT_LATELY: Duration = Duration::from_secs(2);
 
 impl BackendState {
-    /// Accepts a trial lease from the control plane if the decision allows trials, and returns
-    /// whether it does.
+    /// Accepts a lease from the control plane to send one trial request. Returns `false`, and
+    /// ignores the lease, unless the breaker is open or half-open and is being enforced.
     pub fn grant(
         &mut self,
         id: &str,
@@ -42,7 +42,8 @@ impl BackendState {
         at.is_some_and(|at| now.since(at) < IDEMPOTENT_LATELY)
     }
 
-    /// Applies a newer decision. Unclaimed leases are returned if their round of trials has ended.
+    /// Applies a newer decision from the control plane. If the decision ends the current round of
+    /// trial requests, leases that no request has claimed are handed back.
     pub fn decided(&mut self, decision: &Decision, pop: &PopId, now: Timestamp) {
         match ruling(decision, pop, now) {
             Circuit::HalfOpen { .. } => {}

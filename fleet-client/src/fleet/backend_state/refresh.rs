@@ -52,8 +52,8 @@ impl BackendState {
             now,
         });
         let mut rule = self.throttle(rule, context);
-        // By default, a backend with no alternative region has no ramp. Use that ramp length, so
-        // that Retry-After is accurate.
+        // Retry-After depends on the length of the recovery ramp. A backend with no alternative
+        // region has its own ramp setting (no ramp, by default), so use that one.
         if let Rule::Refuse {
             ramp,
             reason: RefusalReason::Local,
@@ -83,8 +83,8 @@ impl BackendState {
         matches!(self.mode(context), Mode::Enforce | Mode::Shadow)
     }
 
-    /// Updates the settings of the agent's own concurrency limit, and adds the share that this
-    /// limit serves to the rule as a throttle.
+    /// Updates the settings of the concurrency limit that the agent computes itself. If that limit
+    /// lets only a share of the requests through, returns `rule` throttled to that share.
     fn throttle(&mut self, rule: AdmissionRule, context: &Context<'_>) -> AdmissionRule {
         self.limit_settings.is_on =
             self.local.configured.overload_throttle && self.mode(context) == Mode::Enforce;
@@ -142,15 +142,15 @@ impl BackendState {
         for happening in self.local.evaluate_with(&moment, self.tuning, self.queue()) {
             self.log(&happening);
         }
-        // A throttled backend is slow because of its load, which the fleet's throttle already
-        // handles.
+        // If the control plane is throttling the backend, its slowness is due to load and is
+        // already being handled, so do not also divert requests.
         let metered = fresh && decision.is_some_and(|decision| decision.throttle.is_some());
-        // Do not divert a traffic spike locally, because only the control plane knows whether
-        // another region can take it.
+        // If the backend is slow because of a traffic spike, do not divert requests. Only the
+        // control plane knows whether another region can take the extra load.
         let is_crowd = self.queue().answers_surge();
         let avoid = &self.backend.shared.avoid;
-        // Do not avoid a region whose local breaker is not closed, because it would then get no
-        // trial requests.
+        // While the local breaker is open or half-open, do not prefer other regions. Otherwise this
+        // backend would get no trial requests, and the breaker could not close.
         let is_shut = self.local.state() != StateName::Closed;
         if context.alone || is_crowd || is_shut {
             avoid.end_slow(now);

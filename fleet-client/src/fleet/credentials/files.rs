@@ -54,7 +54,7 @@ impl Files {
 #[derive(Default)]
 pub(super) struct InUse {
     files: Option<Files>,
-    /// The last logged reason for rejecting newer files.
+    /// Why the newest certificate files were rejected, as it was last logged.
     refused: Option<String>,
 }
 

@@ -10,10 +10,12 @@ pub(super) fn has_ca_key(folder: &Folder) -> bool {
     folder.path(AUTHORITY_KEY).exists()
 }
 
-/// Rejects a control plane's directory before an agent joins with a token.
+/// Checks that `folder` is not a control plane's certificate directory, before an agent joins with
+/// a token and writes its own certificate there.
 ///
-/// An agent that has already joined in a directory with the CA's key keeps running, because it has
-/// requests to serve and control planes ignore its certificate there.
+/// If the agent has already joined in a directory that holds the CA's key, this only logs a
+/// warning. The agent has requests to serve, and its certificate does no harm there, because
+/// control planes ignore it.
 pub(super) fn check(folder: &Folder) -> Result<(), String> {
     let own = folder.read_bytes(folder.names()[1]).ok().flatten();
     let own = own.and_then(|pem| Certificate::from_pem(&pem).ok());

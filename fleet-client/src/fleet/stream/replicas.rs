@@ -20,22 +20,24 @@ use crate::{
 const FIRST_STORE_PAUSE: Duration = Duration::from_secs(1);
 const MAX_STORE_PAUSE: Duration = Duration::from_secs(16);
 
-/// The initial pause between searches for the replica that this agent should use. The pause doubles
-/// up to `MAX_SPREAD_PAUSE`, and gets up to 100 % of jitter.
+/// The initial pause between searches for a replica that is nearer, or that spreads agents more
+/// evenly. The pause doubles up to `MAX_SPREAD_PAUSE`, and gets up to 100 % of jitter.
 const FIRST_SPREAD_PAUSE: Duration = Duration::from_secs(30);
 const MAX_SPREAD_PAUSE: Duration = Duration::from_secs(300);
 
-/// Replicas count as equally near if their response time is within this factor of the fastest
-/// one's, plus `AS_NEAR_EXTRA`.
+/// A replica counts as one of the nearest if its response time is at most
+/// `fastest * AS_NEAR_FACTOR + AS_NEAR_EXTRA`, where `fastest` is the best response time of any
+/// replica.
 const AS_NEAR_FACTOR: f64 = 1.5;
 const AS_NEAR_EXTRA: Duration = Duration::from_millis(20);
 
 /// The gRPC service whose health check returns SERVING only while the replica can reach its store.
 const NEEDS_STORE: &str = "rampmeter.v1.OperatorService";
 
-/// Waits until the connected replica has lost its store while another one can still reach it, and
-/// returns that one's index in `planes`. Usually the store is unreachable for all replicas. The
-/// connected address is checked too, because it may be a load balancer.
+/// Waits until the connected replica cannot reach its store but another replica can, and returns
+/// the other one's index in `planes`. Often there is none, because a store outage affects all
+/// replicas. The connected address is also a candidate, because it may be a load balancer in front
+/// of several replicas.
 pub(super) async fn with_store(control: &Shared, planes: &[ControlPlane]) -> usize {
     let lacks_store = || control.lock().status.store_unavailable;
     let mut pause = FIRST_STORE_PAUSE;
@@ -49,8 +51,8 @@ pub(super) async fn with_store(control: &Shared, planes: &[ControlPlane]) -> usi
         let who = control.lock().identity.clone();
         for (place, plane) in planes.iter().enumerate() {
             if lacks_store() && check(plane, &who).await.is_some() {
-                // Wait before moving, because a store that has just recovered becomes reachable for
-                // all replicas within this time.
+                // The store may have just recovered, in which case the connected replica will reach
+                // it within this pause too. Wait, to avoid a needless move.
                 sleep(FIRST_STORE_PAUSE).await;
                 if lacks_store() {
                     return place;
@@ -60,9 +62,9 @@ pub(super) async fn with_store(control: &Shared, planes: &[ControlPlane]) -> usi
     }
 }
 
-/// Waits until this agent should move from the `connected` replica to another one, and returns that
-/// one's index. The search stops once all replicas have responded, which `is_settled` remembers for
-/// the next stream.
+/// Waits until this agent should move from the `connected` replica to another one, and returns the
+/// other one's index. Once all replicas have responded to a search, `is_settled` is set and no more
+/// searches are made, even after the move.
 pub(super) async fn own(
     control: &Shared,
     planes: &[ControlPlane],

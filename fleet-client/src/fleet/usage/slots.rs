@@ -6,8 +6,8 @@ use rampmeter_api::v1;
 use super::{Limited, Usage};
 
 impl Usage {
-    /// Handles a closed stream by replacing each grant with its fallback number of slots for
-    /// disconnected agents.
+    /// Handles the loss of the control plane. Each backend's granted number of concurrency slots is
+    /// replaced with the fallback number that came with the grant.
     pub(in crate::fleet) fn disconnected(&mut self) {
         self.grants_limits = false;
         for grant in self.grants.values_mut() {
@@ -19,8 +19,8 @@ impl Usage {
         self.apply_slots();
     }
 
-    /// Applies the granted slots to each backend. An agent that has never had a grant assumes that
-    /// it is the whole fleet, and uses the full limit.
+    /// Applies the granted concurrency slots to each backend. Until its first grant, an agent uses
+    /// the whole fleet-wide limit, because it does not know of any other agents.
     pub(super) fn apply_slots(&self) {
         for Limited { backend, limit, .. } in &self.limited {
             let grant = self.grants.get(backend.name.as_str());
@@ -38,8 +38,8 @@ impl Usage {
             report.sequence = self.grants.get(name)?.sequence;
             (report.backend, report.in_flight) = (name.to_owned(), limited.backend.in_flight());
             report.wanted = std::mem::take(&mut limited.wanted);
-            // Ask for extra slots, because requests that were rejected or diverted do not show up
-            // in any queue.
+            // Slots ran out, so ask for 50 % more than the current grant. The real demand is
+            // unknown, because requests that were rejected or diverted do not show up in any queue.
             if shared.slots.take_short() {
                 let slots = shared.slots.get();
                 report.wanted = report.wanted.max(slots.saturating_add(slots / 2 + 1));
