@@ -46,9 +46,9 @@ pub use self::{
 };
 use crate::store::{AccessRecord, StoreFiles};
 
-/// How recently a replica must have read the revocations from the store in order to issue
-/// certificates. Certificates are backdated by 5 minutes to allow for clock skew, so the replica
-/// must know of everything that was revoked before that time.
+/// The maximum time since a replica last read the revocations from the store, beyond which it stops
+/// issuing certificates. Certificates are backdated by 5 minutes to allow for clock skew, so the
+/// replica must know of every revocation that is older than that.
 const SYNCED_WITHIN: Duration = Duration::from_mins(4);
 
 /// The identity of the client that makes a call.
@@ -128,7 +128,7 @@ pub struct Access {
     /// When this replica last read the revocations from the store.
     pub synced: Mutex<Option<Instant>>,
     /// Whether a restart would lose the revocations, because neither the store nor the `--pki`
-    /// directory persists them.
+    /// directory saves them to disk.
     forgets: AtomicBool,
     plain_text: PlainText,
     requires_login: bool,
@@ -187,8 +187,9 @@ impl Access {
         })
     }
 
-    /// Returns whether this replica's revocations are recent enough to issue a certificate. They
-    /// must cover everything up to the backdated start of the new certificate.
+    /// Returns whether this replica has read the revocations recently enough to issue a
+    /// certificate. New certificates are backdated, so the replica must know of every revocation
+    /// made before the certificate's start time.
     pub fn knows_revocations(&self) -> bool {
         let synced = *self.synced.lock().unwrap_or_else(PoisonError::into_inner);
         synced.is_some_and(|at| at.elapsed() < SYNCED_WITHIN)

@@ -46,7 +46,8 @@ pub(crate) struct Adapters {
     pub(crate) envoys: envoy::Envoys,
     /// Each backend's recent outcomes, summed over all of this replica's Envoys and HAProxys.
     recent: Mutex<BTreeMap<BackendName, Recent>>,
-    /// The proxies' request counts for each service, indexed by outcome as in [`FATES`].
+    /// The number of requests that Envoys and HAProxys have reported for each service, indexed by
+    /// outcome as in [`FATES`].
     requests: Mutex<BTreeMap<ServiceName, [u64; FATES.len()]>>,
     /// The counts of received messages, indexed by [`KINDS`] and then by [`Message`].
     messages: [[Counter; Message::ALL.len()]; KINDS.len()],
@@ -157,7 +158,8 @@ pub(crate) fn add_metrics(plane: &Plane, all: &mut Families) {
     )
     .by(&["pop"], proxies);
 
-    // Use the agents' metric name, so that every alert and panel on it also covers the proxies.
+    // Export these counts under the name of the gateways' own request metric, so that existing
+    // alerts and panels also cover Envoy and HAProxy.
     let mut requests = plane
         .adapters
         .requests

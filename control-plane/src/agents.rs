@@ -41,8 +41,8 @@ const LOST_FOR: Duration = Duration::from_secs(24 * 3600);
 /// The maximum number of lost agents that are listed. The most recently lost ones are kept.
 const LOST_SHOWN: usize = 100;
 
-/// The maximum number of trial grants queued for one stream. A grant that does not fit expires, and
-/// its lease goes to another agent.
+/// The maximum number of trial leases (permissions to send a trial request) queued for one stream.
+/// A lease that does not fit is not sent, so it expires and another agent gets one.
 pub const GRANTS_WAITING: usize = 64;
 
 /// The connected and recently lost agents of this replica.
@@ -85,7 +85,7 @@ pub struct Session {
     pub quotas: quota::Slot,
     /// The allowances (the agent's shares of fleet-wide limits) that are waiting to be sent.
     pub(crate) allowances: usage::Outbox,
-    /// The backends about which the agent should be asked to report immediately.
+    /// The backends for which a request to report immediately is waiting to be sent to the agent.
     pub asking: asking::Slot,
     /// The reason for closing the stream, or an empty string while it may stay open.
     pub dismissed: watch::Sender<String>,
@@ -139,7 +139,8 @@ pub struct Told {
     pub sent: u64,
     /// The sequence number of the newest decisions that the agent has applied.
     pub acknowledged: u64,
-    /// Since when the agent has had unacknowledged decisions, or `None` if it has none.
+    /// The time since which the agent has had unacknowledged decisions, or `None` if it has
+    /// acknowledged all of them.
     pub behind: Option<Instant>,
     /// The time that the agent is given to acknowledge decisions.
     pub acknowledges_within: Duration,
@@ -180,15 +181,16 @@ impl Told {
 /// The error for an agent ID that another process is already using.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Duplicate {
-    /// The address of the agent that is using the ID.
+    /// The address of the process that is already connected under this agent name.
     pub address: String,
-    /// The instance ID of the agent that is using the ID.
+    /// The instance ID of the process that is already connected under this agent name.
     pub instance: String,
 }
 
 impl Agents {
-    /// Registers an agent's stream. It replaces an existing stream with the same agent ID if that
-    /// one is silent or from the same process. A live stream from another process keeps the ID.
+    /// Registers an agent's stream. An existing stream with the same agent ID is replaced if it is
+    /// silent or comes from the same process. If it is live and comes from another process, the new
+    /// stream is rejected.
     pub fn join(
         &self,
         who: Identity,
@@ -256,9 +258,9 @@ impl Agents {
         agents.values().filter(|s| !s.is_gone()).cloned().collect()
     }
 
-    /// Returns the agents that may still be using their last grants. These are the connected agents
-    /// and those that recently fell silent, which may still be running behind a broken network
-    /// path.
+    /// Returns the agents that may still be using the shares of fleet-wide limits that they were
+    /// last granted. These are the connected agents and those that recently fell silent, which may
+    /// still be running behind a broken network path.
     pub fn may_send(&self, now: Timestamp) -> Vec<Arc<Session>> {
         let agents = self.lock();
         let lost = |s: &Session| s.lost.load(Ordering::Relaxed) && now.since(s.heard()) < KNOWN_FOR;
@@ -301,9 +303,9 @@ impl Agents {
     }
 }
 
-/// Estimates the network round-trip time from two consecutive measurements. Queueing can only add
-/// delay, and varies between measurements. The estimate therefore falls immediately, but rises only
-/// when both measurements agree.
+/// Updates the `known` estimate of the network round-trip time from two consecutive measurements. A
+/// high measurement may only be queueing delay, which varies from one measurement to the next. The
+/// estimate therefore falls immediately, but rises only when both measurements are about equal.
 fn distance(known: Duration, before: Duration, latest: Duration) -> Duration {
     let shorter = before.min(latest);
     if before.abs_diff(latest) <= shorter / 8 + Duration::from_millis(3) {
@@ -355,8 +357,8 @@ impl Session {
         *self.pinged.lock().unwrap_or_else(PoisonError::into_inner) = Some((nonce, Instant::now()));
     }
 
-    /// Handles an incoming heartbeat. If it responds to ours, updates the round-trip time and
-    /// returns `true`.
+    /// Handles a heartbeat from the agent. If it is the response to the heartbeat that we sent,
+    /// updates the round-trip time and returns `true`.
     pub fn pong(&self, nonce: u64) -> bool {
         let mut pinged = self.pinged.lock().unwrap_or_else(PoisonError::into_inner);
         let Some((_, at)) = pinged.take_if(|(sent, _)| *sent == nonce) else {

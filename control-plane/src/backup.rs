@@ -1,10 +1,11 @@
 //! Gives agents a backup of all decisions, so that these can be restored if the store and all
 //! replicas lose them.
 //!
-//! Copies of a decision can be merged in any order, and the end of a decision is recorded too.
-//! Restoring therefore needs no coordination or vote. An agent that connects with a backup unknown
-//! to this replica uploads it, and the replica merges it. An old backup changes nothing. Replicas
-//! sign the backups, so an agent can withhold decisions but cannot forge them.
+//! When an agent connects with a backup that this replica has not seen, it uploads the backup and
+//! the replica merges it. Restoring needs no coordination or vote, because copies can be merged in
+//! any order. Merging an old backup changes nothing, because a decision that has ended is also
+//! recorded as ended. Replicas sign the backups, so an agent can withhold decisions but cannot
+//! forge them.
 
 mod kinds;
 pub(crate) mod losses;
@@ -41,8 +42,8 @@ const MOST_BYTES: usize = (4 << 20) - (64 << 10);
 /// The number of backup digests that are remembered. A forgotten backup is merely requested again.
 const KNOWN: usize = 256;
 
-/// The number of agents that are asked for their backup at once. Most have the same one, so the
-/// rest then need not be asked.
+/// The maximum number of agents that are asked for their backup at once. Most agents hold the same
+/// backup, so once one has uploaded it, the others need not be asked.
 const ASKED_AT_ONCE: usize = 4;
 
 /// The delay between a change and its backup. This lets the change itself reach agents first, and
@@ -63,7 +64,8 @@ pub(crate) struct Backups {
 
 #[derive(Debug, Default)]
 struct State {
-    /// The digests of the backups whose content the newest one includes, most recent first.
+    /// The digests of the backups that have already been merged into the newest backup, most recent
+    /// first.
     known: VecDeque<Outline>,
     /// The kinds of decisions that did not fit into the newest backup.
     left_out: Vec<Kind>,
@@ -107,8 +109,9 @@ impl Backups {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the outline of the backup with this digest, if that backup is already merged. An
-    /// agent without a backup sends an empty digest, which counts as known.
+    /// Returns the digests of a backup and its parts if that backup has already been merged, and
+    /// `None` if it is unknown. An agent without a backup sends an empty digest, which counts as
+    /// already merged.
     fn known(&self, digest: &[u8]) -> Option<Outline> {
         let known = self
             .state()
@@ -262,8 +265,9 @@ async fn restore(plane: &Plane, agent: &AgentId, backup: &v1::Backup) {
     }
 }
 
-/// Logs a loss or a restore, and records it as an event. The event uses the kind for a new epoch,
-/// which is the closest kind that released clients know.
+/// Logs that decisions were lost or restored, and records that as an event. Released clients know
+/// no event kind for this, so the closest one is used: the kind for a new epoch, which also signals
+/// data loss in the store.
 pub(crate) async fn report(plane: &Plane, summary: String) {
     tracing::warn!("{summary}");
     let event = events::stamp(plane, None, None).event(v1::EventKind::EpochStarted, summary);

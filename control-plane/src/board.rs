@@ -26,8 +26,8 @@ use rampmeter_api::{
 
 use crate::{figures::SPAN, store::ReplicaView};
 
-/// A backend is shown as slow if most calls within this period were slow, and there were at least
-/// `SLOW_CALLS` of them.
+/// A backend is shown as slow if it had at least `SLOW_CALLS` slow calls within the last
+/// `SLOW_SPAN`, and they were the majority of its calls.
 const SLOW_SPAN: Duration = Duration::from_secs(5);
 const SLOW_CALLS: u64 = 3;
 
@@ -176,7 +176,8 @@ impl Board {
         all
     }
 
-    /// Returns whether the blast-radius limit allows one more breaker to open now.
+    /// Returns whether this backend's breaker may open now under the blast-radius limit, which
+    /// keeps too many breakers from opening at once.
     pub fn may_open(&self, name: &BackendName, now: Timestamp) -> bool {
         let board = self.read();
         let others = board.iter().filter(|(other, _)| *other != name);

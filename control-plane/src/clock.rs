@@ -49,7 +49,8 @@ impl Clock {
         let mut reading = self.reading();
         reading.offset = offset;
         if !std::mem::replace(&mut reading.anchored, true) {
-            // Allow one step backwards, or the clock would stand still until the store's time
+            // This is the store's first response, so let the clock jump backwards once. Otherwise,
+            // if this host's clock was ahead, the estimate would stand still until the store's time
             // caught up.
             reading.latest = 0;
         }

@@ -56,8 +56,8 @@ pub struct Fleet {
     pub applied: Timestamp,
     /// Where this revision came from: a file path, or an operator and address.
     pub source: String,
-    /// The digests of this file and of earlier ones, newest first. One additional entry lists the
-    /// files on the replicas' disks.
+    /// The digests of this fleet file and of earlier ones, newest first. One entry is special: it
+    /// lists the digests of all files that replicas have applied from their own disks.
     pub digests: Vec<String>,
     /// The candidate configuration, which is evaluated alongside this one but never enforced.
     pub candidate: Option<Candidate>,
@@ -68,7 +68,8 @@ pub struct Fleet {
     pub backends_since: BTreeMap<String, Timestamp>,
 }
 
-/// The size in bytes from which files are parsed on a blocking thread.
+/// Files of at least this many bytes are parsed on a blocking thread, so that they do not stall the
+/// async runtime.
 const LARGE: usize = 8 << 10;
 
 /// The locks that serialise a replica's work on configurations.
@@ -78,8 +79,8 @@ pub(crate) struct Work {
     changes: [tokio::sync::Mutex<()>; 2],
     /// The lock held while a stored file is parsed, so that only one task parses it.
     reading: tokio::sync::Mutex<()>,
-    /// The lock held while the active configuration is compared and replaced. It guards the last
-    /// revision that affected each service, with its time.
+    /// The lock held while the active configuration is compared and replaced. The map inside holds,
+    /// for each service, the last revision that affected it and the time of that revision.
     replacing: Mutex<BTreeMap<ServiceName, (u64, Timestamp)>>,
 }
 
@@ -130,7 +131,8 @@ pub enum ApplyError {
         /// The revision that the client expected.
         expected: u64,
     },
-    /// The fleet has no configuration yet, which a candidate or a team's file needs.
+    /// The fleet has no configuration yet. A candidate or a team's partial file can only be applied
+    /// on top of an existing one.
     #[error("the fleet has no configuration yet")]
     NothingLive,
     /// The candidate does not have the same backends as the active configuration.
@@ -162,7 +164,8 @@ pub struct Applied {
     pub digest: String,
     /// Warnings about likely mistakes in the file.
     pub warnings: Vec<String>,
-    /// The services that the file removes, but that were kept because they still have traffic.
+    /// The services that the file would have removed, but that stay in the configuration because
+    /// they still have traffic.
     pub kept: InUse,
 }
 

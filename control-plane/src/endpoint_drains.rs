@@ -123,8 +123,8 @@ pub(crate) async fn report_expired(plane: &Plane) {
         let expired = drains.filter(|d| d.expire_time.is_some() && time(d.expire_time) <= now);
         let mut expired: Vec<_> = expired.cloned().collect();
         for drain in &mut expired {
-            // Advance the timestamp by the minimum, so that a new drain set on another replica wins
-            // the merge against this expiry.
+            // Advance the timestamp by only 1 ms. The later copy wins a merge, so a new drain that
+            // was set on another replica then takes precedence over this expiry.
             drain.update_time = Some(timestamp(drain.time() + Duration::from_millis(1)));
             drain.expire_time = None;
             tables.endpoint_drains.put(drain.clone());

@@ -36,8 +36,9 @@ use crate::store::ReplicaView;
 /// The period over which demand and the statistics for operators are measured.
 pub const SPAN: Duration = Duration::from_secs(10);
 
-/// The maximum number of trial request candidates in a replica snapshot. This is enough to prefer a
-/// POP that has not sent a trial request yet.
+/// The maximum number of agents that a replica lists to other replicas as able to send a trial
+/// request. This is enough to let the controller choose an agent in a POP that has not sent one
+/// yet.
 pub const CANDIDATES_TOLD: usize = controller::CANDIDATES_TOLD;
 
 /// The period over which current latency is compared with baseline latency. It spans two
@@ -60,8 +61,8 @@ pub struct Figures {
 
 impl Figures {
     /// Returns this replica's snapshot of a backend, which is shared with other replicas, or `None`
-    /// if the backend has no activity. The worst agents are ranked by their outcomes after `since`.
-    /// The calling code must fill in the number of reporting agents.
+    /// if the backend has no activity. Only outcomes after `since` are used to select the agents
+    /// with the worst results. The calling code must fill in the number of reporting agents.
     pub fn view(
         &self,
         name: &BackendName,
@@ -125,9 +126,9 @@ impl Figures {
             .map_or_else(Vec::new, |b| b.candidates(now, usize::MAX))
     }
 
-    /// Returns this replica's agents that last had requests for the backend a few seconds ago. When
-    /// traffic is low, the next request is as likely to arrive at one of these as at any other
-    /// agent.
+    /// Returns this replica's agents whose last request for the backend was a few seconds ago. They
+    /// are still worth choosing for a trial request when traffic is low, because they are as likely
+    /// as any other agent to get the next request.
     pub(crate) fn quiet_candidates(
         &self,
         name: &BackendName,
@@ -139,8 +140,8 @@ impl Figures {
             .map_or_else(Vec::new, |b| b.quiet_candidates(now))
     }
 
-    /// Returns whether an agent has consistently reported, for long enough after `since`, that it
-    /// has no request in flight to the backend.
+    /// Returns whether an agent has no request in flight to the backend, and has been reporting
+    /// that for long enough to be trusted. Only the time after `since` counts.
     pub fn is_idle(&self, name: &BackendName, agent: &AgentId, since: Timestamp) -> bool {
         self.idle_for(name, agent, since) >= controller::IDLE_FOR
     }

@@ -87,8 +87,9 @@ impl Ingest {
         }
         if !intake.urgent.is_empty() {
             metrics.reports_urgent.add(1);
-            // Only closed breakers need an urgent evaluation. Other breakers act on trial results,
-            // which reach the coordinator as separate messages.
+            // Evaluate a backend urgently only if its breaker is closed. An open or half-open
+            // breaker changes state on the results of trial requests, which reach the coordinator
+            // separately.
             let board = &plane.board;
             intake.urgent.retain(|name| {
                 let seen = board.get(name);
@@ -151,8 +152,8 @@ impl Ingest {
     }
 
     fn log_unknown(&mut self, plane: &Plane, session: &Session, name: String) {
-        // Do not warn during a rollout, because agents in its stages report services that exist
-        // only in the new fleet file.
+        // Do not warn about unknown names during a rollout, because agents that already run the new
+        // fleet file may report services that exist only in that file.
         if name.is_empty()
             || self.logged.len() >= NAMED_IN_LOG
             || self.logged.contains(&name)

@@ -176,8 +176,8 @@ pub(crate) async fn catch_up(plane: &Plane) -> bool {
 /// that they send the new lists.
 pub(crate) fn announce(plane: &Plane) {
     let (journal, mut tables) = (&plane.journal, plane.journal.lock());
-    // Wait until the whole journal has been read. An incomplete list would make agents cancel
-    // drains and rollbacks.
+    // Send nothing until the whole journal has been read. Agents treat each list as complete, so a
+    // partial one would end the endpoint drains and split rollbacks that are missing from it.
     if !tables.is_read {
         return;
     }

@@ -1,14 +1,18 @@
 //! Keeps overrides and region drains in the journal, so that they survive a loss of data in the
 //! store.
 //!
-//! Overrides and drains take effect as parts of a backend's or service's committed record. Those
-//! records change constantly, so after a data loss a fresh failover plan would supersede a drain
-//! that some replica or agent still remembers. Each override and drain is therefore also saved as a
-//! separate journal record, an `Order`, which only a later `Order` can replace.
+//! An override or drain takes effect as part of the committed record of its backend or service.
+//! Those records change constantly. After a data loss, a new failover plan would create a newer
+//! record without the drain, and that record would win over the copies that replicas or agents
+//! still hold. Each override and drain is therefore also saved as a separate journal record, an
+//! `Order`, which only a later `Order` can replace.
 //!
-//! If the committed record is still in the epoch in which the `Order` was committed, the store has
-//! lost nothing. The `Order` is then updated to match the record, which an older control plane may
-//! have changed. In any other epoch, the `Order` is committed again.
+//! The two are kept consistent by comparing their epochs, because the store starts a new epoch
+//! whenever it loses data:
+//!
+//! * If the epoch is the same, nothing was lost. The `Order` is updated to match the committed
+//!   record, which an older control plane may have changed.
+//! * If the epoch differs, the override or drain in the `Order` is committed again.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -80,8 +84,9 @@ fn at_version(mut order: Order, version: Version) -> Order {
 /// Saves to the journal an override or drain that an operator has just committed.
 pub(crate) fn note(plane: &Plane, mut order: Order) {
     let orders = &mut plane.journal.lock().orders;
-    // The timestamp must be later than that of the record being replaced, even if clocks disagree.
-    // Add 2 ms, because another replica's reconciliation may add 1 ms to the old record.
+    // The later copy wins a merge, so this timestamp must be later than that of the record it
+    // replaces, even if clocks disagree. Add 2 ms rather than 1, because another replica may be
+    // advancing the old record by 1 ms while reconciling it.
     let after = orders
         .get(&order.key())
         .map_or(0, |before| before.time_ms + 2);
@@ -129,15 +134,16 @@ async fn reconcile_once(plane: &Plane) -> Option<()> {
     };
     let due = Vec::from_iter(orders.iter().filter_map(is_due));
     let mut records = Records::read(plane, &due).await?;
-    // Catch up on the journal between reading the records and committing. An `Order` is always
-    // shared before it is committed again, so a replica with an outdated one either learns of the
-    // newer one here or loses the compare-and-set.
+    // Read the journal after reading the committed records and before committing, so that an
+    // outdated override or drain is never committed. A replica always writes an `Order` to the
+    // journal before it commits that `Order` again. If ours is outdated, we therefore either read
+    // the newer one here or lose the compare-and-set.
     journal::catch_up(plane).await.then_some(())?;
     for (key, place) in &due {
         let order = plane.journal.lock().orders.get(key).cloned()?;
         if let Some(mut next) = records.reconcile(plane, &fleet, place, &order).await {
-            // Advance the timestamp by the minimum, so that any later change by an operator wins
-            // the merge.
+            // Advance the timestamp by only 1 ms. The later copy wins a merge, so any later change
+            // by an operator then takes precedence over this one.
             next.time_ms = order.time_ms + 1;
             plane.journal.lock().orders.merge(next);
         }
@@ -368,8 +374,9 @@ fn confirmed<R>(order: Order, commit: Commit<R>) -> Option<Order> {
     }
 }
 
-/// Returns whether restoring this drain would turn the service off: every other region has a later
-/// drain, and none of the drains was confirmed with `--break-glass`.
+/// Returns whether restoring this drain would turn the service off by accident. That is the case if
+/// every other region of the service has a more recent drain, and none of the drains was confirmed
+/// with `--break-glass`.
 fn is_one_too_many(
     plane: &Plane,
     order: &Order,

@@ -21,8 +21,8 @@ use crate::{
 /// The interval at which presence records are written to and read from the store.
 const PRESENCE: Duration = Duration::from_secs(1);
 
-/// How recently a replica must have heard from an agent for its statistics to still include that
-/// agent's traffic.
+/// The maximum time since a replica last heard from an agent for that agent's traffic to be assumed
+/// part of the replica's statistics.
 const COUNTED: Duration = Duration::from_secs(2);
 
 /// The known replicas and their agents, including this replica.
@@ -77,8 +77,8 @@ impl Peers {
             .all(|(replica, _)| replica >= me)
     }
 
-    /// Returns the agents heard from in the last minute whose replica has disappeared and that no
-    /// other replica lists.
+    /// Returns the agents that are unaccounted for: their replica has disappeared and no other
+    /// replica lists them. Only agents that were heard from in the last minute are included.
     pub(crate) fn missing(&self) -> Vec<AgentId> {
         self.lock().orphans.keys().cloned().collect()
     }
@@ -112,8 +112,8 @@ impl Peers {
     }
 
     /// Returns, for each other replica, the fraction of its agents that have since connected to
-    /// this replica according to `is_here`. A stopped replica's statistics stay in the store for a
-    /// few seconds, so those agents would otherwise be counted twice.
+    /// this replica according to `is_here`. This is used to avoid counting those agents twice,
+    /// because a stopped replica's statistics stay in the store for a few seconds.
     pub fn moved(
         &self,
         me: &ReplicaId,
@@ -189,8 +189,8 @@ impl Peers {
         let heard = all.map(|(_, agent)| agent.heard).collect();
         let mut known = self.lock();
         let before = std::mem::take(&mut known.replicas);
-        // Only agents of vanished replicas become orphans. An agent that is missing from a live
-        // replica's list has shut down cleanly.
+        // Track an agent as missing (an orphan) only if its replica has disappeared. If a live
+        // replica stops listing an agent, that agent has shut down cleanly.
         let is_gone = |replica: &ReplicaId| replicas.iter().all(|(live, _)| live != replica);
         if before.iter().any(|(replica, _)| is_gone(replica)) {
             let all = latest(&before, |_| true).into_iter();

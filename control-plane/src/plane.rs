@@ -52,7 +52,8 @@ const TRIALS_WAITING: usize = 1024;
 /// The minimum interval between log messages about the same unreadable stored record.
 const LOG_AGAIN: Duration = Duration::from_mins(1);
 
-/// The length of a store outage after which agents are close to treating their decisions as stale.
+/// The minimum duration of a store outage that counts as long. By then, agents are close to
+/// treating their decisions as stale.
 const LONG_ABSENCE: Duration = Duration::from_secs(20);
 
 /// How long a store counts as having just recovered. This gives all replicas time to write their
@@ -105,7 +106,8 @@ pub struct Plane {
     pub hellos: HelloLimit,
     /// Other replicas and their agents.
     pub peers: Peers,
-    /// Decisions that agents have handed back and that are not in the store yet.
+    /// The decisions that agents sent when they connected, which are waiting to be restored to the
+    /// store.
     pub held: Held,
     /// The queue of backends, services and trial results that need the coordinator's immediate
     /// attention.
@@ -219,8 +221,9 @@ impl Plane {
             .unwrap_or_default()
     }
 
-    /// Sends a sync request to the store and adjusts this replica's clock from the reply. Decisions
-    /// that agents have handed back are added to the request.
+    /// Sends a sync request to the store and adjusts this replica's clock from the reply. The
+    /// request also carries any decisions that connecting agents have sent, so that the store can
+    /// restore them.
     pub async fn sync(&self, mut request: SyncRequest) -> Result<SyncReply, StoreError> {
         let start = Instant::now();
         let fleet = self.fleet();

@@ -58,8 +58,8 @@ impl Record for v1::Rollout {
         time(self.update_time)
     }
 
-    /// Merges another copy of the rollout. A finished state is final and always wins. Otherwise the
-    /// later stage and the most recently set state are kept.
+    /// Merges another copy of the rollout. If either copy has finished, its state wins. Otherwise
+    /// the result has the higher stage of the two, and the state that was set most recently.
     fn merge_copy(&mut self, mut other: Self) {
         let end = |of: &Self| if of.is_open() { 0 } else { of.state };
         let rank = |of: &Self| {
@@ -126,8 +126,9 @@ pub(crate) fn belongs_to(rollout: &v1::Rollout, owners: &BTreeSet<String>) -> bo
     !rollout.owners.is_empty() && rollout.owners.iter().all(|owner| owners.contains(owner))
 }
 
-/// Fails if an open rollout does not belong to `owners`, because any new revision would end that
-/// rollout. This replica starts no rollout until the returned lock guard is dropped.
+/// Fails if a rollout is in progress that does not belong to `owners`. Any new revision would end
+/// that rollout, and one team must not end another's. This replica starts no rollout until the
+/// returned lock guard is dropped.
 pub(crate) async fn exclude_others<'p>(
     plane: &'p Plane,
     owners: &BTreeSet<String>,
@@ -144,8 +145,8 @@ pub(crate) async fn exclude_others<'p>(
     }
 }
 
-/// Starts a rollout, or returns the existing rollout of the same fleet file. A file on a replica's
-/// disk whose rollout ended without success is not tried again.
+/// Starts a rollout, or returns the existing rollout of the same fleet file. If the file comes from
+/// a replica's disk and an earlier rollout of it ended without success, no new rollout is started.
 pub(crate) async fn begin(
     plane: &Plane,
     live: &InForce,

@@ -34,8 +34,8 @@ const KEEPALIVE: Duration = Duration::from_secs(15);
 const KEEPALIVE_WITHIN: Duration = Duration::from_secs(10);
 
 /// The maximum number of concurrent calls on one connection. This allows for all the watch streams
-/// that a replica accepts plus 100 other calls, because a client at the limit waits without any
-/// error.
+/// that a replica accepts, plus 100 other calls. The limit is generous because a client that
+/// reaches it blocks silently instead of getting an error.
 const STREAMS: u32 = 256 + 100;
 
 /// The maximum size of an HTTP/2 header list, in bytes. Configuration errors are returned in

@@ -23,8 +23,9 @@ pub(crate) type SplitName = (ServiceName, ServiceName);
 /// replicas read sooner than the journal.
 const URGENT_FOR: Duration = Duration::from_secs(3);
 
-/// How long a new rollback of an unknown split is kept. This replica may receive the fleet file
-/// that defines the split later than another replica.
+/// The grace period before the rollback of a split is cleared because the split is not in this
+/// replica's fleet file. Another replica may have received the file that defines the split earlier
+/// than this one.
 const CONFIG_LAG: Duration = Duration::from_secs(5);
 
 impl Record for v1::Split {
@@ -146,8 +147,9 @@ pub(crate) fn change(
     split
 }
 
-/// Refreshes the timestamp of a rollback, so that it wins against an earlier resume that the store
-/// has lost but an agent's backup may still contain.
+/// Updates the timestamp of a split's rollback to the present. An agent's backup may still contain
+/// a record that resumes the split, which the store has lost. The later record wins a merge, so
+/// this keeps the split rolled back.
 pub(crate) fn repeat(plane: &Plane, name: &SplitName) {
     let mut split = get(plane, name);
     split.update_time = Some(timestamp(plane.clock.now()));

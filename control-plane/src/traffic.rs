@@ -276,7 +276,8 @@ pub(crate) async fn run(plane: Arc<Plane>) {
             now.as_millis(),
             plane.traffic.routes(now),
         );
-        // Keep fewer samples per route when there are many routes, to bound the size of the record.
+        // Keep fewer sample requests per route when there are many routes, to bound the size of the
+        // data that is shared with other replicas.
         let each = (200 * SAMPLES / own.routes.len().max(1)).max(1);
         own.routes
             .iter_mut()

@@ -40,9 +40,9 @@ use crate::{
     store::{REPLICA_TTL, ReplicaId},
 };
 
-/// How long exchanges must keep failing before a replica considers itself partitioned. This is long
-/// enough to ignore a single timeout, and short enough that requests waiting for a concurrency slot
-/// still get one.
+/// How long usage exchanges through the store must keep failing before a replica considers itself
+/// partitioned and falls back to fixed shares. This is long enough to ignore a single timeout, and
+/// short enough that requests waiting for a concurrency slot still get one.
 const APART_AFTER: Duration = Duration::from_millis(500);
 
 /// The usage snapshots of the other replicas.
@@ -222,8 +222,9 @@ impl Usage {
         self.lock().is_apart
     }
 
-    /// Returns the number of agents across all replicas. While exchanges fail, the last known
-    /// number is kept instead of `listed`, so that other replicas' agents do not age out.
+    /// Returns the number of agents across all replicas, which is normally `listed`. While usage
+    /// exchanges fail, returns the last known number instead, because `listed` then gradually loses
+    /// the other replicas' agents.
     fn agents_known(&self, listed: u32) -> u32 {
         let mut state = self.lock();
         if state.fails_since.is_none() {

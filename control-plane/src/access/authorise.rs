@@ -56,8 +56,8 @@ impl Access {
         })
     }
 
-    /// Returns whether a connection has a valid certificate or is trusted plain text. Other
-    /// connections share a much smaller connection limit.
+    /// Returns whether a connection has a valid certificate, or uses plain text from a trusted
+    /// address. All other connections share a much smaller connection limit.
     pub fn expects(&self, peer: &Peer) -> bool {
         match &peer.proof {
             Proof::Certificate(_) => true,
@@ -129,9 +129,9 @@ impl Access {
         Ok(pki)
     }
 
-    /// Authenticates an Envoy by its join token. An Envoy cannot exchange the token for a
-    /// certificate, so it sends the token with every call. The token's ID serves as the agent name
-    /// until the Envoy's node ID is known.
+    /// Authenticates an Envoy by its join token. Other agents exchange that token for a
+    /// certificate, but an Envoy cannot, so it sends the token with every call. The token's ID
+    /// serves as the agent name until the Envoy's node ID is known.
     fn with_join_token(&self, token: &str, peer: &Peer, now: SystemTime) -> Result<Who, String> {
         let checked = JoinToken::check(token, &self.pki_for_token(peer)?.current().roots, now);
         let token = checked.map_err(|error| error.to_string())?;
@@ -215,8 +215,9 @@ impl Access {
         Ok(())
     }
 
-    /// Rejects a holder whose revocation lasts until an admin lifts it. External issuers renew
-    /// credentials automatically, so a newer credential must not end such a revocation.
+    /// Rejects a person or agent that has been revoked indefinitely, however new its credential is.
+    /// External issuers renew credentials automatically, so otherwise the next renewal would
+    /// restore access. Only an admin can lift such a revocation.
     fn check_locked_out(&self, holder: &Holder) -> Result<(), String> {
         let subject = Subject::of(holder)
             .map(|subject| subject.to_string())
@@ -291,7 +292,8 @@ impl Access {
                     until: certificate.until,
                 };
                 let checked = match need {
-                    // An expired certificate may still be renewed, so only check for revocation.
+                    // This call renews a certificate, which is allowed even after it has expired.
+                    // So check only whether it was revoked.
                     Need::Certificate => self
                         .check_revoked(&known)
                         .map_err(|why| format!("the certificate was revoked by {why}")),

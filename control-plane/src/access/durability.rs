@@ -12,7 +12,8 @@ use crate::plane::{Plane, pause};
 /// master can change.
 const EVERY: Duration = Duration::from_mins(1);
 
-/// The feature level from which agents keep a backup of revocations.
+/// The lowest feature level (a number derived from an agent's version) at which an agent keeps a
+/// backup of the revocations.
 const BACKUP_LEVEL: usize = 6;
 
 const WARNING: &str = "revocations will be lost if the store and the control planes restart, until an agent \
@@ -39,9 +40,9 @@ pub(crate) async fn check(plane: &Plane) -> Option<String> {
     forgets.then(|| WARNING.to_owned())
 }
 
-/// Returns the warning from the last durability check, but only if there are revocations to lose
-/// and no agent keeps a backup of them. Managed Redis services often have no append-only file, so
-/// their users rely on those backups.
+/// Returns the warning that a restart would lose the revocations, if the last check found that.
+/// Returns `None` if nothing is revoked, or if an agent keeps a backup of the revocations. A backup
+/// is accepted instead because managed Redis services often have no append-only file.
 pub(crate) fn problem(plane: &Plane) -> Option<String> {
     let has_revoked = !plane.access.record.borrow().revocations.is_empty();
     let is_at_risk = has_revoked && plane.access.forgets.load(Relaxed) && !has_backup(plane);

@@ -1,10 +1,10 @@
 //! Records who created each token, so that revoking a person also revokes the tokens that the
 //! person created.
 //!
-//! The entries are stored among the access record's join tokens, under the key `made/ID`. Each
-//! holds a set of `SECONDS SUBJECT` strings: the creator's credentials and their issue times. This
-//! form is used because control planes of release e8bd73a preserve and merge such entries, but
-//! would drop a new field.
+//! Each token's creators are stored in the access record's map of join tokens, under the key
+//! `made/ID`. The value is a set of `SECONDS SUBJECT` strings, each giving the issue time and the
+//! subject of a creator's credential. The join token map is reused because control planes of
+//! release e8bd73a preserve and merge its entries, whereas they would drop a new field.
 
 use std::{
     collections::BTreeMap,
@@ -19,7 +19,8 @@ use crate::store::{AccessRecord, JoinTokenUse, Revocation};
 /// The key prefix of the entries that record a token's creator.
 pub(crate) const PREFIX: &str = "made/";
 
-/// The maximum number of tracked tokens. The access record would start to evict entries at 10,000.
+/// The maximum number of tokens whose creator is recorded. It stays below 10,000, at which the
+/// access record starts to evict entries.
 const MAX_TOKENS: usize = 9000;
 
 /// Records that `maker` created the token `id`, under every name that the creator has.
@@ -42,8 +43,8 @@ pub(crate) fn note(
             .into_iter()
             .chain(token.map(Subject::Token));
         makers.extend(subjects.map(|subject| (subject.to_string(), known.made)));
-        // Also record the people behind the parent token, because the new token may outlive its
-        // parent.
+        // If the creator logged in with a token, also record the people who created that token,
+        // because the new token may outlive it.
         let parent = token.and_then(|id| record.join_tokens.get(&format!("{PREFIX}{id}")));
         makers.extend(
             parent
@@ -79,8 +80,8 @@ pub(crate) fn note(
     Ok(())
 }
 
-/// Revokes the tokens that were created by revoked people. Revoking a token does not revoke the
-/// tokens created with it, because that is how a script rotates its own token.
+/// Revokes every token whose creator is a revoked person. In contrast, if token A was used to
+/// create token B, revoking A leaves B valid, because that is how a script rotates its own token.
 pub(super) fn revoke_made(record: &mut AccessRecord) {
     let revoked = valid(record).filter_map(|(id, entry)| {
         let (person, revoked) = persons(entry)

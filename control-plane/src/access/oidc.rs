@@ -31,10 +31,11 @@ pub struct Oidc {
 }
 
 impl Oidc {
-    /// Creates a provider for the URL `issuer`. Its tokens must be for `audience`, and get their
-    /// role from `roles`.
+    /// Creates a provider for the URL `issuer`. It accepts only tokens that were issued for
+    /// `audience`, and assigns them a role by the rules in `roles`.
     ///
     /// # Errors
+    ///
     /// Fails if the URL does not use `https://`.
     pub fn new(issuer: &str, audience: &str, roles: Vec<RoleRule>) -> Result<Self, String> {
         network::fetch::check(issuer).map_err(|why| format!("--oidc-issuer {issuer}: {why}"))?;
@@ -137,7 +138,8 @@ impl Oidc {
         })
     }
 
-    /// Returns the highest role that a token grants for each owner.
+    /// Returns, for each owner (a team that owns services), the highest role that the token grants
+    /// on that owner's services.
     pub(super) fn owner_roles(&self, token: &str) -> BTreeMap<String, Role> {
         let (claims, mut roles) = (claims::read(token).unwrap_or_default(), BTreeMap::new());
         for (rule, owner) in self
@@ -192,9 +194,9 @@ pub(super) fn provider_of<'p>(providers: &'p [Oidc], token: &str) -> Result<&'p 
     })
 }
 
-/// Returns the holder of a verified token under each of its names, for revocation checks. Only OIDC
-/// tokens have several names. An unverified e-mail address is included, because these names are
-/// only used to deny access.
+/// Returns one copy of `known` for each name that the token's holder has, so that every name can be
+/// checked for revocation. Only OIDC tokens have several names. Even an unverified e-mail address
+/// is included, which is safe because these names are only used to deny access.
 pub(crate) fn aliases(known: &Known, token: Option<&str>) -> Vec<Known> {
     let mut all = vec![known.clone()];
     let claims = token

@@ -1,7 +1,8 @@
-//! Implements roles that apply only to the services of certain owners.
+//! Implements roles that apply only to the services of certain owners (teams).
 //!
-//! The rest of the code sees such a client as a viewer, so calls are denied by default. A call is
-//! allowed only if `rules.rs` lists it, and its handler must then check [`OnlyOwners`].
+//! The rest of the code treats a client with such a role as a viewer, so its changes are denied by
+//! default. A call is allowed only if `rules.rs` lists it as open to owners. The call's handler
+//! must then check [`OnlyOwners`].
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -10,8 +10,8 @@ use std::{
 use identity::{Certificate, Holder, Refusal, Roots, Use};
 use rustls::pki_types::CertificateDer;
 
-/// How long after its expiry a certificate can still be renewed. The agent's machine may have been
-/// switched off.
+/// How long after its expiry a certificate can still be renewed. This lets an agent come back after
+/// its machine was switched off for a long time.
 const RENEWABLE: Duration = Duration::from_hours(90 * 24);
 
 /// The client at the other end of a connection.

@@ -310,8 +310,8 @@ impl Current {
         let key = files.authority_key.as_deref();
         let authority = key.map(|key| Authority::open(pem, key)).transpose();
         let authority = match authority {
-            // An external issuer filled the directory after a control plane had created its own CA
-            // there, so the CA key is a leftover.
+            // Ignore the unusable CA key, because it is a leftover: a control plane once created
+            // its own CA in this directory, and an external issuer later wrote its files there.
             Err(error) if files.certificate.is_some() && roots.has_external() => {
                 tracing::warn!("--pki: ignoring {AUTHORITY_KEY}: {error}");
                 None
@@ -355,7 +355,8 @@ impl Current {
             roots: roots.within(&certificate.domain),
             authority,
             renew_at: match files.certificate {
-                // An external issuer renews a certificate that comes from a file.
+                // The certificate was loaded from a file, so renewing it is the job of its external
+                // issuer. Put our own renewal far in the future.
                 Some(_) => now + Duration::from_hours(24 * 365),
                 None => certificate.renew_at(),
             },

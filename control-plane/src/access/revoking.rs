@@ -29,14 +29,15 @@ const ATTEMPTS: usize = 20;
 /// be renewed.
 pub(crate) const REVOKED_FOR: Duration = Duration::from_hours(500 * 24);
 
-/// Returns the expiry time (the year 9999) that marks a revocation as lasting until it is lifted.
-/// Such a revocation also rejects credentials that external issuers create later.
+/// Returns a special expiry time, in the year 9999, that marks a revocation as indefinite. An
+/// indefinite revocation lasts until it is lifted, and also rejects credentials that external
+/// issuers create later.
 pub(crate) fn until_lifted() -> SystemTime {
     UNIX_EPOCH + Duration::from_secs(253_370_764_800)
 }
 
-/// Returns the revocation of `subject` that lasts until it is lifted, with its key in the record.
-/// E-mail addresses are compared case-insensitively.
+/// Returns the indefinite revocation of `subject`, if there is one, together with its key in the
+/// record. E-mail addresses are compared case-insensitively.
 pub(super) fn lockout<'r>(
     record: &'r AccessRecord,
     subject: &str,
@@ -53,8 +54,8 @@ pub(super) fn lockout<'r>(
         .find(|(name, _)| name.eq_ignore_ascii_case(subject))
 }
 
-/// Lifts an indefinite revocation of `subject`, so that credentials issued after it are accepted.
-/// Returns whether there was such a revocation.
+/// Lifts an indefinite revocation of `subject`, and returns whether there was one. Credentials
+/// issued after the time of the revocation are then accepted, while older ones stay revoked.
 pub(crate) fn lift(record: &mut AccessRecord, subject: &str) -> bool {
     let revoked = record.revocations.get_mut(subject);
     let Some(revoked) = revoked.filter(|revoked| revoked.until == until_lifted()) else {
@@ -88,9 +89,9 @@ impl<'a> Subject<'a> {
         }
     }
 
-    /// Returns the revocation that applies to this subject's credential issued at `made`. A token
-    /// that is revoked by its ID is revoked regardless of `made`, because the issuing replica's
-    /// clock may have been wrong.
+    /// Returns the revocation, if any, that invalidates a credential of this subject. `made` is the
+    /// credential's issue time. It is ignored for a token that was revoked by its ID, because the
+    /// issuing replica's clock may have been wrong.
     pub(crate) fn revocation(self, record: &AccessRecord, made: SystemTime) -> Option<&Revocation> {
         let revoked = record.revoked(&self.to_string());
         revoked.filter(|revoked| matches!(self, Self::Token(_)) || made <= revoked.at)

@@ -72,9 +72,9 @@ pub(super) fn need(path: &str) -> Need {
 /// The path of a call that requires the viewer role, used to authenticate a client as a viewer.
 pub(super) const VIEWERS_CALL: &str = "/rampmeter.v1.FleetService/GetFleet";
 
-/// Returns whether a role that is limited to some owners is enough for the call at `path`. The
-/// handlers must enforce the limit, which is verified by the test that tries every call with every
-/// token.
+/// Returns whether a client whose role covers only some owners' services may make the call at
+/// `path`. The call's handler must then restrict the client to those services. A test that tries
+/// every call with every token verifies that the handlers do so.
 pub(super) fn is_open_to_owners(path: &str) -> bool {
     need(path) == Need::Role(Role::Operator) || path == "/rampmeter.v1.ConfigService/ChangeConfig"
 }

@@ -43,8 +43,8 @@ use crate::{
 /// The maximum size of an Envoy message in bytes, enough for a report on about 10,000 clusters.
 const MESSAGE_LIMIT: usize = 1 << 20;
 
-/// The maximum message rate on one stream, per second. This is twice the report rate that is
-/// requested during a trial.
+/// The maximum number of messages per second that an Envoy may send on one stream. This is twice
+/// the fastest report rate that we request, which is used while a trial request is pending.
 const MESSAGES_A_SECOND: u32 = 200;
 
 /// The maximum number of outgoing messages that are queued for one Envoy.
@@ -57,7 +57,8 @@ pub(crate) struct Envoys {
     pub(crate) report_interval: Option<Duration>,
     /// The number of Envoys with an open load report stream.
     reporting: AtomicUsize,
-    /// The stream pairs, keyed by the Envoy's node ID and IP address.
+    /// The state shared by each Envoy's two streams (load reports and runtime), keyed by the
+    /// Envoy's node ID and IP address.
     pairs: Mutex<HashMap<PairKey, Vec<Weak<Pair>>>>,
 }
 
@@ -85,11 +86,13 @@ enum Role {
 struct Paired(Arc<Pair>, Role);
 
 impl Envoys {
-    /// Pairs a stream with the same Envoy's other stream. Prefers a stream on the same connection,
-    /// and otherwise takes one from the same IP address.
+    /// Pairs an Envoy's load report stream with its runtime stream, or the reverse. The partner
+    /// must have the same node ID. A partner on the same connection is preferred, and otherwise one
+    /// from the same IP address is used.
     fn pair(&self, id: &str, connection: Option<SocketAddr>, role: Role) -> Paired {
         let mut pairs = self.pairs.lock().unwrap_or_else(PoisonError::into_inner);
-        // Remove dead entries whenever the map would otherwise have to grow.
+        // Remove the entries of closed streams whenever the map is full, so that they do not make
+        // it grow.
         if pairs.len() == pairs.capacity() {
             pairs.retain(|_, known| known.iter().any(|pair| pair.strong_count() > 0));
         }

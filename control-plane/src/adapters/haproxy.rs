@@ -59,15 +59,16 @@ const CALM_REPORT_EVERY: Duration = Duration::from_millis(200);
 /// The interval for removing silent HAProxys and refreshing the list of those on other replicas.
 const SWEEP_EVERY: Duration = Duration::from_secs(1);
 
-/// How long after its last agent check for a backend an HAProxy is assumed to route to that
+/// How long an agent check for a backend counts as evidence that the HAProxy routes to that
 /// backend.
 const ASKED_FOR: Duration = Duration::from_secs(15);
 
-/// How long a redispatch stays in an HAProxy's notes, and how long a silent HAProxy is remembered
-/// if we changed its weights.
+/// The retention time for two things: the note that an HAProxy has redispatched a request, and the
+/// state of a silent HAProxy whose weights we have changed.
 const REMEMBERED_FOR: Duration = Duration::from_hours(1);
 
-/// The request rate per second that is assumed for an HAProxy whose log goes to another replica.
+/// The request rate, in requests per second, that is assumed for an HAProxy whose real rate is
+/// unknown because its log goes to another replica.
 const ASSUMED_DEMAND: f64 = 100.0;
 
 /// The sockets for HAProxys, and the addresses that may use them.
@@ -194,8 +195,8 @@ impl HaProxys {
                     haproxy.join(&self.plane, from);
                 }
                 let backend = haproxy.backend(fleet, question.server);
-                // An unmapped server still gets a response, so that a backend that was removed from
-                // the fleet file does not stay down.
+                // Respond even if the server matches no backend. Otherwise a server that we marked
+                // down would stay down after its backend is removed from the fleet file.
                 self.count(from, backend.as_ref().map(drop).map_err(Clone::clone));
                 let Ok(backend) = backend else {
                     return Ok(Some(question.answer(None, false)));
@@ -401,8 +402,8 @@ impl HaProxy {
             has: &has,
         };
         let mut steering = Steering::of(plane, fleet, service, &asker);
-        // Just after a restart, the HAProxy has not checked its other regions yet, so the weights
-        // would be wrong.
+        // Send no weight just after a restart. The weights depend on which regions the HAProxy has
+        // sent agent checks for, and that list is still incomplete.
         if !*plane.settled.borrow() || (is_new && steering.is_some()) {
             return None;
         }

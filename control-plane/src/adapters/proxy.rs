@@ -30,17 +30,19 @@ use crate::{
 /// it is reported as ignoring the weights.
 const OBEYS_WITHIN: Duration = Duration::from_secs(5);
 
-/// The time after which an unfinished trial request counts as waiting rather than as failing fast.
-/// This applies if the trial was sent, or if `TRIAL_WAITS_REQUESTS` requests should have arrived by
-/// then.
+/// The thresholds for concluding that a trial request is waiting for the backend rather than
+/// failing fast. It must be unfinished after `TRIAL_WAITS_AFTER`. If no report shows that it was
+/// sent, it is assumed to have been sent once `TRIAL_WAITS_REQUESTS` requests should have arrived
+/// at the proxy's current request rate.
 const TRIAL_WAITS_AFTER: Duration = Duration::from_secs(1);
 const TRIAL_WAITS_REQUESTS: f64 = 4.0;
 
-/// The request rate per second above which a few seconds without any request cannot be chance.
+/// The request rate, in requests per second, from which a proxy counts as busy. At this rate, a few
+/// seconds without any request cannot be chance.
 const BUSY: f64 = 3.0;
 
-/// The range of time since a busy backend's last request in which its traffic is reported as
-/// stopped.
+/// A busy backend's traffic is reported as stopped while the time since its last request is within
+/// this range.
 const STOPPED: std::ops::Range<Duration> = Duration::from_secs(10)..Duration::from_mins(10);
 
 /// An Envoy or HAProxy that is registered as an agent. Dropping this value removes the agent from
@@ -48,8 +50,8 @@ const STOPPED: std::ops::Range<Duration> = Duration::from_secs(10)..Duration::fr
 pub(super) struct Proxy {
     pub(super) plane: Arc<Plane>,
     pub(super) session: Arc<Session>,
-    /// The channel of trial grants. Its messages are discarded, because the leases are read from
-    /// the decision table.
+    /// The channel on which trial leases are granted to this agent. It is only emptied, because the
+    /// same leases are read from the decision table.
     grants: mpsc::Receiver<Grant>,
     ingest: Ingest,
     /// The backends for which the proxy accepts a weight.
@@ -57,7 +59,8 @@ pub(super) struct Proxy {
     backends: BTreeMap<BackendName, BackendUse>,
     /// The proxy's request rate for each service, per second.
     demand: BTreeMap<ServiceName, f64>,
-    /// The weights and leases of the services that have an active decision.
+    /// The weights and trial leases of each service for which a decision currently affects this
+    /// proxy.
     pub(super) steered: BTreeMap<ServiceName, Steering>,
     /// The configuration revision and table sequence number that `steered` was computed from.
     /// `None` forces a full recomputation.
@@ -85,8 +88,9 @@ struct BackendUse {
     unweighted_since: Option<Timestamp>,
     /// Whether the proxy kept sending requests to the backend despite a zero weight.
     is_disobeyed: bool,
-    /// The fractional remainders of the estimated moved and shadowed requests, carried over to the
-    /// next report.
+    /// The fractions left over from rounding down two estimates: the requests moved to another
+    /// region, and the requests that would have been moved or rejected without SHADOW mode. They
+    /// are added to the next report.
     carried: [f64; 2],
 }
 
@@ -283,8 +287,9 @@ impl Proxy {
                         .record_waiting_trial();
                 }
                 if trial.sent.is_none() && now.since(trial.granted) >= OFFERED_FOR {
-                    // A busy Envoy must have routed requests to the backend by now. It does not
-                    // report requests that found no healthy host, so the trial counts as failed.
+                    // No report shows the trial request, although a busy Envoy must have routed one
+                    // to the backend by now. Envoy does not report requests that found no healthy
+                    // host, so assume that this happened and count the trial as failed.
                     let has_vanished = self.session.kind == Kind::Envoy
                         && weight.is_some()
                         && self.steerable.contains(name)
@@ -368,9 +373,9 @@ impl BackendUse {
 }
 
 impl Trial {
-    /// Returns whether the trial request appears to be waiting for the backend. This is partly
-    /// inferred from demand, because Envoy does not count requests that are waiting for a
-    /// connection.
+    /// Returns whether the trial request appears to be waiting for the backend. Envoy does not
+    /// report requests that are waiting for a connection, so the proxy's request rate (`demand`) is
+    /// used to estimate whether the request has been sent.
     fn waits(&self, demand: f64, now: Timestamp) -> bool {
         let waited = now.since(self.sent.unwrap_or(self.granted));
         let is_sent = self.sent.is_some() || demand * waited.as_secs_f64() >= TRIAL_WAITS_REQUESTS;

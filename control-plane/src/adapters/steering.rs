@@ -16,7 +16,8 @@ use crate::{config::Fleet, plane::Plane};
 /// are at agents. No new decisions are made without the store.
 const STALE_AFTER: Duration = Duration::from_secs(30);
 
-/// How long a trial request is offered to a proxy before its lease is returned.
+/// How long a proxy has to send a trial request. After that, its permission to send one (the lease)
+/// is given back.
 pub(super) const OFFERED_FOR: Duration = Duration::from_secs(4);
 
 /// The maximum number of POP groups whose weights `rampctl explain` lists.
@@ -137,8 +138,9 @@ impl Steering {
         Some(self.weights.as_ref()?.regions()[at])
     }
 
-    /// Gives a small share of traffic to each backend whose trial lease is still `wanted`. `demand`
-    /// is the proxy's request rate per second.
+    /// Gives a small weight to each backend for which the proxy holds a trial lease that is still
+    /// `wanted`, so that the proxy sends it a trial request. `demand` is the proxy's rate in
+    /// requests per second.
     pub(super) fn offer_trials(
         &mut self,
         wanted: impl Fn(&Lease) -> bool,

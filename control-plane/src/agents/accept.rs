@@ -29,8 +29,9 @@ use crate::{
 /// The maximum number of concurrent connections, enough for 10,000 agents plus API clients.
 const CONNECTIONS: u64 = 12_000;
 
-/// The maximum number of connections from untrusted addresses without a certificate. These are
-/// people with tokens and unknown clients, who must not crowd out the agents.
+/// The maximum number of connections that have no certificate and come from an untrusted address.
+/// These belong to people with tokens or to unknown clients, and are capped so that they cannot use
+/// up the connections that agents need.
 const STRANGERS: usize = 1000;
 
 /// The number of file descriptors reserved for the store, the fleet file, the HTTP port and the

@@ -30,12 +30,13 @@ use crate::{
 /// The maximum number of backends whose decisions are buffered while the store is unreachable.
 const HELD_KEPT: usize = 10_000;
 
-/// How far an epoch, which is a timestamp, may be ahead of the store's clock. Older agents may hold
-/// an epoch from a host with a wrong clock.
+/// The maximum time by which the epoch of an agent's decision may be ahead of the store's clock. An
+/// epoch is the timestamp at which a store's history began, and older agents may hold one from a
+/// host with a wrong clock.
 const AHEAD: Duration = Duration::from_secs(24 * 3600);
 
-/// The newest decision that agents brought for each backend and service, until it is written to the
-/// store.
+/// A buffer of the decisions that agents sent when they connected, kept until they are written to
+/// the store. It holds the newest one for each backend and service.
 #[derive(Debug, Default)]
 pub struct Held {
     /// Decisions received before the fleet's identity was known.
@@ -137,8 +138,8 @@ impl Held {
         held.iter().filter_map(record).collect()
     }
 
-    /// Removes stored records from the buffer. Returns the ones that no concurrent call has already
-    /// returned, so that each is logged only once.
+    /// Removes the given records from the buffer, now that the store has them. Returns only those
+    /// that this call removed, so that each is logged once even if calls run concurrently.
     pub fn told<'a>(
         &self,
         records: &'a [(BackendName, Record)],
@@ -169,8 +170,8 @@ pub async fn take(plane: &Plane, agent: &AgentId, brought: Brought) {
     let identity = plane.identity.borrow().clone();
     let Some(identity) = identity else {
         plane.held.gathering.add(agent, brought);
-        // The fleet's identity may have been settled just now, before this agent's decisions were
-        // added.
+        // Check the fleet identity again. It may have been decided just before this agent's
+        // decisions were added, in which case nothing else would restore them.
         let decided = plane.identity.borrow().clone();
         if let Some(identity) = decided {
             adopt(plane, &identity).await;
@@ -192,8 +193,8 @@ pub async fn take(plane: &Plane, agent: &AgentId, brought: Brought) {
     }
 }
 
-/// Reads the fleet's identity from the store. If `decide` is set, the agents have had time to
-/// connect, so a store without an identity may be given one.
+/// Reads the fleet identity from the store. Set `decide` once agents have had time to connect. A
+/// store that has no identity may then be given one.
 pub async fn identify(plane: &Plane, decide: bool) -> Option<Arc<Identity>> {
     let known = plane.identity.borrow().clone();
     let ask = Identify {
@@ -208,8 +209,8 @@ pub async fn identify(plane: &Plane, decide: bool) -> Option<Arc<Identity>> {
 
 /// Restores the decisions that were gathered from agents before the fleet's identity was known.
 pub async fn adopt(plane: &Plane, identity: &Identity) {
-    // Decisions that carry no fleet identity are accepted only if most agents have none, in which
-    // case a new identity was created.
+    // If the identity was newly generated, most agents reported none, so restore the decisions that
+    // carry no identity. Otherwise restore only those that carry this fleet's identity.
     let fleet = if identity.made { "" } else { &identity.fleet };
     let (brought, others) = plane.held.gathering.take(fleet);
     if others > 0 {
@@ -239,9 +240,11 @@ async fn keep(plane: &Plane, brought: Brought) {
     }
 }
 
-/// Raises the store's versions above those held by an older agent that sends no fleet identity.
-/// Such an agent ignores decisions with lower versions than its own. If its versions are ahead of
-/// the store's, they come from another fleet, so its decisions are not restored.
+/// Makes an older agent, which sends no fleet identity, accept this fleet's decisions.
+///
+/// If the agent holds higher decision versions than the store, they come from another fleet, so its
+/// decisions are not restored. The agent ignores any decision with a lower version than its own, so
+/// the store's versions are raised above the agent's.
 async fn outdo(plane: &Plane, brought: &Brought) {
     let latest = (plane.clock.now() + AHEAD).as_millis();
     let is_ahead = |ours: Option<Version>, held: Version| {
@@ -298,8 +301,9 @@ fn lock<T>(held: &Mutex<T>) -> MutexGuard<'_, T> {
     held.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Returns the part of a service's record that may be restored, which keeps only unexpired drains
-/// of configured regions. Drills are dropped, because nothing would evaluate their abort condition.
+/// Returns the part of a service's record that is safe to restore from an agent. Drains are kept
+/// only if they are unexpired and their region is configured. Drills are dropped, because nothing
+/// would evaluate their abort condition.
 fn safe_steering(
     mut steering: Steering,
     service: &fleet_config::Service,

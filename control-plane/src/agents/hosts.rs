@@ -31,7 +31,8 @@ impl Record for v1::Host {
     const KIND: &'static str = "host";
     const IS_DECISION: bool = false;
     const MOST: usize = 50_000;
-    /// Slightly more than the one day for which lost agents are listed.
+    /// How long a host record is kept. This is slightly longer than the one day for which lost
+    /// agents are listed.
     const KEPT_FOR: Duration = Duration::from_hours(25);
 
     fn key(&self) -> String {
@@ -43,8 +44,8 @@ impl Record for v1::Host {
     }
 }
 
-/// Records that an agent connected from `peer`, and clears its old host details. The agent's host
-/// report follows, unless it is an older version.
+/// Records that an agent connected from `peer`, and clears its old host details. The agent sends
+/// new details afterwards, unless its version is too old to do so.
 pub(crate) fn connected(plane: &Plane, agent: &AgentId, peer: Option<IpAddr>) {
     change(plane, agent, |host| {
         host.peer_address = peer.map(|peer| peer.to_string()).unwrap_or_default();
@@ -111,8 +112,9 @@ pub(crate) fn reachable(address: String, host: Option<&v1::Host>) -> String {
     with_peer().unwrap_or(address)
 }
 
-/// Returns the lost agents that have been replaced. A replacement is an agent in the same POP whose
-/// name first appeared after the loss, and it replaces only one agent.
+/// Returns the lost agents that a new agent has replaced. A new agent counts as a replacement if it
+/// is in the same POP and its name first appeared after the loss. Each new agent replaces at most
+/// one lost agent.
 pub(crate) fn replaced<'a>(
     agents: impl Iterator<Item = &'a AgentPresence> + Clone,
     hosts: &Table<v1::Host>,
@@ -124,8 +126,8 @@ pub(crate) fn replaced<'a>(
     };
     let mut arrivals = BTreeMap::<&PopId, Vec<Timestamp>>::new();
     for agent in agents {
-        // An agent's host record may be newer than its last message. Cap the time, so that a lost
-        // agent cannot replace itself.
+        // Cap the time at which an agent first appeared at the time of its last message. Its host
+        // record may be newer than that, and a lost agent would then count as its own replacement.
         let came = hosts
             .get(agent.agent.as_str())
             .map(|host| time(host.create_time).min(agent.heard));

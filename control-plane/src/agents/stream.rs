@@ -74,8 +74,8 @@ pub(crate) async fn connect_from(
     let session = accepted.session.clone();
     let peer = extensions.get::<Peer>().and_then(Peer::ip);
     hosts::connected(&plane, &session.who.agent, peer);
-    // A capacity of one is enough: if a heartbeat does not fit, the response to another one serves
-    // instead.
+    // One queued heartbeat is enough. If another one does not fit, the response to the queued one
+    // still shows the agent that we are alive.
     let (heartbeats, to_answer) = mpsc::channel(1);
     let (mut refusal, refused) = oneshot::channel();
     let (backup, handed_in) = oneshot::channel();

@@ -27,16 +27,17 @@ use self::urgency::{Urgency, is_next, tells_the_same, tells_the_same_of, urgency
 /// encoded, so they may be off by this much.
 const SHARED_FOR: Duration = Duration::from_millis(20);
 
-/// The number of encoded messages that are cached. This covers both kinds of changes, and streams
-/// that missed the last message.
+/// The number of encoded messages that are cached. This is enough for both kinds of message (urgent
+/// changes and all changes), and for streams that are one message behind.
 const SHARED: usize = 8;
 
-/// The number of streams above which minor changes do not wake them all at once. See
-/// [`urgency_of`].
+/// With more streams than this, minor changes are sent with a short delay instead of waking all
+/// streams at once. See [`urgency_of`].
 const MANY: usize = 500;
 
-/// The number of recent sequence numbers whose creation time is kept, to measure convergence lag.
-/// This is more than are created in the few milliseconds that an acknowledgement takes.
+/// The number of recent sequence numbers whose creation time is kept, in order to measure how long
+/// agents take to acknowledge a change. An acknowledgement takes a few milliseconds, in which far
+/// fewer sequence numbers are created.
 const BIRTHS_KEPT: usize = 256;
 
 /// The position in the decision table up to which a stream has been sent changes.
@@ -73,8 +74,8 @@ impl Position {
 /// The kind of changes that a message contains.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Changes {
-    /// Only the changes that agents need soon. All streams wait for the same ones, so one message
-    /// serves them all.
+    /// Only the changes that agents need soon. These are the same for all streams, so they can
+    /// share one encoded message.
     Urgent,
     /// All changes, including those that only update statistics.
     All,
@@ -259,8 +260,8 @@ impl Table {
         held.is_some_and(|held| held.steering.version.includes(version))
     }
 
-    /// Returns whether a backend's active decision was made with the policy for when no other
-    /// region can serve its clients.
+    /// Returns whether a backend's active decision was made with the breaker policy that applies
+    /// when no other region can take over its traffic.
     pub fn is_alone(&self, name: &BackendName) -> bool {
         let inner = self.lock();
         let held = inner.entries.get(name);
@@ -358,8 +359,8 @@ impl Table {
         let mut inner = self.lock();
         let newest = inner.newest();
         let (changes, newly_told) = match (told, changes) {
-            // Leave `all` behind, so that the statistics updates that the stream lacks are sent
-            // later.
+            // This stream has not been sent the latest statistics updates, and an urgent message
+            // omits them. Do not advance `all`, so that a later message includes them.
             (Some(Position { all, .. }), Changes::Urgent) if all < inner.figures => {
                 (changes, Position { all, ..newest })
             }
@@ -427,8 +428,8 @@ impl Inner {
             Urgency::Soon | Urgency::Now => self.wanted = self.sequence,
         }
         if urgency < Urgency::Now {
-            // Non-urgent changes are sent late on purpose, so leave them out of the convergence
-            // lag.
+            // Do not record a creation time for a non-urgent change. It is sent late on purpose, so
+            // it would distort the metric of how quickly agents apply decisions.
             return self.sequence;
         }
         self.births.push_back((self.sequence, Instant::now()));

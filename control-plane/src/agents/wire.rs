@@ -22,8 +22,8 @@ use tonic::{Code, Status, server::NamedService};
 use crate::{agents::stream, plane::Plane};
 pub(crate) use requests::Messages;
 
-/// The maximum size of a report in bytes, enough for a full window from a few thousand backends
-/// each second.
+/// The maximum size of an agent's report, in bytes. This is enough for an agent that reports a full
+/// window of outcomes for a few thousand backends once per second.
 pub const REPORT_LIMIT: usize = 256 << 10;
 
 /// The length of the prefix before each gRPC message: a compression flag and the message length.
@@ -40,7 +40,8 @@ pub const CONNECT: &str = "/rampmeter.v1.AgentService/Connect";
 pub struct Inbound {
     /// The size of the encoded message, in bytes.
     pub size: usize,
-    /// The main message. A `Hello` here lacks the agent's decisions, which are decoded later.
+    /// The main message. If it is a `Hello`, the agent's decisions are left out, because they are
+    /// decoded later.
     pub message: Option<v1::connect_request::Message>,
     /// The requests that the agent moved or rejected outside the failover plan.
     pub(crate) diversions: Option<v1::DiversionsReport>,

@@ -61,8 +61,8 @@ impl Dashboard {
         }
     }
 
-    /// Handles a dashboard request. The feed extends the connection's `lease` for as long as the
-    /// client keeps reading.
+    /// Handles a dashboard request. `lease` is the connection's deadline, which the update feed
+    /// keeps extending for as long as the client reads it.
     pub async fn answer(
         &self,
         request: Request<Incoming>,

@@ -10,8 +10,9 @@ use crate::{
     backup::losses, endpoint_drains, metrics::STATES, outages, plane::Plane, quota, splits,
 };
 
-/// The label names of per-backend metrics. Agents' metrics also have `region` and `backend_name`,
-/// but their `backend` label is the full name.
+/// The label names of per-backend metrics. Agents' metrics have the same `region` and
+/// `backend_name` labels. The `backend` label differs, because agents set it to the full
+/// `SERVICE/REGION` name.
 const BACKEND: [&str; 4] = ["service", "backend", "region", "backend_name"];
 
 /// Returns the current values of all metrics.

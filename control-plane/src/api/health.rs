@@ -18,8 +18,8 @@ use tonic_health::{
 
 use crate::plane::{Plane, until_set};
 
-/// A wrapper around tonic's health service. Its `Watch` ends at shutdown, and stays open for
-/// unknown services instead of failing.
+/// A wrapper around tonic's health service that changes its `Watch` call in two ways. The stream
+/// ends at shutdown, and for an unknown service it stays open instead of failing.
 pub(crate) struct Health {
     plane: Arc<Plane>,
     statuses: HealthService,

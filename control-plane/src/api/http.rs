@@ -55,7 +55,8 @@ pub async fn serve(plane: Arc<Plane>, listener: TcpListener) {
         };
         let (Ok((stream, address)), Ok(permit)) = (accepted, room.clone().try_acquire_owned())
         else {
-            // File descriptors or the connection limit are exhausted. The client will retry.
+            // The process has run out of file descriptors or reached the connection limit. Pause
+            // briefly; the client will retry.
             tokio::time::sleep(Duration::from_millis(10)).await;
             continue;
         };

@@ -120,8 +120,9 @@ pub(super) fn config_of(backup: &v1::Backup) -> Option<ConfigRecord> {
     record.filter(config::is_plausible)
 }
 
-/// Returns the backup's configuration, with the digests of its rollouts added. A restarted replica
-/// may have found one of those rollouts' files on its disk.
+/// Returns the backup's configuration, with the digests of its rollouts' files added to the
+/// history. This is used to recognise the backup as this fleet's, because a restarted replica may
+/// have started from one of those files on its disk.
 pub(super) fn config_with_staged(backup: &v1::Backup) -> Option<ConfigRecord> {
     let (mut record, rollouts) = (
         config_of(backup)?,

@@ -15,7 +15,8 @@ use crate::{
 /// How long agents and other replicas have to restore an empty store before a loss is reported.
 pub(super) const RESTORED_WITHIN: Duration = Duration::from_secs(15);
 
-/// The age above which the CA shows that this is not the fleet's first start.
+/// If the fleet's CA is older than this, the fleet has run before, so an empty store indicates data
+/// loss rather than a first start.
 const OLD_AUTHORITY: Duration = Duration::from_hours(1);
 
 /// The key of the loss record for a store that lost all its data.
@@ -95,8 +96,9 @@ pub(crate) fn note_beginning(plane: &Plane, applied: Timestamp) {
     plane.backups.state().began = Some(applied);
 }
 
-/// Returns the time since this replica gave the store its first configuration, as long as the
-/// history still starts there. Any restore brings in an earlier start.
+/// Returns the time since this replica wrote the first configuration to an empty store. Returns
+/// `None` if it did not, or if the configuration history no longer starts with that change, which
+/// is the case after any restore.
 fn age_of_new_history(plane: &Plane) -> Option<Duration> {
     let began = plane.backups.state().began?;
     (plane.fleet()?.changes.last()?.applied == began).then(|| plane.clock.now().since(began))

@@ -23,8 +23,8 @@ use crate::plane::Plane;
 /// The longest time that decisions are withheld from an agent while its backup is being merged.
 const HELD_BACK: Duration = Duration::from_secs(10);
 
-/// The longest time that an agent waits for its turn to upload, because the agents ahead of it may
-/// never respond.
+/// The maximum time that an agent waits for its turn to upload its backup. The wait is limited
+/// because the agents ahead of it may never respond.
 const QUEUED: Duration = Duration::from_secs(3);
 
 /// An instruction from the backup exchange to the writing half of the stream.

@@ -24,8 +24,8 @@ pub struct SeenService {
 }
 
 impl SeenService {
-    /// Returns how many requests per second that prefer `region` the plan moves to other regions,
-    /// and how many it sheds.
+    /// Of the requests whose first-choice region is `region`, returns how many per second the
+    /// failover plan moves to other regions, and how many it sheds.
     pub(crate) fn moved_and_shed(&self, region: &str) -> (f64, f64) {
         let (mut moved, mut shed) = (0.0, 0.0);
         for (order, origin) in self.steering.plan.iter().flat_map(|plan| &plan.origins) {

@@ -79,8 +79,8 @@ pub async fn set_candidate(
     })
 }
 
-/// Returns a warning that lists the changes that a candidate cannot evaluate, which is all but
-/// breaker settings.
+/// Returns a warning that lists the candidate's changes whose effect cannot be evaluated. Only
+/// changes to breaker settings can be evaluated.
 pub(crate) fn not_judged(changes: &[String]) -> Option<String> {
     let others = Vec::from_iter(
         changes
@@ -113,9 +113,9 @@ pub async fn drop_candidate(plane: &Plane, caller: &Caller) -> Result<(), ApplyE
     put(plane, &live, None, event).await
 }
 
-/// Stores or removes the candidate without changing the revision, so nothing is sent to agents.
-/// Among concurrent calls the last one wins, and a file that is applied at the same moment wins
-/// over all of them.
+/// Stores or removes the candidate configuration. The revision does not change, so nothing is sent
+/// to agents. If several such calls run concurrently, the last one wins. If a new fleet file is
+/// applied at the same moment, that change wins instead.
 async fn put(
     plane: &Plane,
     live: &InForce,

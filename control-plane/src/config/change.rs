@@ -76,8 +76,8 @@ pub(super) fn digest_of_parts(files: &[File]) -> String {
 }
 
 impl Change {
-    /// Applies the change. If another change is committed first, teams' partial files are merged
-    /// with it and tried again.
+    /// Applies the change. If another change is committed first and this one consists of teams'
+    /// partial files, they are merged with the new configuration and applied again.
     pub(crate) async fn make(self, plane: &Plane) -> Result<Changed, ChangeError> {
         // Process one change at a time, to leave CPU for this replica's other work. Dry runs have
         // their own lock, so they never delay real changes.
@@ -135,8 +135,8 @@ impl Change {
         })
         .await?;
         refreshed?;
-        // Detect a start-up file that is out of date after all, because the store's history was
-        // restored after this replica checked it.
+        // Check again whether the file found at start-up is out of date. The store's history may
+        // have been restored since the first check, and may now show that the file was replaced.
         let is_old = |live: &InForce| {
             next.is_on_disk()
                 && self.caller.reason == merge::AT_START
@@ -251,7 +251,8 @@ impl Change {
     }
 
     /// Prevents the removal of a service that still has traffic, unless `break_glass` is set. A
-    /// file on disk is still applied, but with that service kept.
+    /// file from a replica's disk is not rejected for this. It is applied, but the service stays in
+    /// the configuration.
     async fn guard_services(
         &self,
         plane: &Plane,

@@ -22,7 +22,8 @@ use crate::{
 pub(crate) struct Revision {
     pub(crate) file: Arc<model::Fleet>,
     pub(crate) text: String,
-    /// The digest of the submitted files, which may be only a part of `text`.
+    /// The digest of the submitted files. These may be partial files that make up only part of the
+    /// full fleet file in `text`.
     pub(crate) input_digest: String,
     /// A one-line summary of the changes.
     pub(crate) changes: String,
@@ -59,8 +60,8 @@ impl Revision {
             current.map_or(0, |live| live.revision),
         );
         let mut summary = self.summary(plane, current, &record);
-        // Put the warnings in the log and the event, because whoever saves a file on disk gets no
-        // response.
+        // Put the warnings in the log and the event, because someone who edits a file on disk gets
+        // no API response that could show them.
         if self.is_on_disk() && !warnings.is_empty() {
             let warnings = in_words(warnings);
             tracing::warn!(source = self.source, "{warnings}");

@@ -1,9 +1,10 @@
-//! Records which files the fleet has run from replicas' disks, so that a restarted replica never
-//! mistakes one of them for a new file.
+//! Records the fleet files that replicas have applied from their own disks, so that a restarted
+//! replica never mistakes an old file for a new one.
 //!
-//! Other digests are dropped after 32 revisions, but a file stays on its disk for as long as nobody replaces it. The
-//! list is stored as one entry of the record's `digests`, because older control planes keep that field and reject
-//! backups with more than 32 entries in it.
+//! The normal history is not enough, because it forgets a digest after 32 revisions, whereas a file
+//! can stay on a disk indefinitely. The whole list is stored as a single entry in the configuration
+//! record's `digests`. That field is used because older control planes preserve it, and a single
+//! entry because they reject backups with more than 32 entries there.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -19,7 +20,8 @@ const PREFIX: &str = "on-disk:";
 /// dropped.
 const KEPT: usize = 256;
 
-/// The digests of files on disks, each with the time when the fleet first ran it.
+/// The digests of the fleet files that replicas have applied from their disks, each with the time
+/// when that file first became active.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct DiskFiles(BTreeMap<String, Timestamp>);
 
@@ -45,7 +47,7 @@ impl DiskFiles {
         files
     }
 
-    /// Returns when the fleet first ran the file with this digest from a disk.
+    /// Returns when the file with this digest was first applied from a replica's disk.
     pub(super) fn first_run(&self, digest: &str) -> Option<Timestamp> {
         self.0.get(digest).copied()
     }

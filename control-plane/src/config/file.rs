@@ -1,12 +1,13 @@
 //! Reads the file or directory given by `--config` at start-up, and then watches it for changes.
 //!
-//! At start-up, the store may hold a different configuration. If the fleet has run the file before
-//! and replaced it, the file is out of date: its host missed a change, or someone put it back to
-//! undo one. The store's configuration then stays active, and an event, a metric and a problem in
-//! `rampctl status` report this. A file that the fleet has never run is applied.
+//! At start-up, the store may hold a different configuration. The file is applied if it has never
+//! been active before. If it was active once and has since been replaced, it is out of date: either
+//! its host missed a change, or someone put it back to undo one. The store's configuration then
+//! stays active, and an event, a metric and a problem in `rampctl status` report this.
 //!
-//! A file that changes while the replica is running is applied, unless this disk is only catching
-//! up with the disks of other replicas.
+//! A file that changes while the replica is running is applied. The exception is a file that
+//! reaches this host late, after other replicas have already applied it and moved on to a newer
+//! one.
 
 use std::{
     path::{Path, PathBuf},
@@ -142,18 +143,21 @@ struct WatchedFile {
     started: bool,
     /// Whether the fleet runs this file or has run it before.
     has_run: bool,
-    /// When the fleet applied the most recent file that this disk has had.
+    /// The time at which the newest file seen on this replica's disk became the active
+    /// configuration.
     reached: Option<Timestamp>,
-    /// The change that this file made to an empty store, as long as a backup may still replace it.
+    /// The change that this replica made by writing its file to an empty store. It is provisional,
+    /// because a configuration restored from an agent's backup may still replace it.
     provisional: Option<ConfigChange>,
     /// The ID of the rollout that must finish before this file can be applied.
     waits_for: Option<String>,
     /// The reason why the file was rejected, or empty if it was not. Each reason is reported once.
     refused: String,
-    /// The services that the file removes but that were kept, and the revision that kept them.
+    /// The services that the file removes but that stayed in the configuration because they have
+    /// traffic, and the revision in which that happened.
     kept: (u64, InUse),
-    /// A cached result: whether the file with this digest is equivalent to this revision, however
-    /// it is formatted.
+    /// The cached result of comparing the file with the active configuration: the file's digest,
+    /// the revision it was compared with, and whether the two are equivalent apart from formatting.
     means_the_same: Option<(String, u64, bool)>,
 }
 
@@ -185,8 +189,8 @@ impl WatchedFile {
         let mut problem = None;
         if let Some(fleet) = plane.in_force() {
             self.follow_backup(plane, &fleet);
-            // Record the file explicitly. A file that changed nothing has no revision of its own,
-            // but must not count as new after a restart.
+            // Record that the fleet has run this file from disk. If applying it changed nothing, no
+            // revision records it, and it would be mistaken for a new file after a restart.
             if self.has_run && !fleet.has_run_from_disk(&self.file.digest) {
                 // If this fails, the next check tries again.
                 let _ = sync::remember_disk_file(plane, &self.file.digest).await;
@@ -199,8 +203,9 @@ impl WatchedFile {
         });
     }
 
-    /// Handles a provisional start-up file that a restored configuration has replaced. The file is
-    /// applied again as a normal change, unless the fleet has run it before.
+    /// Handles the case where this replica wrote its file to an empty store, and a configuration
+    /// restored from a backup then replaced it. The file is applied again as a normal change,
+    /// unless it has been active before.
     fn follow_backup(&mut self, plane: &Plane, fleet: &InForce) {
         if let Some(own) = self.provisional.take_if(|own| fleet.applied < own.applied) {
             let mut earlier = ConfigRecord::from(&**fleet);
@@ -296,17 +301,18 @@ impl WatchedFile {
         }
     }
 
-    /// Returns whether a service that was kept can now be removed, and the configuration has not
-    /// changed since it was kept.
+    /// Returns whether to apply the file again because it can now remove a service that had to stay
+    /// while it had traffic. Returns false if the configuration has changed since the service was
+    /// kept.
     fn may_have_all(&self, plane: &Plane) -> bool {
         let (revision, kept) = &self.kept;
         let fleet = plane.in_force().filter(|fleet| fleet.revision == *revision);
         fleet.is_some_and(|fleet| kept.may_one_go(plane, &fleet.file))
     }
 
-    /// Returns whether the fleet already ran this file before this replica started, or before the
-    /// file reached this disk. If the fleet has replaced the file since, that is logged and
-    /// recorded as an event.
+    /// Returns whether this file had already been active before this replica started, or before the
+    /// file reached this disk. If it has been replaced since, that is logged and recorded as an
+    /// event.
     async fn is_old(&mut self, plane: &Plane) -> bool {
         // If the store is unreachable, use the configuration that this replica already has.
         let _ = refresh(plane).await;
@@ -336,8 +342,9 @@ impl WatchedFile {
         is_old
     }
 
-    /// Returns whether this disk is only catching up: other replicas applied this file after this
-    /// disk's previous one, and it has since been replaced.
+    /// Returns whether the file has merely reached this disk late, and so must not be applied. For
+    /// example, the other replicas have gone from file A to B to C, and this disk has only now
+    /// changed from A to B.
     fn catches_up(&mut self, fleet: &InForce) -> bool {
         let replaced = fleet.changes.iter().skip(1).rev();
         let mut missed = replaced
@@ -345,7 +352,8 @@ impl WatchedFile {
         let Some(change) = missed.find(|change| input_digest(change) == self.file.digest) else {
             return false;
         };
-        // If the same file is active again, this disk may have skipped the files in between.
+        // If this file has become active again since then, this disk may never get the files that
+        // were active in between, so treat it as up to date.
         let is_in_force = fleet.digests.first() == Some(&change.digest);
         self.reached = Some(if is_in_force {
             fleet.applied

@@ -2,9 +2,9 @@
 //! lacks. This module does no I/O.
 //!
 //! Histories fork when both sides of a partition accept changes, or when a store that has lost
-//! writes accepts a change before they are restored. The later side's file wins, and the earlier
-//! side's changes are applied to it. A change that cannot be applied is lost, and the result
-//! reports that.
+//! writes accepts a new change before those writes are restored. The merge starts from the more
+//! recent side's file, and reapplies the other side's changes to it. A change that cannot be
+//! reapplied is lost, and the result reports that.
 
 use std::{cmp::Reverse, time::Duration};
 
@@ -27,7 +27,8 @@ const SOURCE: &str = "merge";
 /// The maximum number of changes or keys that one message lists.
 const NAMED: usize = 5;
 
-/// Two copies of the configuration, of which the later one lacks changes that somebody applied to the earlier one.
+/// Two copies of the configuration that have diverged. The later copy lacks changes that an
+/// operator applied to the earlier one.
 #[derive(Debug, Clone)]
 pub(super) struct Fork {
     later: ConfigRecord,
@@ -53,8 +54,9 @@ pub(super) fn is_merge(change: &ConfigChange) -> bool {
 }
 
 impl Fork {
-    /// Returns `None` if keeping only the later copy loses nothing that somebody applied. Files on disks need no merge,
-    /// because their replicas report a file that is not active.
+    /// Compares two copies of the configuration, and returns `None` if the later copy has every
+    /// change that an operator applied to the earlier one. Changes that came from a replica's disk
+    /// need no merge, because that replica reports it if its file is not active.
     pub(super) fn find(first: &ConfigRecord, second: &ConfigRecord, disks: Disks) -> Option<Self> {
         let (later, earlier) = merge::later_first(first, second, disks);
         if later.yaml == earlier.yaml || replaces_everything(later, earlier) {
@@ -109,7 +111,8 @@ impl Fork {
         self.base == Some(history::digest(yaml))
     }
 
-    /// Merges the copies. Without the common file `base`, all missing changes are lost.
+    /// Merges the two copies. `base` is the file from which both descend. If it is `None`, the
+    /// changes that only the earlier copy has cannot be reapplied and are lost.
     pub(super) fn join(self, base: Option<&str>, now: Timestamp) -> Joined {
         let changes = named(self.missing.iter().rev().map(describe));
         let base = base.or(Some(self.later.yaml.as_str()).filter(|yaml| self.is_base(yaml)));
@@ -182,9 +185,9 @@ impl Fork {
     }
 }
 
-/// Returns whether `later` only has files that replicas found on their disks when they started with
-/// an empty store. Such a file is new, and replaces the earlier configuration just as it would have
-/// without the data loss.
+/// Returns whether every change in `later` is a file that a replica found on its disk when it
+/// started with an empty store. No merge is needed then, because such a file is new and would have
+/// replaced the earlier configuration even without the data loss.
 fn replaces_everything(later: &ConfigRecord, earlier: &ConfigRecord) -> bool {
     let mut changes = later.changes.iter();
     changes.all(|change| merge::is_at_start(change) && !has(earlier, change))
@@ -196,7 +199,8 @@ fn has(record: &ConfigRecord, change: &ConfigChange) -> bool {
     changes.any(|own| own.applied == change.applied && own.digest == change.digest)
 }
 
-/// Returns whether `later` descends, or may descend, from a change of `earlier`.
+/// Returns whether the history of `later` includes `change`, which comes from `earlier`. Also
+/// returns true if that history has been truncated and may once have included it.
 fn contains(later: &ConfigRecord, earlier: &ConfigRecord, change: &ConfigChange) -> bool {
     let same_file = Vec::from_iter(
         later
@@ -204,9 +208,11 @@ fn contains(later: &ConfigRecord, earlier: &ConfigRecord, change: &ConfigChange)
             .iter()
             .filter(|own| own.digest == change.digest),
     );
-    // Both sides have applied the same file, as when each finishes one rollout.
+    // The change counts as included if both sides applied the same file separately, for example
+    // because each completed the same rollout.
     let is_repeated = same_file.iter().any(|own| !has(earlier, own));
-    // Renumbering a revision drops changes from the history, but keeps their digests.
+    // The change also counts as included if only its digest remains. That happens when a revision
+    // is renumbered, which drops changes from the history but keeps their digests.
     let was_dropped = same_file.is_empty() && later.digests.contains(&change.digest);
     let is_before =
         |own: &ConfigChange| change.applied < own.applied && change.revision < own.revision;

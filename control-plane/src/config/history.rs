@@ -15,8 +15,9 @@ use crate::{
     store::{ConfigChange, ConfigRecord, MAX_VERSION},
 };
 
-/// The number of entries kept in `digests`, one of which is the list of [`DiskFiles`]. An older
-/// file is treated as new unless it is in that list.
+/// The maximum number of entries in a configuration's `digests`, one of which is the list of
+/// [`DiskFiles`]. Once a file's digest has been dropped, the file counts as new again unless it is
+/// in that list.
 const DIGESTS_KEPT: usize = 32;
 
 /// The number of changes kept with the active configuration, which equals the number of earlier
@@ -41,8 +42,9 @@ pub(super) fn digests(new: &str, earlier: &[String]) -> Vec<String> {
     with_disk_files(&all, &DiskFiles::read(earlier))
 }
 
-/// Replaces the list of files on disks. The list is the second entry, so that an older control
-/// plane keeps it for as long as possible.
+/// Returns `digests` with its list of files applied from disk replaced by `files`. The list is
+/// placed second, because an older control plane drops entries from the end and so keeps it longest
+/// there.
 pub(super) fn with_disk_files(digests: &[String], files: &DiskFiles) -> Vec<String> {
     let mut plain = digests
         .iter()
@@ -107,8 +109,9 @@ pub(super) fn change(
     }
 }
 
-/// The marker before an input digest in a change's `reason`. That field is used because files on
-/// disk have no reason, and older control planes preserve it.
+/// The separator before the digest of the submitted files, which is appended to a change's
+/// `reason`. That field is used because changes from disk have no reason of their own, and older
+/// control planes preserve it.
 const INPUT: &str = "; input ";
 
 /// Records the digest of the files on disk that caused a change, if they were only part of the
@@ -151,9 +154,9 @@ impl Fleet {
         since.copied().unwrap_or(self.applied)
     }
 
-    /// Returns whether this history has a different file for `record`'s revision. That happens when
-    /// a store restarted its revision numbers. After a partition, one revision can have had two
-    /// files.
+    /// Returns whether this history lists `record`'s revision number only with files other than
+    /// `record`'s. That happens when a store has restarted its revision numbers. All entries for
+    /// the revision are checked, because it can have had two files during a partition.
     pub(crate) fn contradicts(&self, record: &ConfigRecord) -> bool {
         let digest = digest(&record.yaml);
         let all = self.changes.iter();

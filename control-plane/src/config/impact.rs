@@ -13,7 +13,8 @@ use rampmeter_api::v1::{RequestSample, RouteTraffic};
 
 use super::in_words;
 
-/// The factor by which a timeout must exceed the p99 latency to avoid a warning.
+/// The minimum ratio of a timeout to the p99 latency. Lowering a timeout below this causes a
+/// warning.
 const MARGIN: u32 = 2;
 
 /// Returns warnings about requests that `next` would route differently or time out. `routes` has
@@ -85,8 +86,8 @@ pub(super) fn warnings(
     sentences.collect()
 }
 
-/// Routes a sampled request. Samples have no headers or query, so the request is given exactly
-/// those that its route `of` requires.
+/// Finds the route that a sampled request would match. Samples record no headers or query, so the
+/// request is given exactly those that its original route, `of`, requires.
 fn route<'f>(
     router: &Router<RouteEntry<'f>>,
     of: &Route,

@@ -1,9 +1,9 @@
 //! Decides which of two copies of the configuration wins. This module does no I/O.
 //!
-//! Revision numbers cannot decide this, because a store that lost its data restarts them. The copy
-//! with the more recent deliberate change wins instead. A file that a replica found at start-up is
-//! not a deliberate change if the other copy shows that the fleet had run it before.
-//! If the losing copy has changes of its own, `fork.rs` merges them.
+//! Revision numbers cannot decide this, because a store that lost its data restarts them. Instead,
+//! the copy with the more recent deliberate change wins. A file that a replica applied at start-up
+//! does not count as deliberate if the other copy shows that the file had been active before. If
+//! the losing copy has changes of its own, `fork.rs` merges them.
 
 use std::time::Duration;
 
@@ -19,20 +19,22 @@ use crate::store::{ConfigChange, ConfigRecord};
 /// which older control planes preserve.
 pub(super) const AT_START: &str = "found at the start";
 
-/// The marker for an empty store's first file, if that file has `rollout` or `owners`. Any earlier
-/// copy wins over it, and the file is then applied to that copy as a normal change, with stages and
-/// with the teams' services.
+/// The marker for the first file written to an empty store, if that file has a `rollout` or
+/// `owners` section. Such a file is provisional: any earlier configuration that is restored
+/// replaces it. The file is then applied again as a normal change, so that it is rolled out in
+/// stages and keeps the services that teams added.
 pub(super) const PROVISIONAL: &str = "found at the start, provisional";
 
-/// How long after an emptied store got its first file an agent's backup may still show which fleet
-/// the store belonged to.
+/// The time limit for recognising a backup as this fleet's although its fleet identity differs. It
+/// runs from the moment that a store which lost its data gets its first fleet file.
 const RECOGNISED_WITHIN: Duration = Duration::from_mins(10);
 
 /// Whether one replica or several may have a fleet file on disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Disks {
-    /// The store is in memory, so there is one replica. It cannot have missed a file, so any file
-    /// other than its last one is a deliberate change.
+    /// There is only one replica, because the store is in memory. It cannot have missed a change,
+    /// so if its file differs from the one that it last applied, someone changed the file
+    /// deliberately.
     One,
     Several,
 }
@@ -76,8 +78,9 @@ pub(super) fn merge(first: &ConfigRecord, second: &ConfigRecord, disks: Disks) -
     merged
 }
 
-/// Returns whether two copies belong to the same fleet, although their stores have different
-/// identities. An emptied store gets a new identity if the first agent to connect is a new one.
+/// Returns whether two copies of the configuration belong to the same fleet, although their stores
+/// have different fleet identities. This can happen after a store loses its data, because it gets a
+/// new identity if the first agent to connect does not know the old one.
 pub(super) fn is_same_fleet(own: &ConfigRecord, other: &ConfigRecord, now: Timestamp) -> bool {
     let began_anew = decided(own, other, Disks::Several).is_none()
         && other.applied < own.applied
@@ -101,8 +104,8 @@ pub(super) fn is_provisional(change: &ConfigChange) -> bool {
     change.actor.is_empty() && change.reason.starts_with(PROVISIONAL)
 }
 
-/// Returns the time of the last deliberate change in `one`. Start-up files that `other` had already
-/// run do not count.
+/// Returns the time of the last deliberate change in `one`. A file applied at start-up is not
+/// deliberate if the history of `other` shows that it had been active before.
 fn decided(one: &ConfigRecord, other: &ConfigRecord, disks: Disks) -> Option<Timestamp> {
     // Records from the first release have no change history.
     if one.changes.is_empty() {

@@ -70,8 +70,9 @@ pub(crate) fn unmet(plane: &Plane, fleet: &Fleet) -> Vec<String> {
     old.into_iter().chain(sentences).collect()
 }
 
-/// Returns the features that every control plane must support, each with what uses it. Agents need
-/// not support splits; one that does not simply sends the targets no traffic.
+/// Returns the features that every control plane must support, each paired with the part of the
+/// fleet file that uses it. Traffic splits are listed here although they are not required of
+/// agents, because an agent without support simply sends no traffic to a split's target.
 fn needs(fleet: &Fleet) -> BTreeSet<(String, String)> {
     let splits = fleet.splits().into_keys();
     let mut needs = BTreeSet::from_iter(

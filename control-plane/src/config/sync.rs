@@ -70,7 +70,8 @@ async fn common_file(plane: &Plane, fork: &Fork) -> Result<Option<String>, Store
     Ok(None)
 }
 
-/// Merges a fork. A loss is reported before the result is stored, because the result no longer shows the fork.
+/// Merges two diverged copies of the configuration. Changes that cannot be merged are reported
+/// before the result is stored, because afterwards nothing shows that the copies diverged.
 async fn join(plane: &Plane, fork: Fork, base: Option<String>) -> ConfigRecord {
     let (key, now) = (fork.key(), plane.clock.now());
     let joined = off_runtime(fork.size(), move || fork.join(base.as_deref(), now)).await;
@@ -103,8 +104,9 @@ pub(crate) fn lacks(plane: &Plane, copy: &ConfigRecord) -> bool {
     })
 }
 
-/// Merges the configuration from a backup. A store accepted it once, so it is activated even while
-/// the store is unreachable.
+/// Merges the configuration from an agent's backup. It is activated even while the store is
+/// unreachable, which is safe because it had already been committed to a store before it was backed
+/// up.
 pub(crate) async fn restore(plane: &Plane, copy: &ConfigRecord) {
     for _ in 0..ATTEMPTS {
         let before = plane.fleet();

@@ -95,8 +95,8 @@ fn too_small(plane: &Plane, live: &Fleet, next: &Fleet) -> Vec<String> {
     shrunk.collect()
 }
 
-/// Warns about services whose new quota is below their current demand. Per-client rates are known
-/// only for the active quota key.
+/// Warns about services whose new quota is below their current demand. For a per-client quota this
+/// works only if its key is unchanged, because rates are measured only for the active key.
 fn over_quota(plane: &Plane, live: &Fleet, next: &Fleet) -> Vec<String> {
     let lowered = next.services.iter().filter_map(|(name, service)| {
         let before = live.service(name.as_str()).quota.as_ref();

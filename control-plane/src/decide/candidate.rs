@@ -3,7 +3,7 @@
 //!
 //! The results are neither enforced nor stored. All replicas see the same statistics, so they get
 //! the same results for the time that they have been running. Each backend is evaluated on its own,
-//! without the blast-radius limit.
+//! so the limit on how many breakers may open at once (the blast-radius limit) does not apply.
 
 mod room;
 
@@ -27,7 +27,8 @@ use crate::{
     store::ReplicaView,
 };
 
-/// The maximum number of episodes kept for each backend. Older ones only count towards the totals.
+/// The maximum number of episodes (periods in which the candidate's breaker would have been open)
+/// kept for each backend. Older ones only count towards the totals.
 const EPISODES: usize = 20;
 
 /// The simulated breakers of the candidate configuration.
@@ -149,7 +150,8 @@ pub fn policies(fleet: &Fleet, name: &BackendName) -> Option<(Timestamp, Breaker
     differs.then(|| in_shadow(fleet, name))?
 }
 
-/// Works like [`policies`], but also returns the policy if only the tuning settings differ.
+/// Works like [`policies`], but also returns the candidate's policy if it equals the live one and
+/// only the breaker's tuning settings differ.
 pub(crate) fn judged_by(fleet: &InForce, name: &BackendName) -> Option<(Timestamp, BreakerPolicy)> {
     fleet
         .candidate_differs(name)
@@ -163,7 +165,8 @@ fn in_shadow(fleet: &Fleet, name: &BackendName) -> Option<(Timestamp, BreakerPol
     (policy.mode != Mode::Disabled).then(|| {
         let policy = BreakerPolicy {
             mode: Mode::Shadow,
-            // Use the live threshold for slow calls, because agents count them by that threshold.
+            // Keep the live configuration's threshold for slow calls. Agents count slow calls by
+            // that threshold, so there is no data for any other.
             slow_call_duration: policy.slow_call_duration.and(live.slow_call_duration),
             ..policy.clone()
         };
@@ -171,8 +174,8 @@ fn in_shadow(fleet: &Fleet, name: &BackendName) -> Option<(Timestamp, BreakerPol
     })
 }
 
-/// Returns the live policy with its window widened to the candidate's, so that enough samples are
-/// kept for both.
+/// Returns the live breaker policy with its time window extended to the candidate's, if that is
+/// longer, so that enough samples are kept to evaluate both.
 pub fn widened<'a>(
     fleet: &Fleet,
     name: &BackendName,
@@ -212,8 +215,8 @@ impl Beside {
             open.moved = open.moved.max(demand.min(samples.room));
         }
         let open = self.breaker.fleet.state() != StateName::Closed;
-        // While the live breaker admits no requests, the absence of failures does not show a
-        // recovery.
+        // Keep the candidate's breaker open while the live breaker admits no requests. Without
+        // requests there are no failures, which must not be mistaken for a recovery.
         if open && !samples.flowing {
             return;
         }

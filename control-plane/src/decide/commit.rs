@@ -90,7 +90,8 @@ impl BackendRecord {
 
     /// Publishes the record to agents and to the API.
     pub fn publish(&self, plane: &Plane, policy: &BreakerPolicy) {
-        // Update the board first, because the table wakes watchers that read the board.
+        // Update the API's cache (the board) first. Publishing to the table wakes the API's watch
+        // streams, which then read that cache.
         plane
             .board
             .show_breaker(&self.name, &self.breaker, &self.last_transition);

@@ -44,8 +44,9 @@ use memory::BackendMemory;
 use steering::ServiceSteering;
 use surroundings::Population;
 
-/// The maximum number of backends, and of services, evaluated in one round. This keeps an urgent
-/// one from waiting behind a thousand healthy ones.
+/// The maximum number of backends, and separately of services, that are evaluated in one round of
+/// the decision loop. Rounds are kept small so that an urgent backend does not wait behind a
+/// thousand healthy ones.
 const ROUND: usize = 16;
 
 /// The sync interval for healthy backends and services.
@@ -58,16 +59,16 @@ pub const HOT: Duration = controller::HOT;
 /// sooner.
 pub const IDLE: Duration = Duration::from_secs(10);
 
-/// The idle sync interval per configured backend. With thousands of backends, the interval grows by
-/// this much for each, up to [`LONGEST_IDLE`].
+/// With thousands of backends, those without traffic are synced less often. Their sync interval is
+/// then `IDLE_FOR_EACH` times the number of configured backends, capped at [`LONGEST_IDLE`].
 const IDLE_FOR_EACH: Duration = Duration::from_millis(3);
 const LONGEST_IDLE: Duration = Duration::from_mins(1);
 
 /// The minimum time between two evaluations of one backend, however many agents report.
 pub const SPACING: Duration = controller::SPACING;
 
-/// The minimum time between evaluations of a service that its backends trigger. A failing backend
-/// is evaluated on every report.
+/// The minimum time between two evaluations of a service when they are triggered by evaluations of
+/// its backends. Without it, a failing backend would trigger one on every report.
 const ALONG: Duration = Duration::from_millis(50);
 
 /// The retry delay after a failed call to the store.
@@ -226,8 +227,8 @@ impl Coordinator {
         self.plane.metrics.decide.observe(took);
     }
 
-    /// Reschedules the backends and services whose records are missing from `reply`, because only a
-    /// newer version can read them.
+    /// Schedules a later retry for the backends and services that are missing from `reply`. They
+    /// are missing because their stored records can only be read by a newer version.
     fn postpone_unread(
         &mut self,
         reply: &SyncReply,
@@ -247,8 +248,9 @@ impl Coordinator {
         }
     }
 
-    /// Takes the services that are due, and the services of the backends that are due. Including
-    /// those costs no extra store call, and aligns their schedules.
+    /// Removes and returns the services to evaluate in this round: those that are due, and those
+    /// that have a backend in `due`. Evaluating a service together with its backend needs no extra
+    /// store call, and aligns their schedules.
     fn take_services(
         &mut self,
         due: &BTreeSet<BackendName>,
@@ -321,8 +323,9 @@ impl Coordinator {
         request
     }
 
-    /// Logs a new epoch once per replica, when an already known backend moves into it. The first
-    /// epoch seen for a backend is not a change.
+    /// Logs, once per replica, that the store has started a new epoch because it lost data. This is
+    /// detected when a known backend's epoch changes, so the first epoch seen for a backend is not
+    /// logged.
     async fn notice_epoch(&mut self, reply: &SyncReply) {
         let mut newest = 0;
         for state in &reply.backends {
@@ -417,7 +420,7 @@ async fn reach(at: Instant) {
 }
 
 fn policy<'a>(fleet: &'a Fleet, name: &BackendName) -> &'a BreakerPolicy {
-    // The calling code only passes configured backends.
+    // The lookup succeeds, because the calling code only passes configured backends.
     fleet
         .config
         .policy(name)

@@ -21,10 +21,12 @@ use crate::{
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// The age at which statistics are complete before a drill, when agents report once per second.
+/// The delay after which all reports about a given moment have arrived, while agents report once
+/// per second. This applies before a drill starts.
 const CALM_DELAY: Duration = Duration::from_secs(2);
 
-/// The age at which statistics are complete during a drill, in addition to the report interval.
+/// During a drill, all reports about a given moment have arrived after one report interval plus
+/// this margin.
 const HOT_DELAY: Duration = Duration::from_millis(150);
 
 /// The minimum number of requests needed to compute a p99 latency.
@@ -78,9 +80,9 @@ pub fn shown(plane: &Plane, fleet: &Fleet, seen: &SeenService) -> Option<Drill> 
     Some(drill)
 }
 
-/// Returns whether a drill has just ended and its breaker still needs a reset, possibly a second
-/// one after the drill's last requests. This depends only on stored state, so any replica can do
-/// the reset.
+/// Returns whether a drill has just ended and its backend's breaker still needs a reset. A second
+/// reset may be needed if the drill's last failing requests reopened the breaker. The result
+/// depends only on stored state, so any replica can do the reset.
 pub fn left_behind(drill: &Drill, breaker: &Breaker, now: Timestamp) -> bool {
     let ended = drill.state != DrillState::Running && now.since(drill.ends) < UNDONE_WITHIN;
     ended

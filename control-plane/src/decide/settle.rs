@@ -19,7 +19,8 @@ use crate::{
 /// How long to wait for agents before an empty store is trusted.
 const WAIT_FOR_FIRST: Duration = Duration::from_secs(1);
 
-/// How long to wait for others after the first agent, in case it belongs to another fleet.
+/// How long to wait for more agents after the first one has connected. The first agent alone is not
+/// trusted, because it may belong to another fleet.
 const WAIT_FOR_OTHERS: Duration = Duration::from_millis(500);
 
 /// The interval between attempts to read the store.
@@ -50,8 +51,8 @@ pub async fn run(plane: &Plane) {
             plane.settled.send_replace(true);
             if let Some(identity) = identity {
                 plane.identity.send_replace(Some(identity.clone()));
-                // Adopt again, to pick up decisions from agents that connected since the first
-                // call.
+                // Restore agents' decisions again, to include those from agents that connected
+                // since the first call.
                 adoption::adopt(plane, &identity).await;
                 return;
             }

@@ -78,8 +78,9 @@ struct Sums {
 pub(super) struct AgentFigures {
     /// The index of the agent's POP in `BackendFigures::pops`.
     pub(super) pop: usize,
-    /// The agent's recent request outcomes. A window without failed or slow requests is compacted
-    /// lazily and lags behind the POP's total, so call [`compact`](Self::compact) before using it.
+    /// The agent's recent request outcomes. Call [`compact`](Self::compact) before using it. A
+    /// window without failed or slow requests is compacted only on demand, so its time slots may
+    /// not match those of the POP's total.
     pub(super) window: Window,
     /// Whether `window` contains a failed or slow request.
     pub(super) has_trouble: bool,
@@ -89,8 +90,8 @@ pub(super) struct AgentFigures {
     /// agent's limit are stored in the `overloads` count.
     pub(super) metered: Window,
     pub(super) lately: Lately,
-    /// The number of requests that the agent may still report, and the time at which that number
-    /// was computed.
+    /// The remaining number of requests that will be accepted in this agent's reports, and the time
+    /// at which that number was computed. This limit protects against implausible counts.
     pub(super) budget: (u64, Timestamp),
     pub(super) in_flight: u64,
     /// The last time at which the agent was known to have a request in flight.
@@ -185,8 +186,9 @@ impl BackendFigures {
         self.sum_missing();
         let keep = self.reach(span, now).min(now.since(since)).max(span);
         self.compacted = Compaction { at: now, keep };
-        // An agent's window can skip the previous compaction if this one subsumes it. That is not
-        // the case if this one keeps older outcomes.
+        // An agent's window may have missed the previous compaction. That does no harm if this
+        // compaction discards everything that the previous one did, which is the case unless this
+        // one keeps older outcomes.
         let includes = now > before.at && now - keep >= before.at - before.keep;
         for pop in &mut self.pops {
             pop.how.forget(now);

@@ -19,8 +19,9 @@ use super::{
 /// limit for a whole backend.
 const SLOTS_LIMIT: usize = 501;
 
-/// The maximum sample size, in requests, that one agent may claim for a URL's or client's share of
-/// traffic. This is the number of requests that an agent with 16 cores remembers.
+/// The cap on the sample size, in requests, from which an agent says it estimated a URL's or
+/// client's share of traffic. It equals the number of requests that an agent with 16 cores
+/// remembers.
 const SHARED_LIMIT: u64 = 1024;
 
 /// The maximum total latency accepted in one report, in microseconds: a million requests of one
@@ -89,9 +90,10 @@ pub(super) fn added(one: [u64; 3], other: [u64; 3]) -> [u64; 3] {
 }
 
 impl AgentFigures {
-    /// Records the URLs and clients whose requests failed. Call this after recording the same
-    /// report's time slots, because the counts are capped at the agent's own outcomes. An agent can
-    /// therefore discount only failures that it reported itself.
+    /// Records the URLs and clients that an agent blames for failures, which lets the breaker
+    /// discount those failures. The counts are capped at the agent's own outcomes, so that it can
+    /// only discount failures that it reported itself. Call this after recording the same report's
+    /// outcomes.
     pub(super) fn record_accused(
         &mut self,
         wire: &v1::BackendReport,
@@ -125,8 +127,8 @@ impl AgentFigures {
                     .map_or(LEAST_SHARED, u64::from)
                     .min(SHARED_LIMIT),
             };
-            // Only the latest share of traffic that the agent reported counts, so give the earlier
-            // one no weight.
+            // If the agent has reported this URL or client before, set the earlier sample size to
+            // 0, so that only the latest estimate of its share of traffic is used.
             let same = |a: &&mut Accused| (a.kind, a.hash) == (kind, sent.hash);
             if let Some(known) = self.accused.iter_mut().find(same) {
                 known.share_of = 0;

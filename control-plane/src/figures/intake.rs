@@ -253,7 +253,7 @@ impl AgentFigures {
     }
 
     /// Adds the report's outcomes to the agent's window and to its POP's `total`. Returns whether
-    /// any request failed, was slow or got an overload response.
+    /// any request failed, was slow or got an overload response (such as 503 or 429).
     fn record_slots(
         &mut self,
         wire: &v1::BackendReport,

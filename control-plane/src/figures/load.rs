@@ -23,8 +23,9 @@ pub(super) fn accepted<'a>(windows: impl Iterator<Item = &'a Window>, now: Times
 }
 
 impl BackendFigures {
-    /// Returns the requests rejected by the throttle, the ramp and agents' own limits. If there are
-    /// several agents, the limit rejections of the agent that has the most are excluded.
+    /// Returns the requests that agents rejected because of the throttle, the ramp or their own
+    /// limits. If there are several agents, the one that rejected the most at its own limit is
+    /// treated as an outlier, and those rejections are left out.
     pub(super) fn metered(&self) -> Window {
         let limited =
             |agent: &AgentFigures| agent.metered.total_since(Timestamp::default()).overloads;

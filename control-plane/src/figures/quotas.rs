@@ -26,7 +26,8 @@ const FORGET: Duration = Duration::from_secs(1);
 /// Agents with demand normally report at least once per second.
 const COVERS: Duration = Duration::from_secs(1);
 
-/// Reports closer than this are treated as this far apart.
+/// The shortest period that a report is assumed to cover, even if it arrives sooner than this after
+/// the previous one.
 const COVERS_LEAST: Duration = Duration::from_millis(20);
 
 /// The time without reported demand after which an agent's rate starts to decay: one steady-state
@@ -103,8 +104,9 @@ impl Quotas {
         cut
     }
 
-    /// Returns the demand on each quota key of a service, as of each agent's `last_message`. Agents
-    /// for which `last_message` returns `None` are removed.
+    /// Returns each agent's demand on each quota key of a service. `last_message` returns the time
+    /// of an agent's last message, which is the time that its rates are computed for. If it returns
+    /// `None`, the agent is removed.
     pub fn demand(
         &self,
         service: &ServiceName,
@@ -196,8 +198,8 @@ impl Rates {
                 )
             });
         }
-        // There was no demand between the last report that named this key and the start of the
-        // period that this report covers.
+        // First decay the rates over the gap between this key's previous report and the start of
+        // this report's period, because the key had no requests then.
         self.fade(now.since(self.at).saturating_sub(covers));
         let weight = 1.0 - faded(covers);
         let blend = |rate: &mut f64, count: u64| {
@@ -215,8 +217,8 @@ impl Rates {
         };
     }
 
-    /// Returns the rates as of the agent's last message. A silent agent keeps its demand, whereas
-    /// the demand of an agent that sends messages without reporting any decays to zero.
+    /// Returns the rates at the time of the agent's last message. If the agent is silent, its rates
+    /// stay as they were. If it keeps sending messages that report no demand, they decay to zero.
     fn as_of(self, last_message: Timestamp) -> Self {
         let mut now = self;
         now.fade(last_message.since(self.at).saturating_sub(DUE));

@@ -101,8 +101,8 @@ impl Rates {
 /// steady-state reports.
 pub(super) const LATELY: Duration = Duration::from_secs(2);
 
-/// One agent's requests for a backend in the last second that had any, and in the second before
-/// that.
+/// One agent's request counts for a backend in two consecutive seconds: the most recent second that
+/// had requests, and the one before it.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Lately {
     second: u64,

@@ -76,7 +76,8 @@ struct Reporting {
     last_report: Timestamp,
     /// Whether the last report arrived sooner than a steady-state report would have.
     is_hot: bool,
-    /// The number of requests that the agent may still report, as of its last report.
+    /// The remaining number of requests that will be accepted in this agent's reports, as of its
+    /// last report. This limit protects against implausible counts.
     budget: u64,
     /// The arrival time of the first report after a gap in reporting, and the start of that gap.
     /// All reports that were delayed together are spread over this period.
@@ -160,8 +161,9 @@ impl Services {
                 taken.woken.push(woken);
             }
             let demand = match all {
-                // Apply the cap to the whole measuring period. Capping each report would remove
-                // random peaks but keep the troughs, and so underestimate demand.
+                // Cap the agent's total over the whole measuring period, not each report
+                // separately. Capping each report would cut off random peaks but keep the troughs,
+                // and so underestimate demand.
                 Some(all) => {
                     let since = from.min(reporting.span(now, now).0);
                     of_service.believe(agent, since, now, said, &all, &mut taken.cut)

@@ -11,8 +11,8 @@ use rampmeter_api::v1;
 
 use super::{AgentFigures, BackendFigures, Figures, intake::COUNT_LIMIT};
 
-/// The minimum time for which an agent's longest wait is remembered. After that, the agent's next
-/// response replaces it.
+/// How long an agent's longest response time is remembered. Within this period only a longer one
+/// replaces it, and afterwards any new one does.
 const WITNESSED_FOR: Duration = Duration::from_secs(2);
 
 /// The wait times that one agent has reported for a backend.
@@ -31,8 +31,8 @@ pub(super) struct AgentWaits {
 
 impl AgentWaits {
     /// Adds a report's wait times to the backend's `sum`. Older agents do not report individual
-    /// wait times, so their requests are counted with the mean latency, or with the time since the
-    /// last response.
+    /// wait times, so theirs are estimated from the mean latency or from the time since the
+    /// backend's last response.
     pub(super) fn record(
         &mut self,
         wire: &v1::BackendReport,

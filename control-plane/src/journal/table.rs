@@ -24,8 +24,9 @@ const ENTRIES_KEPT: usize = 8;
 pub(crate) trait Record: Message + Default + Clone + PartialEq {
     /// The name that identifies this kind of record in the store.
     const KIND: &'static str;
-    /// Whether these records are decisions, which agents keep a backup of. The end of a decision
-    /// must also be a record, or merging an older copy would reinstate the decision.
+    /// Whether these records are decisions, which agents keep a backup of. When such a decision
+    /// ends, its record must be marked as ended rather than deleted. Otherwise merging an older
+    /// copy would reinstate the decision.
     const IS_DECISION: bool = true;
     /// The maximum number of records kept. The most recent by [`Self::time`] are retained.
     const MOST: usize;
@@ -58,8 +59,8 @@ pub(crate) struct Table<R> {
     rows: BTreeMap<String, Row<R>>,
     /// The keys of the rows that are waiting to be written to the store, oldest first.
     unwritten: VecDeque<String>,
-    /// The keys written by the last request to the store. They are written again unless the store
-    /// confirms that request.
+    /// The keys of the records that were sent in the last request to the store. If the store does
+    /// not confirm that request, those records are sent again.
     unconfirmed: Vec<String>,
     /// The store entries of removed or rewritten rows, which are waiting to be deleted.
     obsolete: Vec<JournalId>,
@@ -261,8 +262,8 @@ impl<R: Record> AnyTable for Table<R> {
             false => row.record.merge_copy(record),
         }
         self.changes += u64::from(row.record != before);
-        // Bound the list, or a replica that never writes this record would accumulate the IDs of
-        // all its versions.
+        // Limit the list of entry IDs. It is normally cleared when this replica writes the record,
+        // so a replica that only reads it would collect the ID of every version.
         if row.entries.len() >= ENTRIES_KEPT {
             self.obsolete.push(row.entries.remove(0));
         }

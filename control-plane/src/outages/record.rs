@@ -15,8 +15,9 @@ use crate::{figures::SPAN, journal::Record};
 /// If a backend fails again within this time after an outage ended, the same outage continues.
 pub(super) const CONTINUES_WITHIN: Duration = Duration::from_mins(1);
 
-/// The maximum time that an outage stays open while the failover plan moves traffic back. A region
-/// that is at capacity may never get all of it back.
+/// The maximum time that an outage record stays open after the backend has recovered, waiting for
+/// the failover plan to move traffic back. A limit is needed because a region that is at capacity
+/// may never get all its traffic back.
 const RETURNS_WITHIN: Duration = Duration::from_mins(1);
 
 /// The time before an outage's start that is included in its counts, to cover the failures that
@@ -145,9 +146,10 @@ fn begin(
     outage
 }
 
-/// Adds the requests since the last update to the outage's counts. A rate over the last [`SPAN`]
-/// gives an exact count for that period, so the counts advance one whole span at a time. Only the
-/// first and last spans are counted before they are complete.
+/// Adds the requests since the last update to the outage's counts. The input rates are averages
+/// over the last [`SPAN`], so they give an exact count only for a whole span. The counts therefore
+/// advance once per span. The exceptions are the outage's first and last spans, which are counted
+/// before they are complete.
 fn count(outage: &mut OutageRecord, situation: &Situation, now: Timestamp) {
     let step = now.since(outage.time());
     let counted = Timestamp::from_millis(outage.counted_ms);
@@ -160,7 +162,8 @@ fn count(outage: &mut OutageRecord, situation: &Situation, now: Timestamp) {
     }
     outage.moved += situation.moved * if step > LONGEST_STEP { SPAN } else { step }.as_secs_f64();
     let seconds = match open {
-        // At the start of an outage, attribute all failures of the last span to it.
+        // The outage has just started, so count all failures of the last measuring period (`SPAN`)
+        // as part of it.
         _ if counted < start(outage) => open.max(SPAN),
         _ if open >= SPAN || end(outage).is_some() => open,
         _ => Duration::ZERO,

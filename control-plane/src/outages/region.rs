@@ -31,8 +31,8 @@ use crate::{
 /// milliseconds.
 const STORED_EVERY_MS: u64 = 10_000;
 
-/// The fraction of rejected requests above which a service that has failed over is reported as
-/// shedding load.
+/// A service that has failed over is reported as shedding load if more than this fraction of its
+/// requests is rejected.
 const SHEDS_FROM: f64 = 0.05;
 
 impl Record for RegionOutage {

@@ -14,8 +14,8 @@ use crate::{board::Seen, config::Fleet, decide::probes, figures::SPAN, plane::Pl
 /// counts as a real outage.
 const AFTER_DRILL: Duration = Duration::from_secs(10);
 
-/// The fraction of a service's requests that must be rejected at a configured limit for this to
-/// count as an outage.
+/// The minimum fraction of a service's requests that a limit in the fleet file must reject for the
+/// rejections to count as an outage.
 const REFUSED_AT_LIMIT: f64 = 0.1;
 
 /// The state of a backend at one moment, as input for its outage record.
@@ -41,8 +41,8 @@ pub(super) struct Situation {
     pub(super) is_returning: bool,
 }
 
-/// Cheaply checks whether a backend might be in an outage. If this returns `false`, only a drill or
-/// a configured limit can start one.
+/// Cheaply checks whether a backend might be in an outage. If this returns `false`, the backend can
+/// still be in one because of a drill, or because a limit in the fleet file rejects requests.
 pub(super) fn may_be_in_trouble(seen: &Seen) -> bool {
     !seen.breaker.is_unrestricted() || seen.figures.endpoints.iter().any(|view| view.unhealthy > 0)
 }

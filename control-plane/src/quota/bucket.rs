@@ -11,19 +11,22 @@ use breaker_core::Timestamp;
 
 use crate::usage::QuotaCounts;
 
-/// The bucket's extra capacity beyond the burst, in seconds of the quota's rate. It is needed
-/// because a report delivers a whole second's requests at once.
+/// The bucket's capacity in addition to the configured burst, in seconds' worth of the quota's
+/// rate. It is needed because an agent's report delivers a whole second's requests at once, which
+/// would otherwise look like a burst.
 const LUMP: f64 = 1.0;
 
-/// The time constant, in seconds, with which requests admitted over the quota are repaid. It is
-/// about twice the time that a new lease needs to show up in reports.
+/// After a client has been admitted more than its quota, its rate is lowered until the excess is
+/// made up. This is the time constant of that correction, in seconds. It is about twice the time
+/// that a changed rate needs to show up in agents' reports.
 const REPAID_IN: f64 = 1.5;
 
-/// The maximum debt that a client can build up, in seconds of the quota's rate.
+/// The cap on the excess over the quota that a client must later make up for, in seconds' worth of
+/// the quota's rate.
 const MOST_OWED: f64 = 10.0;
 
-/// The maximum unused rate that is saved for late reports, in seconds. Agents discard counts older
-/// than this.
+/// The cap on the unused quota that is saved to cover requests that are reported late, in seconds'
+/// worth of the quota's rate. More is not needed, because agents discard counts older than this.
 const MOST_UNUSED: f64 = breaker_core::reporting::MAX_AGE.as_secs_f64();
 
 /// The lower and upper bounds on the sum of all leases, as multiples of the quota's rate. The upper
@@ -38,8 +41,9 @@ const FADES: Duration = Duration::from_millis(500);
 pub(super) struct Bucket {
     /// The number of tokens (requests) missing from a full bucket.
     spent: f64,
-    /// The number of tokens missing from the reserve of unused rate, which holds up to
-    /// [`MOST_UNUSED`] seconds. A client that is over its quota has no reserve.
+    /// The number of tokens missing from the reserve, which saves up to [`MOST_UNUSED`] seconds'
+    /// worth of unused quota to cover requests that are reported late. The reserve is empty while
+    /// the client is over its quota.
     lacks_unused: f64,
     /// The moving average of demand, in requests per second.
     wanted: f64,
@@ -88,8 +92,9 @@ impl Bucket {
         taken
     }
 
-    /// Returns the multiple of the quota's rate to divide among agents, or `None` if each agent may
-    /// use the whole rate.
+    /// Returns the factor by which to multiply the quota's rate before dividing it among agents.
+    /// For example, 0.5 means that they share half the rate. Returns `None` if the client is within
+    /// its quota, so that each agent may use the whole rate.
     pub(super) fn factor(&self, quota: &fleet_config::Quota) -> Option<f64> {
         let factor = 1.0 + (size(quota) - self.spent) / (quota.rate * REPAID_IN);
         self.is_split.then(|| factor.clamp(MIN_FACTOR, MAX_FACTOR))

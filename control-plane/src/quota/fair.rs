@@ -13,13 +13,14 @@ use breaker_core::{
 use super::shown::claim;
 use crate::store::QuotaView;
 
-/// The fraction added to each agent's demand if the rate allows it, because requests do not arrive
-/// evenly.
+/// The margin that is added to each agent's demand, as a fraction of that demand, if enough of the
+/// quota is left. Agents need it because requests do not arrive evenly.
 const SLACK: f64 = 0.1;
 
-/// Divides `rate` minus `reserved` (both in requests per second) among the claims, and returns the
-/// shares in the same order. The shares add up to the amount divided. If that amount is positive,
-/// so is the share of every claim that has agents.
+/// Divides `rate` minus `reserved` (both in requests per second) among the `claims`, each of which
+/// gives a demand and a number of agents. Returns the shares in the same order, and they add up to
+/// the amount divided. As long as there is anything to divide, every claim with at least one agent
+/// gets more than zero.
 pub(super) fn split(rate: f64, reserved: f64, claims: &[Claim]) -> Vec<f64> {
     let rest = (rate - reserved).max(0.0);
     let agents = |claim: &Claim| f64::from(claim.agents);
@@ -38,9 +39,10 @@ pub(super) fn split(rate: f64, reserved: f64, claims: &[Claim]) -> Vec<f64> {
     claims.iter().map(part).collect()
 }
 
-/// Returns the share of `rate` for a replica with the claim `own`, given the claims of the other
-/// replicas. If any of them is an older version that divides by demand alone, the share is also
-/// capped by that older rule, so that the total never exceeds the rate.
+/// Returns this replica's share of `rate`, given its own demand (`own`) and that of the other
+/// replicas. Older versions divide the rate by demand alone. If any other replica does that, this
+/// replica takes no more than the older rule would give it, so that the total never exceeds the
+/// rate.
 pub(super) fn of_replica<'a>(
     rate: f64,
     own: Claim,

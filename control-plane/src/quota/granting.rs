@@ -40,8 +40,9 @@ use crate::{
 pub(super) const EVERY: Duration = Duration::from_millis(500);
 const FOR_EACH_LEASE: Duration = Duration::from_micros(200);
 
-/// The maximum number of leases per service for agents that have no demand. Without such a lease, a
-/// client that is over its quota would get the whole rate at each of those agents.
+/// The maximum number of quota leases per service that are sent to agents without demand. Those
+/// agents need a lease too, because a client that is over its quota could otherwise switch to them
+/// and get the whole rate at each.
 const IDLE_LEASES: usize = 20_000;
 
 /// The shortest interval between two passes of the granting loop. A pass also runs this soon after
@@ -52,15 +53,17 @@ const SPACING: Duration = Duration::from_millis(100);
 /// the agent may be cut off from the control plane but still be sending requests.
 pub(super) const VALID: Duration = Duration::from_secs(2);
 
-/// The remaining validity at which an unchanged lease is renewed. This leaves time for two passes.
+/// An unchanged quota lease is renewed when it has this much time left. This leaves time for two
+/// passes of the granting loop before it expires.
 const RENEW: Duration = Duration::from_secs(1);
 
-/// The relative change in a lease's rate below which the update waits for the next renewal.
+/// The minimum relative change in a lease's rate that is sent to the agent immediately. Smaller
+/// changes wait for the lease's next renewal.
 const CHANGED: f64 = 0.01;
 
-/// How long a replica must have been entitled to a larger share before it uses it. Other replicas
-/// need this time to reduce theirs, because they sync once per second and then run a pass within
-/// [`EVERY`].
+/// The delay before a replica starts to use an increase in its share of a quota. The other replicas
+/// need this time to reduce their shares, because they sync once per second and then update their
+/// leases within [`EVERY`].
 const SEEN_AFTER: Duration = Duration::from_millis(1_500);
 
 /// The maximum number of quota events for one service within [`refusing::APART`]. Without a limit,
@@ -235,8 +238,8 @@ impl Granting {
             let found = of_quota.grant(&pass, factor, of_key, outbox);
             granted += found.granted;
             reserved += found.reserved;
-            // Every replica tracks the rejections, so that each knows which events have been
-            // written, but only the first one writes them.
+            // Every replica tracks the quota's rejections, so that each knows which events have
+            // been written. Only the replica whose name sorts first writes the events.
             let total = sum(others.iter().map(|(_, v)| v).chain([&found.view]));
             let looked = of_quota.refusals.look(total, crew.now);
             let due = looked.filter(|_| is_first(&plane.name, others));
@@ -296,8 +299,8 @@ impl ServiceGrants {
                 room -= 1;
                 crew.own.keys().for_each(|agent| add(*key, agent));
             } else if !is_split {
-                // The key is within its quota again, so agents that still hold a reduced lease must
-                // get the whole rate.
+                // This client is within its quota again, so include the agents that still hold a
+                // reduced lease for it. They need a new lease for the whole rate.
                 let parts = of_quota
                     .given
                     .iter()
@@ -335,9 +338,10 @@ impl Pass<'_> {
         alone(self.rate, self.crew.known)
     }
 
-    /// Estimates the request rates at replicas whose exact counts are unavailable. Older replicas
-    /// share only rates, and no replica shares anything while the store is unreachable. In the
-    /// latter case the estimate is capped, because their agents may have moved to this replica.
+    /// Estimates the request rates at other replicas that provide no exact counts, using the rates
+    /// that they last shared. This applies to older replicas, which share only rates, and to all
+    /// replicas while the store is unreachable. In the second case the estimate is capped, because
+    /// their agents may have moved to this replica.
     fn uncounted(&self, shares_counts: impl Fn(&ReplicaId) -> bool) -> QuotaCounts {
         let is_apart = self.crew.is_apart;
         let others = self
@@ -436,8 +440,8 @@ impl OfQuota {
         found
     }
 
-    /// Returns the rate of an agent's lease if the agent has been silent since it was granted and
-    /// so may be cut off.
+    /// Returns the rate of the agent's last lease if the agent has sent nothing since that lease
+    /// was granted. Such an agent may be cut off from the control plane. Returns `None` otherwise.
     fn unconfirmed(&self, session: &Session) -> Option<f64> {
         let given = self.given.get(&session.who.agent)?;
         let confirmed = given.stream != session.number || session.heard() > given.at;
@@ -505,8 +509,9 @@ struct LiveAgent<'a> {
     unconfirmed: Option<f64>,
 }
 
-/// Divides `part` fairly among the agents. An agent that has been silent since its last lease gets
-/// no more than that lease's rate, and the remainder goes to the others.
+/// Divides `part`, this replica's share of the quota's rate, fairly among its agents. An agent that
+/// has been silent since its last lease gets no more than that lease's rate, and the remainder goes
+/// to the others.
 fn split_live(part: f64, reserved: f64, live: &[LiveAgent<'_>]) -> Vec<f64> {
     let claims: Vec<_> = live.iter().map(|l| Claim::of_agent(l.wanted)).collect();
     let mut parts = split(part, reserved, &claims);

@@ -15,9 +15,9 @@ pub(super) const APART: Duration = Duration::from_secs(60);
 /// requests, and the event should show the settled values.
 const SETTLED: Duration = Duration::from_secs(5);
 
-/// The fraction of demand that must be rejected for a quota to count as rejecting; the rate must
-/// also exceed [`REFUSED_RATE`]. The margin is needed because the measured rates are averages and
-/// never match exactly.
+/// The minimum fraction of demand that a quota must reject to count as rejecting requests. The
+/// rejections per second must also exceed [`REFUSED_RATE`]. A threshold is needed because the
+/// demand and the admitted rate are averages, which differ slightly even if nothing is rejected.
 const REFUSED_SHARE: f64 = 0.01;
 /// The rate of rejections, in requests per second, that a quota must exceed to count as rejecting.
 const REFUSED_RATE: f64 = 0.1;

@@ -1,6 +1,6 @@
-//! Holds the demand on each quota across all replicas. The granting loop writes this replica's part
-//! and syncs with the store write the others'. Both read the result, as do the status API and
-//! metrics.
+//! Holds the demand on each quota across all replicas. The granting loop writes this replica's
+//! demand here, and each sync with the store writes the other replicas' demand. The granting loop,
+//! the sync, the status API and the metrics all read the result.
 
 use std::{
     collections::BTreeMap,
@@ -22,8 +22,8 @@ use crate::{
 /// Each key adds a few tens of bytes to every sync.
 const KEYS_SENT: usize = 1_000;
 
-/// The fraction of the quota's rate that a key's demand must reach to be shared with other
-/// replicas. A replica can handle a quieter key on its own.
+/// The minimum demand on a quota key, as a fraction of the quota's rate, for that demand to be
+/// shared with other replicas. A replica can handle a key with less demand on its own.
 const SENT_FROM: f64 = 0.05;
 
 /// The maximum number of a service's quota keys that are shown to operators, busiest first.

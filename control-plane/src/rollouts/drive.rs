@@ -31,7 +31,8 @@ const CONNECTED_WITHIN: Duration = Duration::from_secs(30);
 /// The time allowed for a rollout's fleet file to arrive from another replica.
 const ARRIVES_WITHIN: Duration = Duration::from_secs(10);
 
-/// How long the last stage waits for enough requests, as a multiple of the configured stage time.
+/// The maximum time that a rollout's last stage waits to see enough requests, as a multiple of the
+/// configured stage duration.
 const MOST_STAGE_TIMES: u32 = 5;
 
 struct Driver {
@@ -171,8 +172,8 @@ impl Driver {
         let (plane, digest) = (&*self.plane, config::digest(&live.yaml));
         let (state, why) = match () {
             () if !is_shared => return,
-            // Give the replica that applied the file time to mark the rollout as done. This replica
-            // steps in only if that one has died.
+            // The rollout's file is already active. Give the replica that applied it time to mark
+            // the rollout as done. This replica does so itself only if that replica has died.
             () if digest == rollout.digest
                 && plane.clock.now().since(live.applied) < 2 * REPORTED_WITHIN =>
             {

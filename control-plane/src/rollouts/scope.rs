@@ -14,8 +14,9 @@ use crate::{config::in_words, plane::Plane};
 pub(super) struct Scope {
     live: Arc<Fleet>,
     next: Arc<Fleet>,
-    /// The services that remain in the new file and either change or send requests to a service
-    /// that changes. If this is empty, all requests count as evidence.
+    /// The services whose requests can show the effect of the change. These are the services in the
+    /// new file that change, or whose routes lead to a service that changes. If the set is empty,
+    /// all requests count as evidence.
     changed: BTreeSet<String>,
     /// The services in `changed` whose change affects every POP rather than only one region.
     everywhere: BTreeSet<String>,

@@ -25,8 +25,8 @@ use crate::{
     status::shorten,
 };
 
-/// The approximate number of agents per replica that report on the current configuration, as a
-/// baseline for comparison.
+/// The approximate size of the control group at each replica: the agents that stay on the active
+/// fleet file and report their results for comparison with the new one.
 const COMPARED: usize = 200;
 
 /// The time that an agent has to reconnect after its stream breaks, before it counts as having
@@ -152,8 +152,10 @@ impl Rollouts {
             {
                 (part.rollout, part.stage, part.has_file) =
                     (rollout.id.clone(), rollout.stage, has_file);
-                // Do not isolate the only agent in a fleet, because there are no other agents to
-                // protect and none that could report instead.
+                // An agent that tests the new file normally stops reporting the affected backends'
+                // outcomes, so that a bad file cannot open breakers for other agents. Skip this
+                // isolation for a fleet's only agent, because there are no others to protect and
+                // none that could report instead.
                 part.is_isolated = has_file
                     && plane
                         .peers
@@ -226,8 +228,9 @@ impl Rollouts {
         let (mut connected, mut candidates) = (None, Vec::new());
         for (session, witness) in stage.witnesses.values_mut() {
             let Some(session) = session else { continue };
-            // An agent can be declared vanished only while the store is reachable, because it may
-            // have moved to another replica.
+            // Treat a disconnected agent as vanished only while the store is reachable. Without the
+            // store, this replica cannot tell whether the agent has merely moved to another
+            // replica.
             witness.has_vanished = session.is_gone()
                 && now.since(session.heard()) > RETURNS_WITHIN
                 && *plane.store_up.borrow()

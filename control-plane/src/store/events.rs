@@ -11,8 +11,8 @@ use rampmeter_api::v1;
 use super::{About, EVENTS_KEPT, EVENTS_PAGE};
 
 /// The retention policy for events. Each backend has its own limit, so a noisy backend cannot push
-/// out another's events. Half of the limit is reserved for events that start an outage, so that a
-/// long outage cannot push out its own first event.
+/// out another's events. Half of that limit is reserved for events that start an outage, so that
+/// the many later events of a long outage cannot push out its first one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EventsKept {
     /// The number of events kept for each backend, for each service and for the fleet. Old events

@@ -14,9 +14,9 @@ pub struct Identify {
     /// The number of this replica's agents that report each fleet identity. Agents that report none
     /// are counted under the empty string.
     pub votes: BTreeMap<String, u32>,
-    /// A new random identity, to be used if most agents report none. Setting this tells the store
-    /// that agents have had time to connect and that it should decide now, from the votes of all
-    /// replicas.
+    /// A new random fleet identity, to be used if most agents report none. Setting this field also
+    /// tells the store that agents have had time to connect, so it should now choose the identity
+    /// from the votes of all replicas.
     pub fresh: Option<String>,
 }
 
@@ -60,9 +60,9 @@ impl IdentityVotes {
     }
 }
 
-/// Returns the fleet identity that most agents report, or `fresh` if more agents report none. Ties
-/// go to an existing identity, then to the first in name order, so that all replicas reach the same
-/// result.
+/// Returns the fleet identity that the most agents report. Returns the new identity `fresh` instead
+/// if even more agents report none. In a tie, an existing identity beats `fresh`, and among
+/// existing ones the name that sorts first wins, so that all replicas reach the same result.
 pub(super) fn elect(votes: &BTreeMap<String, u32>, fresh: String) -> Identity {
     let named = votes.iter().filter(|(fleet, _)| !fleet.is_empty());
     let most = named.rev().max_by_key(|(_, agents)| **agents);

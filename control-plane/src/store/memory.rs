@@ -1,8 +1,9 @@
 //! The in-process store, which is the default and is also used by tests.
 //!
 //! The data is lost when the process exits, so a restart looks like a store that has lost
-//! everything. The epoch is seeded with the start time and is therefore higher than before, and the
-//! decisions that agents still hold are adopted into the new epoch.
+//! everything. The epoch, which is the leading part of every record's version, is taken from the
+//! start time and is therefore higher after each restart. The decisions that agents still hold are
+//! restored into the new epoch.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -70,7 +71,8 @@ struct Table<S: Subject> {
 
 struct StoredRecord<R> {
     record: R,
-    /// The replica that committed the record, or `None` if it was adopted from an agent.
+    /// The replica that committed the record, or `None` if the record was restored from an agent's
+    /// copy.
     by: Option<ReplicaId>,
     /// The version that the record had before the current epoch. It becomes `None` with the first
     /// commit in this epoch.
@@ -240,8 +242,8 @@ impl<S: Subject> Table<S> {
 type SyncNames<S> = Vec<(S, Option<<S as Subject>::View>)>;
 
 impl State {
-    /// Adopts the records that agents hold, and adds their names to `asked` so that the reply
-    /// includes them.
+    /// Restores the records that agents hold into the store, and adds their names to `asked` so
+    /// that the reply includes them.
     fn adopt_all<S: Tabled>(
         &mut self,
         held: Vec<(S, S::Record)>,
@@ -254,8 +256,8 @@ impl State {
         held.into_iter().filter_map(adopt).collect()
     }
 
-    /// Adopts a record that an agent holds, unless the store has a newer one. Returns a change
-    /// notification if the record was adopted.
+    /// Stores an agent's copy of a record, unless the store has a newer one. Returns a change
+    /// notification if the copy was stored.
     fn adopt<S: Tabled>(&mut self, name: S, mut held: S::Record) -> Option<Hint> {
         let version = S::version(&held);
         if !plausible(version) {
@@ -379,8 +381,8 @@ impl Store for MemoryStore {
             let mut state = self.state();
             let now = self.now();
             let (mut backends, mut services) = (request.backends(), request.services);
-            // Adopt all records from agents before reading anything, because adopting one may start
-            // a new epoch for every record.
+            // Restore all records from agents before reading anything, because restoring one may
+            // start a new epoch, which changes the version of every record.
             let mut hints = state.adopt_all(request.held, &mut backends);
             hints.extend(state.adopt_all(request.held_services, &mut services));
             hints.extend(state.outdo(&request.outdo));

@@ -67,13 +67,13 @@ pub const REPLICA_TTL: Duration = Duration::from_secs(3);
 /// date. For a distant store, the timeout is four round trips instead.
 pub const CALL_LIMIT: Duration = Duration::from_millis(300);
 
-/// How long commits are rejected after a data loss has started a new epoch. The pause, one
-/// steady-state sync, lets every live replica first restore the records that it has seen.
+/// How long commits are rejected after the store has lost data. The pause lasts one steady-state
+/// sync interval, so that every live replica can first write back the records that it has seen.
 pub const REPAIR_GRACE: Duration = Duration::from_secs(1);
 
-/// The highest valid version; decisions from agents with a higher version are ignored. An epoch is
-/// the Unix time in milliseconds at which the store's history began, so two histories never share
-/// one.
+/// The highest valid version of a record. Decisions from agents with a higher version are ignored.
+/// A version's epoch is the Unix time in milliseconds at which the store's current history began,
+/// so a store that loses its data never reuses an epoch.
 pub const MAX_VERSION: Version = Version {
     epoch: 1 << 48,
     revision: 1 << 40,
@@ -117,8 +117,10 @@ pub trait Store: Send + Sync {
     /// version, so `next.breaker.version` is ignored.
     ///
     /// Fails with [`StoreError::Repairing`] for [`REPAIR_GRACE`] after the store has lost data.
-    /// Commit only actual changes: a missing record already means that the breaker has always been
-    /// closed, and the first commit stops the store from adopting the decisions that agents hold.
+    ///
+    /// Commit only actual changes, never just an initial closed breaker. A missing record already
+    /// means that the breaker has always been closed, and after the first commit the store no
+    /// longer restores the decision that agents hold.
     fn commit(
         &self,
         backend: BackendName,
@@ -277,15 +279,16 @@ pub struct SyncRequest {
     /// The backends to read in addition to those in `registers` and `held`.
     pub read: Vec<BackendName>,
     /// The decisions, with their versions, that agents reported when they connected. The store
-    /// adopts each one that is newer than anything in its own history.
+    /// restores each one that is newer than anything in its own history.
     pub held: Vec<(BackendName, Record)>,
     /// The services to read, each with this replica's snapshot if the service has activity.
     pub services: Vec<(ServiceName, Option<ServiceView>)>,
-    /// The decisions about services that agents reported. They are adopted in the same way as
-    /// `held`.
+    /// The decisions about services that agents reported. The store restores them by the same rule
+    /// as the backend decisions in `held`.
     pub held_services: Vec<(ServiceName, Steering)>,
-    /// Versions that agents hold but that must not be adopted. The stored records get a higher
-    /// version instead, because agents never accept a lower one.
+    /// The versions of decisions that agents hold but that must not be restored. The store raises
+    /// its own records above these versions, because an agent never accepts a decision with a lower
+    /// version than it has.
     pub outdo: Vec<(About, Version)>,
 }
 

@@ -69,8 +69,9 @@ use super::{
 /// over any Redis Cluster, and few enough to read them all when listing events.
 const GROUPS: u16 = 256;
 
-/// The pattern that matches the channels for change notifications. A Redis ACL must allow a pattern
-/// literally, so this is the one that operators would write: `&rm:*`.
+/// The pattern that matches the channels for change notifications. A Redis ACL allows a pattern
+/// subscription only if it lists exactly that pattern, so this matches the rule that operators
+/// would naturally write: `&rm:*`.
 const CHANNELS: &str = "rm:*";
 
 /// A group of backends and services whose keys share a Redis Cluster hash slot, or the group for
@@ -242,8 +243,9 @@ impl RedisStore {
         version: Version,
         body: Option<Vec<u8>>,
     ) -> Result<Commit<S::Record>, StoreError> {
-        // If the store is behind this replica or in a new epoch, a sync must first restore what
-        // this replica knows.
+        // Do not commit yet if the store has an older version than this replica has seen, or has
+        // started a new epoch. It has lost data, so a sync must first write back the records that
+        // this replica remembers.
         let seen = self.seen().version(about);
         if seen.is_some_and(|seen| version < seen || version.epoch > seen.epoch) {
             return Err(StoreError::Repairing);

@@ -1,6 +1,7 @@
-//! Buffers the allowances (concurrency grants and lists of heavy clients) that are waiting to be
-//! sent to one agent. Only the newest for each backend and service is kept, so a slow agent cannot
-//! make the buffer grow.
+//! Buffers the allowances that are waiting to be sent to one agent. An allowance is either the
+//! agent's share of a concurrency limit, or a list of heavy clients whose requests it should shed
+//! first. Only the newest for each backend and service is kept, so a slow agent cannot make the
+//! buffer grow.
 
 use std::sync::{
     Mutex, MutexGuard, PoisonError,

@@ -22,13 +22,15 @@ const FADES: Duration = Duration::from_secs(3);
 const COUNTED: usize = 4096;
 const KEPT: usize = 64;
 
-/// The cap on the requests counted from one report: this many seconds of the agent's accepted
-/// demand, plus `BELIEVED_EXTRA_REQUESTS`.
+/// These two values cap the number of requests that are counted from one report. The cap is the
+/// agent's plausible request rate times `BELIEVED_SECONDS`, plus `BELIEVED_EXTRA_REQUESTS`. For
+/// example, an agent with 100 requests/s is capped at 350 requests.
 const BELIEVED_SECONDS: f64 = 3.0;
 const BELIEVED_EXTRA_REQUESTS: f64 = 50.0;
 
-/// The fraction of an agent's reported demand that must have been discarded as implausible before
-/// the agent is told to compensate for demand that the failover plan leaves out.
+/// If part of an agent's reported demand is discarded as implausible, the failover plan does not
+/// allow for that part. Once the discarded fraction reaches this threshold, the agent is told how
+/// much demand the plan leaves out, so that it can compensate.
 const NOTICED: f64 = 0.02;
 
 type Origin = (ServiceName, RegionOrder);
@@ -96,8 +98,8 @@ impl Callers {
         answer
     }
 
-    /// Drops light clients and POP groups that have stopped shedding, and returns the remaining
-    /// counts to share with other replicas.
+    /// Drops the counts of clients with few requests, and of POP groups that no longer shed load.
+    /// Returns the remaining counts, to be shared with other replicas.
     pub(super) fn register(&mut self, now: Timestamp) -> Vec<CallersRegister> {
         self.0.retain(|_, of_origin| {
             of_origin.fade(now);

@@ -79,8 +79,9 @@ impl Ready {
     }
 }
 
-/// Returns the weighted median of (count, number of agents) pairs. With two middle values the
-/// higher is used, so that one of two agents cannot take a region out of service.
+/// Returns the median of the endpoint counts that agents report, given as (count, number of agents)
+/// pairs. If there are two middle values, the higher is used. Otherwise, with only two agents, one
+/// that reports zero endpoints could take the region out of service.
 fn median(counts: impl Iterator<Item = (u32, u32)>) -> Option<u32> {
     let mut counts = Vec::from_iter(counts);
     counts.sort_unstable();

@@ -2,8 +2,9 @@
 //! algorithm](breaker_core::backpressure) for each backend and grants every agent its share of the
 //! limit.
 //!
-//! Replicas add up their demand. So that they agree on one limit, they all follow the algorithm
-//! state of the first replica by name that carries a large share of the backend's traffic.
+//! Replicas add up their demand. To agree on one limit, they all copy the algorithm's state from
+//! one leading replica. Of the replicas that carry a large share of the backend's traffic, the one
+//! whose name sorts first leads.
 
 mod pool;
 
@@ -181,8 +182,8 @@ impl Limits {
                 plane.usage.hurry();
             }
         }
-        // Notify new agents only after their first grants are queued, so that they keep their local
-        // limits until then.
+        // Tell newly connected agents that this replica manages concurrency limits only after their
+        // first shares are queued. Until then, they keep using their local limits.
         for session in std::mem::take(&mut state.new)
             .iter()
             .filter_map(|agent| plane.agents.get(agent))

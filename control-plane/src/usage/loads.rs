@@ -89,8 +89,8 @@ impl Loads {
     }
 
     /// Updates the rate limits from the load across all replicas, and returns the services whose
-    /// limits changed. Every replica computes a limit, but all use that of the first replica by
-    /// name, so that their failover plans agree.
+    /// limits changed. Every replica computes a limit, but all use the one from the replica whose
+    /// name sorts first, so that their failover plans agree.
     pub(super) fn learn(
         &mut self,
         me: &ReplicaId,

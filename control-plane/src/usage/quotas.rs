@@ -83,8 +83,9 @@ impl Quotas {
         self.batches.iter().flatten().cloned().collect()
     }
 
-    /// Discards the batches after a snapshot could not be written. If other replicas read them all
-    /// at once later, the counts would look like a burst.
+    /// Discards the pending batches of request counts. Call this when they could not be written to
+    /// the store. If they were sent later, other replicas would read them all at once and mistake
+    /// them for a burst.
     pub(super) fn drop_batches(&mut self) {
         self.batches.clear();
     }

@@ -1,13 +1,16 @@
 //! Enforces a backend's `limits.fleet_concurrency` by dividing it into concurrency slots, first
 //! among replicas and then among each replica's agents.
 //!
-//! A slot is granted only after its previous holder has released it. An agent releases a slot by
-//! confirming a smaller grant and having fewer requests in flight; a replica does so by writing a
-//! smaller claim. A replica writes its claim and reads the other replicas' claims atomically, so if
-//! two claim the same slot, at least the second one notices. A partitioned replica instead takes an
-//! equal share for each of its agents, as the agents themselves would if they were cut off.
-//! A replica that shuts down releases the slots that its agents are not using, so that the agents
-//! can get slots from the next replica.
+//! A slot is granted only after its previous holder has released it. An agent has released a slot
+//! once it has confirmed a smaller grant and has fewer requests in flight.
+//!
+//! Each replica writes a claim to the store, which is the number of slots that it uses, and
+//! releases slots by writing a smaller claim. It reads the other replicas' claims in the same
+//! atomic step, so if two replicas claim the same slot, at least the second one notices.
+//!
+//! A replica that cannot read the claims instead takes an equal share for each of its agents, as
+//! the agents themselves would if they were cut off. A replica that shuts down releases the slots
+//! that its agents are not using, so that the agents can get slots from the next replica.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -18,8 +21,8 @@ use rampmeter_api::{store::SlotsRegister, v1};
 use super::Others;
 use crate::{agents::Session, store::ReplicaId};
 
-/// The interval at which leftover concurrency slots rotate between agents when demand exceeds the
-/// limit and the slots do not divide evenly.
+/// The interval at which leftover concurrency slots move on to other agents when demand exceeds the
+/// limit. For example, 10 slots for 3 busy agents leave one over, which the agents hold in turn.
 const TURN: Duration = Duration::from_millis(500);
 
 /// The inputs for one pass of dividing concurrency slots.
@@ -123,9 +126,9 @@ impl Slots {
         limits.iter().map(claim).collect()
     }
 
-    /// Returns the final claims of a replica that is shutting down, whose agents lose their grants.
-    /// Each claim covers the requests that may still be in flight, and expires with the replica's
-    /// snapshot.
+    /// Returns the slots that a replica still claims as it shuts down and its agents lose their
+    /// grants. Each claim covers the requests that may still be in flight. The claims expire
+    /// together with the replica's usage snapshot in the store.
     pub(super) fn release(&mut self) -> Vec<SlotsRegister> {
         let pools = std::mem::take(&mut self.0).into_iter();
         let claims = pools.map(|(name, pool)| {
@@ -140,9 +143,10 @@ impl Slots {
         claims.collect()
     }
 
-    /// Grants slots to agents within this replica's claims. `others` holds the claims read when
-    /// this replica wrote its own. It is `None` if that failed, in which case the replica keeps its
-    /// previous slots until it counts as partitioned.
+    /// Grants concurrency slots to agents, up to the number that this replica has claimed. `others`
+    /// holds the other replicas' claims, or is `None` if they could not be read. In that case the
+    /// replica keeps its previous slots, until the failure has lasted long enough for it to count
+    /// as partitioned.
     pub(super) fn grant(&mut self, round: &Round<'_>, others: Option<&Others>) {
         for (name, pool) in &mut self.0 {
             match others {
@@ -178,8 +182,9 @@ impl Pool {
         slots::alone(self.limit, round.agents_known.max(own))
     }
 
-    /// Returns the total of equal shares for this replica's agents, with at least one slot each,
-    /// capped at the limit.
+    /// Returns the number of slots that this replica's agents get if the limit is divided equally
+    /// among all agents in the fleet. Each agent gets at least one slot, but the total never
+    /// exceeds the limit.
     fn equal_parts(&self, round: &Round<'_>) -> u32 {
         let own = sum(round.obeying().map(|_| 1));
         let parts = self.limit.saturating_mul(own) / round.agents_known.max(1);
@@ -200,7 +205,8 @@ impl Pool {
         let holder = |s: &Arc<Session>| (s.number, before.remove(&s.number).unwrap_or_default());
         self.holders = round.live().map(holder).collect();
         let (lost, alone) = (round.obeying().filter(|s| s.is_gone()), self.alone(round));
-        // Reserve at most half of the limit for lost agents, because they may be dead.
+        // Reserve slots for agents that have lost their connection, because they may still be
+        // sending requests. Reserve at most half of the limit, because they may also be dead.
         self.reserved = sum(lost.map(|_| alone)).min(self.limit / 2);
         let mut own = SlotsRegister::default();
         own.backend = name.to_string();

@@ -78,8 +78,8 @@ pub(super) fn observe(plane: &Plane, name: &ServiceName) {
     (peak.service, peak.time_ms) = (name.to_string(), plane.clock.now().as_millis());
     for (order, sum) in &mean.sums {
         let mut origin = PeakOrigin::default();
-        // Divide by the full weight of the average, so that the first few samples alone cannot set
-        // a peak.
+        // Convert the decaying sum to an average as if it already had a full history of samples.
+        // This underestimates demand at first, so the first few samples alone cannot set a peak.
         (origin.regions, origin.demand) = (
             order.iter().map(RegionName::to_string).collect(),
             sum.0.map(|rate| rate * (1.0 - KEPT)).into(),
@@ -123,8 +123,8 @@ impl Record for Peak {
     const KIND: &'static str = "peak";
     const IS_DECISION: bool = false;
     const MOST: usize = 30_000;
-    /// A peak is kept for a day plus one period, because it also stands in for lower peaks later in
-    /// the same period.
+    /// How long a peak is kept: one day plus one recording period. Only the highest peak of each
+    /// period is stored, so it must also cover lower peaks until the end of that period.
     const KEPT_FOR: Duration = Duration::from_millis(24 * 3_600_000 + STRETCH_MS);
 
     fn key(&self) -> String {

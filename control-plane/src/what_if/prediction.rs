@@ -97,8 +97,9 @@ fn destinations(with: &Plan, without: &Plan) -> Vec<v1::Destination> {
     destinations.collect()
 }
 
-/// Returns whether it is unknown if a region can handle its predicted traffic. A learned capacity
-/// only shows what the region has served so far.
+/// Returns true if there is no way to tell whether a region could handle its predicted traffic. A
+/// capacity that was learned rather than configured is only a lower bound, because it reflects what
+/// the region has served so far.
 fn is_unknown(to: &v1::Destination) -> bool {
     to.capacity_per_second
         .is_none_or(|capacity| to.capacity_learned && to.requests_per_second > capacity)

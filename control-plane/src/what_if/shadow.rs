@@ -127,8 +127,8 @@ impl Estimator {
 }
 
 /// Estimates how many of a backend's requests since `from` ended with the client getting an error
-/// or giving up. Retries hide some backend failures from clients, so the count is scaled by the
-/// service's rate of `failed` requests.
+/// or giving up. Retries hide some backend failures from clients, so the backend's count is scaled
+/// down to match `failed`, the rate of failures that the service's clients actually saw.
 fn hurt(seen: &Seen, failed: f64, from: Timestamp, now: Timestamp) -> f64 {
     let (recent, own) = (
         seen.figures.seen_since(now - SPAN).counts,

@@ -9,8 +9,9 @@ use serde_json::Value;
 /// The maximum length of a person's name, in bytes.
 pub(crate) const MAX_NAME: usize = 400;
 
-/// The number of characters to which release e8bd73a truncated names. It stored revocations under
-/// the truncated names, so those must still match.
+/// The length, in characters, to which release e8bd73a truncated people's names. That release
+/// stored revocations under the truncated names, so a name must also be looked up in its truncated
+/// form.
 const RELEASED_NAME: usize = 100;
 
 /// Decodes all claims of a token, without verifying the signature.
@@ -22,7 +23,8 @@ pub(super) fn read_all(token: &str) -> Option<serde_json::Map<String, Value>> {
 /// address.
 pub(super) fn read(token: &str) -> Option<Value> {
     let mut claims = read_all(token)?;
-    // Cognito sends the flag as a string, and Entra ID uses its own claim, `xms_edov`.
+    // Check whether the provider marks the e-mail address as unverified. Cognito sends that flag as
+    // a string, and Entra ID uses its own claim, `xms_edov`.
     let denies = |name: &str| {
         claims
             .get(name)

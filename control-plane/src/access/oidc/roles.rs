@@ -43,8 +43,9 @@ impl std::str::FromStr for RoleRule {
 }
 
 impl RoleRule {
-    /// Parses a comma-separated list of rules. Commas within an LDAP name, and `\,`, do not
-    /// separate rules. A rule that ends in `ROLE:OWNER` is returned together with its owner.
+    /// Parses a comma-separated list of role rules. A comma does not end a rule if it is inside an
+    /// LDAP name or is escaped as `\,`. A rule that ends in `ROLE:OWNER` is returned together with
+    /// that owner's name.
     pub(crate) fn parse_list(text: &str) -> Result<Vec<(Self, Option<String>)>, String> {
         let mut rules: Vec<String> = Vec::new();
         for part in text.split(',') {
@@ -84,8 +85,9 @@ impl RoleRule {
     }
 }
 
-/// Returns whether `next` continues an LDAP name in `rule`, as `OU=…` does after `CLAIM=CN=sre`. A
-/// rule that already has its role is complete.
+/// Returns whether `next`, the text after a comma, continues an LDAP name in `rule` instead of
+/// starting a new rule. For example, `OU=…` continues `CLAIM=CN=sre`. A rule that already ends in a
+/// role is never continued.
 fn continues_ldap_name(rule: &str, next: &str) -> bool {
     let is_attribute = |part: &str| {
         let (name, _) = part.split_once('=').unwrap_or_default();

@@ -2,8 +2,9 @@
 //! address that matches two backends maps to neither, so that nothing is guessed.
 //!
 //! A cluster is matched first by `envoy_clusters` in the fleet file, then by its name
-//! (`SERVICE-REGION`), and last by its endpoints' addresses. Requests at lower Envoy priorities,
-//! and in clusters that span regions, are attributed by locality or address.
+//! (`SERVICE-REGION`), and last by its endpoints' addresses. Some requests are instead assigned to
+//! a backend by their endpoint's locality or address: those in a cluster that spans regions, and
+//! those sent to a lower Envoy priority level.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -107,8 +108,8 @@ fn address(endpoint: &UpstreamEndpointStats) -> Option<SocketAddr> {
 pub(super) struct Steered {
     /// Each cluster's backend, and the cluster's share of that backend's weight.
     pub(super) clusters: BTreeMap<String, (BackendName, f64)>,
-    /// The backends that have several clusters without known proportions, each with its cluster
-    /// names. The services of these backends get no weights.
+    /// The backends that have several clusters but no known way to divide traffic among them, each
+    /// with its cluster names. No weights are sent for the services of these backends.
     pub(super) unknown: BTreeMap<BackendName, Vec<String>>,
 }
 

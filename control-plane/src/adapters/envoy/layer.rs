@@ -6,13 +6,13 @@ use std::{collections::BTreeMap, time::Duration};
 use super::clusters::Steered;
 use crate::adapters::proxy::Proxy;
 
-/// The sum of a service's cluster weights. No weight is ever 0, because an Envoy route stops
-/// matching when all its weights are 0. One request in this many may therefore reach a region that
-/// is out of rotation.
+/// The total to which a service's cluster weights are scaled. Every weight is at least 1, because
+/// an Envoy route stops matching when all its weights are 0. A region that is out of rotation may
+/// therefore still get one request in 100 million.
 const WHOLE: f64 = 1e8;
 
-/// How long Envoy keeps a layer without a refresh from the control plane. A layer that rejects
-/// requests expires sooner than one that only sets weights.
+/// How long Envoy keeps a runtime layer that the control plane does not refresh. The shorter time
+/// applies to a layer that rejects requests, and the longer one to a layer that only sets weights.
 const TTL_REFUSING: Duration = Duration::from_secs(3);
 const TTL_MOVING: Duration = Duration::from_secs(30);
 
@@ -34,7 +34,8 @@ impl Layer {
             let Some(weight) = steering.and_then(|steering| steering.weight(backend)) else {
                 continue;
             };
-            // Round up to thousandths, so that a ramp does not change the layer on every report.
+            // Round the share up to thousandths. Otherwise the layer would change on every report
+            // while traffic ramps up.
             let share = ((weight.share * 1e3).ceil() * part * WHOLE / 1e3).max(1.0);
             layer.keys.insert(
                 format!("rampmeter.{}.{cluster}", backend.service()),

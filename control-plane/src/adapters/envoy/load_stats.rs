@@ -38,21 +38,22 @@ use crate::{
 /// after half this time.
 const REPORT_EVERY: Duration = Duration::from_millis(100);
 
-/// The report interval of an idle Envoy. [`LONGEST`] caps the interval when many Envoys share a
-/// replica.
+/// `IDLE_EVERY` is the report interval of an Envoy without traffic. Report intervals also grow with
+/// the number of Envoys on a replica, and [`LONGEST`] caps that growth.
 const IDLE_EVERY: Duration = Duration::from_secs(1);
 const LONGEST: Duration = Duration::from_secs(2);
 
-/// The report interval while a trial request is offered. It is short because the offer stays open
-/// until a report counts the request.
+/// The report interval while an Envoy is expected to send a trial request. It is short because the
+/// Envoy keeps routing requests to the backend until a report shows that one was sent.
 const TRIAL_EVERY: Duration = Duration::from_millis(10);
 
-/// The total number of reports per second that a replica requests from all its Envoys. This costs
-/// 18 MB/s and less than a fifth of a core.
+/// The budget of load reports per second that a replica divides among all its Envoys. Receiving
+/// this many costs 18 MB/s and less than a fifth of a core.
 const REPORTS_A_SECOND: u32 = 300;
 
-/// The maximum number of reports per proxied request, so that an Envoy with little traffic reports
-/// less often.
+/// The cap on an Envoy's report rate, as a multiple of its request rate, so that an Envoy with
+/// little traffic reports less often. For example, one that gets 1 request/s reports at most 4
+/// times per second.
 const REPORTS_A_REQUEST: f64 = 4.0;
 
 /// The longest period that a report may cover. A longer one, as after an interruption, is ignored
@@ -62,7 +63,8 @@ const EVIDENCE_WITHIN: Duration = Duration::from_secs(3);
 /// The maximum interval between re-evaluations of decisions that change over time, such as a ramp.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 
-/// The maximum number of unsteered services that are named in an Envoy's notes.
+/// The maximum number of services that an Envoy's notes in `rampctl agents` name as not receiving
+/// weights.
 const PROBLEMS_NAMED: usize = 5;
 
 /// How long to wait for an Envoy's runtime stream before reporting it as missing.
@@ -174,8 +176,8 @@ impl Envoy {
                 report = inbound.next::<LoadStatsRequest>() => Some(report?),
                 _ = decided.changed() => None,
             };
-            // This also closes the stream after this process has stalled, because the queued
-            // reports are then stale.
+            // Close the stream if nothing was read from it for too long. That includes a stall of
+            // this process, because the reports that queued up in the meantime are stale.
             if heard.elapsed() >= SILENCE {
                 return Err(silent());
             }
@@ -221,8 +223,9 @@ impl Envoy {
             self.covered = now;
             return;
         }
-        // Delayed reports arrive together, so date each one from the end of the previous one. The
-        // extra 10% lets the dates catch up if the Envoy's clock runs slow.
+        // Date each report from the end of the previous one rather than from its arrival, because
+        // delayed reports arrive together. Add 10% to its length, so that the dates do not fall
+        // behind if the Envoy's clock runs slow.
         self.covered = (self.covered + length.mul_f64(1.1))
             .clamp(now.checked_sub(SILENCE).unwrap_or(now), now);
         self.proxy.report(
@@ -315,7 +318,8 @@ impl Envoy {
         let often =
             (REPORTS_A_REQUEST * self.proxy.demand(None)).max(1.0 / IDLE_EVERY.as_secs_f64());
         let wanted = shortest.max(Duration::from_secs_f64(1.0 / often));
-        // Skip small changes, because every change restarts Envoy's report timer.
+        // Keep the current report interval if it is close to the wanted one, because every change
+        // restarts Envoy's report timer.
         let is_near = self.interval >= shortest.mul_f64(0.8)
             && (0.5..2.0).contains(&self.interval.div_duration_f64(wanted));
         match is_near && (wanted > shortest || self.interval <= shortest.mul_f64(1.2)) {

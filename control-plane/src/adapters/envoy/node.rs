@@ -82,8 +82,8 @@ pub(super) fn join(
     })
 }
 
-/// Returns the Envoy's credential under its agent name, so that revoking that name disconnects the
-/// Envoy.
+/// Returns a copy of the Envoy's credential with the Envoy's agent name as its holder, so that
+/// revoking that name disconnects the Envoy.
 pub(super) fn proof(caller: &Caller, who: &Identity) -> Option<Known> {
     let holder = Holder::Agent {
         pop: who.pop.clone(),
@@ -117,8 +117,11 @@ fn name(id: &str, twin: Option<&str>) -> Option<AgentId> {
     AgentId::new(&name).ok()
 }
 
-/// Determines an Envoy's POP. The POP in its token or certificate takes precedence. Otherwise this
-/// is the fleet's only POP, or the first of the node's region, zone and cluster that names a POP.
+/// Determines an Envoy's POP, using the first of these that applies:
+///
+/// 1. The POP in its token or certificate.
+/// 2. The fleet's only POP, if there is just one.
+/// 3. The node's region, zone or cluster, whichever is the first to match a POP name.
 fn pop(fleet: &Fleet, node: &Node, caller: &Caller) -> Result<PopId, Status> {
     let locality = node.locality.clone().unwrap_or_default();
     let pops = &fleet.config.pops;

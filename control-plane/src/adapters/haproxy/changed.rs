@@ -8,8 +8,8 @@ use tokio::time::Instant;
 
 use super::lines::percent;
 
-/// How long the full weight is sent after a backend recovers, so that every server of the backend
-/// receives it in an agent check.
+/// How long agent check responses keep including the full weight after a backend recovers. This
+/// gives every server of the backend time to receive that weight.
 const RESTORED_FOR: Duration = Duration::from_secs(15);
 
 /// The backends with a changed weight, each with the time at which we began to restore its full

@@ -14,8 +14,9 @@ use crate::adapters::{Message, outcomes::Outcomes};
 /// The maximum length of a log line or agent check, in bytes.
 pub(super) const LINE_LIMIT: usize = 512;
 
-/// Name parts that mark additional `server` lines for the same machine. A `ramp` server gets
-/// requests only while its region has a weight, and a `last` server is the last resort.
+/// Markers in the names of extra HAProxy `server` lines that point to the same machine as a normal
+/// line. A `ramp` server gets requests only while the control plane sets a weight for its region. A
+/// `last` server is used only as a last resort.
 const RAMP: &str = "ramp";
 const LAST: &str = "last";
 
@@ -124,9 +125,9 @@ impl<'a> LogLine<'a> {
         words.next().is_none().then_some(line)
     }
 
-    /// Attributes a timeout to the client if the request may be incomplete and the server is
-    /// responding at its baseline rate. Call this for every log line, because `paces` also counts
-    /// the successful responses.
+    /// Reclassifies a timeout as the client's fault if the client may not have sent its whole
+    /// request and the server is still responding to others at its normal rate. Call this for every
+    /// log line, because it also counts successful responses in `paces`.
     pub(super) fn check_timeout(&mut self, paces: &mut Paces, now: Instant) {
         match self.class {
             Some(OutcomeClass::Success) => {
@@ -233,8 +234,9 @@ impl<'a> Question<'a> {
     /// Formats the response to this agent check. `weight` is `None` while HAProxy's own
     /// configuration applies.
     ///
-    /// Only `ramp` servers are set to `ready`, because that would undo an operator's `maint`.
-    /// Likewise, other servers get a weight only if we have changed it (`is_changed`).
+    /// The response avoids undoing an operator's manual changes. `ready` would undo an operator's
+    /// `maint`, so it is sent only for servers with `ramp` in their name. A weight would replace
+    /// the operator's, so other servers get one only if we have changed it (`is_changed`).
     pub(super) fn answer(&self, weight: Option<Weight>, is_changed: bool) -> String {
         match (
             percent(weight),

@@ -15,7 +15,8 @@ use tokio::time::Instant;
 const RECENT: Duration = Duration::from_secs(5);
 const USUAL: Duration = Duration::from_mins(5);
 
-/// The minimum share of its baseline response rate at which a server still counts as healthy.
+/// The minimum ratio of a server's recent response rate to its baseline rate at which the server
+/// still counts as healthy.
 const KEPT_SHARE: f64 = 0.7;
 
 /// The maximum number of servers tracked for one HAProxy. Every timeout of an untracked server
@@ -68,7 +69,8 @@ impl Paces {
     /// Returns whether a server kept responding normally while a request timed out after `waited`.
     pub(super) fn is_kept(&self, server: &str, waited: Duration, now: Instant) -> bool {
         self.0.get(&key(server)).is_some_and(|pace| {
-            // An overloaded server also keeps its rate, but its responses take nearly as long as the timeout.
+            // Also require fast responses. An overloaded server keeps up its response rate too, but
+            // its responses take nearly as long as the timeout.
             let is_prompt = (now - pace.latest) + pace.took < waited / 2;
             is_prompt && pace.rate(0, RECENT, now) >= KEPT_SHARE * pace.rate(1, USUAL, now)
         })

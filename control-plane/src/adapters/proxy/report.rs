@@ -37,8 +37,8 @@ impl Proxy {
         span: Span,
     ) {
         let now = self.plane.clock.now();
-        // Also report recently used backends that had no requests. Otherwise their last few seconds
-        // would count as not yet reported.
+        // Also report recently used backends that had no requests. Otherwise the control plane
+        // would assume that their last few seconds of traffic have yet to be reported.
         let lately = self
             .backends
             .iter()
@@ -123,8 +123,8 @@ impl Proxy {
             of_service.succeeded += outcomes.served;
             of_service.failed += outcomes.failed + outcomes.overloads;
             of_service.refused += outcomes.refused;
-            // As at a gateway, a request that went to a later region also counts as demand for the
-            // earlier regions.
+            // A request that went to a fallback region also counts as demand for the regions before
+            // it in the order of preference. Gateways count demand the same way.
             let demand = routed
                 .get(at..in_order)
                 .filter(|later| !later.is_empty())
@@ -200,7 +200,8 @@ impl Proxy {
     }
 }
 
-/// Returns how many of the requests `routed` to a region the weight `would` have kept away from it.
+/// Returns how many of the requests `routed` to a region would not have gone there if the weight
+/// `would` had been applied.
 fn held_back(would: &Weight, routed: u64, total: u64) -> f64 {
     (routed as f64 - would.share * (1.0 - would.refused) * total as f64).max(0.0)
 }

@@ -12,8 +12,9 @@ use crate::{adapters::outcomes::AtEndpoint, figures::SPAN};
 pub(super) struct Siblings(Vec<(ShedKey, Timestamp)>);
 
 impl Siblings {
-    /// Processes one report's endpoint counts. Returns the endpoint with the most failures, spread
-    /// over `slots`, if another endpoint is healthy.
+    /// Processes one report's endpoint counts. If one endpoint fails while another is healthy,
+    /// returns the endpoint with the most failures, with those failures distributed over the
+    /// report's time `slots`.
     pub(super) fn accuse(
         &mut self,
         endpoints: &[AtEndpoint],

@@ -18,8 +18,8 @@ use crate::store::plausible;
 /// few misdirected agents.
 const FLEETS_KEPT: usize = 16;
 
-/// The number of agents that must hold an override or drain for it to be restored. If fewer agents
-/// brought any decisions, all of them must hold it.
+/// The minimum number of agents that must report the same override or drain for it to be restored.
+/// If fewer agents than this reported any decisions, all of them must report it.
 const CONFIRMED_BY: usize = 2;
 
 /// The decisions that one agent brought when it connected.
@@ -111,9 +111,9 @@ impl Gathering {
         votes
     }
 
-    /// Removes and returns the decisions of `fleet`, and the number of agents from other fleets.
-    /// Overrides and drains that only one of several agents holds are left out. Everything else
-    /// that was gathered is discarded.
+    /// Removes and returns the decisions collected for `fleet`, together with the number of agents
+    /// that belong to other fleets. If several agents sent decisions, an override or drain that
+    /// only one of them holds is left out. The other fleets' decisions are discarded.
     pub fn take(&self, fleet: &str) -> (Brought, usize) {
         let mut came = std::mem::take(&mut *self.lock());
         let Some(mut of_fleet) = came.fleets.remove(fleet) else {
@@ -156,7 +156,8 @@ impl Gathering {
 }
 
 impl Came {
-    /// Drops the fleet with the fewest agents if that is necessary to add `fleet`.
+    /// Makes room to track `fleet`. If the limit on tracked fleets has been reached, the fleet with
+    /// the fewest agents is dropped.
     fn make_room(&mut self, fleet: &str) {
         if self.fleets.len() < FLEETS_KEPT || self.fleets.contains_key(fleet) {
             return;

@@ -17,8 +17,8 @@ use tokio::{sync::Notify, time::Instant};
 
 use crate::plane::Plane;
 
-/// Requests reports about backends that are rejecting requests, so that the throttle can measure
-/// how many they serve.
+/// Asks agents to report immediately on backends that are sending overload responses. Setting a
+/// throttle requires knowing how many requests those backends still serve.
 pub(crate) fn for_throttle(plane: &Arc<Plane>, backends: &[BackendName]) {
     for name in plane.asked.due(backends) {
         let users = plane.figures.users(&name);
@@ -29,8 +29,8 @@ pub(crate) fn for_throttle(plane: &Arc<Plane>, backends: &[BackendName]) {
     }
 }
 
-/// Requests reports about a backend whose breaker will open unless a request has succeeded since
-/// the last reports.
+/// Asks agents to report immediately on a backend whose breaker is about to open. The breaker stays
+/// closed only if the reports show that a request has succeeded since the previous ones.
 pub(crate) fn for_verdict(plane: &Arc<Plane>, name: &BackendName) {
     let users = || plane.figures.users(name);
     let turns = plane

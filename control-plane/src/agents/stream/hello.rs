@@ -36,8 +36,8 @@ const TEXT_LIMIT: usize = 200;
 /// The timeout for the first message of a stream.
 const HELLO_WITHIN: Duration = SILENCE;
 
-/// The retry delay for an agent whose ID is in use. By then, other replicas will have reported the
-/// agents that disconnected.
+/// The retry delay for an agent that was rejected because its ID is already in use. It gives other
+/// replicas time to report that the previous user of the ID has disconnected.
 const RETRY_DUPLICATE: Duration = Duration::from_secs(1);
 
 /// How long another replica may still list an agent that has disconnected: one second to write its
@@ -138,8 +138,8 @@ pub(super) async fn accept(
     })
 }
 
-/// Waits while another replica lists this agent ID, because the entry may be from the agent's own
-/// process before a restart.
+/// Waits while another replica lists an agent with the same ID. The entry may be left over from
+/// before this agent restarted, in which case it disappears soon.
 async fn wait_for_id(plane: &Plane, identity: &Identity, longest: Duration) -> Result<(), Status> {
     let started = tokio::time::Instant::now();
     while let Some(other) = plane

@@ -13,11 +13,13 @@ use tonic::Status;
 
 use crate::{clock::jitter, status};
 
-/// The number of agents admitted per second, if the configuration has no backends.
+/// The base rate at which connecting agents are admitted, per second. The actual rate falls as the
+/// number of configured backends grows.
 const HELLOS_PER_SECOND: f64 = 1000.0;
 
-/// The number of backends that doubles the cost of admitting an agent. Each backend appears in the
-/// `Hello` and in the first snapshot.
+/// The number of configured backends at which agents are admitted at half the base rate. Backends
+/// make admission more expensive, because each appears in the agent's `Hello` and in its first
+/// snapshot.
 const BACKENDS: f64 = 3000.0;
 
 /// The number of agents that can be admitted in one burst.
@@ -26,8 +28,9 @@ const BURST: u32 = 200;
 /// How much earlier than its reserved time an agent may retry and still be admitted.
 const EARLY: Duration = Duration::from_millis(100);
 
-/// The longest time that an agent waits on its open stream instead of being told to retry. Waiting
-/// saves both sides a connection, and agents allow three seconds for a response.
+/// The longest wait for admission that an agent spends on its open stream. For a longer wait, it is
+/// told to reconnect later. Waiting saves both sides a new connection, and is safe because agents
+/// allow three seconds for a response.
 const HELD: Duration = Duration::from_secs(1);
 
 /// The interval at which this process measures its scheduling delay.
@@ -41,12 +44,14 @@ const VERY_LATE: Duration = Duration::from_millis(500);
 /// The maximum factor by which admission is slowed under load.
 const SLOWEST: f64 = 50.0;
 
-/// How far ahead an admission time may be reserved. An agent that gets no reservation retries
-/// within this time, so invented agent names cannot lock out real agents for longer.
+/// The furthest into the future that an admission time can be reserved for an agent. An agent that
+/// gets no reservation retries within this time. A flood of made-up agent names therefore cannot
+/// lock out real agents for longer.
 const LAST: Duration = Duration::from_secs(60);
 
-/// How far ahead an admission time may be reserved while this process is overloaded. Reservations
-/// are widely spaced then, and would remain so after the overload.
+/// The furthest into the future that an admission time can be reserved while this process is
+/// overloaded. It is shorter than normal because reservations made under overload are far apart,
+/// and would keep admission slow after the overload has ended.
 const LAST_WHILE_LATE: Duration = Duration::from_secs(10);
 
 /// The maximum number of reservations for agents that were told to retry. This is more agents than

@@ -80,7 +80,8 @@ pub(super) async fn run(
         ingest: Ingest::default(),
     };
     let mut last_message = Instant::now();
-    // The timer is reset only when it fires, which is cheaper than resetting it for every message.
+    // Reset the silence timer only when it fires, which is cheaper than resetting it for every
+    // message.
     let silence = sleep_until(last_message + SILENCE);
     tokio::pin!(silence);
     loop {

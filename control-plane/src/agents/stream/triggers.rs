@@ -1,6 +1,6 @@
 //! Defines the events, other than new decisions, that make the writing half of a stream send a
-//! message. Each source is polled only after it has been woken, so sending a decision to thousands
-//! of agents does not touch any of them.
+//! message. Each event source is polled only after it has signalled a change, so sending a decision
+//! to thousands of agents polls none of these sources.
 
 use std::{sync::Arc, time::Duration};
 
@@ -22,8 +22,8 @@ use crate::{
     plane::Plane,
 };
 
-/// The silence after which an agent is sent a heartbeat. This leaves it time to respond before it
-/// is considered lost.
+/// How long an agent may be silent before it is sent a heartbeat. This leaves it time to respond
+/// before it is considered lost.
 const QUIET: Duration = Duration::from_secs(2);
 
 /// The interval at which every agent is sent a heartbeat, to measure the round-trip time.

@@ -46,7 +46,7 @@ use crate::{
 /// heartbeats never look like responses to ours.
 pub(super) const OUR_NONCES: u64 = 1 << 63;
 
-/// How long an agent's decisions stay valid without confirmation from the control plane.
+/// How long an agent may keep applying its decisions after the control plane last confirmed them.
 const VALID_FOR: Duration = Duration::from_secs(30);
 
 /// The period over which agents spread their reconnections after being told to disconnect.
@@ -155,7 +155,8 @@ impl Writer {
         let now = self.plane.clock.now();
         let message = match trigger {
             Trigger::State => return self.follow_state(),
-            // The agent must trust a new CA before that CA signs this replica's certificate.
+            // Send a new `Welcome`, which lists the trusted CAs. The agent must trust a new CA
+            // before that CA signs this replica's certificate.
             Trigger::Authority => Some(Message::Welcome(self.welcome())),
             Trigger::Probes(assigned) => assigned.map(|a| Message::ProbeAssignment(a.wire())),
             Trigger::Trial(grant) => grant.wire(now).map(Message::TrialGrant),
@@ -238,9 +239,9 @@ impl Writer {
         }
     }
 
-    /// Sends the fleet's identity if it has changed, followed by a new snapshot. The agent needs
-    /// the identity before any decision, because the versions that it holds from another fleet are
-    /// not comparable.
+    /// Sends the fleet identity if it has changed, followed by a new snapshot of all decisions. The
+    /// identity must come first, because the agent may hold decisions from another fleet, whose
+    /// version numbers cannot be compared with ours.
     fn send_identity(&mut self) {
         let now = identity_of(&self.plane);
         if now != self.fleet {
@@ -262,7 +263,7 @@ impl Writer {
             return;
         }
         self.config_sent = (current.revision, current.yaml_hash);
-        // A new fleet file ends the agent's rollout stage.
+        // A new active fleet file ends any rollout stage that the agent was taking part in.
         self.stage = v1::Stage::default();
         let held = std::mem::take(&mut self.config_hash);
         let unchanged = held != 0 && held == current.yaml_hash && reduced.is_none();

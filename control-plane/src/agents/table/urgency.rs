@@ -14,8 +14,9 @@ pub(super) enum Urgency {
     Now,
 }
 
-/// Returns whether `new` directly follows `held`. Versions are skipped in order to supersede what
-/// agents hold, and the decision must then be sent again.
+/// Returns whether `new` is the version directly after `held`. A gap means that the version was
+/// raised to supersede a decision that some agent holds, so the decision must be sent again even if
+/// its content is unchanged.
 pub(super) fn is_next(held: Version, new: Version) -> bool {
     new.epoch == held.epoch && new.revision == held.revision + 1
 }
@@ -54,8 +55,9 @@ pub(super) fn urgency_of(held: &Steering, new: &Steering, are_many: bool) -> Urg
         // A skipped version must be sent immediately, because it supersedes what an agent holds.
         // See `is_next`.
         Some((held, new)) if same && is_next && held.only_figures_differ(new) => {
-            // Headroom changes matter, because agents use them to fail over when their local or POP
-            // breaker opens.
+            // Headroom is the extra traffic that agents may send to a region beyond the plan.
+            // Changes to it must be sent, because agents use it to fail over when their local or
+            // POP breaker opens.
             match (held.headroom_differs(new), are_many) {
                 (false, _) => Urgency::None,
                 (true, true) => Urgency::Soon,

@@ -27,7 +27,8 @@ use crate::{
 /// The maximum body size for calls that carry a fleet file. It is twice the gRPC limit, because
 /// newlines and quotes take two bytes in JSON.
 const FILE_BODY: usize = 2 * OPERATOR_MESSAGE;
-/// The maximum body size, in bytes, for calls to which [`FILE_BODY`] does not apply.
+/// The maximum body size, in bytes, for calls that do not carry a fleet file. See [`FILE_BODY`] for
+/// those that do.
 const BODY: usize = 64 << 10;
 
 /// The length of the gRPC message prefix: a compression flag and the message length.

@@ -143,7 +143,8 @@ impl Files {
             (header::CONTENT_TYPE, HeaderValue::from_static(kind)),
             (header::ETAG, tag.clone()),
             (header::CACHE_CONTROL, ask_again),
-            // `/` is served as plain text to clients other than browsers.
+            // The response depends on `Accept`, because clients other than browsers get plain text
+            // for `/`.
             (header::VARY, HeaderValue::from_static("accept")),
         ] {
             answer.headers_mut().insert(name, value);

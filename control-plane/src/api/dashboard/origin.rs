@@ -29,7 +29,8 @@ pub(super) fn check(headers: &HeaderMap, access: &Access, peer: &Peer) -> Result
         let message = "this call comes from a page on another site";
         return Err(Status::permission_denied(message));
     }
-    // Another site cannot have the user's token. The token itself is verified later.
+    // A request with a token is safe from cross-site attacks, because another site cannot obtain
+    // the user's token. The token itself is verified later.
     if bearer(headers).is_some() {
         return Ok(());
     }
@@ -47,7 +48,8 @@ pub(super) fn check(headers: &HeaderMap, access: &Access, peer: &Peer) -> Result
             )));
         }
     }
-    // A proxy on this machine must not pass its trust on to its clients.
+    // Require a token for forwarded requests. Otherwise every client of a proxy on this machine
+    // would be trusted as a local user.
     if network::is_forwarded(headers) {
         let message = "this call came through a proxy, so it needs a token";
         return Err(Status::unauthenticated(message));

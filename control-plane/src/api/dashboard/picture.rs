@@ -1,8 +1,8 @@
 //! Builds the dashboard's snapshot of the fleet, and the changes since the previous snapshot.
 //!
-//! The snapshot holds API messages as JSON, grouped by kind and name, without the details that only
-//! a backend's own page shows. Statistics are rounded to two digits, because unchanged values are
-//! not sent again.
+//! The snapshot holds API messages as JSON, grouped by kind and name. It omits the details that
+//! only a backend's own page shows. Only changed values are sent, so statistics are rounded to two
+//! digits to make them change less often.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -290,8 +290,8 @@ fn shorten(all: &mut Overview) {
         replica.last_heard = None;
     }
     for service in &mut all.services {
-        // The service summary contains countdowns that change every second, and the plan has its
-        // own summary.
+        // Drop the service summary, because its countdowns would change every second. The page can
+        // show the failover plan's summary instead.
         service.summary.clear();
         service.quotas.clear();
         if let Some(of) = &mut service.service {
@@ -372,7 +372,8 @@ fn shorten_backend(backend: &mut v1::Backend) {
     }
 }
 
-/// Rounds a share to two digits, but never up to 1, which would hide a partial restriction.
+/// Rounds a share (0 to 1) to two digits. A share below 1 is never rounded up to 1, because that
+/// would hide that some requests are being restricted.
 fn share(share: f64) -> f64 {
     match share < 1.0 {
         true => two_digits(share).min(0.999),

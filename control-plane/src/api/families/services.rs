@@ -57,8 +57,9 @@ pub(super) fn add(plane: &Plane, all: &mut Families) {
         .by(&BACKEND, planned);
     let drained = services.iter().flat_map(|(service, seen)| {
         let (plan, drains) = (&seen.steering.plan, &seen.steering.drains);
-        // List the drained regions too, because a service without requests has no plan, and a plan
-        // restored from agents names no regions.
+        // Include the drained regions as well as those in the failover plan, because the plan may
+        // not list them. A service without requests has no plan, and a plan that was restored from
+        // agents lists no regions.
         let planned = plan.iter().flat_map(|plan| plan.regions.keys());
         let regions = planned
             .filter(|region| !drains.contains_key(*region))

@@ -255,8 +255,8 @@ impl FleetService for Reader {
         let is_first = query.before.is_none();
         let page = self.plane.events(query).await;
         let page = page.map_err(|e| status::of_store(&e))?;
-        // Events outlive removed backends and services, so check the name for typos only if it has
-        // no events.
+        // Report an unknown backend or service name only if it has no events. A name that is no
+        // longer configured is valid as long as its events remain.
         if let (true, true, Some(fleet)) = (is_first, page.events.is_empty(), self.plane.fleet()) {
             if !request.backend.is_empty() {
                 status::backend(&fleet, &request.backend)?;

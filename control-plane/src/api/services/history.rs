@@ -145,8 +145,8 @@ impl HistoryService for History {
 }
 
 impl History {
-    /// Checks that `name` is a configured backend or service. This is only called for names without
-    /// outages, because outages outlive removed backends.
+    /// Checks that `name` is a configured backend or service. Call this only if no outages were
+    /// found for the name, because a backend that has been removed can still have outage records.
     fn check_name(&self, name: &str) -> Result<(), Status> {
         match self.0.fleet().filter(|_| !name.is_empty()) {
             None => Ok(()),
@@ -176,7 +176,7 @@ impl History {
                     .rev(),
             );
         }
-        // From before the outage, keep only operators' actions.
+        // Of the events from well before the outage, keep only operators' actions.
         events.retain(|event| {
             time(event.event_time) >= start - AFTER || !event.actor_reason.is_empty()
         });

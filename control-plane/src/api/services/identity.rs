@@ -37,8 +37,8 @@ const JOIN_WITHIN: Duration = Duration::from_hours(1);
 /// The default lifetime of a person's token.
 const PERSON_FOR: Duration = Duration::from_hours(90 * 24);
 
-/// The highest usage limit that a join token can have. It is bounded because the name of each agent
-/// that uses the token is stored.
+/// The largest number of uses that can be set as a join token's limit. There is a maximum because
+/// the name of each agent that uses the token is stored.
 const MAX_USES: u32 = 1000;
 
 /// The implementation of `IdentityService` and the related token and revocation services.

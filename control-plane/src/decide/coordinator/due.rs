@@ -10,15 +10,16 @@ use tokio::time::Instant;
 
 use super::{CALM, HOT, SPACING};
 
-/// How far ahead of their time entries are taken, so that they share one call to the store.
+/// Entries that are due within this time are taken early, so that they share one call to the store
+/// with those that are due now.
 const NEARLY: Duration = Duration::from_millis(2);
 
-/// The spacing between evaluations as a multiple of their duration, so that they use at most a
-/// third of the time.
+/// The minimum interval between evaluations, as a multiple of the time that one takes. With 3,
+/// evaluations use at most a third of the time.
 const SHARE: u32 = 3;
 
-/// The number of evaluations of one name per [`CALM`] period that may skip the spacing. See
-/// [`Due::hurry`].
+/// The maximum number of times per [`CALM`] period that one backend or service may be evaluated
+/// without waiting for the minimum interval between evaluations. See [`Due::hurry`].
 const HURRIED: u8 = 16;
 
 /// A schedule of backend or service names, ordered by when each must next be evaluated.
@@ -37,8 +38,8 @@ pub(super) struct Due<Name> {
 struct Entry {
     due: Option<Instant>,
     looked: Option<Instant>,
-    /// The start of the current period, and the number of evaluations in it that skipped the
-    /// spacing.
+    /// The start of the current rate-limiting period, and the number of evaluations in it that did
+    /// not wait for the minimum interval.
     hurried: Option<(Instant, u8)>,
 }
 
@@ -66,8 +67,8 @@ impl<Name: Ord + Clone> Due<Name> {
         self.at(name, now);
     }
 
-    /// Lets the next evaluation of `name` skip the spacing, because the next report may open its
-    /// breaker.
+    /// Lets the next evaluation of `name` run without waiting for the minimum interval, because the
+    /// next report may open its breaker.
     pub(super) fn hurry(&mut self, name: &Name, now: Instant) {
         let Some(entry) = self.entries.get_mut(name) else {
             return;
@@ -101,8 +102,9 @@ impl<Name: Ord + Clone> Due<Name> {
         self.order.first().map(|(at, _)| *at)
     }
 
-    /// Takes up to `limit` names that are due or nearly due, earliest first. If some are urgent,
-    /// only those are taken, unless any name is overdue by [`HOT`].
+    /// Removes and returns up to `limit` names that are due or nearly due, earliest first. If some
+    /// of them are urgent, only the urgent ones are returned. Once any name is overdue by [`HOT`],
+    /// urgency is ignored, so that no name starves.
     pub(super) fn take(&mut self, now: Instant, limit: usize) -> Vec<Name> {
         let due = self.order.iter().take_while(|(at, _)| *at <= now + NEARLY);
         let due = due.map(|(_, name)| name);

@@ -21,8 +21,9 @@ pub(super) type EndpointHealth = BTreeMap<String, Unhealthy>;
 
 impl Coordinator {
     /// Merges all replicas' health check results for a backend, sends any changes to agents, and
-    /// records them as events. Nothing is sent until there are results for every endpoint or one is
-    /// unhealthy, so agents keep their previous state after a restart.
+    /// records them as events. The first message is sent only once every endpoint has a result or
+    /// some endpoint is unhealthy. Until then, agents keep the health state that they had before
+    /// this replica restarted.
     pub(super) async fn judge_endpoints(
         &mut self,
         state: &BackendState,
@@ -45,7 +46,8 @@ impl Coordinator {
         if known && before == health {
             return;
         }
-        // Update the board first, so that the API never lags behind the agents.
+        // Update the API's cache (the board) before notifying agents, so that the API never shows
+        // older state than they have.
         self.plane.board.show_figures(name, figures);
         self.plane
             .table
@@ -66,8 +68,9 @@ impl Coordinator {
         }
     }
 
-    /// Returns whether this replica records the endpoint's health event. Every replica sees the
-    /// change, so only the first by name whose agents check the endpoint writes it.
+    /// Returns whether this replica should write the event for a change in an endpoint's health.
+    /// Every replica sees the change, but only one must write it. Of the replicas whose agents
+    /// check the endpoint, the one whose name sorts first does.
     fn writes_event(&self, state: &BackendState, endpoint: &str) -> bool {
         let probes = |view: &ReplicaView| view.endpoints.iter().any(|v| v.endpoint == endpoint);
         let memory = self.memory.get(&state.name);

@@ -121,8 +121,9 @@ impl Coordinator {
         })
     }
 
-    /// Returns whether this replica sets a backend's throttle. That is the first replica by name
-    /// among those with at least half the highest demand.
+    /// Returns whether this replica is the one that sets a backend's throttle. A replica qualifies
+    /// if its agents' demand for the backend is at least half that of the busiest replica. Of those
+    /// that qualify, the one whose name sorts first is chosen.
     fn meters(&self, state: &BackendState) -> bool {
         let own = self.memory.get(&state.name).and_then(|m| m.view.as_ref());
         let own = (&self.plane.name, own.map_or(0, |view| view.demand_milli));
@@ -154,7 +155,8 @@ impl Coordinator {
     }
 }
 
-/// Sends each trial lease that a committed step granted to its agent.
+/// Sends agents the trial leases (permissions to send a trial request) that a committed breaker
+/// change has just granted them.
 fn send_leases(plane: &Plane, name: &BackendName, happenings: &[Happening]) {
     for happening in happenings {
         if let Happening::TrialGranted(lease) = happening {
@@ -178,8 +180,8 @@ fn send_lease(plane: &Plane, name: &BackendName, lease: &TrialLease) {
     }
 }
 
-/// Records events for trips that were suppressed. These change no state, so they are not part of a
-/// commit.
+/// Records an event when the breaker met the conditions to open but was kept from doing so. That
+/// changes no state, so the event is not part of a commit.
 async fn report_suppressed(
     plane: &Plane,
     record: &BackendRecord,
@@ -187,7 +189,8 @@ async fn report_suppressed(
     happenings: &[Happening],
     now: Timestamp,
 ) {
-    // Every replica sees the suppressed trip, but only the first one records it.
+    // Every replica sees that the breaker was kept from opening, but only the replica whose name
+    // sorts first records the event.
     if happenings.is_empty() || !plane.peers.is_first(&plane.name) || !recent.shadowed(now) {
         return;
     }

@@ -11,20 +11,22 @@ use fleet_config::Endpoint;
 use super::health::EndpointHealth;
 use crate::{config::Fleet, store::ReplicaView};
 
-/// How long an agent must go without unconfirmed failures before new ones create another event.
+/// An agent whose failures no other agent confirms is reported in an event once. It is reported
+/// again only after it has gone this long without such failures.
 const SUSPECT_AGAIN: Duration = Duration::from_secs(60);
 
 /// The time allowed for reports from distant POPs to confirm an agent's failures.
 const CONFIRMED_WITHIN: Duration = Duration::from_secs(2);
 
-/// The minimum time between events about a suppressed trip.
+/// The minimum time between two events saying that a backend's breaker was kept from opening.
 const SHADOW_AGAIN: Duration = Duration::from_secs(30);
 
 /// The coordinator's state for one backend between evaluations.
 #[derive(Debug, Default)]
 pub(super) struct BackendMemory {
     pub(super) controller: Controller,
-    /// The backend's queue, scaled to the requests of all replicas.
+    /// The estimated queue of requests at the backend. It is measured from this replica's agents
+    /// and scaled up to the whole fleet's traffic.
     pub(super) queue: QueueState,
     /// This replica's statistics for the backend, as last written to the store.
     pub(super) view: Option<ReplicaView>,
@@ -85,7 +87,8 @@ impl RecentEvents {
         evidence.suspects.iter().filter(is_due).collect()
     }
 
-    /// Records a suppressed trip, and returns whether it is time for an event about it.
+    /// Notes that the breaker was kept from opening, and returns whether enough time has passed to
+    /// write another event about that.
     pub(super) fn shadowed(&mut self, now: Timestamp) -> bool {
         let again = self
             .shadowed

@@ -90,8 +90,8 @@ impl Coordinator {
         }
     }
 
-    /// Adds to `elsewhere` the spare capacity of the regions that admit all requests, and that
-    /// every agent using this backend can fail over to.
+    /// Adds the other regions' spare capacity to `elsewhere`. A region counts only if it admits all
+    /// requests, and if every agent that uses this backend can fail over to it.
     fn find_room(
         &self,
         fleet: &Fleet,

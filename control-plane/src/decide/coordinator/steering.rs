@@ -27,12 +27,12 @@ use crate::{
 };
 use regions::Regions;
 
-/// The relative change in demand between two evaluations that switches a service to the fast
-/// evaluation interval.
+/// The threshold for the relative change in a service's demand between two evaluations. After a
+/// larger change, the service is evaluated at the fast interval.
 const STEADY: f64 = 0.2;
 
-/// The share of a POP group's demand that must go to its first region for the group to count as not
-/// failed over.
+/// The minimum share of requests that a group of POPs must send to its first-choice region. Below
+/// this, the group counts as failed over.
 const HOME: f64 = 0.99;
 
 /// The coordinator's state for one service between evaluations.
@@ -72,8 +72,8 @@ impl Coordinator {
             let quotas = state.others.iter().map(|(id, view)| (id, &view.quotas));
             self.plane.quotas.learn(&state.name, quotas);
         }
-        // Discount agents that have moved to this replica, because its own statistics already count
-        // them.
+        // Scale down each other replica's statistics by the share of its agents that have since
+        // moved to this replica. Otherwise those agents would be counted twice.
         let (_, moved) = &self.moved;
         let others = state.others.iter().map(|(replica, view)| {
             let left = 1.0 - moved.get(replica).copied().unwrap_or_default();
@@ -162,8 +162,9 @@ impl Coordinator {
         let observed = Observed {
             regions: regions.inputs(),
             demand: of_orders(fleet, name, &figures),
-            // Only the first replica commits learned capacities. Replicas learn over different
-            // periods, and would overwrite each other.
+            // Only the replica whose name sorts first commits the capacities that it has learned
+            // from traffic. Each replica has observed a different period, so they would otherwise
+            // keep overwriting each other's values.
             learned: match plane.peers.is_first(&plane.name) {
                 true => held.learned(),
                 false => BTreeMap::new(),
@@ -296,8 +297,8 @@ impl ServiceSteering {
             .collect()
     }
 
-    /// Returns whether some traffic is not going to its first region. Other regions are then fuller
-    /// or requests are shed, so demand must be tracked closely.
+    /// Returns whether the plan keeps some traffic from its first-choice region. Other regions are
+    /// then closer to capacity or requests are being shed, so demand must be tracked closely.
     fn away_from_home(&self) -> bool {
         let plan = self.known.steering.plan.iter();
         let mut origins = plan.flat_map(|plan| plan.origins.values());
@@ -306,8 +307,9 @@ impl ServiceSteering {
     }
 }
 
-/// Returns, for each region order, the share of its demand from POPs that cannot reach their first
-/// region while other POPs can.
+/// Estimates how much demand comes from POPs that are cut off from their first-choice region. A POP
+/// is cut off if its own breaker blocks the region while the fleet-wide breaker does not. Returns a
+/// share from 0 to 1 for each group of POPs with the same region order.
 fn cut_off(
     plane: &Plane,
     fleet: &Fleet,
@@ -335,8 +337,9 @@ fn cut_off(
             let demand = wants.clone().map(|c| c.demand).sum::<f64>();
             let shut_out = wants.filter(|c| shut(&c.pop)).map(|c| c.demand);
             let by_demand = shut_out.sum::<f64>() / demand.max(1e-9);
-            // The list of agents with demand is truncated, so also estimate by agent count and use
-            // the larger share.
+            // The demand-based estimate may be too low, because it covers only a truncated list of
+            // agents. So also compute the share of agents that are cut off, and use the larger
+            // value.
             let part = by_demand.max(population.share(of_order, shut));
             if part > 0.0 {
                 shares.insert(order, part.min(1.0));

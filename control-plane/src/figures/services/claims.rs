@@ -1,15 +1,17 @@
-//! Limits the demand that a single agent can report.
+//! Caps the demand that is accepted from a single agent's reports.
 //!
-//! A failover plan sheds demand that does not fit, so an agent that reports too much would cause
-//! other agents' requests to be rejected. Reports cannot be verified, yet an agent that really is
-//! busy must count in full, or the remaining regions would be overloaded. The limit is therefore
-//! the largest of three values that do not depend on the agent's own report:
+//! A failover plan sheds the demand that exceeds the regions' capacity, so an agent that reports
+//! too much would cause other agents' requests to be rejected. Reports cannot be verified. However,
+//! an agent that really is busy must count in full, or a failover would overload the remaining
+//! regions. The cap is therefore the largest of three values, none of which depends on the agent's
+//! current report:
 //!
 //! * The capacity left in the regions after the other agents' demand. Using it takes nothing from
 //!   other agents.
-//! * The recent demand of all agents together, which may have moved to this agent and does not drop
-//!   when a region fails. This average follows real demand within about a minute, so demand that
-//!   really grows at a single agent is accepted at about 10% per minute.
+//! * The recent average demand of all agents together, because all of that traffic may have moved
+//!   to this agent. Unlike capacity, this value does not drop when a region fails. The average
+//!   follows real demand within about a minute, so the accepted demand of a single agent can grow
+//!   by about 10% per minute.
 //! * Twice the average demand of the other agents.
 //!
 //! As a result, a single report cannot cause shedding while all regions are healthy, and the
@@ -22,14 +24,16 @@ use breaker_core::Timestamp;
 /// The time constant of the moving average of a service's demand.
 const LATELY: Duration = Duration::from_secs(60);
 
-/// The factor by which one agent's report may raise a service's demand above its recent average.
+/// The cap on how far one agent's report can raise a service's demand, as a multiple of the
+/// service's recent average demand.
 const GROWS: f64 = 1.1;
 
 /// The factor by which one agent's demand may exceed the average demand of the other agents.
 const BUSY: f64 = 2.0;
 
-/// The maximum extra requests allowed for random variation. Small counts vary a lot, so an agent
-/// may exceed its limit by three standard deviations, up to this many requests.
+/// The cap on the margin for random variation, in requests. Small counts vary a lot, so an agent
+/// may report three standard deviations more than its limit, but never more than this many extra
+/// requests.
 const BY_CHANCE: f64 = 12.0;
 
 /// A service's demand and capacity across all replicas, in requests per second.

@@ -8,7 +8,7 @@ use indexmap::IndexMap;
 
 use super::CALM_REPORT;
 
-/// The allowance for a steady-state report arriving late.
+/// How late a steady-state report may arrive and still count as on time.
 const LATE: Duration = Duration::from_millis(100);
 
 /// Reports that arrive within this time of each other are merged, so that an agent needs about a
@@ -31,8 +31,8 @@ pub(super) struct Wanting {
     /// The last two rates, in requests per second, that were published to other replicas and the
     /// planner.
     shown: [f64; 2],
-    /// Decaying sums of the requests that the agent reported, and of those that were discarded as
-    /// implausible.
+    /// Two exponentially decaying sums: all requests that the agent reported, and those of them
+    /// that were discarded as implausible.
     doubted: (f64, f64),
     /// Whether the agent's last report came at the steady-state interval rather than early.
     is_calm: bool,
@@ -91,9 +91,10 @@ impl Wanting {
         }
     }
 
-    /// Returns the time up to which the agent's demand for this service is known, which is when its
-    /// latest steady-state report arrived or was due. Reports about other things say nothing about
-    /// the demand since then.
+    /// Returns the time up to which the agent's demand for this service is known. In steady state,
+    /// this is when its latest regular report arrived or should have arrived. Extra reports about
+    /// other services do not advance this time, because they say nothing about this service's
+    /// demand.
     pub(super) fn known_until(&self, now: Timestamp) -> Timestamp {
         self.stretches
             .back()

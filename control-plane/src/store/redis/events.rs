@@ -94,8 +94,9 @@ impl Tail {
         let end = before.map_or_else(
             || "+".to_owned(),
             |at| {
-                // Events are ordered by time and then by group, so in groups below the cursor's, an
-                // event with the same ID has not been returned yet.
+                // Events with the same stream ID are listed in descending order of key group. In a
+                // group numbered below the cursor's, an event with the cursor's ID has therefore
+                // not been returned yet, so the range must include that ID.
                 let exclusive = if group.0 < at.group { "" } else { "(" };
                 format!("{exclusive}{}-{}", at.millis, at.sequence)
             },

@@ -6,8 +6,9 @@ use crate::store::{
     journal::{MOST, PAGE},
 };
 
-/// How long Redis keeps the count of a replica's journal exchanges after the last one, in seconds.
-/// If a replica is disconnected for longer, all journal records are written again.
+/// Redis counts each replica's journal exchanges, in order to detect lost writes. This is the time,
+/// in seconds, for which the count is kept after the last exchange. If a replica is disconnected
+/// for longer, all journal records are written again.
 const COUNT_TTL: u64 = 600;
 
 /// A journal entry as Redis returns it: ID, kind and body.

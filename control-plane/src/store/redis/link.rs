@@ -282,8 +282,8 @@ impl Builder {
         let Some(files) = &self.files else {
             return std::future::pending().await;
         };
-        // After the files were rejected, wait longer, so that there is time to query the sentinels
-        // between two attempts.
+        // If the changed certificate files did not work, wait longer before trying them again. That
+        // leaves time to query the sentinels between two attempts.
         if self.refused_files.is_some() {
             sleep(STABLE).await;
         }

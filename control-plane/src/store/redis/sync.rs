@@ -68,8 +68,10 @@ impl RedisStore {
             ..PartialReply::default()
         };
         for (about, version) in request.outdo.iter().filter(|(_, v)| plausible(*v)) {
-            // A store that is behind what a replica has seen starts a new epoch above it. Claim the
-            // next epoch, because the agent's revision may be higher within the same one.
+            // Force the store into an epoch above the agent's, by acting as if this replica had
+            // seen one. A store that is behind what a replica has seen starts a new, higher epoch.
+            // The agent's own epoch would not be enough, because the agent's revision within it may
+            // be higher than the store's.
             self.seen().enter(Group::of(about), version.epoch + 1);
         }
         let replies = self.ask(asks(request)).await?;

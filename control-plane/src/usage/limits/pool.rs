@@ -18,22 +18,24 @@ use rampmeter_api::v1;
 
 use crate::{agents::Session, plane::Plane, store::ReplicaId};
 
-/// How long after its creation a pool takes over the limits that connecting agents already have, so
-/// that a new replica does not have to learn the limit again.
+/// For this long after a replica starts tracking a backend, it builds the concurrency limit from
+/// the limits that connecting agents already have. This saves a new replica from learning the limit
+/// again.
 const YOUNG: Duration = Duration::from_secs(5);
 
-/// The minimum time for which an agent's longest wait is remembered. After that, the agent's next
-/// response replaces it.
+/// How long an agent's longest response time is remembered. Within this period only a longer one
+/// replaces it, and afterwards any new one does.
 const WITNESSED_FOR: Duration = Duration::from_secs(2);
 
 /// How long after its last report an agent still counts as using the backend.
 const USES_FOR: Duration = Duration::from_secs(30);
 
-/// The relative change in any value of a grant that causes the grant to be sent again.
+/// The minimum relative change in any value of an agent's grant (its share of the limit) for the
+/// grant to be sent again.
 const CHANGED: f64 = 0.05;
 
-/// The mean number of requests in flight from which a backend's demand is shared with other
-/// replicas even though it has no active limit.
+/// The threshold for sharing a backend's demand with other replicas while it has no active
+/// concurrency limit. Demand is shared if the mean number of requests in flight is at least this.
 const SHARED_FROM: f64 = 1.0;
 
 /// The maximum number of characters of a request path that are shown to operators.
@@ -65,8 +67,9 @@ pub(super) struct Pool {
 #[derive(Debug, Default)]
 struct User {
     meter: Meter,
-    /// The offset from the agent's time steps to this replica's. It is kept stable, so that the
-    /// start and end of a request are attributed to the same step.
+    /// The offset that converts the agent's numbering of time steps to this replica's. It is
+    /// changed rarely, so that a step that the agent mentions when a request starts and again when
+    /// it ends maps to the same step here.
     offset: u64,
     reported: Timestamp,
     is_hot: bool,
@@ -213,8 +216,8 @@ impl Pool {
         terms
     }
 
-    /// Returns the limit algorithm's state at the replica that leads for this backend, or `None` if
-    /// this replica leads.
+    /// Returns the limit algorithm's state at the leading replica, which all replicas copy so that
+    /// they agree on the backend's limit. Returns `None` if this replica is the leader.
     fn leader(
         &self,
         me: &ReplicaId,

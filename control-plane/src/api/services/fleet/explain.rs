@@ -112,7 +112,9 @@ pub(super) async fn explain(
     }
     text.push_str(&diverted);
     if let Some(seen) = &seen {
-        // Skip a throttle that only stands in for the concurrency limit, which was described above.
+        // Do not describe a throttle that was set because the backend is slow, if a concurrency
+        // limit was described above. That throttle only imitates the limit for agents that cannot
+        // enforce it.
         if limit.is_none() || !breaker.is_metered_for_slowness() {
             text.push_str(&throttle(name, seen, now));
         }
@@ -165,7 +167,8 @@ fn summary(
         ),
         None => decided(name, breaker, policy, last, is_drained, now),
     };
-    // While no requests are admitted, the statistics date from the last state change, so omit them.
+    // Show the statistics only while the breaker admits requests. Otherwise they are frozen at the
+    // time of the last state change.
     let live = breaker.admission(policy, None, now) > 0.0;
     if let (true, Some(evidence)) = (live, evidence) {
         text.push_str(&format!(" Now: {}.", evidence.summary));
@@ -174,8 +177,8 @@ fn summary(
     text
 }
 
-/// Returns a sentence if POPs see failures but too few agents are reporting to open the breaker
-/// fleet-wide.
+/// Returns an explanatory sentence if some POPs see failures, but the breaker cannot open
+/// fleet-wide because too few agents are reporting.
 fn low_coverage(evidence: &v1::Evidence, policy: &BreakerPolicy) -> String {
     if evidence.pops_failing == 0 || evidence.coverage >= policy.min_coverage {
         return String::new();

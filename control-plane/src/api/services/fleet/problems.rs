@@ -33,9 +33,10 @@ pub(super) fn all(plane: &Plane, fleet: Option<&Fleet>, agents: &[v1::Agent]) ->
             all.push(format!("{more} more {what}"));
         }
     };
-    // The form of this problem must not change. Older `rampctl` versions recognise a region outage
-    // by the command at the end. Newer clients read `RegionOutage` instead, and hide the problem
-    // that starts with its headline.
+    // Do not change the format of this problem's text, because clients parse it. Older `rampctl`
+    // versions recognise a region outage by the command at the end. Newer clients show the
+    // `RegionOutage` message instead, and hide the problem whose text starts with that outage's
+    // headline.
     let regions = outages::region::ongoing(plane).into_iter();
     add(
         regions
@@ -146,8 +147,8 @@ fn refusing(plane: &Plane) -> Vec<String> {
     refusing.collect()
 }
 
-/// Reports replicas whose CA this replica does not trust. The agents of one would be rejected by
-/// the other.
+/// Reports other replicas whose CA this replica does not trust. An agent with a certificate from
+/// such a replica would be rejected here.
 fn foreign(plane: &Plane) -> Vec<String> {
     let Some(pki) = &plane.access.pki else {
         return Vec::new();
@@ -191,8 +192,8 @@ fn host_files(plane: &Plane, agents: &[v1::Agent]) -> Vec<String> {
     said.collect()
 }
 
-/// Reports what agents lack in order to apply the fleet file. Identical problems from several
-/// agents are combined.
+/// Reports the problems that keep agents from fully applying the fleet file. If several agents have
+/// the same problem, it is listed once.
 fn of_agents(plane: &Plane, agents: &[v1::Agent]) -> Vec<String> {
     let hosts = &plane.journal.lock().hosts;
     let connected = agents.iter().filter(|agent| !agent.lost);

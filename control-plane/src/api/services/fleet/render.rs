@@ -40,7 +40,8 @@ pub(super) fn backend(plane: &Plane, fleet: &Fleet, name: &BackendName) -> Optio
     backend.traffic = figures.map(|figures| board::traffic(figures, now));
     backend.pop_traffic = figures.map_or_else(Vec::new, |figures| board::by_pop(figures, now));
     let last = seen.as_ref().map(|s| s.last_transition.clone());
-    // The bytes are our own event. If they are empty, they decode to an event without a summary.
+    // Decoding cannot fail, because a control plane encoded this event. If there was no state
+    // change, the bytes are empty and decode to an event without a summary.
     let last = v1::Event::decode(last.unwrap_or_default()).unwrap_or_default();
     backend.last_change = match (outages::sentence_about(plane, name), last.summary) {
         (None, last) => last,

@@ -31,8 +31,8 @@ pub(super) fn service(
     let diverted = diversions::of(plane, configured.backends.values().map(|b| &b.name));
     let mut in_force = steering.plan.as_ref().map(rendered);
     if let Some((plan, made)) = in_force.as_mut().zip(steering.plan.as_ref()) {
-        // Remove the request rate from the summary, because a plan that moves nothing is kept when
-        // demand changes.
+        // Remove the request rate from the plan's summary, because it may be out of date. A plan
+        // that moves no traffic is not replaced when demand changes.
         plan.summary = plan.summary.replace(
             &format!("all {} requests/s go", whole(made.demand())),
             "all requests go",
@@ -69,8 +69,8 @@ pub(super) fn service(
     }
 }
 
-/// Describes a backend's drill, drain and reported load, which its breaker state does not explain.
-/// Each sentence has a trailing space. Returns an empty string if there are none.
+/// Describes what affects a backend apart from its breaker: a drill, a drain, or the load that it
+/// reports. Each sentence has a trailing space. Returns an empty string if none of these applies.
 pub(super) fn done_to(plane: &Plane, name: &BackendName, now: Timestamp) -> String {
     let Some(seen) = plane.board.services.get(name.service()) else {
         return String::new();

@@ -37,12 +37,12 @@ const EVENTS: usize = 200;
 /// The delay before watchers are notified of a change, so that agents get it first.
 pub(in crate::api) const AGENTS_FIRST: Duration = Duration::from_millis(20);
 
-/// The notification delay for each open watcher. It grows with their number, because each watcher
-/// scans every backend.
+/// The extra delay before watchers are notified of a change, added once for each open watcher. More
+/// watchers need a longer delay, because each one scans every backend.
 const FOR_EACH_READER: Duration = Duration::from_millis(5);
 
-/// The interval at which watchers are refreshed without a new decision, because learned capacities
-/// change without one.
+/// The interval at which watchers are refreshed even if no decision has changed. This is needed
+/// because a backend's learned capacity changes independently of decisions.
 const CAPACITIES: Duration = Duration::from_secs(30);
 
 /// The interval for polling events, in case a notification was lost.

@@ -132,7 +132,8 @@ impl Identities {
         // token.
         let (certificate, authorities) = self.certify(&request.signing_request, &holder)?;
         self.use_up(&token, &agent).await?;
-        // Lift an indefinite revocation of the agent, because an admin created this token after it.
+        // If the agent was revoked indefinitely, lift that revocation. An admin created this join
+        // token after the revocation, and so has allowed the agent back.
         let subject = Subject::Agent(agent.as_str()).to_string();
         let until = self
             .plane

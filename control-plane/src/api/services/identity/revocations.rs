@@ -71,8 +71,8 @@ impl Identities {
         let summary = format!("{subject} was revoked");
         self.report(summary, Some(&caller)).await;
         warnings.extend(access::durability::check(&self.plane).await);
-        // Wait until the revocation's time has passed, so that it does not cover a token that the
-        // client creates next.
+        // Wait until the revocation's timestamp is in the past before responding. Otherwise a token
+        // that the client creates next would be revoked too.
         let rest = at.duration_since(SystemTime::now()).unwrap_or_default();
         tokio::time::sleep(rest.min(Duration::from_secs(1))).await;
         if !made.is_empty() {
@@ -147,8 +147,8 @@ impl RevocationService for Identities {
     }
 }
 
-/// Rounds `time` up to the end of its second. Tokens are dated that way, so a revocation must cover
-/// its whole second.
+/// Rounds `time` up to the end of its second. Tokens' issue times are rounded up in the same way,
+/// so a revocation with an unrounded time would miss tokens issued earlier in that second.
 fn end_of_second(time: SystemTime) -> SystemTime {
     let since = time.duration_since(UNIX_EPOCH).unwrap_or_default();
     UNIX_EPOCH + Duration::from_secs(since.as_secs() + 1)

@@ -109,7 +109,8 @@ impl Identities {
         token.create_time = Some(SystemTime::now().into());
         token.expire_time = Some(until.into());
         self.plane.journal.lock().tokens.put(token);
-        // If the store is unreachable, a later exchange writes the record.
+        // If the store is unreachable, the record is written by a later periodic exchange of the
+        // journal with the store.
         let _ = journal::exchange(&self.plane).await;
     }
 }

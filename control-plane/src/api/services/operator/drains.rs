@@ -182,8 +182,8 @@ pub(in crate::api) fn targets<'a>(
     Ok(((*region).clone(), chosen))
 }
 
-/// Checks every service before any is drained. Returns, for each service, whether the drain needs
-/// `break_glass`.
+/// Runs the safety checks for all services before any of them is drained. Returns, for each
+/// service, whether the drain is allowed only because the operator set `break_glass`.
 fn check_all(
     standings: &[ServiceStanding<'_>],
     region: &RegionName,

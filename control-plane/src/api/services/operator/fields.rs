@@ -31,7 +31,8 @@ pub(in crate::api) struct Origin {
 }
 
 impl Origin {
-    /// Rejects the service or backend `name` if the client is limited to other owners.
+    /// Fails if the client may change only certain owners' services, and the service or backend
+    /// `name` is not one of them.
     pub(in crate::api) fn check_owns(&self, plane: &Plane, name: &str) -> Result<(), Status> {
         let (Some(only), Some(service)) = (&self.only, name.split('/').next()) else {
             return Ok(());
@@ -46,7 +47,8 @@ impl Origin {
         }
     }
 
-    /// Removes the items of other owners from `all`. Fails if that removes every item.
+    /// If the client may change only certain owners' services, removes from `all` the items that
+    /// belong to anyone else. Fails if that removes every item.
     pub(in crate::api) fn keep_own<T>(
         &self,
         plane: &Plane,

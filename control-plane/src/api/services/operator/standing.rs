@@ -113,7 +113,8 @@ impl<'a> ServiceStanding<'a> {
         })
     }
 
-    /// Returns a warning if even the best of the other regions admits only part of its requests.
+    /// Returns a warning if none of the service's regions other than `region` is admitting all of
+    /// its requests, and the best one admits only a share.
     pub(super) fn others_ramp(&self, region: &str, now: Timestamp) -> Option<String> {
         let others = self.backends.iter().filter(|(other, _)| {
             let drain = self.known.steering.drains.get(*other);
@@ -159,7 +160,8 @@ impl<'a> ServiceStanding<'a> {
     }
 
     /// Rejects a drill that would turn the service off, or that could be confused with a real
-    /// failure. The latter matters because the breaker is closed when a drill ends.
+    /// failure. When a drill ends, its backend's breaker is closed, which would be wrong if the
+    /// backend had really failed.
     pub(super) fn may_drill(&self, region: &str, now: Timestamp) -> Result<(), Status> {
         let service = &self.known.name;
         if let Some(drill) = self.known.steering.running_drill() {

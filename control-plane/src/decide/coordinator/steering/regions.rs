@@ -11,7 +11,8 @@ use fleet_config::{Backend, Service};
 
 use crate::{board::Seen, plane::Plane};
 
-/// How far back served requests are measured, because reports arrive up to two seconds late.
+/// How far in the past the period for measuring served requests ends. More recent counts are
+/// incomplete, because reports arrive up to two seconds late.
 const COMPLETE_AFTER: Duration = Duration::from_secs(2);
 
 const SECOND: Duration = Duration::from_secs(1);
