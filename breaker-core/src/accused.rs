@@ -1,8 +1,9 @@
 //! Detects when a single URL, client or endpoint causes a backend's failures.
 //!
-//! A breaker opens only if the evidence is still strong enough without the worst URL, client or
-//! endpoint, just as it must be without the worst agent. One broken URL, one client that repeats a
-//! bad request, or one dead instance says nothing about the backend's other traffic.
+//! One broken URL, one client that repeats a bad request, or one dead instance says nothing about
+//! the backend's other traffic. The breaker therefore stays closed unless the failures are also
+//! evident in the remaining requests. The same principle protects against a single agent with a
+//! broken network path.
 
 mod endpoint;
 
@@ -32,8 +33,8 @@ pub struct Accused {
     pub hash: u64,
     /// The outcomes of this URL's or client's requests since the first failure.
     pub window: Window,
-    /// This URL's or client's share of the backend's requests before the first failure, from 0 to
-    /// 1.
+    /// The share of the backend's requests that belonged to this URL or client before its first
+    /// failure, from 0 to 1.
     pub share: f64,
     /// The number of requests that `share` was measured over, summed over all agents.
     pub share_of: u64,
@@ -42,8 +43,9 @@ pub struct Accused {
 /// The maximum number of failing URLs and clients tracked for one backend, across all agents.
 pub const ACCUSED_KEPT: usize = 16;
 
-/// The share of a backend's requests at which a failing URL or client counts as a failure of the
-/// whole backend, because too little other traffic remains for comparison.
+/// If a failing URL or client accounts for at least this share of a backend's requests, the whole
+/// backend counts as failing. Too little other traffic remains to show that the backend is
+/// otherwise healthy.
 const NEARLY_ALL: f64 = 0.8;
 
 /// The minimum number of requests needed to measure a URL's or client's share of the traffic.
@@ -107,9 +109,10 @@ impl Accused {
     }
 }
 
-/// Returns the URL or client without which the evidence after `since` would be too weak to open the
-/// breaker. `seen` holds all of the backend's outcomes, and `lately` is the start of the policy's
-/// window.
+/// Returns the one URL or client that explains the failures after `since`, if there is one. Such
+/// failures should not open the breaker, because the other requests are healthy. `seen` holds all
+/// of the backend's outcomes. `lately` is the start of the recent period set by the policy's
+/// `window`.
 pub(crate) fn blame(
     rule: &Rule,
     seen: &Window,

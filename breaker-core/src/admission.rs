@@ -17,8 +17,9 @@ use crate::{
     time::Timestamp,
 };
 
-/// The period over which `Retry-After` values are spread while an override rejects requests. A
-/// fixed value is used because the end of the override is not known.
+/// While an operator's override rejects requests, their `Retry-After` values are spread randomly
+/// over this period. The period is fixed because the time at which the override will end is not
+/// known.
 const OVERRIDE_WAIT: Duration = Duration::from_secs(10);
 
 /// A timestamp in the past, meaning that the next trial request is due at any moment.
@@ -35,9 +36,9 @@ pub struct PopDecision<'a> {
 }
 
 impl<'a> PopDecision<'a> {
-    /// Creates a decision that is not stale. `pop` is the POP's own circuit, if there is one.
-    /// `throttle` is the share of requests that the throttle admits. `ramp_duration` is how long
-    /// traffic ramps up after the breaker closes.
+    /// Creates an up-to-date view of the control plane's decision for one POP. `pop` is the POP's
+    /// own circuit, if there is one. `throttle` is the share of requests that the throttle admits.
+    /// `ramp_duration` is how long traffic ramps up after the breaker closes.
     pub const fn new(
         fleet: &'a Circuit,
         pop: Option<&'a Circuit>,
@@ -53,8 +54,9 @@ impl<'a> PopDecision<'a> {
         }
     }
 
-    /// Sets whether the control plane confirmed this decision recently. Only the ramps of a stale
-    /// decision still apply, because they finish by themselves.
+    /// Sets whether the control plane confirmed this decision recently. An unconfirmed (stale)
+    /// decision is ignored, so that it cannot restrict traffic forever. Only its recovery ramps
+    /// still apply, because they finish by themselves.
     #[must_use]
     pub const fn with_fresh(self, fresh: bool) -> Self {
         Self { fresh, ..self }
@@ -153,9 +155,10 @@ impl Shut {
 }
 
 impl Limits {
-    /// Combines all inputs into the strictest limits. `mode` is the active mode, including any
-    /// override. `decision` is `None` if the control plane never sent one, and `local` is `None` if
-    /// there is no local breaker.
+    /// Returns the strictest of the limits set by the breaker's mode, the control plane's decision
+    /// and the agent's local breaker. `mode` is the active mode, including any override. `decision`
+    /// is `None` if the control plane never sent one, and `local` is `None` if there is no local
+    /// breaker.
     pub fn of(
         mode: Mode,
         decision: Option<PopDecision<'_>>,
@@ -199,7 +202,8 @@ impl Limits {
     }
 }
 
-/// The ramps and the throttle that each admit only a share of a backend's demand. The lowest share
+/// The limits that let only a share of a backend's requests through: the overload throttle, and the
+/// ramps that gradually restore traffic after a recovery. If several are active, the lowest share
 /// applies.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Shares {
@@ -225,7 +229,7 @@ impl Shares {
             Some(Circuit::Closed { ramp, .. }) => ramp.filter(|ramp| ramp.admission(now) < 1.0),
             Some(Circuit::Open { .. } | Circuit::HalfOpen { .. }) | None => None,
         };
-        // Ignore a stale throttle, which would otherwise never end.
+        // Ignore the throttle once the control plane stops confirming it, or it would never end.
         let throttle = decision.filter(|d| d.fresh).and_then(|d| d.throttle);
         Self {
             fleet: ramp(decision.map(|decision| decision.fleet)),

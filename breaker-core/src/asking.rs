@@ -1,9 +1,9 @@
 //! Decides when a control-plane replica asks its agents to report immediately, and which agents it
 //! asks first.
 //!
-//! Agents report failures immediately, but successes only once per second. When the overload
-//! throttle is enabled, a decision needs both, and waiting a second would let two hundred requests
-//! reach a dead backend.
+//! Agents report failures immediately, but successes only once per second. The control plane needs
+//! the successes to tell an overloaded backend, which it throttles, from a dead one, whose breaker
+//! it opens. Waiting a second for them would let two hundred requests reach a dead backend.
 
 pub mod pace;
 
@@ -16,25 +16,29 @@ use crate::{breaker::StateName, ids::PopId, time::Timestamp};
 const REFUSALS: u32 = 3;
 const REFUSING_FOR: Duration = Duration::from_millis(500);
 
-/// The minimum interval between report requests made for the throttle. After a request, agents
-/// report more often for longer than this, so asking sooner is unnecessary.
+/// The minimum interval between asking agents for the immediate reports that the overload throttle
+/// needs. Asking sooner is unnecessary, because agents are still reporting at a faster rate from
+/// the last time.
 const AGAIN_AFTER: Duration = Duration::from_secs(5);
 
-/// The minimum interval between report requests when a decision is waiting only for those reports.
-/// Receiving thousands of reports takes nearly this long.
+/// The minimum interval between asking agents for immediate reports when those reports could open a
+/// breaker. Asking sooner would not help, because receiving thousands of reports takes nearly this
+/// long.
 const AGAIN_SOON: Duration = Duration::from_millis(250);
 
-/// The maximum number of agents that are all asked for reports in a single round.
+/// With up to this many agents, all of them are asked for immediate reports at once. Larger fleets
+/// are asked in two rounds.
 const ASKED_AT_ONCE: usize = 300;
 
-/// In a large fleet, the first round of report requests goes to `FIRST_OF_EACH_POP` agents per POP
-/// and to one in `FIRST_ONE_IN` of the rest. A quarter of the agents is enough to show whether a
-/// backend still serves, and thousands of reports would delay the decision.
+/// In a large fleet, only some agents are asked for immediate reports at first: `FIRST_OF_EACH_POP`
+/// agents in each POP, and one in `FIRST_ONE_IN` of the rest. That is enough to show whether a
+/// backend still serves requests, while thousands of reports would delay the decision.
 const FIRST_OF_EACH_POP: usize = 4;
 const FIRST_ONE_IN: usize = 3;
 
-/// The delay before the remaining agents are asked for reports, if the breaker has not opened. The
-/// throttle needs reports from all agents.
+/// The delay between the first and second rounds of asking agents for immediate reports. The second
+/// round reaches the remaining agents, because throttling needs reports from all of them. It is
+/// skipped if the breaker has opened.
 pub const OTHERS_AFTER: Duration = Duration::from_millis(150);
 
 /// Counts a backend's recent overload responses, such as 503 and 429.
@@ -45,8 +49,8 @@ pub struct Refusals {
 }
 
 impl Refusals {
-    /// Adds the overload responses from one report. Returns whether there have recently been more
-    /// than the few that occur in normal operation.
+    /// Adds the overload responses from one report. Returns true if the recent total is too high
+    /// for normal operation.
     pub fn add(&mut self, overloads: u32, now: Timestamp) -> bool {
         if overloads == 0 {
             return false;
@@ -70,8 +74,8 @@ pub struct Turns<Agent> {
     pub second: Option<SecondTurn<Agent>>,
 }
 
-/// The agents to ask in the second round of report requests. `None` means all agents that use the
-/// backend by then.
+/// The agents to ask for immediate reports in the second round. `None` means every agent that is
+/// using the backend when that round starts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SecondTurn<Agent>(Option<Vec<Agent>>);
 
@@ -86,15 +90,18 @@ pub struct Asking {
 }
 
 impl Asking {
-    /// Returns whether [`for_throttle`](Self::for_throttle) should be called for a backend with
-    /// many [`Refusals`]. If so, also records that the request was made.
+    /// Returns whether enough time has passed to call [`for_throttle`](Self::for_throttle) again
+    /// for a backend with many [`Refusals`]. If so, restarts the waiting period.
     pub fn is_due_for_throttle(&mut self, now: Timestamp) -> bool {
         take_if_due(&mut self.for_throttle, AGAIN_AFTER, now)
     }
 
-    /// Selects the agents to ask so that the throttle can measure the backend's throughput. In a
-    /// large fleet, all agents wait for the second round: immediate reports would be too early to
-    /// show that the backend is down, and would delay the reports that do.
+    /// Selects the agents to ask for immediate reports, so that the throttle can measure the
+    /// backend's throughput.
+    ///
+    /// In a large fleet, nobody is asked until the second round. Reports sent right now would be
+    /// too early to show whether the backend is down, and processing them would delay the later
+    /// reports that can show it.
     pub fn for_throttle<Agent>(
         &mut self,
         users: Vec<(Agent, PopId)>,
@@ -139,7 +146,8 @@ impl Asking {
         })
     }
 
-    /// Returns whether both waiting periods have passed, so that this record can be dropped.
+    /// Returns whether agents were last asked for reports so long ago that they may be asked again
+    /// for any reason. This record is then no longer needed.
     pub fn has_expired(&self, now: Timestamp) -> bool {
         is_due(self.for_throttle, AGAIN_AFTER, now) && is_due(self.at_all, AGAIN_SOON, now)
     }

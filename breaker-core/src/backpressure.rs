@@ -31,7 +31,7 @@ pub use self::{
     limit::{Grant, Limit},
 };
 
-/// The number of requests in flight that is too small to count as a queue.
+/// A backend with at most this many requests in flight is never considered to have a queue.
 const NO_QUEUE_IN_FLIGHT: f64 = 2.5;
 
 /// Moves a running mean towards `value`.

@@ -44,8 +44,8 @@ impl Baseline {
         self.overloads = self.overloads.saturating_add(other.overloads);
     }
 
-    /// Returns the rate of failed or slow requests that `rule` treats as normal (p0 in the
-    /// likelihood ratio).
+    /// Returns the share of requests that may fail in normal operation, counting failures as `rule`
+    /// does. Evidence of a fault is measured against this rate (p0 in the likelihood ratio).
     pub(crate) fn tolerated(self, rule: TripReason) -> f64 {
         let bad = match rule {
             TripReason::FailureRate => self.failures,

@@ -16,12 +16,13 @@ const MAX_OPEN_SHARE: f64 = 0.5;
 /// The time over which trips are counted.
 const SPAN: Duration = Duration::from_mins(1);
 
-/// The time for which a backend still counts as open after its breaker closes. Backends that failed
-/// at the same time have probably recovered too, but have not been reported as healthy yet.
+/// After a breaker closes, it still counts against the limit on open breakers for this long.
+/// Otherwise its place could go to a backend that failed at the same time and has also recovered,
+/// but is not yet reported as healthy.
 const AFTER_CLOSING: Duration = Duration::from_secs(2);
 
-/// The number of breakers that may always open. Half of a small fleet would be too few, and two
-/// regions of one service do sometimes fail together.
+/// This many breakers may always open, even if that is more than half of all backends. Otherwise a
+/// small fleet could not handle two regions of one service failing together.
 const ALWAYS: usize = 2;
 
 /// Whether one more backend may open for the whole fleet, given the state of all `others`.
@@ -31,8 +32,9 @@ pub fn may_open<'a>(others: impl Iterator<Item = &'a Breaker>, now: Timestamp) -
     opened < share.max(ALWAYS)
 }
 
-/// Returns whether the backends in other regions show that the fault is confined to one region. The
-/// blast-radius limit does not apply then, because faulty telemetry would open their breakers too.
+/// Returns whether a fault is confined to one region, because few of the breakers in other regions
+/// (`elsewhere`) opened recently. Faulty telemetry would affect every region, so a confined fault
+/// is real, and the cap on how many breakers may open does not apply.
 pub fn is_confined<'a>(elsewhere: impl Iterator<Item = &'a Breaker>, now: Timestamp) -> bool {
     let (all, opened) = count(elsewhere, now);
     (opened as f64) < all as f64 * MAX_OPEN_SHARE / 2.0
@@ -48,9 +50,9 @@ fn count<'a>(breakers: impl Iterator<Item = &'a Breaker>, now: Timestamp) -> (us
     })
 }
 
-/// Returns whether the circuit recently tripped for the first time. Reopening after a failed trial
-/// request belongs to the same outage, and a long-dead backend must not keep other breakers from
-/// opening.
+/// Returns whether the circuit recently opened at the start of a new outage. Reopening after a
+/// failed trial request does not count. Otherwise a long-dead backend would permanently use up the
+/// cap on how many breakers may open.
 fn opened_lately(circuit: &Circuit, now: Timestamp) -> bool {
     let opened = match circuit {
         Circuit::Open { since, .. } => *since,

@@ -26,8 +26,9 @@ pub struct Version {
 }
 
 impl Version {
-    /// Returns whether this version includes everything in `other`. Returns false across epochs,
-    /// because a store that lost its newest decisions starts a later epoch.
+    /// Returns whether this version is known to contain every change in `other`. Versions from
+    /// different epochs never qualify, because a new epoch may mean that the store lost its newest
+    /// decisions.
     pub const fn includes(self, other: Self) -> bool {
         self.epoch == other.epoch && self.revision >= other.revision
     }
@@ -70,12 +71,13 @@ pub enum Circuit {
         ramp: Option<Ramp>,
         /// The number of recent consecutive trips, which lengthens the next open period.
         trips: u32,
-        /// The length of the last open period. Real traffic must succeed for this long before
-        /// `trips` is reset.
+        /// The length of the last open period. After closing, requests must succeed for the same
+        /// length of time before `trips` is reset.
         last_open: Duration,
         /// The time for which real traffic has succeeded since the circuit closed.
         served: Duration,
-        /// The time up to which `served` has been counted.
+        /// The time at which `served`, the accumulated time of successful traffic, was last
+        /// updated.
         served_at: Timestamp,
     },
     /// No requests are forwarded.
@@ -212,8 +214,8 @@ impl Breaker {
         self.over.as_ref().map_or(policy.mode, |over| over.mode)
     }
 
-    /// Returns the time from which request outcomes count as evidence. Outcomes from before a
-    /// circuit last closed say nothing about the backend's current health.
+    /// Returns the time from which request outcomes count as evidence, which is when a circuit last
+    /// closed. Earlier outcomes say nothing about the backend's current health.
     pub fn evidence_since(&self) -> Timestamp {
         self.circuits()
             .filter_map(|(_, circuit)| match circuit {
@@ -343,9 +345,11 @@ impl Circuit {
         }
     }
 
-    /// Returns the time of an early trial request, for a circuit that got a long open period while
-    /// other regions could serve but now has no alternative. Returns `None` if the policy limits
-    /// trials to a fixed number above one, because earlier trials may still be in flight.
+    /// Returns an earlier time for the next trial request, for use when no other region can serve.
+    /// The circuit may have been given a long open period while clients still had an alternative.
+    ///
+    /// Returns `None` if the policy allows a fixed number of concurrent trials greater than one,
+    /// because earlier trials may still be in flight.
     pub(crate) fn tried_at(&self, policy: &BreakerPolicy) -> Option<Timestamp> {
         match self {
             Self::Open { since, trips, .. }
@@ -358,7 +362,8 @@ impl Circuit {
         }
     }
 
-    /// Returns when the circuit's time of successful traffic (`served`) may next be updated.
+    /// Returns the next time at which `served` may be increased. That field accumulates how long
+    /// requests have succeeded since the circuit closed.
     fn counts_at(&self) -> Option<Timestamp> {
         match self {
             Self::Closed {

@@ -8,18 +8,20 @@ use crate::{histogram, time::Timestamp};
 /// The seconds of load measurements needed before a capacity is reported.
 const KNOWN_FROM: u64 = 60;
 
-/// A backend's capacity is assumed to be this multiple of the load that it has often served.
+/// A backend's capacity is estimated as this multiple of its typical peak load (the `OFTEN`
+/// quantile of the loads that it has served).
 const MORE: f64 = 1.3;
 
 /// The quantile of the measured loads on which the capacity estimate is based.
 const OFTEN: f64 = 0.95;
 
-/// The number of recorded seconds at which all counts are halved. The last 3.5 to 7 days therefore
-/// count, so that Monday's estimate still reflects the previous working week.
+/// Once this many seconds of load measurements have accumulated, all counts are halved so that old
+/// data fades. The estimate thus covers the last 3.5 to 7 days, and on a Monday still reflects the
+/// previous working week.
 const FADING: u64 = 7 * 24 * 3600;
 
-/// The weight, in seconds of measurements, given to a capacity learned by an earlier replica. The
-/// inherited value survives about a day of lower loads.
+/// A capacity inherited from another replica counts as this many seconds of measurements. With that
+/// weight, it takes about a day of lower loads to replace the inherited value.
 const RESUMED: u64 = 3600;
 
 /// Loads are recorded in thousandths of a request per second.

@@ -7,7 +7,8 @@ use std::time::Duration;
 /// million. The threshold is high because the test is repeated continuously.
 pub(crate) const CERTAIN: f64 = 18.0;
 
-/// The log-likelihood ratio that a second source must reach to confirm a significant difference.
+/// The lower log-likelihood ratio required of a second, supporting comparison, once the main
+/// comparison has found a significant difference.
 pub(crate) const CONFIRMING: f64 = CERTAIN / 3.0;
 
 /// A group counts as clearly worse only if its rate of failed or slow requests is at least this
@@ -40,8 +41,9 @@ impl Share {
         self.rate() >= (WORSE_BY_FACTOR * rate).max(rate + margin)
     }
 
-    /// Returns the log-likelihood ratio of two separate rates against one common rate for both
-    /// groups. Returns 0 unless this group is clearly worse than `other`.
+    /// Returns how strong the evidence is that this group fails more often than `other`, as a
+    /// log-likelihood ratio. The ratio compares "each group has its own rate" with "both have the
+    /// same rate". Returns 0 unless this group is clearly worse.
     pub(crate) fn evidence(self, other: Self, margin: f64) -> f64 {
         if other.all <= 0.0 || !self.is_clearly_above(other.rate(), margin) {
             return 0.0;

@@ -51,8 +51,8 @@ use crate::{
 /// are not yet confirmed from being learned as normal.
 const LEARN_AFTER_S: u64 = 5;
 
-/// The maximum number of trial results buffered while the store is unreachable. A dropped result
-/// only means that its lease expires.
+/// The maximum number of trial results buffered while the store is unreachable. Dropping further
+/// results is safe, because their trial leases simply expire.
 const TRIALS_KEPT: usize = 64;
 
 /// The controller's state for one backend between evaluations. The state is not persisted, because
@@ -67,8 +67,8 @@ pub struct Controller {
     limiter: Limiter,
     refusals: refusals::Refusals,
     in_flight: in_flight::InFlight,
-    /// The start of the current outage: the time at which the first circuit that is not CLOSED
-    /// opened.
+    /// The time at which the current outage began, which is when the first circuit opened. `None`
+    /// while every circuit is CLOSED.
     down_since: Option<Timestamp>,
     unwanted: unwanted::Unwanted,
     /// The results of trial requests that have ended but are not committed yet.
@@ -77,7 +77,7 @@ pub struct Controller {
 
 impl Controller {
     /// Returns the steady-state failure rates learned from [`Observations::own_view`]. The calling
-    /// code includes them in the next view that it passes in.
+    /// code must put them in the `FleetView` that it supplies for the next evaluation.
     pub const fn baseline(&self) -> Baseline {
         self.baseline
     }
@@ -120,8 +120,9 @@ impl Controller {
         self.baseline.learn(counts);
     }
 
-    /// Returns the second whose outcomes should be added to the baseline. Each second is returned
-    /// at most once, and seconds missed during a gap are skipped.
+    /// Returns the timestamp, in whole seconds, of the next one-second interval whose outcomes
+    /// should be added to the baseline. Each interval is returned at most once. Intervals that
+    /// passed between calls are skipped.
     fn second_to_learn(&mut self, now: Timestamp) -> Option<u64> {
         let second = (now.as_millis() / 1000).saturating_sub(LEARN_AFTER_S);
         let before = std::mem::replace(&mut self.learned_s, second);

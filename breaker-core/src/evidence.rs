@@ -24,9 +24,11 @@ use late::Late;
 /// The log-likelihood score, in nats, at which the evidence is strong enough to open a breaker.
 pub const CONVICT_SCORE: f64 = 16.0;
 
-/// The share of the required score and request volume that must remain after excluding the worst
-/// agent or POP. Requiring all of it would cost a fleet of 4 POPs two more failed requests per
-/// decision for no gain, since failures seen by only one agent are excluded anyway.
+/// A fault must still be evident when the agent or POP with the most failures is excluded. The
+/// remaining outcomes must reach this share of the normal score and request-count thresholds.
+///
+/// Requiring 100 % would make a fleet of 4 POPs fail two more requests before opening. It would add
+/// no safety, because failures seen by only one agent are excluded either way.
 const CONFIRM_SHARE: f64 = 2.0 / 3.0;
 
 /// The score that must remain after excluding the agent or POP with the most failures.
@@ -77,13 +79,13 @@ impl Score {
     }
 }
 
-/// The score at which evidence starts to suggest a failing backend. This is about one failure with
-/// no success after it.
+/// The score at which a backend is first suspected of failing. One failed request with no success
+/// after it scores about this much.
 pub const LEAN_SCORE: f64 = 3.0;
 
-/// The minimum number of requests needed to open a breaker for overload while the throttle is
-/// enabled. A backend that accepts every other request rejects this many in a row in 0.4 % of
-/// cases.
+/// The minimum number of requests needed for overload responses to open a breaker while the
+/// throttle is enabled. This keeps a merely overloaded backend from looking dead: one that accepts
+/// half of its requests has only a 0.4 % chance of rejecting this many in a row.
 pub(crate) const METERED_VOLUME: u64 = 8;
 
 /// An agent that has not reported for this long is assumed to have had no traffic. Agents with
@@ -106,18 +108,19 @@ pub struct Rule {
     good: f64,
     /// The minimum number of requests needed to open the breaker.
     volume: u64,
-    /// Whether the throttle handles rates below `intolerable`. If so, consecutive rejections do not
-    /// open the breaker while other requests are still served.
+    /// Whether a backend that rejects only some requests is throttled instead. If so, a series of
+    /// rejections does not open the breaker as long as other requests are being served.
     metered: bool,
-    /// The time up to which all agents have reported. With the throttle enabled, rejections that
-    /// began later do not open the breaker, because failures are reported immediately and successes
-    /// up to a second later.
+    /// The time up to which all agents have reported their outcomes. With the throttle enabled,
+    /// rejections that began after this time cannot open the breaker yet. Agents report successes
+    /// up to a second later than failures, so the backend may look worse than it is.
     known: Timestamp,
     /// The time up to which at least one in [`HEARD_SHARE`](crate::vantage::HEARD_SHARE) agents has
     /// reported.
     partly_known: Timestamp,
-    /// Whether isolated rejections long before the others are ignored as noise: see [`Late`]. A
-    /// single POP has too few requests to distinguish such noise from a nearly overloaded backend.
+    /// Whether to ignore isolated rejections that happened long before the current series: see
+    /// [`Late`]. This is set only for fleet-wide outcomes. A single POP has too few requests to
+    /// tell such noise from a nearly overloaded backend.
     forgives: bool,
 }
 
@@ -163,9 +166,9 @@ impl Rule {
         })
     }
 
-    /// Returns a copy of the rule that knows how complete the reports are: all agents have reported
-    /// up to `all`, and some up to `part`. Agents silent for longer than [`SILENCE`] are assumed to
-    /// have had no traffic.
+    /// Returns a copy of the rule that takes reporting delays into account. All agents have
+    /// reported up to the time `all`, and a sample of them up to the time `part`. Agents silent for
+    /// longer than [`SILENCE`] are assumed to have had no traffic.
     pub(crate) fn known_until(&self, [all, part]: [Timestamp; 2], now: Timestamp) -> Self {
         Self {
             known: all.max(now - SILENCE),
@@ -174,7 +177,8 @@ impl Rule {
         }
     }
 
-    /// Returns a copy of the rule for fleet-wide outcomes, which ignores isolated early rejections.
+    /// Returns a copy of the rule that ignores isolated rejections from long before a fault began.
+    /// This is used when scoring the whole fleet's outcomes.
     pub(crate) fn forgiving(&self) -> Self {
         Self {
             forgives: true,
@@ -235,9 +239,9 @@ impl Rule {
         bad as f64 * self.bad + requests.saturating_sub(bad) as f64 * self.good
     }
 
-    /// Returns the score at which a POP votes that the backend is failing. One failure without a
-    /// success is enough, even if the lack of a baseline makes a failure weigh less than
-    /// [`LEAN_SCORE`].
+    /// Returns the score at which a POP votes that the backend is failing. This is [`LEAN_SCORE`],
+    /// or the score of a single failure if that is lower, as it is before a baseline is learned.
+    /// One failure with no success after it is therefore always enough.
     pub fn lean(&self) -> f64 {
         self.bad.min(LEAN_SCORE)
     }
@@ -248,14 +252,14 @@ impl Rule {
         self.scan(window, None, since, bar)
     }
 
-    /// Scores the outcomes in `window` after `since`, excluding those in `part`, against the lower
-    /// confirmation thresholds.
+    /// Scores the outcomes in `window` after `since`, leaving out those in `part`. This checks that
+    /// a fault is evident without one agent or POP, so it uses lower thresholds than a full score.
     pub fn score_without(&self, window: &Window, part: &Window, since: Timestamp) -> Score {
         self.confirm(window, Some(part), since)
     }
 
-    /// Scores a `window` from which the worst agents or POPs were already removed, against the
-    /// lower confirmation thresholds.
+    /// Scores a `window` from which the agents or POPs with the most failures were already removed.
+    /// This only confirms a fault, so it uses lower thresholds than a full score.
     pub(crate) fn confirms(&self, window: &Window, since: Timestamp) -> Score {
         self.confirm(window, None, since)
     }
@@ -347,8 +351,9 @@ pub fn score(
 pub struct Evidence {
     /// The rule with the strongest evidence.
     pub rule: TripReason,
-    /// The score without the worst POP, or without the worst agent if only one POP is active. Its
-    /// `failing` flag is set if the remaining evidence confirms the fault.
+    /// The score after excluding the POP with the most failures. If only one POP has traffic, its
+    /// agent with the most failures is excluded instead. The score's `failing` flag shows whether
+    /// the remaining outcomes confirm the fault.
     pub score: Score,
     /// The score over all agents, including those whose failures nobody else confirms.
     pub overall: Score,
@@ -360,8 +365,8 @@ pub struct Evidence {
     pub pops_active: u32,
     /// The number of POPs that vote that the backend is failing.
     pub pops_failing: u32,
-    /// The number of POP votes needed to open the breaker fleet-wide. 0 if consecutive failures
-    /// made a quorum unnecessary.
+    /// The number of POPs that must see failures to open the breaker fleet-wide. 0 if the breaker
+    /// opened on a series of consecutive failures, which needs no quorum.
     pub pops_needed: u32,
     /// The evidence from each POP, strongest first.
     pub pops: Vec<PopEvidence>,
@@ -376,9 +381,9 @@ pub struct Evidence {
 }
 
 impl Evidence {
-    /// Returns the value that [`Evidence::score`] must reach, in nats. The threshold is lower if an
-    /// agent or POP was excluded, because [`Evidence::overall`] must then reach the full threshold
-    /// as well.
+    /// Returns the threshold, in nats, that [`Evidence::score`] must reach to open the breaker. If
+    /// that score excludes an agent or POP, the threshold is lower. The score then only confirms
+    /// [`Evidence::overall`], which must reach the full threshold.
     pub fn score_needed(&self) -> f64 {
         match &self.pops[..] {
             [only] if only.left_out.is_none() => CONVICT_SCORE,
@@ -392,7 +397,8 @@ impl Evidence {
 pub struct PopEvidence {
     /// The POP that reported the evidence.
     pub pop: PopId,
-    /// The POP's score without its worst agent, unless that is its only agent.
+    /// The score of the POP's outcomes, excluding the agent with the most failures. If only one
+    /// agent has traffic, nothing is excluded.
     pub score: Score,
     /// The number of agents in the POP that have traffic.
     pub agents: u32,

@@ -226,8 +226,8 @@ fn fleet(evidence: &Evidence) -> String {
                 false => "; no request has succeeded since",
             };
     }
-    // Apart from consecutive failures, only open local breakers can open the fleet's breaker below
-    // the thresholds.
+    // The backend counts as failing although its score or rate is below the threshold. Consecutive
+    // failures were handled above, so the cause must be that the agents' local breakers are open.
     if overall.failing && (is_rare || overall.nats < CONVICT_SCORE) {
         return text + "; the local breakers of all agents are open";
     } else if is_rare {

@@ -69,10 +69,13 @@ impl Availability {
         }
     }
 
-    /// Returns a region's availability for failover planning, which differs from the clients' view
-    /// in two ways. The throttle is ignored, because its share depends on what the plan sends and
-    /// would create a feedback loop. The worst agent or POP is ignored, so that one broken network
-    /// path does not move everyone else's traffic.
+    /// Returns a region's availability for failover planning. This differs from the availability
+    /// that clients experience in two ways:
+    ///
+    /// * The throttle is ignored. It depends on how much traffic the plan sends, so using it would
+    ///   create a feedback loop.
+    /// * The outcomes of the agent or POP with the most failures are ignored, so that one broken
+    ///   network path does not move everyone's traffic.
     pub fn for_plan(
         breaker: &Breaker,
         evidence: Option<&Evidence>,
@@ -111,8 +114,8 @@ impl Availability {
         Self { failing, ..self }
     }
 
-    /// Sets whether additional requests would queue in the region, or be served no better than
-    /// where they are: see [`QueueState::can_replace`](crate::queue::QueueState::can_replace).
+    /// Sets whether the region is too busy or slow to take failover traffic from another region:
+    /// see [`QueueState::can_replace`](crate::queue::QueueState::can_replace).
     #[must_use]
     pub const fn full(self, full: bool) -> Self {
         Self { full, ..self }
@@ -188,8 +191,9 @@ impl Standby {
     /// Returns the requests per second that this region can take over from `from`, or 0 if it
     /// cannot take any.
     pub fn room(&self, from: &Leaving) -> f64 {
-        // More clients giving up here is a reason to fail back soon, but not a reason to stay in a
-        // failing region.
+        // Check whether more clients give up in this region than in the original one, but only once
+        // traffic has moved here. That is a reason to fail back soon, but it must not keep traffic
+        // from leaving a failing region.
         let is_worse = from.has_moved && self.queue.loses_callers_of(&from.queue);
         let is_full =
             self.is_metered || is_worse || !self.queue.can_replace(&from.queue, from.is_slow);
@@ -212,8 +216,9 @@ impl BreakerPolicy {
 }
 
 impl Steering {
-    /// Returns whether the active plan sends traffic that prefers or uses region `from` to region
-    /// `to`. In failover mode `manual`, traffic may only move where the plan sends it.
+    /// Returns whether the active plan lets traffic move from region `from` to region `to`. It does
+    /// if a group of POPs that prefers or uses `from` also has a share in `to`. In failover mode
+    /// `manual`, no other moves are allowed.
     pub fn has_approved(&self, from: &str, to: &str) -> bool {
         self.plan
             .iter()
@@ -276,8 +281,8 @@ impl Evidence {
         self.score.nats < TROUBLE_SCORE
     }
 
-    /// Returns whether not even one recent failure suggests the start of a fault. This is stricter
-    /// than `is_calm`.
+    /// Returns whether the backend shows no sign of a fault at all. Unlike with `is_calm`, a single
+    /// recent failure can make this false.
     pub fn is_clean(&self) -> bool {
         self.overall.nats < LEAN_SCORE
     }

@@ -1,9 +1,10 @@
-//! Sheds the requests of heavy clients first.
+//! Sheds the requests of heavy clients (those that send a large share of the demand) first.
 //!
-//! [The shedding order](crate::shed) admits or rejects each client as a whole, which misses the
-//! target share badly if one client sends much of the demand. All other clients therefore come
-//! first. The requests of heavy clients follow individually, arranged so that shedding leaves each
-//! heavy client the same rate.
+//! [The shedding order](crate::shed) normally admits or rejects all of a client's requests
+//! together. That is too coarse for a heavy client: to shed 10 %, it might reject a client that
+//! sends 50 %. Heavy clients are therefore shed request by request, before any other client of the
+//! same priority. The largest is cut first, so that all heavy clients end up capped at the same
+//! rate.
 
 use crate::shed::{Priority, ShedKey};
 
@@ -20,7 +21,8 @@ pub fn is_heavy(requests: f64, all: f64) -> bool {
     requests >= least + BY_CHANCE * least.max(1.0).sqrt()
 }
 
-/// The upper bound on the share of the demand that a failover plan is assumed not to account for.
+/// The cap on the value given to `with_unplanned`, which is the share of the demand that the
+/// failover plan does not account for.
 const MOST_UNPLANNED: f64 = 0.9;
 
 /// The clients that send a large share of the demand, within one group of POPs with the same region

@@ -1,13 +1,12 @@
 //! Limits the request rate to a backend according to the load that the backend reports about
 //! itself.
 //!
-//! The limit is the served rate divided by the square root of the load, where a load of 1 means
-//! full. This converges on full load both for a utilisation, which follows the rate, and for a
-//! queue length, which grows while the rate is too high.
+//! The limit is `served rate / sqrt(load)`, where a load of 1 means full. This steers the backend
+//! towards full load whether it reports its utilisation or its queue length.
 //!
-//! Below full load the limit keeps rising, because a failover plan may use only part of it and
-//! nothing should stay shed while there is spare capacity. A lightly loaded backend has no limit,
-//! because its idle load says little about its capacity.
+//! Below full load the limit keeps rising over time. A failover plan may use only part of the
+//! limit, and would otherwise keep shedding requests despite spare capacity. A lightly loaded
+//! backend has no limit, because a low load says little about its capacity.
 
 use std::time::Duration;
 
@@ -23,13 +22,14 @@ const ENDS_AFTER: Duration = Duration::from_secs(10);
 const MIN_FACTOR: f64 = 0.5;
 const MAX_FACTOR: f64 = 1.5;
 
-/// Below full load, the limit rises by a factor of `1 / sqrt(load)` over this time, which is longer
-/// than the delay of a load report.
+/// While a backend is below full load, its rate limit grows by a factor of `1 / sqrt(load)` per
+/// period of this length. The period is longer than the delay of a load report, so that the limit
+/// does not overshoot.
 const RISES_IN: Duration = Duration::from_secs(2);
 
-/// The limit never falls below `FLOOR_SHARE` of the highest rate served under it, nor below
-/// `FLOOR_RATE` requests per second, because something other than our requests may be causing the
-/// load.
+/// Lower bounds on the rate limit: `FLOOR_SHARE` of the highest rate served since limiting began,
+/// and `FLOOR_RATE` requests per second. Without them, load caused by something other than our
+/// requests would drive the limit to zero.
 const FLOOR_SHARE: f64 = 0.1;
 const FLOOR_RATE: f64 = 1.0;
 

@@ -27,7 +27,8 @@ use crate::{
 const SLOW_FOR: Duration = Duration::from_secs(4);
 
 /// The minimum number of requests needed to open a local breaker when no other region can serve and
-/// the control plane keeps the backend closed.
+/// the control plane is reachable. The value is higher than normal so that the control plane, which
+/// has more evidence, decides first.
 const VOLUME_BESIDE_FLEET: u32 = 16;
 
 /// The context that an agent supplies to its local breaker, in addition to request outcomes.
@@ -104,8 +105,8 @@ pub struct LocalBreaker {
     policy: Arc<BreakerPolicy>,
     /// Whether no other region could serve at the last evaluation.
     was_alone: bool,
-    /// Whether this breaker opened while the control plane was unreachable, and the control plane
-    /// has since returned with the backend closed.
+    /// Whether this breaker is probably open for an outdated reason. It opened while the control
+    /// plane was unreachable, and the control plane now reports the backend as healthy.
     outdated: bool,
     /// The time of the next evaluation, if no traffic arrives before then.
     wake_at: Option<Timestamp>,
@@ -174,16 +175,18 @@ impl LocalBreaker {
         }
     }
 
-    /// Records that the control plane is reachable again. Whatever cut it off may also have caused
-    /// the failures seen here, so the backend is tried soon and ramped up quickly.
+    /// Records that the control plane is reachable again. The network problem that made it
+    /// unreachable may also have caused this backend's failures. An open local breaker therefore
+    /// sends a trial request soon, and restores traffic quickly.
     pub fn rejoined(&mut self) {
         self.outdated = self.circuit().state() != StateName::Closed;
         self.dirty |= self.outdated;
     }
 
-    /// Handles a drain that leaves no other region able to serve. A breaker that opened while there
-    /// was an alternative closes and starts over, because a partly working backend would fail its
-    /// trial requests for minutes.
+    /// Resets the local breaker when a drain leaves this backend as the only one that can serve.
+    /// The breaker opened under the stricter rules that apply while clients have an alternative. If
+    /// it stayed open, a partly working backend could keep failing trial requests, and all clients
+    /// would be rejected for minutes.
     pub fn left_alone_by_drain(&mut self, now: Timestamp) {
         if !self.was_alone && !self.circuit().is_steady() {
             self.reset(now);
@@ -260,8 +263,8 @@ impl LocalBreaker {
 
     /// Whether calls have been much slower than usual for a while.
     pub fn is_slow(&self, now: Timestamp) -> bool {
-        // Limit the evidence by time, because an avoided region gets no new requests that would
-        // displace old outcomes.
+        // Use only outcomes within the policy's `window`. Agents stop sending requests to a slow
+        // region, so its old slow outcomes would otherwise never be replaced.
         let since = self
             .breaker
             .evidence_since()
@@ -287,8 +290,9 @@ impl LocalBreaker {
     }
 
     /// Returns the minimum number of requests needed to open the local breaker. The number is
-    /// higher when opening would reject clients, so that the fleet decides first: it has more
-    /// evidence, and one of many agents will see consecutive failures by chance.
+    /// raised when no other region can serve and the control plane is reachable, so that the
+    /// control plane decides first. It has more evidence, whereas a single agent can see
+    /// consecutive failures by chance.
     fn volume(&self, situation: &Situation<'_>) -> u32 {
         let volume = self.policy.min_request_volume;
         match situation.alone && situation.metered && !situation.tuning.fixed_volume {
@@ -297,8 +301,9 @@ impl LocalBreaker {
         }
     }
 
-    /// Returns the failure rate that opens the local breaker. If no other region can serve and the
-    /// control plane is reachable, all requests must fail, unless the fleet file sets a threshold.
+    /// Returns the failure rate at which the local breaker opens. The default threshold is raised
+    /// to 100 % when no other region can serve and the control plane is reachable. A threshold set
+    /// in the fleet file is never changed.
     fn threshold(&self, situation: &Situation<'_>) -> f64 {
         let threshold = self.policy.failure_rate_threshold;
         let is_default = threshold > self.configured.failure_rate_threshold;

@@ -38,33 +38,38 @@ use crate::{
     time::Timestamp,
 };
 
-/// The planned demand is raised once real demand exceeds it by this share. A surviving region can
-/// be overloaded by this much, so the value is small to leave a margin for random bursts.
+/// A plan is recomputed for the real demand once that exceeds the demand it assumed by this share.
+/// Until then, a failover region can get this much more traffic than planned, so the value is kept
+/// small.
 pub(crate) const RISE: f64 = 0.03;
 
-/// The planned demand is lowered immediately when real demand falls below this share of it. Noise
-/// of ±10 % never falls below 0.9 / 1.1 of its own peak, so it does not trigger this.
+/// The demand that a plan assumes is lowered immediately when real demand falls below this share of
+/// it. The value is chosen to ignore noise of ±10 %, whose low point is 82 % of its peak.
 const FALL: f64 = 0.8;
 
-/// The age of a plan after which even a small drop in demand updates the planned demand.
+/// Once a plan is this old, the demand that it assumes is updated to the real demand, however small
+/// the difference.
 const HOLD: Duration = Duration::from_secs(60);
 
-/// The change in one priority's share of the demand that updates the planned priority mix.
+/// The minimum change in a priority's share of requests that updates the mix of priorities in a
+/// failover plan. Smaller changes are ignored as noise.
 const MIX_MOVES: f64 = 0.05;
 
-/// The change in one priority's share of the demand that updates the planned priority mix while
-/// requests are being shed.
+/// The minimum change in a priority's share of requests that updates a failover plan while requests
+/// are being shed. It is lower than `MIX_MOVES`, because the mix then determines which requests are
+/// rejected.
 const MIX_MOVES_SHEDDING: f64 = 0.02;
 
-/// The period over which the priority mix is measured, in seconds. This determines how much of a
-/// change could be chance at low traffic.
+/// The period, in seconds, over which each priority's share of requests is measured. It is used to
+/// estimate the sample size, so that random variation at low traffic is ignored.
 const MIX_SECONDS: f64 = 10.0;
 
 /// The minimum time between plans during a ramp or a failback, because each plan is committed and
 /// sent to every agent.
 pub const DWELL: Duration = Duration::from_millis(200);
 
-/// The smallest share of a POP group's demand that is worth a separate failback step.
+/// The minimum share of a POP group's traffic that returns to its preferred region in one step of a
+/// gradual failback.
 const LEAST_PART: f64 = 0.02;
 
 /// A list of regions in order of preference. POPs with the same list are planned as one group,
@@ -90,8 +95,8 @@ pub struct Plan {
 pub struct OriginPlan {
     /// The demand from this group of POPs, in requests per second.
     pub demand: f64,
-    /// The demand's mix of priorities, which determines the requests in each share. The most
-    /// preferred region gets the most important requests, and the least important are shed.
+    /// Each priority's share of this group's requests. Agents use it to send the most important
+    /// requests to the most preferred region, and to shed the least important.
     pub mix: Mix,
     /// The share of the demand sent to each region, from 0 to 1. The remainder is shed.
     pub shares: Vec<f64>,
@@ -142,8 +147,8 @@ pub struct RegionInput {
     pub admission: f64,
     /// Whether an operator has drained the region.
     pub drained: bool,
-    /// Whether the region shows no signs of failure, so that traffic may return. This means a score
-    /// below half of the score that opens a breaker.
+    /// Whether the region shows no signs of failure, so that traffic may return to it. Its failure
+    /// score must be below half of the score that opens a breaker.
     pub calm: bool,
 }
 
@@ -165,8 +170,9 @@ pub fn plan(input: &PlanInput, previous: Option<&Plan>, now: Timestamp) -> Plan 
     work_out(input, bounds, now).plan
 }
 
-/// Returns the demand to plan for. The previous value is kept while real demand stays close to it.
-/// Increases are followed immediately, and small decreases only after a delay.
+/// Returns the demand to plan for. This is the previous plan's value (`planned`) while the real
+/// `demand` stays close to it, so that plans do not follow noise. A rise or a large drop is adopted
+/// immediately, and a small drop only once the plan is old.
 fn held(planned: f64, demand: f64, age: Duration) -> f64 {
     let risen = demand > planned * (1.0 + RISE);
     let fallen = demand < planned * FALL;
@@ -278,9 +284,9 @@ impl RegionFigures {
         self.admission > 0.0 && !self.drained
     }
 
-    /// Returns the region's limits in requests per second: the limit up to which it accepts
-    /// failover traffic, and the overall limit. The second is higher, up to the capacity, if the
-    /// region's normal traffic (`home`) exceeds the target utilization.
+    /// Returns two limits on the region's total load, in requests per second. Failover traffic is
+    /// accepted up to the first, which is the target utilization. The traffic that prefers this
+    /// region (`home`) is accepted up to the second, which may be as high as the full capacity.
     fn limits(&self, target_utilization: f64, home: f64) -> (f64, f64) {
         match self.capacity.filter(|_| self.configured) {
             _ if !self.takes() => (0.0, 0.0),

@@ -100,9 +100,9 @@ pub struct Tuning {
     pub fixed_volume: bool,
 }
 
-/// The settings for a backend while no other region can serve. Rejecting its clients then helps
-/// nobody, unless the backend is overloaded. Only the defaults differ: a value in the fleet file
-/// applies in both cases.
+/// The breaker settings that apply while no other region can serve. They are more lenient, because
+/// rejecting requests then helps only if the backend is overloaded. They replace only default
+/// values: a value set in the fleet file applies whether or not another region can serve.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Alone {
     /// Replaces [`BreakerPolicy::failure_rate_threshold`]. The default is high, so that the breaker
@@ -139,8 +139,8 @@ impl BreakerPolicy {
         self.half_open_max_trials == Self::SIDE_BY_SIDE
     }
 
-    /// Returns whether the failure rate threshold is the same whether or not another region can
-    /// serve, as it is when the fleet file sets it.
+    /// Returns whether the failure rate threshold stays the same when no other region can serve.
+    /// This is the case if the fleet file sets the threshold explicitly.
     pub fn has_fixed_failure_rate(&self) -> bool {
         self.failure_rate_threshold == self.when_alone.failure_rate_threshold
     }

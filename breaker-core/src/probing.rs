@@ -186,9 +186,10 @@ pub fn merge<'a>(findings: impl IntoIterator<Item = Finding<'a>>) -> BTreeMap<St
 /// resolves to some failing addresses.
 pub const SOME_ADDRESSES_FAIL: &str = "some addresses fail";
 
-/// Returns the marker listed among a backend's unhealthy endpoints when only some of this
-/// endpoint's addresses fail. Hostnames resolve differently in different locations, so each agent
-/// then checks its own addresses. Agents built from commit e8bd73a ignore the marker.
+/// Returns the entry that is added to a backend's list of unhealthy endpoints when only some of
+/// this endpoint's IP addresses fail. A hostname can resolve differently in each location, so the
+/// entry tells every agent to check the addresses that it resolves itself. Agents built from commit
+/// e8bd73a ignore the entry.
 pub fn partly_unhealthy(endpoint: &str) -> String {
     format!("{endpoint} in part")
 }

@@ -27,26 +27,29 @@ pub use self::released::{Flow, Queue, SPAN, Slowness, failover::FailoverLimit};
 /// queue.
 const NOISE: f64 = 0.3;
 
-/// A new request is assumed to wait at most this many times as long as the latest fast responses
-/// took.
+/// Caps the predicted wait of a new request at this multiple of the latency of the latest fast
+/// responses. If those responses were fast, new requests are evidently not waiting behind all
+/// pending ones.
 const OVERTAKES: f64 = 4.0;
 
 /// The share of clients giving up at which a backend counts as serving almost nobody.
 const NEARLY_ALL: f64 = 0.75;
 
-/// A region counts as worse than another if its share of clients giving up is higher by
-/// `LOSES_SHARE`, measured over the latest `LOSES_SAMPLE` requests.
+/// A region counts as worse than another if the share of clients that give up there is more than
+/// `LOSES_SHARE` higher (3 percentage points). The share is measured over about the last
+/// `LOSES_SAMPLE` requests.
 const LOSES_SHARE: f64 = 0.03;
 const LOSES_SAMPLE: f64 = 128.0;
 
 /// Requests whose clients wait this many seconds without a response may be long polls.
 const LONG_POLL: f64 = 8.0;
 
-/// After a stall, a backend's responses reveal its capacity within this multiple of its baseline
-/// latency.
+/// The time that a backend needs after a stall before its throughput can be measured again, as a
+/// multiple of its baseline latency.
 const RECOVERY: f64 = 4.0;
 
-/// The time for which a region that had a queue is not used as a replacement for another region.
+/// After a region has had a queue, it counts as too busy to take over another region's traffic for
+/// this long.
 const FULL_FOR: Duration = Duration::from_secs(30);
 
 /// The measured state of one backend's queue. Times are in seconds, and rates are in requests per
@@ -72,7 +75,8 @@ pub struct QueueState {
     /// The latency of the backend's fastest recent responses, or the time since its last response
     /// if that is longer.
     pub delay: f64,
-    /// The part of `delay` that is beyond the normal range for this backend.
+    /// The seconds by which the backend's fastest recent responses are slower than its normal
+    /// range.
     pub excess: f64,
     /// The time after which two thirds of clients give up, or `None` if that has not been observed.
     pub patience: Option<f64>,
@@ -91,7 +95,9 @@ pub struct QueueState {
     /// The mean time that a request stays in flight while there is no queue, whether or not it gets
     /// a response. Computed as requests in flight divided by the request rate, or 0 if unknown.
     pub stay: f64,
-    /// The age of the newest pending request that has waited much longer than failures take.
+    /// The age, in seconds, of the newest request that has been pending much longer than this
+    /// backend takes to return an error. Such a request shows that the backend is accepting work.
+    /// `None` if there is no such request.
     pub(crate) outlasts_failures: Option<f64>,
     /// The requests per second that the backend serves while there is no queue.
     usual_rate: f64,
@@ -100,7 +106,8 @@ pub struct QueueState {
     /// The share of requests that ended without a response. Unlike `leaving`, this covers more
     /// requests and includes clients that gave up early.
     lost: f64,
-    /// The share of recently abandoned requests that were overtaken by a later request.
+    /// The share of recently abandoned requests for which a request sent later got a response
+    /// first. A high share suggests that they were slow by themselves, and not stuck in a queue.
     overtaken: f64,
     /// Whether a traffic spike slowed the backend before clients began to give up, so that the
     /// extra demand is not just their retries.
@@ -135,8 +142,8 @@ impl QueueState {
             .is_some_and(|since| since.as_secs_f64() < self.latency)
     }
 
-    /// Returns the baseline rate as a share of the current demand, if there was a traffic spike
-    /// within the last `within`.
+    /// Returns the share of the current demand that the backend's normal request rate represents.
+    /// Returns `None` unless a traffic spike occurred during the last `within`.
     pub(crate) fn usual_share(&self, within: Duration) -> Option<f64> {
         let has_surged = self.since_surge.is_some_and(|since| since < within);
         has_surged.then(|| (self.usual_rate / self.wanted).min(1.0))
@@ -159,8 +166,9 @@ impl QueueState {
         }
     }
 
-    /// Returns whether this backend should take the traffic of `other`, which is failing or slow.
-    /// This backend must have had spare capacity recently, and must not be as slow as `other`.
+    /// Returns whether this backend should take over the traffic of `other`, which is failing or
+    /// slow. This backend must not have had a queue recently. If `other` is slow, this backend must
+    /// also be clearly faster.
     pub fn can_replace(&self, other: &Self, other_is_slow: bool) -> bool {
         let is_as_slow = other_is_slow && 1.5 * self.latency > other.worst;
         !self.was_full && !is_as_slow
@@ -186,16 +194,17 @@ impl QueueState {
         }
     }
 
-    /// Returns whether clients give up because their own requests are slow, and not because of a
-    /// queue, which would not have let later requests pass. This proves nothing during a traffic
-    /// spike, when the endpoints' queues differ in length.
+    /// Returns whether clients are giving up on requests that are slow by themselves, as opposed to
+    /// stuck in a queue. The sign is that later requests complete first, which a queue would
+    /// prevent. Returns false during a traffic spike, because requests can then overtake each other
+    /// through endpoints with shorter queues.
     fn is_slow_without_queue(&self) -> bool {
         self.overtaken > 0.5 && !self.began_with_crowd
     }
 
-    /// Returns the requests per second that leave the queue, with or without a response. Abandoned
-    /// requests count for at most half, because clients giving up at the end of a long queue do not
-    /// make it faster.
+    /// Returns the requests per second that leave the backend's queue, whether served or abandoned.
+    /// The result is capped at twice the served rate, because clients that give up at the back of a
+    /// long queue do not make it move faster.
     fn outflow(&self) -> f64 {
         self.served / (1.0 - self.leaving.min(0.5))
     }
@@ -209,8 +218,8 @@ impl QueueState {
         }
     }
 
-    /// Returns the share of the demand that equals `part` of the backend's throughput, or 0 while
-    /// the backend is not responding.
+    /// Returns the share of the demand to admit so that the backend receives `part` times its
+    /// current throughput. Returns 0 while the backend is not responding.
     fn share_to_serve(&self, part: f64) -> f64 {
         match self.is_answering {
             true => part * self.served / self.wanted,
@@ -229,7 +238,8 @@ pub struct Elsewhere {
     pub excess: f64,
     /// The time after which clients give up, in seconds, as measured in the other regions.
     pub patience: Option<f64>,
-    /// How long requests [`stay`](QueueState::stay) in another region.
+    /// The mean time, in seconds, that a request is in flight in another region: see
+    /// [`stay`](QueueState::stay).
     pub stay: f64,
     /// Whether another region is being limited, so that this backend may be receiving its failover
     /// traffic.

@@ -9,13 +9,13 @@
 //! alone, as older control planes do. A newer replica uses it to avoid exceeding its share while
 //! running beside an older one.
 
-/// The share of a quota that is split evenly regardless of demand, so that a gateway's first
-/// requests between two grants are not rejected.
+/// The share of a quota that is split evenly among gateways regardless of demand. An idle gateway
+/// can then serve its first requests before the control plane next adjusts its share.
 pub const FLOOR: f64 = 0.05;
 
-/// The share of a quota that all agents together may use without a control plane. The value is
-/// below 1, so that a few disconnected agents do not exceed the quota on top of the other agents'
-/// grants.
+/// The share of a quota that is divided equally among agents for use when they cannot reach the
+/// control plane. The value is below 1 to leave a margin, because the agents that are still
+/// connected keep using their assigned shares.
 pub const ALONE: f64 = 0.75;
 
 /// The demand for a quota from one agent, or from all agents of one replica.
@@ -35,10 +35,12 @@ impl Claim {
     }
 }
 
-/// Splits `rate - reserved` requests per second among the claims, and returns the shares in the
-/// same order. [`FLOOR`] of the total is split evenly per agent and the rest by demand. Without any
-/// demand, all of it is split evenly. The shares add up to the total, and each claim with agents
-/// gets a positive share of a positive rate.
+/// Splits `rate - reserved` requests per second among the claims, and returns one rate per claim,
+/// in the same order.
+///
+/// The share [`FLOOR`] is split evenly per agent, and the rest in proportion to demand. If there is
+/// no demand, everything is split evenly. The results add up to the total. As long as the total is
+/// positive, every claim with at least one agent gets more than 0.
 pub fn split(rate: f64, reserved: f64, claims: &[Claim]) -> Vec<f64> {
     let rest = (rate - reserved).max(0.0);
     let agents: f64 = claims.iter().map(|claim| f64::from(claim.agents)).sum();

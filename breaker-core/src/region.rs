@@ -9,9 +9,9 @@ use crate::{
     vantage::{FleetView, run::Run},
 };
 
-/// A region is down if at least `SEVERAL` services are down, and at least one for every
-/// `SERVING_FOR_ONE` that serve. The ratio is needed because a large region always has a few
-/// services down.
+/// A region counts as down if at least `SEVERAL` of its services are down. There must also be at
+/// least one service down for every `SERVING_FOR_ONE` healthy ones, because a large region always
+/// has a few services down.
 const SEVERAL: usize = 3;
 const SERVING_FOR_ONE: usize = 4;
 

@@ -32,8 +32,9 @@ const HOT_FOR: Duration = Duration::from_secs(10);
 /// reports.
 const PROMPT_FOR: Duration = Duration::from_secs(1);
 
-/// The interval between empty reports after the control plane asks for immediate reports. Empty
-/// reports are sent because a missing report would be ambiguous.
+/// After the control plane asks for immediate reports, an agent with no traffic sends an empty
+/// report at this interval. Otherwise the control plane could not tell whether the agent had no
+/// traffic or its report is late.
 const EMPTY_EVERY: Duration = Duration::from_millis(100);
 
 /// The minimum time between two immediate failure reports.
@@ -103,9 +104,9 @@ impl Rhythm {
         now < self.prompt_until
     }
 
-    /// Postpones the next regular report by a whole interval. Agents call this on a state change,
-    /// because thousands of them apply a decision at once, and their reports would delay its
-    /// delivery to the rest.
+    /// Postpones the next regular report by a whole interval. Agents call this when a breaker
+    /// changes state. Otherwise thousands of agents would report at once, and delay the control
+    /// plane in sending the decision to the remaining agents.
     pub fn put_off(&mut self, now: Timestamp) {
         self.sent = now;
     }

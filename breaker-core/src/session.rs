@@ -14,14 +14,16 @@ pub const HEARTBEAT: Duration = Duration::from_secs(1);
 /// The number of unanswered heartbeats after which an agent closes its stream.
 pub const UNANSWERED: u32 = 3;
 
-/// An agent skips a heartbeat if it has just sent a report and has heard from the control plane
-/// within this time, or within a longer time set by `Welcome`. With thousands of agents, a
-/// heartbeat costs the control plane as much as a report.
+/// An agent may skip a heartbeat if it has just sent a report and has heard from the control plane
+/// within this time. The control plane's `Welcome` message can set a longer time. Skipping matters
+/// in large fleets, because a heartbeat costs the control plane as much as a report.
 const HEARD_LATELY: Duration = Duration::from_millis(2500);
 
-/// The upper bounds of the random delay before reconnecting: `FIRST_BACKOFF` until every address
-/// has been tried, then `MAX_BACKOFF`. The latter matches the second for which a restarted control
-/// plane waits for its agents before trusting an empty store.
+/// The maximum random delay before reconnecting. `FIRST_BACKOFF` applies until every control-plane
+/// address has been tried, and `MAX_BACKOFF` after that.
+///
+/// `MAX_BACKOFF` is one second because a restarted control plane with an empty store waits that
+/// long for agents to reconnect and report their decisions.
 const FIRST_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
@@ -45,8 +47,8 @@ pub fn wait_after_loss(attempts: u32, addresses: usize, dice: f64) -> Duration {
     .mul_f64(dice)
 }
 
-/// Returns the delay after the control plane asked the agent to reconnect in `asked`. Little jitter
-/// is added, because the control plane has already spread its agents out.
+/// Returns the delay before reconnecting when the control plane has requested a delay of `asked`.
+/// Little jitter is added, because the control plane already gives its agents different delays.
 pub fn wait_after_go_away(asked: Duration, dice: f64) -> Duration {
     asked
         .clamp(FIRST_BACKOFF, MAX_WAIT)
@@ -66,9 +68,10 @@ pub fn heard_within(named: Duration) -> Duration {
     named.max(HEARD_LATELY)
 }
 
-/// Returns how recently an agent must have sent a report to skip a heartbeat. Steady-state reports
-/// are slightly more than one heartbeat interval apart, but a quota lease lasts only two seconds
-/// from the last message.
+/// Returns how recently an agent must have sent a report to skip a heartbeat. This is normally two
+/// heartbeat intervals, because steady-state reports are slightly more than one interval apart.
+/// With a quota it is one interval, because the agent's share of the quota expires two seconds
+/// after the last message.
 pub fn reported_within(has_quota: bool) -> Duration {
     if has_quota { HEARTBEAT } else { 2 * HEARTBEAT }
 }

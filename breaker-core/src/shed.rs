@@ -78,10 +78,12 @@ impl AddAssign for ByPriority {
     }
 }
 
-/// The share of each priority in some demand, adding up to 1. The default is all NORMAL.
+/// The share of requests that has each priority. The shares add up to 1, and the default is all
+/// NORMAL.
 ///
-/// The control plane commits the mix, and agents compute the shedding cutoff from it, because the
-/// admitted share changes constantly while the mix rarely does.
+/// Agents combine this mix with the admitted share to compute which requests to shed. The control
+/// plane distributes the mix instead of the resulting cutoff, because the mix rarely changes while
+/// the cutoff changes constantly.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Mix(ByPriority);
 
@@ -123,8 +125,8 @@ impl Mix {
         before + self.0[priority] * place
     }
 
-    /// Returns the share of one priority's requests that pass when the share `admission` of all
-    /// requests does.
+    /// Returns the share of this priority's requests that are admitted, given that `admission` is
+    /// the admitted share of all requests.
     pub fn admitted(&self, priority: Priority, admission: f64) -> f64 {
         if admission >= 1.0 {
             return 1.0;
@@ -156,9 +158,10 @@ impl ShedKey {
         self.0
     }
 
-    /// Returns the key's position in the shedding order, in [0, 1), for the given `salt` and `hour`
-    /// (Unix time / 3600). Failover plans use the service as the salt and throttles use the
-    /// backend, so that the two decisions about a request are independent.
+    /// Returns the key's pseudo-random position in the shedding order, in [0, 1). The position
+    /// depends on `salt` and on `hour` (Unix time / 3600). Failover plans salt with the service
+    /// name and throttles with the backend name, so that a request's region does not affect whether
+    /// it is throttled.
     pub fn place(self, salt: Self, hour: u64) -> f64 {
         let mixed = finish(self.0 ^ finish(salt.0 ^ finish(hour)));
         // Use the top 53 bits, which is the precision of an `f64`.

@@ -1,8 +1,11 @@
 //! Divides a fleet-wide concurrency limit or quota among agents by max-min fairness.
 
-/// Divides `total` concurrency slots by max-min fairness: each agent gets what it wants, up to an
-/// equal share of what the others leave. Unclaimed slots are spread evenly, so that an idle agent's
-/// first request finds one. The remainder goes to the first agents in the list.
+/// Divides `total` concurrency slots among agents by max-min fairness. Agents that want few slots
+/// get all of them, and the others share the rest equally. For example, 10 slots for demands of 2,
+/// 9 and 9 give 2, 4 and 4.
+///
+/// Slots that nobody wants are spread evenly, so that an idle agent has one for its first request.
+/// Any remainder from rounding goes to the first agents in the list.
 pub fn divide(total: u32, wanted: &[u32]) -> Vec<u32> {
     let needs = Vec::from_iter(wanted.iter().map(|wanted| (f64::from(*wanted), 1.0)));
     let spare = f64::from(total) - needs.iter().map(|(need, _)| need).sum::<f64>();

@@ -53,7 +53,7 @@ impl Outcomes {
         [self.requests, self.failed, self.slow]
     }
 
-    /// Returns `self` times `own_weight`, plus `other` times `weight`.
+    /// Returns the weighted sum `self * own_weight + other * weight`.
     fn combined(self, own_weight: f64, other: Self, weight: f64) -> Self {
         let (own, other) = (self.figures(), other.figures());
         Self::new([0, 1, 2].map(|at| own[at] * own_weight + other[at] * weight))
@@ -293,14 +293,15 @@ impl fmt::Display for Verdict {
     }
 }
 
-/// The median latency of a route's original service at one gateway. Both versions in a split are
-/// measured against this value, so the comparison is fair even if the estimate is off.
+/// The median latency of a route's original service at one gateway, used to decide which requests
+/// are slow. The same value is applied to the original service and to the split target, so an
+/// inaccurate estimate does not favour either.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct UsualLatency(Option<Duration>);
 
 impl UsualLatency {
-    /// Moves the estimate one step towards `took`. Upward and downward steps cancel out at the
-    /// median.
+    /// Updates the running estimate of the median latency by moving it one step towards `took`. The
+    /// estimate settles at the median, where upward and downward steps are equally frequent.
     #[must_use]
     pub fn with(self, took: Duration) -> Self {
         Self(Some(match self.0 {

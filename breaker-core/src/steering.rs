@@ -2,10 +2,13 @@
 //! the inputs that change them.
 //!
 //! In failover mode `manual`, each group of POPs may use only the regions that the active plan
-//! gives it. The shares are still computed automatically, so an approved failback proceeds as fast
-//! as the ramp and failback rate allow, and an overloaded region sheds. A plan that needs another
-//! region, even to fail back, is proposed and waits for an operator's approval. A drain is already
-//! an operator's decision, so traffic that it leaves without a region may go anywhere.
+//! gives it. A plan that needs another region waits for an operator's approval, even if it only
+//! fails back.
+//!
+//! Within the approved regions, shares are still computed automatically. An approved failback
+//! therefore proceeds gradually, and an overloaded region still sheds requests. If a drain removes
+//! all of a group's regions, its traffic may move anywhere without approval, because an operator
+//! requested the drain.
 
 mod drill;
 mod manual;
@@ -208,16 +211,16 @@ pub enum SteeringInput<'a> {
 /// The current state and demand of a service's regions.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Observed {
-    /// Every region of the service, with configured capacities only and without drains. Learned
-    /// capacities and drains come from the committed state.
+    /// Every region of the service. The entries contain only configured capacities and no drains,
+    /// because learned capacities and drains are added later from the stored state.
     pub regions: BTreeMap<RegionName, RegionInput>,
     /// The demand in requests per second for every region order used by connected agents. Orders
     /// without demand are included, because their first request needs a plan.
     pub demand: BTreeMap<RegionOrder, ByPriority>,
     /// The learned capacity of each region in requests per second, where known.
     pub learned: BTreeMap<RegionName, f64>,
-    /// The share of the demand that comes from POPs which cannot reach their first-choice region
-    /// while other POPs can, by region order. Only positive shares are listed.
+    /// For each group of POPs, the share of its demand that is cut off from its first-choice region
+    /// by a local network problem. Groups without such POPs are omitted.
     pub cut_off: BTreeMap<RegionOrder, f64>,
     /// The service's traffic under the running drill, if there is one.
     pub drill: Option<DrillObservation>,
@@ -280,7 +283,7 @@ pub enum Steered {
     PlanApproved(Plan),
     /// The service started shedding requests, because no region has capacity for them.
     ShedStarted {
-        /// Requests a second that are shed.
+        /// The requests per second that are shed.
         shed: f64,
         /// The total demand, in requests per second.
         demand: f64,
@@ -289,7 +292,7 @@ pub enum Steered {
     ShedEnded,
     /// A region was drained.
     DrainSet(RegionName, Drain),
-    /// A drain was ended (`false`) or ran out (`true`).
+    /// A drain ended. The flag is true if it expired, and false if an operator ended it.
     DrainEnded(RegionName, Drain, bool),
     /// A drill started.
     DrillStarted(Box<Drill>),
@@ -300,8 +303,8 @@ pub enum Steered {
 /// The result of applying one input to a service's steering state.
 #[derive(Debug, Clone, PartialEq)]
 pub struct SteeringStep {
-    /// The record to commit, its revision one higher; `None` if nothing changed
-    /// that agents or replicas must know.
+    /// The new state to commit, with its revision incremented. `None` if nothing changed that
+    /// agents or replicas need to know.
     pub next: Option<Steering>,
     /// The step's events in order; empty if `next` is `None`.
     pub happenings: Vec<Steered>,

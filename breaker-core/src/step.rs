@@ -24,8 +24,9 @@ pub const MAX_RETRY_AFTER: Duration = Duration::from_secs(300);
 /// The minimum share of requests that a recovery ramp admits.
 pub const RAMP_FLOOR: f64 = 0.1;
 
-/// The minimum time for which a circuit stays closed after a trip. Another replica may still be
-/// evaluating older statistics until the replicas next exchange data.
+/// The minimum time for which a circuit stays closed before it may open again. Without it, a
+/// replica that has not yet received the newest statistics could reopen the circuit based on old
+/// failures.
 pub const MIN_DWELL: Duration = Duration::from_millis(100);
 
 impl Breaker {

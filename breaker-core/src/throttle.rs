@@ -41,22 +41,24 @@ pub struct Throttle {
 pub const MARGIN: f64 = 1.1;
 
 /// The throttle is removed once the backend has rejected nothing for this long. Until then, each
-/// update raises it by the margin, which would soon fill any queue.
+/// update admits 10 % more requests, so a backend that was still overloaded would have started
+/// rejecting again.
 const ALL_TAKEN: Duration = Duration::from_millis(1600);
 
 /// The minimum share that the throttle admits, which is enough to notice a recovery. A backend that
 /// accepts less than a tenth of its requests has its breaker opened instead.
 pub const FLOOR: f64 = 0.05;
 
-/// The smallest change of the admitted share that is committed, or a twentieth of the share if that
-/// is less. Smaller changes are skipped because each commit is sent to every agent.
+/// The minimum change in the admitted share that is committed. If the share is below 20 %, the
+/// minimum is a twentieth of the share instead. Smaller changes are skipped because each commit is
+/// sent to every agent.
 const STEP: f64 = 0.01;
 
 /// The minimum time between two throttle changes.
 pub(crate) const SPACING: Duration = Duration::from_millis(200);
 
-/// The change of the admitted share that is reported as an event. Halving or doubling the share is
-/// also reported.
+/// An event is recorded when the throttle's admitted share has changed by at least this much since
+/// the last event, or has halved or doubled.
 const EVENT_STEP: f64 = 0.2;
 
 /// The time until request counts reflect a throttle change. Agents receive the change within
@@ -84,23 +86,26 @@ pub struct Load {
     pub directed: ByPriority,
     /// The period that the counts in this struct cover.
     pub span: Duration,
-    /// The number of requests that were sent, or rejected by the throttle, the ramp or a gateway's
-    /// own limit. Requests rejected for other reasons say nothing about the backend's capacity.
+    /// The demand: the number of requests that were sent to the backend, plus those rejected by the
+    /// throttle, the recovery ramp or a gateway's own limit. Requests rejected for other reasons
+    /// are excluded, because they say nothing about the backend's capacity.
     pub wanted: u64,
     /// The number of `wanted` requests that the throttle and the ramp let through.
     pub tried: u64,
     /// The number of `tried` requests that ended with anything other than an overload response.
     pub accepted: u64,
-    /// Whether more than one agent or POP saw overload responses, or only one uses the backend. The
-    /// backend is throttled only if this is true.
+    /// Whether the overload is confirmed, which is required for throttling. Overload responses must
+    /// have been seen by more than one agent or POP, unless only one uses the backend.
     pub confirmed: bool,
 }
 
 impl Load {
-    /// Computes the load from the merged view of all replicas. `metered` holds the requests
-    /// rejected by the throttle, the ramp and gateways' limits, with the last kind counted as
-    /// overloads. Outcomes before `since` (see `Breaker::evidence_since`) and those of `suspects`
-    /// are excluded.
+    /// Computes a backend's load statistics from the combined outcomes of all replicas.
+    ///
+    /// `metered` counts the requests that gateways rejected because of the throttle, the recovery
+    /// ramp or their own limits. Its `overloads` are those rejected by their own limits. Outcomes
+    /// before `since` are excluded (see `Breaker::evidence_since`), as are those of `suspects`, the
+    /// agents whose failures nobody else confirms.
     pub fn of(
         view: &FleetView,
         metered: &Window,
@@ -167,8 +172,9 @@ impl Load {
         MARGIN * share(self.accepted, self.wanted)
     }
 
-    /// Returns whether the backend rejects more than the margin of extra requests sent to detect
-    /// spare capacity.
+    /// Returns whether the backend rejects more requests than expected. The throttle deliberately
+    /// sends 10 % more than the backend accepts to detect spare capacity, so that many rejections
+    /// are normal.
     fn is_overloaded(&self) -> bool {
         self.overloads() >= MIN_OVERLOADS && MARGIN * (self.accepted as f64) < self.tried as f64
     }
@@ -246,8 +252,9 @@ fn admission_after(held: Option<Throttle>, load: &Load, now: Timestamp) -> f64 {
         let risen = (MARGIN * admission).max(load.admission()).min(1.0);
         return if load.span >= ALL_TAKEN { 1.0 } else { risen };
     }
-    // Once the throttle has been constant for the whole period, scale its share directly. That is
-    // more exact than the counts, which depend on how shed keys distribute the requests.
+    // If the throttle was constant during the whole measurement period, derive the new share from
+    // the current one and the rejection rate. That is more exact than using the request counts,
+    // which vary with how active the admitted users happen to be.
     let target = match held.is_some_and(|held| now.since(held.changed) >= load.span + LAG) {
         true => MARGIN * (1.0 - load.refused()) * admission,
         false => load.admission(),

@@ -26,8 +26,9 @@ impl Breaker {
         }
         self.circuits()
             .filter(|(pop, circuit)| {
-                // Allow only one trial at a time in a POP's circuit. A failure would drop the other
-                // leases, and other POPs' circuits would not wait for those trials to finish.
+                // Allow only one trial at a time for a POP's own circuit. If one of several trials
+                // failed, the circuit would reopen and forget the other leases. Other POPs could
+                // then start trials while those requests were still in flight.
                 let alone = pop.is_none() || circuit.outstanding(now) == 0;
                 let is_half_open = matches!(circuit, Circuit::HalfOpen { .. });
                 (alone && circuit.has_room(policy, now))
@@ -48,8 +49,9 @@ impl Circuit {
         self.leases().iter().filter(|l| l.expires > now).count()
     }
 
-    /// Returns whether another trial request is useful. Leases never outnumber the successes still
-    /// needed, so that none is outstanding when the last success closes the circuit.
+    /// Returns whether the circuit needs another trial request. It never has more trials
+    /// outstanding than the successes it still needs, so that none is left in flight when it
+    /// closes.
     fn has_room(&self, policy: &BreakerPolicy, now: Timestamp) -> bool {
         match self {
             Self::HalfOpen { successes, .. } => {
@@ -74,9 +76,13 @@ pub struct TrialCandidate {
     pub idempotent: f64,
 }
 
-/// Picks the agent for the next trial request, or returns `None` if no agent has demand. Prefers
-/// agents with no failed trial since the breaker opened (or else the oldest failure), then POPs and
-/// agents that have not tried in this round, then agents with idempotent requests.
+/// Picks the agent for the next trial request, or returns `None` if no agent has requests for the
+/// backend. The preferences are, in order:
+///
+/// 1. Agents with no failed trial since the breaker opened, or else the one whose trial failed
+///    longest ago.
+/// 2. POPs, and then agents, that have not had a trial since the circuit became HALF_OPEN.
+/// 3. Agents with more idempotent requests.
 pub fn choose_trial<'a>(
     breaker: &Breaker,
     pop: Option<&PopId>,

@@ -24,12 +24,13 @@ use crate::{
     window::{Counts, FINE, Window, reach},
 };
 
-/// Reports from one in this many agents without failures are enough to show whether a backend still
-/// serves requests.
+/// To check whether a backend still serves requests, it is enough that one in this many of the
+/// agents without failures has reported.
 pub(crate) const HEARD_SHARE: usize = 4;
 
-/// When only one agent per POP sees failures, the quorum is raised by `MORE_POPS_SHARE` of the
-/// POPs, and by at least `MIN_MORE_POPS`, because some POPs see a failure by chance.
+/// The number of extra POPs that must see failures, beyond the normal quorum, when each POP's vote
+/// rests on a single agent. It is `MORE_POPS_SHARE` of all POPs with traffic, but at least
+/// `MIN_MORE_POPS`. More votes are needed because one agent can see a failure by chance.
 const MORE_POPS_SHARE: f64 = 0.1;
 const MIN_MORE_POPS: usize = 2;
 
@@ -83,8 +84,8 @@ pub(crate) fn judge_with(
 ) -> Verdict {
     let since = oldest_evidence(view, policy, since, now);
     let mut rules = Rule::all(policy, view.baseline);
-    // Skip rules without any failed or slow request, since they cannot open the breaker. Keep the
-    // first rule, which wins ties.
+    // Skip the rules that have no failed or slow request, since they cannot open the breaker.
+    // Always keep the first rule, so that there is a verdict to return.
     let has_bad = |rule: &Rule| {
         view.pops
             .iter()
@@ -101,9 +102,9 @@ pub(crate) fn judge_with(
         .expect("failures and overloads are always judged")
 }
 
-/// Returns the time from which outcomes count as evidence. Outcomes older than the policy's window
-/// count only if the window contains a failed or slow request, and only while another region can
-/// serve.
+/// Returns the time from which outcomes count as evidence. This is normally the start of the
+/// policy's `window`. Older outcomes also count, to give a low-traffic backend enough evidence, if
+/// a recent request failed or was slow and another region can serve.
 fn oldest_evidence(
     view: &FleetView,
     policy: &BreakerPolicy,
@@ -117,8 +118,9 @@ fn oldest_evidence(
     }
 }
 
-/// Returns whether the breaker would open fleet-wide if no agent has served a request since its
-/// last report. With the throttle enabled, it is then worth asking agents for immediate reports.
+/// Returns whether to ask agents for immediate reports, because only their unreported successes
+/// could still keep the breaker from opening fleet-wide. This applies only to overload responses
+/// while the throttle is enabled.
 pub fn awaits_reports(
     view: &FleetView,
     policy: &BreakerPolicy,
@@ -216,8 +218,8 @@ fn judge_by(
     let mut failures = FailureCounts::default();
     active.iter().for_each(|pop| failures += pop.failures);
     let mut suspects: Vec<Suspect> = judged.iter().filter_map(|p| p.suspect.clone()).collect();
-    // If the backend is failing fleet-wide, the first agent to report it was right and is not a
-    // suspect.
+    // Clear the list of agents with unconfirmed failures if the backend is failing fleet-wide.
+    // Those agents were simply the first to see the fault.
     suspects.retain(|_| !convicted);
     let lone_witnesses = active.iter().filter(|pop| pop.has_lone_witness());
     if !convicted && blamed.is_none() {
@@ -264,9 +266,9 @@ fn judge_by(
     }
 }
 
-/// Returns whether all agents in the POPs that use the backend, and at least two, have open local
-/// breakers. Those agents send almost nothing, so evidence just below the threshold would never
-/// grow.
+/// Returns whether every agent in the POPs that use the backend has opened its local breaker, and
+/// there are at least two such agents. They then send almost no requests, so the fleet's evidence
+/// could otherwise stay just below the threshold forever.
 fn is_open_everywhere(view: &FleetView, open: u32) -> bool {
     let agents = view.pops.iter().map(|pop| pop.connected.max(pop.agents));
     open >= agents.fold(0, u32::saturating_add).max(2)
@@ -289,11 +291,12 @@ fn votes(judged: &[PopJudged<'_>]) -> usize {
     judged.iter().filter(|p| p.evidence.votes_failing).count()
 }
 
-/// Lets POPs vote on the evidence of a single agent, because in a fleet of many POPs an outage
-/// first shows at one agent in each.
+/// Lets a POP vote that the backend is failing even if only one of its agents has seen failures. In
+/// a fleet of many POPs, that is how an outage first appears.
 ///
-/// At least `needed` POPs must see failures, and the fleet's evidence must hold without the worst
-/// agent of every POP. One broken agent per POP, such as a canary, therefore opens nothing.
+/// At least `needed` POPs must see failures. The fleet's evidence must also hold after excluding
+/// the agent with the most failures from every POP. One broken agent per POP, such as a canary,
+/// therefore cannot open the breaker.
 fn count_single_witnesses(
     rule: &Rule,
     judged: &mut [PopJudged<'_>],
@@ -335,8 +338,8 @@ fn blame(
         .or_else(|| accused::blame(rule, seen, &accused, since, lately))
 }
 
-/// Returns a POP's only active agent as a suspect, if its own outcomes would justify opening the
-/// breaker.
+/// Checks a POP in which only one agent has traffic. If that agent's outcomes alone would open the
+/// breaker, returns it as a suspect: an agent whose failures nobody else confirms.
 fn lone_suspect(rule: &Rule, pop: &PopView, since: Timestamp) -> Option<Suspect> {
     let witness = pop.worst.first()?;
     let score = rule.score(&witness.window, since);
@@ -426,7 +429,8 @@ fn coverage(view: &FleetView) -> f64 {
     }
 }
 
-/// Returns the weakest of the scores, each of which excludes one POP.
+/// Returns the weakest of the given scores. Each was computed without one POP, so the result is the
+/// evidence that remains without the POP that sees the most failures.
 fn weakest(scores: impl Iterator<Item = Score>) -> Score {
     scores.min_by(Score::cmp_strength).unwrap_or_default()
 }

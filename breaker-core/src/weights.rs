@@ -34,8 +34,9 @@ use crate::{
 /// The number of evenly spaced points at which a failover plan is sampled to derive weights.
 const POSITIONS: u32 = 200;
 
-/// The requests per second routed to a region while it needs a trial request. The weight is
-/// withdrawn about 20 ms after the first request, so a second one rarely follows.
+/// The requests per second that Envoy or HAProxy is told to route to a region that needs a trial
+/// request. The rate is low so that usually only one request gets through, since the routing weight
+/// is withdrawn about 20 ms after the first.
 const TRIAL_RATE: f64 = 2.0;
 
 /// The state of one region from the perspective of an Envoy or HAProxy.
@@ -99,14 +100,15 @@ pub struct Weight {
     pub share: f64,
     /// The share of the region's requests that the proxy rejects.
     pub refused: f64,
-    /// The share of the service's requests that were destined for this region but are diverted
-    /// outside the failover plan.
+    /// The share of the service's requests that were meant for this region but are sent to another,
+    /// beyond what the failover plan already moves.
     pub moved: f64,
     /// The reason why the region does not admit all requests, if any.
     pub limit: Option<RefusalReason>,
     /// Whether the region is drained or admits only trial requests.
     pub is_out: bool,
-    /// Whether rejection is suspended for a trial, so that one request at a time may pass.
+    /// Whether the proxy temporarily lets one request at a time through to this region as a trial,
+    /// instead of rejecting them all.
     pub is_one_at_a_time: bool,
 }
 
@@ -167,8 +169,8 @@ impl Weights {
     }
 }
 
-/// The working state while demand is distributed over regions. Until `finish`, each weight's
-/// `refused` is a share of the whole demand.
+/// The working state while a service's requests are distributed over regions. Until `finish` is
+/// called, each weight's `refused` is a share of all the service's requests, not of that region's.
 struct Spread<'a> {
     regions: &'a [Region],
     /// The share that each region admits.
@@ -264,8 +266,9 @@ impl<'a> Spread<'a> {
         }
     }
 
-    /// Moves excess traffic from an overrun failover region to the next region that admits
-    /// everything, or else back to the preferred region.
+    /// Moves excess traffic away from a failover region that is overrun, meaning that most of its
+    /// clients give up waiting. The traffic goes to the next region that admits all requests, or
+    /// else back to the preferred region.
     fn relieve_overrun(&mut self, now: Timestamp) {
         let (home, mut excess) = (&self.regions[self.home], 0.0);
         if home.is_drained || self.weights[self.home].limit == Some(RefusalReason::Override) {

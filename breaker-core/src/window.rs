@@ -95,9 +95,9 @@ impl AddAssign for Seen {
     }
 }
 
-/// The length of a time slot within the last second. With 100 ms slots, the last successes before a
-/// fault would dilute its first failures, and a decision would take several times as many failed
-/// requests.
+/// The length of the time slots in which the last second's outcomes are counted. Slots are short so
+/// that a fault's first failures are not mixed with the successes just before it. With 100 ms
+/// slots, several times as many requests would fail before the breaker opens.
 pub const SLOT: Duration = Duration::from_millis(20);
 
 /// The age at which time slots are merged into coarser ones. A fault that began that long ago does
@@ -109,10 +109,12 @@ const MERGED: u64 = 5;
 
 const SLOT_MS: u64 = SLOT.as_millis() as u64;
 
-/// A sparse series of request outcomes in time slots, oldest first, indexed by time / [`SLOT`].
-/// Slots older than a second are merged into 100 ms slots under the index of the first. The owner
-/// bounds the size by calling [`Window::compact`], which leaves 50 fine slots plus ten per older
-/// second.
+/// A sparse series of request outcomes in time slots, oldest first. A slot's index is its time
+/// divided by [`SLOT`].
+///
+/// The calling code must call [`Window::compact`] to bound the size. That keeps 50 short slots for
+/// the last second, and merges older ones into 100 ms slots, each under the index of its first
+/// short slot.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Window {
     slots: VecDeque<Slot>,

@@ -1,8 +1,8 @@
-//! Detects when a single endpoint causes a backend's failures.
+//! Detects when a single endpoint causes a backend's failures, so that the breaker stays closed.
 //!
-//! An endpoint's failures are reported as if they belonged to a client with a specially marked
-//! hash. Older control planes therefore store and forward them, and do not open the breaker for
-//! them either.
+//! For compatibility, agents report a failing endpoint in the same format as a failing client, with
+//! a marker in its hash. An older control plane takes it for a client, so it also stores and
+//! forwards the entry and keeps the breaker closed.
 
 use super::{Accused, AccusedKind, Blamed, LEAST_SHARED};
 use crate::{
@@ -15,8 +15,9 @@ use crate::{
 /// The marker in the upper 32 bits of a hash that identifies an endpoint instead of a client.
 const MARK: u64 = u32::from_be_bytes(*b"endp") as u64;
 
-/// One endpoint is not considered the sole cause once the other endpoints have at least
-/// `SIBLINGS_FAIL` failures, and at least one for every `OWN_FOR_ONE` failures of that endpoint.
+/// Thresholds at which one failing endpoint is no longer the sole cause of a backend's failures.
+/// The other endpoints together must have at least `SIBLINGS_FAIL` failures. They must also have
+/// one for every `OWN_FOR_ONE` failures of the failing endpoint: for example, 5 if it has 20.
 const SIBLINGS_FAIL: u64 = 2;
 const OWN_FOR_ONE: u64 = 4;
 
@@ -39,8 +40,8 @@ impl Accused {
 }
 
 impl Blamed {
-    /// Returns whether the cause is an endpoint. Only failures are counted for endpoints, so
-    /// `requests` is 0.
+    /// Returns whether the failures are blamed on an endpoint, as opposed to a URL or client. An
+    /// endpoint is recognised by `requests` being 0, because only its failures are counted.
     pub(crate) const fn is_endpoint(&self) -> bool {
         self.requests == 0
     }

@@ -14,8 +14,9 @@ const SPREAD: Duration = Duration::from_secs(1);
 /// The minimum `Retry-After`.
 const LEAST: Duration = Duration::from_secs(1);
 
-/// The time that admission takes to rise from 0 to 100 % at 10 % per second, the rate of the
-/// throttle and of traffic returning after a failover.
+/// The time that the admitted share of requests takes to rise from 0 to 100 %. This assumes 10 %
+/// per second, which is how fast a throttle is relaxed and how fast traffic returns after a
+/// failover.
 const RISE: Duration = Duration::from_secs(10);
 
 /// Returns the `Retry-After` for a request that could be admitted at any moment.

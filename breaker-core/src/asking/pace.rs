@@ -13,26 +13,28 @@ pub const CALM_REPORTS: Duration = reporting::CALM;
 /// The shortest interval between an agent's reports during a fault.
 const HOT_REPORTS: Duration = reporting::HOT;
 
-/// The report interval during a fault, per agent in the fleet. The interval grows with the fleet
-/// because an opening breaker makes all agents report.
+/// During a fault, the interval between an agent's reports is this duration times the number of
+/// agents. The interval grows with the fleet because an opening breaker makes all agents report.
 const HOT_FOR_EACH: Duration = Duration::from_micros(500);
 
 /// The fleet size from which acknowledgements are spread over time. In smaller fleets, agents
 /// acknowledge decisions immediately.
 const PACED_FROM_AGENTS: u32 = 100;
 
-/// The time allowed for acknowledging a decision, per agent in the fleet.
+/// The time allowed for acknowledging a decision is this duration times the number of agents: for
+/// example, 1 s for 5,000 agents.
 const ACKNOWLEDGE_FOR_EACH: Duration = Duration::from_micros(200);
 
-/// The minimum time allowed for acknowledgements in a large fleet. The first agents receive this
-/// setting before the others have connected.
+/// The minimum time allowed for acknowledging a decision in a large fleet. A minimum is needed
+/// because the first agents to connect get a value computed while the fleet still looks small.
 const ACKNOWLEDGE_LEAST: Duration = Duration::from_millis(200);
 
 /// The maximum time allowed for acknowledgements. Agents do not accept a longer value.
 const ACKNOWLEDGE_MOST: Duration = Duration::from_secs(5);
 
-/// An agent that is reporting sends a heartbeat after the control plane has been silent for this
-/// long per agent in the fleet, clamped between `HEARTBEAT_LEAST` and `HEARTBEAT_MOST`.
+/// Determines how long an agent that is sending reports waits for a message from the control plane
+/// before it sends a heartbeat. The wait is `HEARTBEAT_FOR_EACH` times the number of agents,
+/// clamped between `HEARTBEAT_LEAST` and `HEARTBEAT_MOST`.
 const HEARTBEAT_FOR_EACH: Duration = Duration::from_millis(1);
 const HEARTBEAT_LEAST: Duration = Duration::from_millis(2500);
 const HEARTBEAT_MOST: Duration = Duration::from_secs(8);

@@ -1,7 +1,8 @@
 //! Groups requests into cohorts by the time they were sent, and measures each cohort's latency.
 //!
-//! The most recent responses are biased towards fast requests. Latency is therefore taken from the
-//! newest cohort in which most requests have completed.
+//! Averaging the latest responses would underestimate latency, because slow requests have not
+//! completed yet. Latency is therefore taken from the newest cohort in which most requests have
+//! completed.
 
 use std::{collections::BTreeMap, ops::AddAssign};
 
@@ -10,11 +11,13 @@ pub const STEP_MS: u64 = 100;
 
 const STEP: f64 = STEP_MS as f64 / 1e3;
 
-/// The latency, in seconds, below which differences are treated mostly as noise.
+/// A constant, in seconds, added to latencies before they are compared, so that differences much
+/// smaller than this have little effect.
 pub(super) const NOISE: f64 = 0.2;
 
-/// The number of requests needed to form a cohort (a group of consecutive requests) that spans one
-/// latency period. Longer cohorts need fewer, down to `LEAST_SIZE`.
+/// The number of requests needed to measure latency from one cohort (a group of consecutively sent
+/// requests). `SIZE` applies if they were sent within about one response time. A cohort sent over a
+/// longer time needs proportionally fewer, but at least `LEAST_SIZE`.
 const SIZE: f64 = 20.0;
 const LEAST_SIZE: f64 = 5.0;
 
@@ -87,13 +90,14 @@ impl Cohort {
     }
 }
 
-/// The request counts of the time steps that have not been evaluated yet.
+/// Request counts by send time, kept until enough of the requests have completed to measure their
+/// latency.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Cohorts {
     steps: BTreeMap<u64, Step>,
     first: u64,
-    /// A lower bound on the latency of the requests sent after the last completed cohort, in
-    /// seconds.
+    /// A lower bound, in seconds, on the latency of recent requests that have not completed in
+    /// sufficient numbers to be measured.
     pub(super) at_least: f64,
 }
 
@@ -114,8 +118,9 @@ impl Cohorts {
         }
     }
 
-    /// Removes and returns the cohorts whose latency is known, oldest first. Agents' reports are
-    /// complete up to the time `heard`.
+    /// Removes and returns the groups of requests (cohorts) whose latency is now known, oldest
+    /// first. Only requests sent before the time `heard` are used, because agents may not have
+    /// reported later ones yet.
     pub(super) fn take(&mut self, mut in_flight: f64, usual: f64, heard: f64) -> Vec<Cohort> {
         let (mut known, mut sums) = (Vec::new(), Sums::default());
         in_flight -= self
@@ -136,8 +141,8 @@ impl Cohorts {
             if span >= 0.5 && sums.count() >= (SIZE / span.max(1.0)).max(LEAST_SIZE) {
                 if let Some(cohort) = sums.cohort() {
                     known.push(cohort);
-                    // The cohort's last requests may be the start of a slowdown. If none of them
-                    // has ended, they move to the next cohort.
+                    // If none of this cohort's last requests has completed, leave them for the next
+                    // cohort, because they may be the first sign of a slowdown.
                     (self.first, self.at_least) = (last_ended + 1, 0.0);
                 } else {
                     self.at_least = self.at_least.max(sums.latency(1.0));
@@ -202,12 +207,14 @@ impl Sums {
             lost_speed,
             ..
         } = self.all;
-        // Recently sent requests and clients that give up early must not make the backend look
-        // fast. `min` ignores the NaN from 0 / 0.
+        // Count abandoned and pending requests as no faster than the served ones. Otherwise a
+        // request that was just sent, or whose client gave up early, would make the backend look
+        // fast. If nothing was served, the cap is NaN, which `min` ignores.
         let lost_speed = (lost_speed / times).min(lost * speed / answered);
         let pending_speed = (self.pending_speed / times).min(self.pending * speed / answered);
-        // If most requests are still pending while others finish quickly, the pending ones are
-        // long-running by nature, so they get less weight.
+        // Give pending requests less weight when they far outnumber the completed ones. If other
+        // requests finish quickly, the pending ones are long-running by nature and do not indicate
+        // a queue.
         let counted = ((answered + lost).max(1.0) / 1.5 / self.pending).min(1.0);
         let count = answered + lost + counted * self.pending;
         let latency = count / (speed + lost_speed + counted * pending_speed) - NOISE;

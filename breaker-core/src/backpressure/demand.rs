@@ -3,12 +3,13 @@
 
 use std::ops::AddAssign;
 
-/// The number of ranks in which requests compete for concurrency slots. Requests rank by priority.
-/// Within each priority, a region's normal traffic comes before failover traffic.
+/// The number of classes (ranks) by which requests are ordered when they compete for concurrency
+/// slots. Each of the four priorities has two ranks: first the region's normal traffic, then
+/// failover traffic.
 pub(super) const RANKS: usize = 8;
 
-/// The averaging periods, in seconds, for request rates (`RATE_SPAN`) and for needed concurrency
-/// (`NEED_SPAN`).
+/// The periods, in seconds, over which request rates (`RATE_SPAN`) and the number of concurrency
+/// slots that requests need (`NEED_SPAN`) are averaged.
 const RATE_SPAN: f64 = 2.0;
 const NEED_SPAN: f64 = 0.4;
 
@@ -43,7 +44,8 @@ pub struct Demand {
     pub answered: f64,
     /// The requests per second that are rejected or abandoned after queueing.
     pub unserved: f64,
-    /// The number of concurrency slots that the requests could use, by rank.
+    /// The number of concurrency slots needed to serve the demand, by rank (priority, then normal
+    /// before failover traffic).
     pub need: [f64; RANKS],
     /// The number of requests currently in flight.
     pub in_flight: f64,
@@ -113,8 +115,9 @@ impl Meter {
             self.demand.mean_in_flight * of_rate + next.in_flight * (1.0 - of_rate);
         for priority in 0..4 {
             let rank = self.rank(priority);
-            // Include a term for the request rate, because requests that fail over to another
-            // region never appear in the queue.
+            // Estimate the needed slots from the request rate as well as from in-flight and queued
+            // requests. Otherwise requests that fail over to another region instead of queueing
+            // would not count.
             let need = self.last.in_flight[priority]
                 + self.last.waiting[priority]
                 + next.wanted[rank] * NEED_SPAN / 2.0;

@@ -1,9 +1,10 @@
 //! The limit algorithm. Finds the concurrency at which a backend is fully busy while its internal
 //! queue stays short.
 //!
-//! In steady state the limit is generous: twice the requests that the backend is working on, plus
-//! one second of requests. Once latency rises, the limit follows the [model](super::model): the
-//! backend's workers, plus the requests that they can serve within the allowed queueing delay.
+//! In steady state the limit is generous: twice the number of requests that the backend is working
+//! on, plus the number that it serves in one second. Once latency rises, a [model](super::model)
+//! estimates how many requests the backend can process in parallel (its workers). The limit is then
+//! that number, plus a queue short enough to clear within the allowed queueing delay.
 
 use super::{
     Demand, Limit, NO_QUEUE_IN_FLIGHT, Step, blend,
@@ -13,68 +14,78 @@ use super::{
     usual::Usual,
 };
 
-/// The queueing delay allowed at a backend is `DELAY_SHARE` of its base latency plus `DELAY`
-/// seconds.
+/// A request may queue inside a backend for `DELAY` seconds plus `DELAY_SHARE` of the base latency
+/// (the latency without queueing). For example, a base latency of 1 s allows 0.9 s of queueing.
 const DELAY_SHARE: f64 = 0.5;
 const DELAY: f64 = 0.4;
 
-/// The minimum allowed queueing delay, as a share of the base latency. Less would leave workers
-/// idle, so this applies even if clients want faster responses.
+/// The minimum queueing delay allowed inside a backend, as a share of its latency without queueing.
+/// This applies even if clients want faster responses, because a shorter queue would leave the
+/// backend's workers idle.
 const LEAST_DELAY_SHARE: f64 = 0.2;
 
-/// The seconds' worth of requests that may accumulate in a backend that has not shown any queueing
-/// yet.
+/// The spare room in the concurrency limit of a backend that has not shown any queueing yet, in
+/// seconds of traffic. For example, 1 s at 100 requests per second allows 100 extra requests in
+/// flight.
 const SPARE: f64 = 1.0;
 
-/// The share of the concurrency limit at which the limit counts as reached.
+/// The concurrency limit counts as reached once the requests in flight exceed this share of it.
 const NEAR: f64 = 0.8;
 
 /// The concurrency limit is lifted after it has not been needed for this many seconds.
 const STAYS: f64 = 5.0;
 
-/// The concurrency limit is lifted when clients wait this many seconds for a silent backend without
-/// giving up, because the requests may be long polls. This is shorter than the time after which
-/// queued requests are rejected.
+/// If a backend sends no response for this many seconds and its clients keep waiting, the requests
+/// may be long polls, so the concurrency limit is lifted. The value is shorter than the agents'
+/// queue timeout, so that the limit is lifted before it rejects requests.
 const LONG_POLL: f64 = 9.0;
 
 /// The time until agents enforce a new limit, in seconds.
 const TAKES_EFFECT: f64 = 0.3;
 
-/// The maximum factor by which the response rate lags behind a rising limit.
+/// The factor by which a backend's real throughput may exceed its measured response rate. The
+/// measurement lags behind while the concurrency limit rises.
 const RATE_LAG: f64 = 1.3;
 
-/// The limit is kept between these quantiles of the model's estimate, so that it changes only when
-/// the model is fairly confident.
+/// The lower and upper quantiles of the model's probability distribution for the ideal concurrency
+/// limit. The limit is changed only when it falls outside this range, so that it does not follow
+/// uncertain estimates.
 const BETWEEN: [f32; 2] = [0.4, 0.7];
 
-/// The maximum factor by which one cohort of requests can move the limit above or below that
-/// cohort's concurrency.
+/// Caps each adjustment of the concurrency limit. The limit is raised to at most this multiple of
+/// the concurrency just measured, and lowered to no less than that concurrency divided by this
+/// value.
 const MOST_CHANGE: f64 = 4.0;
 
-/// The approximate time, in seconds, over which the limit rises again after the backend has shown
-/// queueing.
+/// After a backend has shown queueing, its concurrency limit rises gradually towards a higher
+/// estimate. This is the time constant of that rise, in seconds.
 const RISES_WITHIN: f64 = 4.0;
 
 /// A queueing delay below this share of the allowed delay is treated as no delay.
 const QUICK: f64 = 1.0 / 3.0;
 
-/// While the base latency is above its baseline, the backend's allowed queue is periodically
-/// extended by the share `SWING`, in alternating periods of `SWINGS_EVERY` latencies. In a mild
-/// overload the whole limit is raised by that share. A constant limit would never reveal spare
-/// capacity.
+/// Controls a periodic increase of the concurrency limit, which checks whether an unusually slow
+/// backend has spare capacity. A constant limit would never reveal that.
+///
+/// The increase is switched on and off in turns, each about `SWINGS_EVERY` times as long as a
+/// request takes. It enlarges the part of the limit that allows for queueing by the share `SWING`.
+/// In a mild overload, it enlarges the whole limit by that share.
 const SWING: f64 = 0.5;
 const SWINGS_EVERY: f64 = 3.0;
 
-/// About once every `TESTED_EVERY` latencies, the limit is briefly lowered to `TESTED_WITH` of the
-/// estimated workers, to check the estimate.
+/// Controls a periodic test of how many requests a backend can process in parallel. The test
+/// briefly lowers the concurrency limit to `TESTED_WITH` times the estimated number. The interval
+/// between tests is about `TESTED_EVERY` times as long as a request takes.
 const TESTED_EVERY: f64 = 40.0;
 const TESTED_WITH: f64 = 0.6;
 
-/// The number of requests sent beyond the limit to a backend that has stopped responding, per
-/// period as long as its silence so far.
+/// Sets the rate of requests sent beyond the concurrency limit to detect when an unresponsive
+/// backend recovers. The rate is this number divided by the time without a response: for example, 2
+/// per second after 2 s.
 const PROBES: f64 = 4.0;
 
-/// The state learned by the limit algorithm ([`Law`]), from which another instance can continue.
+/// What the limit algorithm ([`Law`]) has learned about a backend. Another replica or agent can
+/// resume from this state instead of starting over.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 #[non_exhaustive]
 pub struct Memory {
@@ -90,7 +101,7 @@ pub struct Memory {
 #[derive(Debug, Clone, Copy, Default)]
 #[non_exhaustive]
 pub struct Terms {
-    /// The demand of the agents whose requests this instance measures.
+    /// The demand from the agents whose requests this copy of the limit algorithm measures.
     pub own: Demand,
     /// The demand of the agents connected to other replicas.
     pub others: Demand,
@@ -103,18 +114,21 @@ pub struct Terms {
     pub target: Option<f64>,
     /// The time after which most clients give up, in seconds, if that has been observed.
     pub patience: Option<f64>,
-    /// The Unix time in seconds. All instances that limit the same backend use it to test their
-    /// limits simultaneously.
+    /// The Unix time in seconds. It serves as a shared clock, so that all replicas and agents that
+    /// limit a backend raise or lower their limits for a test at the same time.
     pub unix: f64,
-    /// Whether agents that this instance knows nothing about may also use the backend.
+    /// Whether the backend may also get requests from agents that this copy of the limit algorithm
+    /// cannot see.
     pub is_partial: bool,
-    /// The state of the instance that decides the limit, if this instance only follows it.
+    /// The limit decided elsewhere, such as by another replica. If set, this copy of the algorithm
+    /// adopts that limit instead of computing its own.
     pub leader: Option<Memory>,
 }
 
 impl Terms {
-    /// Returns the queueing delay allowed at a backend with this base latency. The delay is at most
-    /// half of the extra time that clients are willing to wait.
+    /// Returns how long requests may queue inside a backend whose latency without queueing is
+    /// `base`. Queueing may normally use at most half of the time between `base` and the client
+    /// timeout or latency target.
     fn allowed(&self, base: f64) -> f64 {
         let longest = self
             .target
@@ -132,8 +146,8 @@ impl Terms {
 pub struct Law {
     cohorts: Cohorts,
     usual: Usual,
-    /// The model of the backend's capacity. `None` in steady state, and while another instance
-    /// decides the limit.
+    /// The model of the backend's capacity. `None` while the backend is in steady state, or while
+    /// the limit is adopted from another replica or the control plane.
     model: Option<Box<Model>>,
     backend: Estimate,
     overload: Overload,
@@ -145,14 +159,16 @@ pub struct Law {
     /// The time at which the backend last showed queueing, or `None` if it has not since the limit
     /// became active.
     queued_at: Option<f64>,
-    /// The base latency estimated before the limit was last lowered as a test.
+    /// The estimated latency without queueing at the start of the last test. A test briefly lowers
+    /// the concurrency limit to check this estimate.
     tested_base: Option<f64>,
-    /// The start of the running test, during which concurrency is kept below the normal limit.
+    /// The start of the current test, which briefly lowers the concurrency limit to check the
+    /// capacity estimate. `None` if no test is running.
     test_since: Option<f64>,
     /// Whether the limit is temporarily raised to look for spare capacity.
     is_swung: bool,
-    /// The time at which the backend last responded or had no pending requests. `None` if that
-    /// happened after the last call to `decide`.
+    /// The time since which requests have been pending without any response. `None` if nothing is
+    /// pending, or if a response has arrived since the last call to `decide`.
     answered_at: Option<f64>,
     /// The time of the last call to `decide`, in seconds.
     at: f64,
@@ -167,7 +183,7 @@ impl Law {
         self.cohorts.record(at, step);
     }
 
-    /// Returns the learned state, from which another instance can continue.
+    /// Returns what the algorithm has learned, so that another replica or agent can resume from it.
     pub fn memory(&self) -> Memory {
         let tested = self.test_since.map_or(f64::INFINITY, |_| {
             (TESTED_WITH * self.backend.workers).max(NO_QUEUE_IN_FLIGHT)
@@ -213,8 +229,8 @@ impl Law {
             {
                 self.needed_at = None;
             }
-            // Keep at least one slot, because the algorithm may have resumed from an agent's share
-            // of less than one.
+            // Keep the limit at one slot or more. The algorithm may have resumed from one agent's
+            // share of the fleet's limit, which can be a fraction of a slot.
             None if self.is_needed(latency, &all, terms) => {
                 (self.needed_at, self.places) = (Some(now), self.places.max(1.0));
             }
@@ -268,8 +284,9 @@ impl Law {
         (self.last.in_flight / self.last.latency).min(RATE_LAG * all.answered)
     }
 
-    /// Returns whether a limit is needed. A limit starts when requests are slow and accumulate, and
-    /// stays while requests reach it.
+    /// Returns whether a concurrency limit is needed. A limit starts when requests are slow and
+    /// accumulate. It stays active while requests are queued or the number in flight is close to
+    /// the limit.
     fn is_needed(&self, latency: f64, all: &Demand, terms: &Terms) -> bool {
         let is_late = self.places > 0.0 && latency > self.backend.base + self.allowed(terms) / 2.0;
         let piles_up = all.in_flight > self.places / 2.0
@@ -278,8 +295,8 @@ impl Law {
         (is_late && piles_up) || (self.needed_at.is_some() && is_reached)
     }
 
-    /// Returns whether most clients of the last cohort went without a response, or its latency
-    /// exceeded the configured target.
+    /// Returns whether the most recently measured requests were too slow: either most of their
+    /// clients got no response, or their latency exceeded the configured target.
     fn is_too_late(&self, terms: &Terms) -> bool {
         self.last.in_vain > 0.5
             || terms
@@ -287,14 +304,16 @@ impl Law {
                 .is_some_and(|target| self.last.latency > target)
     }
 
-    /// Returns the requests per second to allow beyond the limit while abandoned requests may
-    /// occupy every slot. Sending half as many again reveals a recovery.
+    /// Returns the extra requests per second to allow beyond the concurrency limit when almost all
+    /// clients give up. Abandoned requests may then occupy every slot, so about 50 % more requests
+    /// are sent to detect a recovery. Returns 0 at other times.
     fn probes_while_wasted(&self) -> f64 {
         f64::from(self.last.is_wasted()) * self.places / 2.0 / self.last.latency.max(SPARE)
     }
 
-    /// Returns whether to lower the limit briefly as a test. At a constant limit, fewer workers
-    /// look the same as slower workers, and only lower concurrency distinguishes them.
+    /// Returns whether to lower the concurrency limit briefly to check the capacity estimate. At a
+    /// constant limit, a backend that lost workers looks the same as one whose workers slowed down.
+    /// Lowering the limit tells them apart, because latency falls only in the first case.
     fn needs_test(&self, unix_before: f64, terms: &Terms) -> bool {
         let Estimate { base, workers } = self.backend;
         let is_doubtful = self
@@ -307,16 +326,18 @@ impl Law {
         is_due && is_settled && self.is_exploring() && TESTED_WITH * workers > NO_QUEUE_IN_FLIGHT
     }
 
-    /// Returns whether requests are being rejected on the basis of a base latency that was never
-    /// seen in steady state.
+    /// Returns whether the capacity estimate is doubtful enough to test by varying the limit. This
+    /// is so during a sustained overload, if the estimated latency without queueing is well above
+    /// the baseline or there is no baseline yet.
     fn is_exploring(&self) -> bool {
         let is_unusual = !self.usual.is_known()
             || self.backend.base + NOISE > 1.4 * (self.usual.latency + NOISE);
         is_unusual && self.overload.is_lasting && self.model.is_some()
     }
 
-    /// Switches the periodic increase of the limit on or off. The limit itself may be causing a
-    /// mild overload, so each increase then also tests for idle workers.
+    /// Switches on or off the periodic increase of the limit that looks for spare capacity. A mild
+    /// overload may be caused by the limit itself. In that case each increase also makes the model
+    /// give more weight to the backend having idle workers.
     fn follow_swing(&mut self) {
         let is_up = self.is_exploring() && self.turn(SWINGS_EVERY, self.unix).is_multiple_of(2);
         let was_up = std::mem::replace(&mut self.is_swung, is_up);
@@ -338,9 +359,10 @@ impl Law {
         f64::from(self.is_swung) * SWING * (self.places - steady).max(0.0)
     }
 
-    /// Returns the index of the current period, where a period lasts between `latencies` and twice
-    /// that many base latencies. The length is rounded to a power of two so that all instances for
-    /// a backend agree.
+    /// Divides Unix time into equal periods, and returns the index of the period that contains
+    /// `unix`. A period is about `latencies` times the backend's latency without queueing. Its
+    /// length is rounded up to a power of two, so that replicas and agents with slightly different
+    /// estimates use the same periods.
     fn turn(&self, latencies: f64, unix: f64) -> u64 {
         (unix
             / (latencies * (self.backend.base + NOISE))
@@ -395,15 +417,15 @@ impl Law {
     /// Returns whether no limit is active and the last cohort's latency was close to the baseline.
     fn is_calm(&self, terms: &Terms) -> bool {
         let delay = self.last.latency - self.usual.latency;
-        // Be stricter when concurrency has grown, so that a slowly growing queue does not become
-        // the baseline.
+        // Tolerate less extra latency when more requests are in flight than normal. Otherwise a
+        // slowly growing queue would be learned as the baseline.
         let may_queue = self.last.in_flight > 1.5 * self.usual.in_flight;
         let share = if may_queue { QUICK } else { 1.0 };
         self.needed_at.is_none() && delay <= share * terms.allowed(self.usual.latency)
     }
 
-    /// Returns the steady-state limit: twice the requests that the backend is working on, plus one
-    /// second of requests.
+    /// Returns the concurrency limit for a healthy backend: twice the number of requests that it is
+    /// working on, plus the number that it serves in one second.
     fn generous(&self, all: &Demand, terms: &Terms) -> f64 {
         let Cohort {
             in_flight, latency, ..
@@ -418,9 +440,10 @@ impl Law {
             + NO_QUEUE_IN_FLIGHT
     }
 
-    /// Returns the number of in-flight requests that the last cohort overtook, estimated as the
-    /// excess over what arrives within its latency. Such requests may be in a different queue, so
-    /// they say nothing about the number of workers.
+    /// Estimates how many old requests were still in flight while newer ones completed, such as
+    /// long polls. These are the requests in flight beyond what the request rate and latency
+    /// explain. They may be waiting in a different queue, so they are left out when estimating the
+    /// backend's capacity.
     fn overtaken(&self, all: &Demand) -> f64 {
         let ahead = 2.0 * all.rate().max(all.answered) * self.last.latency;
         (self.last.in_flight - self.usual.in_flight.max(1.0) - ahead).max(0.0)
@@ -442,14 +465,16 @@ impl Law {
         let [least, most] = model.places(BETWEEN, |base| terms.allowed(base));
 
         let has_queue = in_flight > self.backend.workers;
-        // Queueing is harmless as long as the backend keeps up with demand below the limit.
+        // A queue counts as harmful only if it was harmful before, the limit is nearly reached, the
+        // backend falls behind the demand, or responses come too late.
         let is_harmful = has_queue
             && (self.queued_at.is_some()
                 || in_flight > NEAR * self.places
                 || all.rate() * cohort.latency > RATE_LAG * in_flight
                 || self.is_too_late(terms));
-        // While the backend keeps up, higher latency raises concurrency even without queueing. Make
-        // the model less certain, and let the lower limit show which case applies.
+        // The backend still serves most of the demand, so it may just be slower: that also raises
+        // the number of requests in flight, without any queue. Make the model less certain of a
+        // queue. The latency under the lowered limit will show which explanation is right.
         if is_harmful
             && all.answered > NEAR * all.rate()
             && most < NEAR * self.places
@@ -469,8 +494,8 @@ impl Law {
                 .max(NO_QUEUE_IN_FLIGHT);
         } else {
             let wanted = (2.0 * all.rate() * self.backend.base).min(MOST_CHANGE * in_flight);
-            // Raise the limit by the overtaken requests only if a fast response shows that they
-            // block nobody, as with long polls.
+            // Add slots for old requests that newer ones have overtaken, such as long polls. Do so
+            // only if recent responses were fast, which shows that the old requests delay nobody.
             let is_quick = cohort.latency < self.backend.base + QUICK * self.allowed(terms);
             let higher = (least + f64::from(is_quick && !has_queue) * overtaken)
                 .min(wanted.max(self.generous(all, terms)))

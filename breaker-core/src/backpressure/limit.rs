@@ -7,7 +7,7 @@ use super::{Demand, Memory, Meter, demand::RANKS};
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 #[non_exhaustive]
 pub struct Limit {
-    /// The number of concurrency slots, and the learned state behind it.
+    /// The size of the concurrency limit, and the learned state that it is based on.
     pub memory: Memory,
     /// The demand according to which the limit is divided.
     pub demand: Demand,
@@ -33,8 +33,8 @@ pub struct Grant {
     pub places: f64,
     /// The share of the agent's concurrency slots reserved for fast requests.
     pub reserve: f64,
-    /// The share of its requests that an agent with less than one concurrency slot may send, one at
-    /// a time.
+    /// For each priority, the probability that a request may be sent when the agent's share of the
+    /// limit is less than one slot. Such an agent sends only one request at a time.
     pub chance: [f64; 4],
     /// The share of requests that will be served if they queue. This is below 1 only during a
     /// sustained overload.
@@ -55,11 +55,11 @@ impl Limit {
             .into_iter()
             .zip(own.need)
             .map(|(share, need)| share * need);
-        // Give each agent more than an equal share of the spare slots, because few agents have a
-        // burst at the same time.
+        // Divide the spare slots by the square root of the number of agents, which gives each more
+        // than an equal share. This is safe because few agents have a burst at the same time.
         let spare = (places - all.need.iter().sum::<f64>()).max(0.0) / all.agents.max(1.0).sqrt();
-        // Compute the request rate that would fill the free slots within one latency, or within one
-        // second if that is longer.
+        // Compute the request rate that the limit allows: the current throughput, plus enough to
+        // fill the free slots within one response time (at least one second).
         let within = self.latency.max(1.0);
         let rate = all.answered + (places - all.in_flight) / within;
         let by_priority =
@@ -89,8 +89,8 @@ impl Limit {
     }
 }
 
-/// Allocates the capacity `room` to the ranks in order, and returns the share of each rank's demand
-/// that fits.
+/// Allocates the capacity `room` to classes of requests (`ranks`), most important first. Returns
+/// the share of each class's demand that fits.
 fn fill(mut room: f64, ranks: &[f64; RANKS]) -> [f64; RANKS] {
     ranks.map(|wanted| {
         let share = (room / wanted.max(f64::MIN_POSITIVE)).clamp(0.0, 1.0);

@@ -1,13 +1,14 @@
-//! Estimates a backend's workers and base latency from `latency = base × max(1, requests in flight
-//! / workers)`.
+//! Estimates how many requests a backend processes in parallel (its workers), and its latency
+//! without queueing (its base latency). The model is `latency = base × max(1, requests in flight /
+//! workers)`.
 //!
-//! One slow cohort of requests can be explained equally well by queueing or by a slowdown. Only
-//! cohorts at different concurrency levels distinguish the two. The model therefore keeps a
-//! probability for every (workers, base latency) pair on a grid, and updates it with each cohort by
-//! Bayes' rule.
+//! One high latency measurement can mean either queueing or slower processing. Only measurements at
+//! different concurrency levels distinguish the two. The model therefore keeps a probability for
+//! every (workers, base latency) pair on a grid, and updates it with each measurement by Bayes'
+//! rule.
 //!
-//! Either value may change between cohorts. The base latency changes more often: for example, a
-//! slow database does not change the number of workers.
+//! Either value may change between measurements. The base latency changes more often: for example,
+//! a slow database does not change the number of workers.
 
 use super::{
     cohorts::{Cohort, NOISE},
@@ -25,20 +26,22 @@ const WORKERS: usize = 104;
 /// The number of subdivisions per grid step at which latencies are predicted.
 const PARTS: usize = 4;
 
-/// The probabilities that, within one latency period, the base latency jumps to any new value
-/// (`BASE_JUMPS`) or drifts to each neighbouring grid value (`BASE_DRIFTS`).
+/// The probabilities that a backend's latency without queueing changes during one response time.
+/// `BASE_JUMPS` is for a sudden change to any value, and `BASE_DRIFTS` is for a move to each
+/// adjacent value on the model's grid.
 const BASE_JUMPS: f32 = 0.03;
 const BASE_DRIFTS: f32 = 0.05;
 
-/// The model's assumptions about how a backend changes within one latency period.
+/// The model's assumptions about how likely a backend is to change during one response time.
 pub(super) struct Changes {
     /// The probabilities that the number of workers jumps to any new value, or drifts to each
     /// neighbouring grid value.
     workers_jump: f32,
     workers_drift: f32,
-    /// The share of its probability that a grid cell loses per step of base latency, reflecting
-    /// that slowdowns end. At a constant limit, nothing else would stop the estimate from drifting
-    /// upwards.
+    /// The strength of the model's bias towards lower latencies, which reflects that slowdowns end.
+    /// Each update removes this share of a grid cell's probability, multiplied by the cell's
+    /// latency index. Without the bias, the latency estimate would drift upwards while the limit is
+    /// constant.
     fades: f32,
 }
 
@@ -50,23 +53,25 @@ pub(super) const WHOLE: Changes = Changes {
 };
 
 /// The assumptions used when the backend also gets requests that the limit algorithm cannot see.
-/// Those requests occupy workers, and their queueing looks like a slowdown.
+/// That traffic takes up a varying part of the backend's capacity, so the model expects larger and
+/// more frequent changes.
 pub(super) const SHARED: Changes = Changes {
     workers_jump: 0.03,
     workers_drift: 0.3,
     fades: 0.008,
 };
 
-/// The probability that a base latency that has just changed changes again. A slowdown usually
-/// develops over several measurements.
+/// The probability that the backend's latency changes again right after a sudden change. The value
+/// is high because a slowdown usually develops over several measurements.
 const CHANGES_AGAIN: f32 = 0.3;
 
 /// The exponent that shapes the transition from idle workers to queueing. Requests start to wait
 /// before all workers are busy, and a higher exponent makes the transition sharper.
 const BEND: i32 = 4;
 
-/// The relative error of a latency prediction regardless of sample size (`ERROR`), and the degrees
-/// of freedom of its t distribution (`FREEDOM`).
+/// Describe how far a measured latency may differ from the model's prediction. `ERROR` is the
+/// relative error that remains even with many samples. `FREEDOM` is the degrees of freedom of the
+/// Student's t distribution that the error is assumed to follow.
 const ERROR: f64 = 0.12;
 const FREEDOM: f64 = 8.0;
 
@@ -98,8 +103,8 @@ impl Model {
     /// steady-state baseline `usual` and the current request `rate`.
     pub(super) fn new(usual: &Usual, estimate: Estimate, rate: f64) -> Self {
         let latency = usual.latency.max(LEAST_BASE);
-        // The prior weight of a backend that is faster or has fewer workers than its baseline
-        // implies.
+        // Once a baseline is known, give little prior weight to the backend being faster, or having
+        // fewer workers, than the baseline implies.
         let unlikely = if usual.is_known() { 0.03 } else { 1.0 };
         let new_base = distribution(|at| {
             let times = base_at(at) / latency;
@@ -108,11 +113,12 @@ impl Model {
             } else {
                 unlikely * times.sqrt()
             };
-            // Favour the baseline latency, because many changes are recoveries.
+            // Give extra weight to the baseline latency, because a sudden change is often a return
+            // to normal.
             any + 4.0 * near_one(times)
         });
-        // The prior assumes that a backend with at least n workers has a 50 % chance of having at
-        // least 4n.
+        // Make large worker counts gradually less likely: a backend with at least n workers has a
+        // 50 % chance of having at least 4n.
         let any_workers = |fewer: f64| {
             distribution::<WORKERS>(|at| {
                 let times = workers_at(at) / usual.least_workers(rate);
@@ -199,8 +205,9 @@ impl Model {
         }
     }
 
-    /// Returns the given quantiles of the concurrency at which queueing delay equals the allowed
-    /// delay. `allowed` maps a base latency to that delay.
+    /// Estimates the ideal concurrency limit, at which requests queue for exactly the allowed
+    /// delay. Returns the two given quantiles of that estimate. `allowed` computes the allowed
+    /// delay from the latency without queueing.
     pub(super) fn places(&self, quantiles: [f32; 2], allowed: impl Fn(f64) -> f64) -> [f64; 2] {
         let mut shares = [0.0; WORKERS + BASES];
         for b in 0..BASES {
@@ -219,8 +226,9 @@ impl Model {
         })
     }
 
-    /// Returns the ratio of the mean service time to the base latency. The base latency tracks fast
-    /// responses, but a queued request waits for the mean service time.
+    /// Returns the ratio of the mean processing time to the model's base latency. The base latency
+    /// mostly reflects fast requests, so it must be scaled by this ratio to predict how long a
+    /// queue takes to clear.
     fn unevenness(&self) -> f64 {
         self.variance.exp().min(2.0)
     }
@@ -229,8 +237,9 @@ impl Model {
         std::array::from_fn(|b| self.cells.iter().map(|row| row[b]).sum())
     }
 
-    /// Returns the likelihood of the cohort's latency for each predicted latency, up to four times
-    /// the largest base latency.
+    /// Returns a lookup table of how likely the measured latency of `cohort` is, for each latency
+    /// that the model could predict. The table extends to four times the largest base latency, to
+    /// allow for queueing.
     fn fits(&self, cohort: &Cohort) -> [f32; (BASES + 10) * PARTS] {
         let variance = self.variance / cohort.count.max(1.0) + ERROR * ERROR;
         std::array::from_fn(|at| {

@@ -3,21 +3,24 @@
 
 use super::{Demand, NO_QUEUE_IN_FLIGHT, blend};
 
-/// An overload counts as sustained once a backlog has persisted for this many seconds plus the
-/// baseline latency, with demand at twice the capacity or more. A milder overload takes up to twice
-/// as long. The state ends after the same time without a backlog.
+/// The seconds for which a backlog must persist, in addition to the baseline latency, before an
+/// overload counts as sustained. This applies when demand is at least twice the capacity, and a
+/// milder overload takes up to twice as long. A sustained overload ends after this same time
+/// without a backlog.
 const LASTS_AFTER: f64 = 4.0;
 
-/// The number of queued requests per agent above which an overload counts as sustained sooner,
-/// after as little as a second, because the queue uses a lot of memory.
+/// With more than this many queued requests per agent, an overload is declared sustained sooner,
+/// because such a queue uses a lot of memory. The longer the queue, the shorter the wait, down to
+/// about a second.
 const LARGE: f64 = 250.0;
 
-/// The share of a backend's capacity below which a backlog shrinks and a priority is certain to be
+/// The share of a backend's throughput that is treated as safe capacity. While demand is below it,
+/// any backlog shrinks. During an overload, the priorities that fit within it are certain to be
 /// served.
 const FITS: f64 = 0.9;
 
-/// A backlog also counts as persisting while more than this share of the demand is rejected or
-/// abandoned in the queue.
+/// If more than this share of requests is rejected or abandoned after queueing, even a short queue
+/// counts as a backlog. Those losses are what keeps the queue short.
 const SOME: f64 = 0.03;
 
 /// The number of responses over which rates are averaged during a sustained overload.
@@ -66,7 +69,8 @@ impl Overload {
                 blend(rate, before, kept);
             }
         }
-        // Clients that give up during a stall also count as not served.
+        // Report unserved demand outside a sustained overload too, if many requests are lost. This
+        // happens when clients give up during a stall.
         let is_losing = self.is_lasting
             || (loses(if self.unserved > 0.0 {
                 SHARE_STEP

@@ -10,12 +10,13 @@ const USUAL_AFTER: f64 = 120.0;
 /// The number of steady-state cohorts (groups of requests) needed before the baseline is trusted.
 const KNOWN_FROM: f64 = 4.0;
 
-/// The initial variance of the log latency (`VARIANCE`), and the maximum weight of one measurement
-/// when updating it (`MOST_WEIGHT`).
+/// `VARIANCE` is the assumed variance of the logarithm of latency, until it has been measured.
+/// `MOST_WEIGHT` caps the weight of one new measurement in that running average.
 const VARIANCE: f64 = 0.3;
 const MOST_WEIGHT: f64 = 0.1;
 
-/// A backend in steady state is assumed to handle this many times its current load.
+/// A backend in steady state is assumed to have capacity for at least this multiple of its current
+/// load.
 const HEADROOM: f64 = 1.25;
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -42,9 +43,9 @@ impl Usual {
         self.cohorts >= KNOWN_FROM
     }
 
-    /// Returns the smallest plausible number of workers for a backend that has become slow at this
-    /// request rate. Without a traffic spike, the backend is assumed to have had enough workers for
-    /// its normal peaks.
+    /// Returns a lower bound on how many requests the backend can process in parallel, based on its
+    /// normal concurrency. `rate` is the current request rate. If that rate is normal, the bound
+    /// also includes the backend's usual random peaks.
     pub(super) fn least_workers(&self, rate: f64) -> f64 {
         let peaks = f64::from(rate < HEADROOM * self.rate) * self.in_flight.sqrt();
         (HEADROOM * self.in_flight + peaks).max(1.0)

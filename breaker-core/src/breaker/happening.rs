@@ -73,15 +73,17 @@ pub enum Input<'a> {
         /// The POP whose circuit is to close, or `None` for the fleet-wide circuit.
         pop: Option<PopId>,
     },
-    /// The backend is slow because of load, and is to be throttled to a share of the demand.
+    /// The backend is slow because it is overloaded, so only a share of its requests should be let
+    /// through.
     Meter {
         /// The share of the demand to admit, from 0 to 1.
         admission: f64,
         /// Demand for the backend, and what it served.
         load: &'a Load,
     },
-    /// A health check succeeded while no agent had a request to send. The check counts as a
-    /// successful trial, at most once per `interval` since HALF_OPEN began.
+    /// A health check succeeded while no agent had a request to use as a trial. The check counts as
+    /// a successful trial instead. At most one check counts per `interval`, measured from when the
+    /// circuit became HALF_OPEN.
     Probe {
         /// The POP whose circuit the health check applies to, or `None` for the fleet-wide circuit.
         pop: Option<PopId>,
@@ -161,17 +163,18 @@ pub enum Happening {
     ThrottleEnded(Duration),
     /// The override was set.
     OverrideSet(Override),
-    /// The override was cleared (`false`) or ran out (`true`).
+    /// The override ended. The flag is true if it expired, and false if an operator cleared it.
     OverrideEnded(Override, bool),
 }
 
 /// The result of applying one input to a breaker.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Step {
-    /// The breaker to commit, its revision one higher; `None` if nothing that
-    /// agents or replicas must know has changed.
+    /// The new state to commit, with its revision incremented. `None` if nothing changed that
+    /// agents or replicas need to know.
     pub next: Option<Breaker>,
-    /// The step's events, in order. If `next` is `None`, only shadow trips can appear here.
+    /// The events that this step produced, in order. If the breaker did not change (`next` is
+    /// `None`), the only possible event is `ShadowTrip`.
     pub happenings: Vec<Happening>,
     /// The latest time at which the breaker must be stepped again, even without new evidence.
     pub wake_at: Option<Timestamp>,

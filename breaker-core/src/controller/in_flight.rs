@@ -1,7 +1,8 @@
 //! Tracks the recent number of requests in flight.
 //!
-//! Errors return immediately while successful responses take longer, so completed requests alone
-//! misrepresent the requests that were sent.
+//! Errors return immediately while successful responses take longer. Counting only completed
+//! requests would therefore overstate the error rate, so the requests in flight are used to correct
+//! it.
 
 use std::collections::VecDeque;
 
@@ -39,8 +40,9 @@ impl InFlight {
         first.map_or(0, |(_, before)| i64::from(self.latest) - i64::from(*before))
     }
 
-    /// Converts a load measured from completed requests into a load of sent requests, by counting
-    /// the growth in requests in flight as accepted.
+    /// Adjusts load statistics that count only completed requests, so that they cover all requests
+    /// sent. Any growth in the number of requests in flight is counted as accepted by the backend,
+    /// because rejections return immediately.
     pub(super) fn as_sent(&self, ended: Load, now: Timestamp) -> Load {
         let grown = self.grown_since(now - ended.span);
         let accepted = ended.accepted.saturating_add_signed(grown);

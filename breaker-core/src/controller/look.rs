@@ -24,11 +24,11 @@ use crate::{
 };
 
 /// The maximum number of attempts to commit a decision when other replicas keep committing first.
-/// Every lost attempt means that another replica made progress.
+/// Giving up is safe, because each conflict means that another replica has updated the breaker.
 pub const ATTEMPTS: usize = 4;
 
-/// The throttle is left unchanged if its share would change by less than 1/`SHARE_PARTS` of its
-/// value.
+/// A throttle update is skipped if it would change the admitted share by less than 1/`SHARE_PARTS`
+/// of its current value (5 %).
 const SHARE_PARTS: f64 = 20.0;
 
 /// An evaluation of one backend that is in progress. See the [module](super) for the loop that
@@ -39,9 +39,11 @@ pub struct Look<'a> {
     observed: &'a Observations<'a>,
     policy: &'a BreakerPolicy,
     stage: Stage,
-    /// The number of inputs that the current stage may still propose.
+    /// The number of changes to the breaker that this stage of the evaluation may still propose,
+    /// including retries.
     attempts_left: usize,
-    /// The circuits that the current stage has yet to process. Each is processed once.
+    /// The circuits that this stage of the evaluation has yet to process, once each. `None` is the
+    /// fleet-wide circuit.
     circuits: VecDeque<Option<PopId>>,
     /// The share of the demand that can be admitted without overloading the backend's queue.
     share: f64,
@@ -247,8 +249,9 @@ impl<'a> Look<'a> {
         };
     }
 
-    /// Schedules one attempt for each of these circuits. If another replica commits first, the next
-    /// evaluation handles the rest.
+    /// Queues these circuits for the current stage of the evaluation, with one commit attempt each.
+    /// Work that is left undone because another replica committed first waits for the next
+    /// evaluation.
     fn visit(&mut self, circuits: Vec<Option<PopId>>) {
         self.attempts_left = circuits.len();
         self.circuits = circuits.into();
@@ -274,8 +277,9 @@ impl<'a> Look<'a> {
                 let share = share_to_commit(self.share, breaker);
                 let admission = share.filter(|_| around.meters())?;
                 let mut load = self.observed.load(&[], breaker.evidence_since(), now)?;
-                // Correct the demand shown in the event, because queued requests have no outcome
-                // yet.
+                // Use the request rate measured by the queue monitor if it is higher. The outcome
+                // counts omit requests that are still queued, so the event would otherwise
+                // understate the demand.
                 let wanted = self.queue().wanted * load.span.as_secs_f64();
                 load.wanted = load.wanted.max(wanted as u64);
                 self.load = Some(load);
@@ -405,8 +409,8 @@ impl<'a> Look<'a> {
         };
         self.verdict = Some(verdict);
         self.wanted_reports |= wants_reports;
-        // If other replicas win every commit, evaluate again immediately, starting from their
-        // state.
+        // Default to evaluating again immediately. A successful commit overwrites this, so it only
+        // takes effect if every attempt conflicts with another replica's commit.
         self.wake_at = Some(now);
         Proposal::Tick {
             may_open: !opens || around.may_open(now),

@@ -16,8 +16,8 @@ use crate::{
     window::Window,
 };
 
-/// The maximum number of agents that one replica lists as candidates for a trial request. This is
-/// enough to prefer a POP that has not tried yet.
+/// The maximum number of agents that one replica lists as candidates for a trial request. A list of
+/// this size is enough to find an agent in a POP that has not sent a trial yet.
 pub const CANDIDATES_TOLD: usize = 8;
 
 /// One backend's statistics, over all agents that the calling code knows about.
@@ -40,8 +40,8 @@ pub struct Observations<'a> {
     pub demand: Option<f64>,
     /// The agents that have requests for the backend, at most [`CANDIDATES_TOLD`] per replica.
     pub wanting: &'a [TrialCandidate],
-    /// The largest `Retry-After` seen by any agent, followed by the largest seen by a different
-    /// agent.
+    /// The longest `Retry-After` that any agent received from the backend, and the longest that any
+    /// other agent received. The second value is used to confirm the first.
     pub retry_after: [Option<Duration>; 2],
     /// The number of agents whose local breakers are open.
     pub open_locally: u32,
@@ -92,13 +92,13 @@ impl<'a> Observations<'a> {
     }
 
     /// Returns the backend's `Retry-After`, if it can be trusted. One agent's value may be wrong,
-    /// so it counts only if another agent saw at least as much, or if no other agent uses the
-    /// backend.
+    /// so this is the longest delay that at least two agents have seen. If only one agent uses the
+    /// backend, its value is used.
     pub fn believed_retry_after(&self) -> Option<Duration> {
         let [largest, confirmed] = self.retry_after;
         let served: u32 = self.view.pops.iter().map(|pop| pop.agents).sum();
-        // While the breaker is open no agent has outcomes, so also count the agents that want to
-        // send requests.
+        // Count the agents that want to send requests as well as those that did, because no agent
+        // sends any while the breaker is open.
         let is_only_user = served <= 1 && self.wanting.len() <= 1;
         if is_only_user { largest } else { confirmed }
     }
@@ -130,7 +130,8 @@ pub trait Surroundings {
     /// Returns a unique ID for a new trial lease.
     fn lease_id(&self) -> String;
 
-    /// Returns how long after `since` the agent has reported having no requests in flight.
+    /// Returns the length of time for which the agent has reported no requests in flight, counting
+    /// only the time after `since`.
     fn idle_for(&self, _agent: &AgentId, _since: Timestamp) -> Duration {
         Duration::ZERO
     }
@@ -167,8 +168,8 @@ pub trait Surroundings {
         false
     }
 
-    /// Returns whether the control plane was unable to make decisions until a moment ago, so that
-    /// agents acted on their own.
+    /// Returns whether the control plane has only just resumed making decisions. Agents were
+    /// relying on their local breakers until then, so the stored breaker may be out of date.
     fn has_been_away(&self) -> bool {
         false
     }

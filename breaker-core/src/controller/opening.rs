@@ -44,18 +44,19 @@ impl Opening<'_> {
         verdict
     }
 
-    /// Returns whether a slow backend's breaker may open fleet-wide, and whether it may open for
-    /// single POPs.
+    /// Returns whether slow calls may open the breaker, as (fleet-wide, for single POPs).
     ///
-    /// A traffic spike would follow the clients to the next region, and a brief pause ends by
-    /// itself. In both cases the throttle moves only the requests that would otherwise wait.
-    /// Learned slowness never opens a POP's circuit, because the agents there avoid a slow region
-    /// on their own.
+    /// Opening does not help in a traffic spike, which would overload the next region too, or in a
+    /// brief pause, which ends by itself. Throttling handles both better, because it moves only the
+    /// requests that would have to wait.
+    ///
+    /// A single POP's circuit opens only if `slow_call_duration` is configured. Otherwise that
+    /// POP's agents avoid the slow region on their own.
     fn if_slow(&self, evidence: &Evidence, now: Timestamp) -> (bool, bool) {
         let is_learned = self.policy.slow_call_duration.is_none();
         let may_be_pause = is_learned && now.since(evidence.overall.onset) < PAUSE;
-        // A traffic spike delays responses but does not stop them, so a silent backend is not just
-        // busy.
+        // Attribute the slowness to a traffic spike only if the backend still responds. A spike
+        // delays responses but does not stop them.
         let is_answering = self
             .view
             .pops
@@ -66,8 +67,9 @@ impl Opening<'_> {
         (!is_crowded && !may_be_pause, !is_crowded && !is_learned)
     }
 
-    /// Returns whether a failing backend with no alternative region may be opened fleet-wide, and
-    /// whether for single POPs. Both require that the backend is down right now.
+    /// Returns whether the breaker may open although no other region can serve, as (fleet-wide, for
+    /// single POPs). Opening then rejects clients, so both require that the backend is down right
+    /// now.
     fn if_alone(&self, verdict: &Verdict) -> (bool, bool) {
         let evidence = &verdict.evidence;
         let is_down = !self.takes_requests(evidence) && !self.is_undecided(verdict);
@@ -77,19 +79,21 @@ impl Opening<'_> {
             let is_path = evidence.is_calm_without_worst_witness();
             return (is_down && !fails_in_part(verdict), is_down && is_path);
         }
-        // Never open for only part of the fleet, such as the gateway of one heavy client. That
-        // would reject the gateway's other clients without moving them anywhere.
+        // Open only fleet-wide, never for one POP or agent. The overload responses may be aimed at
+        // one heavy client. Opening at its gateway would reject that gateway's other clients too,
+        // and they have no other region to go to.
         (is_down && self.sees_fleet, false)
     }
 
-    /// Returns whether the backend rejects requests because its queue is full, so that throttling
-    /// is better than opening. A configured `overload_rate_threshold` still opens the breaker if
-    /// clients can move to another region.
+    /// Returns whether to throttle the backend instead of opening its breaker, because it is
+    /// rejecting requests due to a full queue. Always returns false if the fleet file changes
+    /// `overload_rate_threshold` and another region can serve.
     fn throttle_is_enough(&self) -> bool {
         let policy = self.policy;
         let default = BreakerPolicy::default().overload_rate_threshold;
         let is_overloaded = match (policy.is_alone, policy.overload_rate_threshold == default) {
-            // The backend's queue may still be full of requests whose clients have disconnected.
+            // A recently full queue is enough here. The backend may still be working on requests
+            // whose clients have disconnected, which gateways no longer see.
             (true, true) => self.queue.was_full,
             (true, false) | (false, true) => self.is_busy(),
             (false, false) => false,
@@ -97,9 +101,9 @@ impl Opening<'_> {
         policy.overload_throttle && is_overloaded
     }
 
-    /// Returns whether the failure rate falls below its threshold once unanswered requests are
-    /// counted too. Errors return immediately, while successful responses come late or after their
-    /// clients have disconnected.
+    /// Returns whether the backend is accepting enough requests to keep its breaker closed, once
+    /// pending and abandoned requests count as accepted. Completed requests alone overstate the
+    /// failure rate, because errors return immediately while successes take longer.
     fn takes_requests(&self, evidence: &Evidence) -> bool {
         let score = &evidence.overall;
         let grown = self.in_flight.grown_since(score.onset).max(0);
@@ -114,9 +118,12 @@ impl Opening<'_> {
         self.queue.is_full && self.queue.waiting > 0.0
     }
 
-    /// Returns whether it is too early to open: most failures are errors from the last second, and
-    /// even more requests are still pending. When a backend resumes after a stall, its errors
-    /// arrive before its successes. Timeouts show that it has not resumed.
+    /// Returns whether to wait for pending requests before opening the breaker. A backend that
+    /// resumes after a stall returns its errors before its successes, so it briefly looks dead.
+    ///
+    /// This is assumed if most failures are from the last second and pending requests outnumber the
+    /// failures. It is not assumed if most failures are timeouts or connection errors, which show
+    /// that the backend has not resumed.
     fn is_undecided(&self, verdict: &Verdict) -> bool {
         let bad = verdict.evidence.overall.bad as f64;
         let kinds = &verdict.evidence.failures;
@@ -129,14 +136,16 @@ impl Opening<'_> {
     }
 }
 
-/// Returns whether most failures of the last second came before the estimated start of the fault.
-/// If so, the evidence is just one of several bursts from a backend that fails only partly.
+/// Returns whether the backend fails only intermittently. This is so if most of the last second's
+/// failures happened before the current series of failures began, which makes that series just one
+/// of several bursts.
 const fn fails_in_part(verdict: &Verdict) -> bool {
     verdict.recent.failures > verdict.evidence.overall.bad.saturating_mul(2)
 }
 
-/// Returns whether the backend has already recovered. Evidence can cross the threshold late, for
-/// example when another region recovers from the same outage and the thresholds drop.
+/// Returns whether the backend has already recovered, so that its earlier failures should not open
+/// the breaker. Old failures can cross the threshold after a recovery, because the threshold drops
+/// as soon as another region is able to serve.
 fn serves_again(verdict: &Verdict) -> bool {
     let recent = verdict.recent;
     recent.requests >= SERVED_AGAIN && recent.failures + recent.overloads == 0

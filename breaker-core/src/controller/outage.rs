@@ -17,16 +17,18 @@ use crate::{
 /// The delay before the first trial request when no other region can serve.
 const FIRST_PAUSE: Duration = Duration::from_millis(500);
 
-/// The delay between trial requests grows by the outage's age divided by this number.
+/// When no other region can serve, the delay between trial requests grows by the outage's duration
+/// divided by this number. For example, it is 2 s longer after 100 s.
 const AGE_PARTS: u32 = 50;
 
-/// The number of requests needed to reopen a breaker that has just closed while no other region can
-/// serve. A backend that fails 60 % of requests has eight consecutive failures every few seconds,
-/// and opening would not help its clients.
+/// The minimum number of requests needed to reopen a breaker that has just closed, when no other
+/// region can serve. The value is high so that a partly working backend stays in use. For example,
+/// one that fails 60 % of requests has eight consecutive failures every few seconds, but still
+/// serves the other 40 %.
 const RELAPSE_VOLUME: u32 = 32;
 
-/// An outage counts as over after `SERVED_REQUESTS` requests within `SERVED_WITHIN`, if at most one
-/// in `SERVED_REQUESTS` failed or was slow.
+/// An outage counts as over once the backend has handled at least `SERVED_REQUESTS` requests within
+/// `SERVED_WITHIN`. At most one in `SERVED_REQUESTS` (10 %) of them may have failed or been slow.
 const SERVED_REQUESTS: u64 = 10;
 const SERVED_WITHIN: Duration = Duration::from_secs(5);
 
@@ -55,8 +57,9 @@ impl Controller {
     }
 }
 
-/// Returns whether agents acting on their own are successfully using a backend whose fleet-wide
-/// circuit is still open. In a fleet of several agents, at least two must be using it.
+/// Returns whether agents have gone back to using the backend successfully although its fleet-wide
+/// circuit is still open. This can happen while they have no control plane. If the fleet has
+/// several agents, at least two must be using the backend.
 pub(super) fn is_over_for_agents(
     breaker: &Breaker,
     view: &FleetView,
@@ -100,8 +103,9 @@ impl BreakerPolicy {
         if !tuning.fixed_trials {
             policy.half_open_max_trials = Self::SIDE_BY_SIDE;
         }
-        // Keep the normal number of successes if the open duration is configured, since that
-        // signals a preference for a proven recovery over a quick one.
+        // Close after one successful trial, unless the fleet file sets the number of successes or
+        // the open duration. Setting either suggests that the operator prefers a proven recovery to
+        // a quick one.
         if !tuning.fixed_successes && !tuning.fixed_open_duration {
             policy.half_open_successes = 1;
         }

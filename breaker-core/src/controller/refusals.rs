@@ -1,10 +1,12 @@
 //! Determines whether a backend's 503 and 429 responses are caused by load, in which case
 //! throttling helps.
 //!
-//! Load is not the cause if the responses affect only a few URLs or clients. Otherwise only an
-//! experiment can tell. After each reduction of the admitted share, the backend must reject a
-//! smaller share of requests, or serve as many as before. Removing the throttle is also an
-//! experiment: if rejections multiply, the throttle resumes.
+//! Load is not the cause if only a few URLs or clients get these responses. Otherwise the
+//! controller tests it by sending less traffic. Throttling continues only if the backend then
+//! rejects a smaller share of requests, or still serves as many as before.
+//!
+//! The controller also watches the effect of removing the throttle, and restores it if rejections
+//! rise sharply.
 
 use std::time::Duration;
 
@@ -19,9 +21,9 @@ use crate::{
     window::{Counts, Window, slot_start},
 };
 
-/// Throttling starts when the backend rejects at least `START_SHARE` of requests, and at least
-/// `START_REFUSALS` within `START_WITHIN`. With fewer rejections, a trial reduction would hurt more
-/// clients than it helps before its effect is known.
+/// Throttling starts when the backend rejects at least `START_SHARE` of its requests, and has
+/// rejected at least `START_REFUSALS` within `START_WITHIN`. With fewer rejections, testing whether
+/// throttling helps would harm more clients than it could benefit.
 const START_SHARE: f64 = 0.2;
 const START_REFUSALS: u64 = 20;
 const START_WITHIN: Duration = Duration::from_millis(2400);
@@ -30,36 +32,39 @@ const START_WITHIN: Duration = Duration::from_millis(2400);
 /// an overloaded backend.
 const MAX_OUTLIERS: usize = 6;
 
-/// The time until a throttle change shows in agents' reports. Measurement periods are also
-/// multiples of this.
+/// The time until a throttle change shows in agents' reports. The periods over which its effect is
+/// measured are multiples of this duration.
 const LAG: Duration = Duration::from_millis(400);
 
-/// The log-likelihood ratio, in nats, needed to decide whether a throttle reduction helped.
+/// The strength of evidence needed to decide whether sending less traffic reduced a backend's
+/// rejections, as a log-likelihood ratio in nats.
 const DECIDES: f64 = 3.0;
 
-/// The maximum duration of a throttle test once the reduction has taken effect, even with very few
-/// requests.
+/// The maximum time spent measuring whether a tighter throttle helps, counted from when it takes
+/// effect. After that, a decision is made even if there were very few requests.
 const LONGEST_TEST: Duration = Duration::from_millis(1500);
 
-/// A throttle reduction fails its test if the backend's throughput drops below this share of its
-/// previous value.
+/// Tightening the throttle counts as unhelpful if the backend's throughput then drops below this
+/// share of what it was before.
 const HELD: f64 = 0.85;
 
-/// The throttle is removed if the backend's throughput drops below this share of its previous
-/// value, even if the initial test passed.
+/// The throttle is removed if the backend's throughput drops below this share of its earlier level,
+/// even if throttling helped at first.
 const LOST: f64 = 0.6;
 
-/// The throttle resumes if removing it multiplies the ratio of rejected to accepted requests by
-/// this factor.
+/// A throttle that was just removed is restored if the backend's ratio of rejected to accepted
+/// requests then grows by more than this factor.
 const RELAPSE: f64 = 3.0;
 
-/// A throttle that admits less than this share is removed at once when rejections stop, because
-/// raising it gradually would take seconds.
+/// If a throttle admits less than this share of requests when the backend stops rejecting them, it
+/// is removed at once. Relaxing it gradually from so low a share would take seconds.
 const DEEP: f64 = 0.2;
 
-/// How long throttling is suspended at the same demand after the first failed test, and after later
-/// ones. The first pause is short because that test compares with the start of the fault, when the
-/// backend still served more than it can sustain.
+/// How long to suspend throttling after a test shows that it does not help: `FIRST_PAUSE` the first
+/// time, and `LATER_PAUSE` after that. A large rise in demand ends the pause early.
+///
+/// The first pause is short because the first test is unreliable. It compares against the start of
+/// the fault, when the backend briefly served more than it can sustain.
 const FIRST_PAUSE: Duration = Duration::from_secs(2);
 const LATER_PAUSE: Duration = Duration::from_secs(30);
 
@@ -85,12 +90,12 @@ enum State {
         cut_at: Option<Timestamp>,
         before: Before,
     },
-    /// Load was confirmed as the cause. `accepted` is the backend's throughput since then, in
-    /// requests per second.
+    /// The backend is throttled, because load was confirmed as the cause of its rejections.
+    /// `accepted` is its throughput under the throttle, in requests per second.
     Metered {
         accepted: f64,
-        /// The time of the throttle reduction that confirmed the overload, and the measurements
-        /// from before it.
+        /// The time at which the throttle was tightened to test for overload, and the measurements
+        /// from just before. They are kept to check that the test did not pass by chance.
         test: Option<(Timestamp, Before)>,
     },
     /// Throttling is suspended because it did not help at a demand of `wanted` requests per second.
@@ -131,7 +136,8 @@ impl Figures<'_> {
         self.in_flight.as_sent(ended, self.now)
     }
 
-    /// Returns the load marked as not being a confirmed overload, which makes the throttle end.
+    /// Returns the load statistics with `confirmed` set to false. The throttle is removed when it
+    /// is updated with such statistics.
     fn not_by_load(&self) -> Load {
         Load {
             confirmed: false,
@@ -184,8 +190,8 @@ impl Figures<'_> {
     }
 
     fn others_fare_better(&self, accused: &[Accused]) -> bool {
-        // The requests of these URLs or clients are only counted from their first rejection, so
-        // compare from that time.
+        // Compare only the period since these URLs or clients were first rejected, because their
+        // requests were not tracked before that.
         let first = accused.iter().filter_map(|one| one.window.slots().next());
         let first = first.map(|(slot, _)| slot_start(slot)).min();
         let from = first.unwrap_or_default().max(self.now - self.load.span);
@@ -198,7 +204,8 @@ impl Figures<'_> {
         let theirs = accused.iter().map(|one| one.window.total_since(from));
         let others = theirs.fold(all, Counts::saturating_sub);
         let refused = |counts: Counts| counts.overloads as f64 / counts.requests as f64;
-        // Require enough other requests, because a few could all be served by chance.
+        // Require a large enough sample of requests from other URLs or clients. A small sample
+        // could contain no rejections by chance, even at an overloaded backend.
         let nats = -(others.requests as f64) * (1.0 - refused(all)).ln();
         nats >= DECIDES && 2.0 * refused(others) < refused(all)
     }
@@ -211,9 +218,9 @@ impl Refusals {
         let queue = &figures.queue;
         self.has_surged = queue.is_surging() || (self.has_surged && admission < 1.0);
         let is_too_deep = admission < DEEP && figures.calm().is_some();
-        // The throttle was set for a traffic spike or a burst of rejections that is over, and would
-        // leave the backend idle. Pause before throttling again, because the retries of rejected
-        // clients look like another spike.
+        // Remove the throttle, because the traffic spike or burst of rejections that caused it is
+        // over. Then suspend throttling briefly, because the rejected clients will retry and that
+        // looks like another spike.
         if is_too_deep || (self.has_surged && !queue.is_in_demand) {
             self.state = State::paused(figures.now + FIRST_PAUSE, &figures.load);
             self.throttled.take_if(|_| self.has_surged);
@@ -228,8 +235,9 @@ impl Refusals {
         self.state.load(admission, figures)
     }
 
-    /// Returns the load from which to resume a throttle that was just removed, if the backend
-    /// rejects far more requests without it.
+    /// Checks whether a throttle that was just removed must be restored, because the backend
+    /// rejects far more requests without it. If so, returns the load statistics from which to set
+    /// it.
     fn resume(&mut self, figures: &Figures<'_>) -> Option<Load> {
         let is_recent = |(at, _): &(Timestamp, Before)| figures.now.since(*at) < FIRST_PAUSE;
         let (ended, before) = self.throttled.filter(is_recent)?;
@@ -266,8 +274,9 @@ impl State {
                     },
                     // The throttle is already at its minimum, so it cannot be tightened further.
                     _ if admission <= MARGIN * FLOOR => paused,
-                    // Rejecting requests has consumed more of the backend's capacity in the
-                    // meantime, so the reduction was too small to show an effect.
+                    // The rejection rate rose despite the throttle. The backend is probably
+                    // spending more of its capacity on rejecting requests, so tighten the throttle
+                    // further and test again.
                     _ if before.has_worsened(&after) => {
                         return self.cut(after, accepted);
                     }
@@ -301,7 +310,7 @@ impl State {
             {
                 Some(not_by_load)
             }
-            // The throttle was set by another replica, so continue without a test.
+            // Another replica set this throttle, so keep it without first testing whether it helps.
             Self::Free | Self::Paused { .. } if is_cut => {
                 *self = Self::untested(0.0);
                 Some(figures.load)
@@ -309,8 +318,8 @@ impl State {
             _ => match figures.overload() {
                 Some(load) => self.start(load, figures),
                 None => {
-                    // Remember a failed test for as long as the rejections continue, even through a
-                    // brief lull.
+                    // Remember that throttling did not help for as long as the backend keeps
+                    // rejecting requests, even if the rejection rate dips briefly.
                     let has_failed =
                         matches!(*self, Self::Paused { until, .. } if now < until + LATER_PAUSE);
                     if !has_failed || figures.load.overloads() == 0 {
@@ -322,9 +331,10 @@ impl State {
         }
     }
 
-    /// Starts the first throttle test. During or just after a traffic spike, at least the baseline
-    /// demand is admitted, because a backend that is working off a spike accepts less than it
-    /// normally can.
+    /// Starts throttling, as a test of whether less traffic reduces the backend's rejections.
+    /// During or just after a traffic spike, the throttle admits at least the normal request rate.
+    /// The measured throughput would give too low a limit then, because the backend is still
+    /// clearing the spike's backlog.
     fn start(&mut self, load: Load, figures: &Figures<'_>) -> Option<Load> {
         let usual = figures.queue.usual_share(START_WITHIN).unwrap_or_default();
         let accepted = load.accepted.max((usual * load.wanted as f64) as u64);
@@ -340,8 +350,9 @@ impl State {
     }
 
     fn paused(until: Timestamp, load: &Load) -> Self {
-        // Use the planned demand as a lower bound. A short period may have few requests by chance,
-        // and normal demand would then end the pause.
+        // Record the demand at which throttling is paused, because a large rise above it ends the
+        // pause. Use at least the failover plan's demand: a short sample may be low by chance, and
+        // normal traffic would then look like a rise.
         let wanted = load.per_second(load.wanted).max(load.directed.total());
         Self::Paused { until, wanted }
     }
@@ -373,9 +384,9 @@ impl Before {
         }
     }
 
-    /// Returns the time until a throttle reduction takes effect. A backend that rejects most
-    /// requests gets longer, because it may have a backlog of rejections to send, and waiting hurts
-    /// few clients.
+    /// Returns how long to wait after tightening the throttle before measuring the effect. The wait
+    /// grows with the backend's rejection rate, because it may still have a backlog of requests to
+    /// reject. Waiting then costs little, since few requests were being served.
     fn settles_in(&self) -> Duration {
         LAG.div_f64((1.0 - self.refused).max(0.25))
     }
@@ -389,8 +400,8 @@ impl Before {
         (is_known || age > self.settles_in() + LONGEST_TEST).then_some(nats >= 0.0)
     }
 
-    /// Returns whether later traffic contradicts a passed throttle test: throughput is lower, and
-    /// the rejections continue.
+    /// Returns whether throttling only appeared to help by chance. This is so if the backend now
+    /// serves fewer requests than before the throttle, and still rejects many.
     fn passed_by_chance(&self, after: &Load) -> bool {
         after.span >= SHORTEST
             && after.per_second(after.accepted) < HELD * self.accepted
@@ -404,8 +415,9 @@ impl Before {
             && self.nats_for(after.refused(), after) >= DECIDES
     }
 
-    /// Returns the log-likelihood ratio of the rejection rate `refused` against the earlier rate,
-    /// given the observed `load`.
+    /// Returns the log-likelihood ratio, in nats, of two explanations for the observed `load`. A
+    /// positive result favours a rejection rate of `refused`, and a negative one favours the
+    /// earlier rate in `self`.
     fn nats_for(&self, refused: f64, load: &Load) -> f64 {
         let (now, before) = (refused.clamp(0.01, 0.99), self.refused.clamp(0.01, 0.95));
         load.overloads() as f64 * (now / before).ln()

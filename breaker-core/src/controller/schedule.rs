@@ -19,9 +19,9 @@ pub const HOT: Duration = Duration::from_millis(100);
 /// The minimum interval between evaluations of a backend, however many agents report.
 pub const SPACING: Duration = Duration::from_millis(5);
 
-/// Returns the regular interval between evaluations. Occasional failures do not shorten it, because
-/// a report with a failure triggers an evaluation anyway. Limiting a queue does need frequent
-/// evaluations.
+/// Returns the regular interval between evaluations of a backend. The interval is short while the
+/// backend is restricted, failing or queueing requests. Occasional failures do not shorten it,
+/// because each report of a failure triggers an evaluation anyway.
 pub(super) fn interval(
     breaker: &Breaker,
     evidence: &Evidence,
@@ -29,8 +29,8 @@ pub(super) fn interval(
     observed: &Observations<'_>,
 ) -> Duration {
     let is_well = breaker.is_unrestricted() && evidence.is_calm() && !is_full;
-    // Keep the regular interval for backends with health checks, because the first check results do
-    // not trigger an evaluation.
+    // Do not use the longer idle interval for a backend with health checks. Its first check results
+    // do not trigger an evaluation, so they would be noticed late.
     let is_checked = observed.check_interval.is_some();
     match observed.idle_interval {
         _ if !is_well => HOT,

@@ -1,8 +1,10 @@
-//! Tests whether the backend of a HALF_OPEN circuit has recovered: with a leased trial request, or
-//! with health checks if there are no requests. Without either, the backend is not tested.
+//! Tests whether the backend of a HALF_OPEN circuit has recovered. One agent gets a lease, which is
+//! permission to send a trial request. If no agent has requests, health checks are used instead,
+//! where configured.
 //!
-//! Leases are part of the committed breaker, so the policy's limit on trials holds even if a
-//! process crashes. Each replica grants leases to its own agents, and only one commit wins.
+//! Leases are stored with the breaker, so the policy's limit on trials holds even if a process
+//! crashes. Each replica grants leases to its own agents. If two replicas do so at once, only one
+//! commit succeeds.
 
 use std::time::Duration;
 
@@ -19,8 +21,8 @@ use crate::{
 /// An agent loses its trial lease after this long without any request in flight.
 pub const IDLE_FOR: Duration = Duration::from_secs(5);
 
-/// While clients wait for a recovery, trial leases are granted until the holders' combined demand
-/// reaches this many requests per second.
+/// When no other region can serve, trial leases go to more agents until those agents together get
+/// this many requests per second. This ensures that a trial request is sent soon.
 const TRIAL_DEMAND: f64 = 3.0;
 
 /// The result of a trial request, identified by its lease.
@@ -73,9 +75,9 @@ pub(super) fn unused_leases(
     leases.filter(is_unused).map(returned).collect()
 }
 
-/// Returns a success for a trial request that has been pending much longer than failures take,
-/// since the backend has evidently accepted it. Clients that are being rejected then need not wait
-/// for its response.
+/// Counts a pending trial request as successful once it has waited much longer than this backend's
+/// failures take. The backend has evidently accepted the request, so the breaker can close without
+/// waiting for the response.
 pub(super) fn accepted(
     breaker: &Breaker,
     queue: &QueueState,
@@ -89,8 +91,8 @@ pub(super) fn accepted(
     let Circuit::HalfOpen { since, leases, .. } = &breaker.fleet else {
         return None;
     };
-    // A request that is older than the HALF_OPEN state was sent before the breaker opened, and is
-    // not the trial.
+    // Ignore a pending request that was sent before the circuit became HALF_OPEN, because it cannot
+    // be the trial request.
     let lease = leases
         .first()
         .filter(|_| waited < now.since(*since).as_secs_f64())?;
@@ -129,9 +131,9 @@ pub(super) fn grant(
     })
 }
 
-/// Chooses an agent for an additional concurrent trial. One is chosen if the outstanding leases
-/// have gone a whole open period without a result, or if their holders get too few requests to use
-/// them soon.
+/// Chooses an agent to send another trial request while earlier trial leases are outstanding.
+/// Returns `None` if the agents with recent leases have enough traffic to use them soon. A lease
+/// counts as recent for the length of one open period.
 fn beside_others<'a>(
     breaker: &Breaker,
     pop: Option<&PopId>,

@@ -15,8 +15,9 @@ use crate::{
     vantage::run::QUIET,
 };
 
-/// The time for which a low-traffic HALF_OPEN circuit waits for trial requests, with agents
-/// reporting, before it is tested in another way.
+/// How long a HALF_OPEN circuit with little traffic waits for a trial request. After that, health
+/// checks count as trials, or the circuit closes if there are none. The time only counts while at
+/// least half of the agents are reporting.
 const UNWANTED_FOR: Duration = Duration::from_secs(10);
 
 /// The time since which each HALF_OPEN circuit has had too little demand for trial leases. The key
@@ -94,8 +95,9 @@ impl Unwanted {
     }
 }
 
-/// Returns whether a circuit has enough demand for trial leases. A POP's circuit also needs an
-/// agent with demand in that POP, which is assumed if the list of agents may have been truncated.
+/// Returns whether a circuit gets enough requests for one of them to be used as a trial soon. For a
+/// POP's circuit, an agent in that POP must also have requests. If the list of agents with requests
+/// is full, it may omit that agent, so one is assumed to exist.
 fn is_wanted(pop: Option<&PopId>, observed: &Observations<'_>) -> bool {
     let wanting = observed.wanting;
     let is_among =

@@ -18,10 +18,12 @@ pub struct Usable {
 }
 
 impl Usable {
-    /// Selects the healthy endpoints that are neither ejected nor awaiting their first health
-    /// check. Falls back to all healthy endpoints, and then to all endpoints, because only the
-    /// breaker decides whether a backend gets no requests. `ejected_for` returns an endpoint's
-    /// remaining ejection time.
+    /// Selects the endpoints that may get requests: those that are healthy, not ejected, and not
+    /// awaiting their first health check.
+    ///
+    /// If there are none, selects all healthy endpoints, or failing that, all endpoints. The list
+    /// is never left empty, because only the breaker may cut off a whole backend. `ejected_for`
+    /// returns an endpoint's remaining ejection time.
     pub fn of<T>(
         endpoints: &[T],
         is_healthy: impl Fn(&T) -> bool,
@@ -44,7 +46,8 @@ impl Usable {
     }
 }
 
-/// The cheaper of two different candidates drawn at random ("the power of two choices").
+/// Draws two different candidates at random and returns the one with the lower cost ("the power of
+/// two choices").
 #[inline]
 pub fn cheaper_of_two<T>(candidates: &[T], cost: impl Fn(&T) -> Cost, roll: u64) -> Option<&T> {
     let count = candidates.len() as u64;
@@ -54,8 +57,8 @@ pub fn cheaper_of_two<T>(candidates: &[T], cost: impl Fn(&T) -> Cost, roll: u64)
     let first = roll % count;
     let second = (first + 1 + (roll >> 32) % (count - 1)) % count;
     let (first, second) = (&candidates[first as usize], &candidates[second as usize]);
-    // Reuse bits of the random number that have almost no influence on which two candidates were
-    // drawn.
+    // Derive a second random value from `roll`. These bits barely affected which two candidates
+    // were drawn, so the value is nearly independent of that choice.
     let luck = f64::from((roll >> 16) as u16) / 65536.0;
     Some(match cost(first).wins(cost(second), luck) {
         true => first,

@@ -13,25 +13,29 @@ use super::{
     ejection::{Ejection, EjectionReason},
 };
 
-/// The minimum error rate for ejecting an endpoint by comparison. With fewer errors, the endpoint's
-/// capacity is worth more than its errors cost.
+/// The minimum error rate at which an endpoint may be ejected for failing more often than the
+/// backend's other endpoints. Below this rate, losing its capacity would do more harm than its
+/// errors.
 const LEAST_SHARE: f64 = 0.1;
 
-/// The log-likelihood ratio that rules out chance: among equal endpoints it is reached less than
-/// once in ten million requests.
+/// The log-likelihood ratio needed to conclude that an endpoint fails more often than the others.
+/// Equally healthy endpoints reach it by chance less than once in ten million requests.
 const CERTAIN: f64 = 17.0;
 
-/// An ejection ends early once the remaining endpoints have failed this many requests beyond the
-/// rate at which they would still be clearly better than the ejected one.
+/// The number of excess failures at the remaining endpoints that ends an ejection early, because
+/// ejecting has not helped. Failures are excess if they go beyond half of the ejected endpoint's
+/// error rate.
 const TOLERATED: f64 = 5.0;
 
-/// The remaining endpoints count as overloaded when `QUEUED_ANSWERS` consecutive responses take
-/// `QUEUED_FACTOR` times as long as the ejected endpoint's responses did.
+/// After an ejection, the remaining endpoints count as overloaded if `QUEUED_ANSWERS` consecutive
+/// responses are slow. Slow means more than `QUEUED_FACTOR` times the ejected endpoint's mean
+/// latency.
 const QUEUED_ANSWERS: u32 = 8;
 const QUEUED_FACTOR: f64 = 1.5;
 
-/// A response within this time never counts as queued. Such a short wait is better than risking an
-/// error at the ejected endpoint.
+/// A response that arrives within this time is never taken as a sign that an ejection has
+/// overloaded the remaining endpoints. So short a wait is better than risking an error at the
+/// ejected endpoint.
 const QUICK: Duration = Duration::from_millis(250);
 
 /// Counts of completed requests.
@@ -158,8 +162,8 @@ impl Comparison {
         })
     }
 
-    /// Returns whether the endpoint serves some requests between its errors. If so, a passing
-    /// health check does not show a recovery.
+    /// Returns whether the endpoint serves some requests between its errors. Such an endpoint can
+    /// pass a health check while it is still faulty, so a passing check does not prove recovery.
     pub const fn serves_some(&self) -> bool {
         self.served > 0
     }
@@ -180,8 +184,8 @@ impl Comparison {
             true => self.errors().share(),
             false => 1.0,
         };
-        // Compare with the ejected endpoint's latency. The other endpoints' latency would grow with
-        // their queue from one ejection to the next.
+        // Base the threshold for "too slow" on the ejected endpoint's latency. A threshold based on
+        // the other endpoints would rise with every ejection, as their queues grow.
         let wait = self.waited.as_secs_f64() / self.served as f64;
         let queued = Duration::try_from_secs_f64(QUEUED_FACTOR * wait);
         Review {
@@ -214,12 +218,12 @@ impl Review {
         self.queued < Duration::MAX
     }
 
-    /// Records a request to one of the remaining endpoints, and returns whether the ejection still
-    /// helps.
+    /// Records a request to one of the endpoints that were not ejected, and returns whether the
+    /// ejection still helps.
     ///
-    /// Errors return immediately while successes take longer. The `in_flight` requests sent since
-    /// the ejection therefore count as served, unless the ejected endpoint could have served them
-    /// sooner.
+    /// `in_flight` is the number of pending requests sent since the ejection. They count as
+    /// successes, because errors return immediately while successes take longer. They do not count
+    /// if the ejected endpoint was serving some requests, since it might have served these sooner.
     #[inline]
     pub fn add(&mut self, ending: Ending, in_flight: u64) -> bool {
         let lost = f64::from(u8::from(ending.is_lost()));

@@ -9,8 +9,9 @@ use std::time::Duration;
 
 use super::{Ending, MORE_OFTEN, peak_ewma::PeakEwma};
 
-/// The minimum share that a failing or new endpoint gets of the requests it would otherwise win.
-/// This is enough to notice a recovery or to warm the endpoint up.
+/// The lower bound on the traffic reduction for a failing or new endpoint. It still gets at least
+/// this share of the requests that load balancing would normally give it, which is enough to notice
+/// a recovery or to warm it up.
 const LEAST_PART: f64 = 1.0 / 16.0;
 
 /// An endpoint is assumed to have a queue if it has this many times as many requests in flight as
@@ -78,17 +79,17 @@ impl Misses {
         f64::from(self.in_a_row) >= 2.0 * LATELY
     }
 
-    /// Returns the share that this endpoint keeps of the requests it would win against `other`. The
-    /// share halves with each consecutive unsuccessful request, if this endpoint fails clearly more
-    /// often or succeeds clearly less often than `other`.
+    /// Returns the probability that this endpoint gets a request when it is less loaded than
+    /// `other`. The result is normally 1. If this endpoint is clearly less reliable than `other`,
+    /// the result halves with each of its consecutive unsuccessful requests.
     #[inline]
     fn part_beside(self, other: Self) -> f64 {
         let is_worse = || {
             self.share > MORE_OFTEN * other.share
                 || 1.0 - other.share > MORE_OFTEN * (1.0 - self.share)
         };
-        // Clients give up on an endpoint that has a queue, but that endpoint is still better than
-        // one that returns only errors.
+        // Do not penalise this endpoint for abandoned requests if `other` keeps returning errors.
+        // An endpoint that is merely slow is the better of the two.
         let is_only_late = || self.errors_in_a_row == 0 && other.errors_in_a_row >= 2;
         match self.in_a_row > 0 && is_worse() && !is_only_late() {
             true => 0.5_f64.powi(self.in_a_row.into()).max(LEAST_PART),
@@ -170,19 +171,21 @@ impl Cost {
         f64::from(self.in_flight) + 1.0
     }
 
-    /// Returns the share that this endpoint keeps of the requests it would win against `other`.
+    /// Returns the probability that this endpoint gets a request when it is less loaded than
+    /// `other`. The result is below 1 if this endpoint is failing or still warming up.
     #[inline]
     fn part_beside(self, other: Self) -> f64 {
-        // A new endpoint always gets its proportional share of the requests in flight, so that it
-        // relieves endpoints that have a queue.
+        // Slow start holds back a new endpoint only once it has its fair share of the requests in
+        // flight, given how warm it is. Below that share it takes requests freely, which relieves
+        // endpoints that have a queue.
         let has_its_part = self.load() * other.warmth > other.load() * self.warmth;
         let started = match has_its_part {
             true => (self.warmth / other.warmth).min(1.0),
             false => 1.0,
         };
         let part = self.misses.part_beside(other.misses);
-        // Avoiding this endpoint would overload the other one, just as ejecting it did, so it keeps
-        // an equal share.
+        // Let this failing endpoint keep at least half of its requests if the other endpoint is far
+        // busier and cannot take over its load.
         let relieves =
             self.is_needed && other.load() > BUSIER * self.load() && !self.misses.serves_nothing();
         started * if relieves { part.max(0.5) } else { part }

@@ -3,13 +3,13 @@
 
 use std::time::Duration;
 
-/// Longest ejection as a multiple of the base time, so that an endpoint is used again minutes
-/// after its recovery.
+/// The longest ejection, as a multiple of `base_ejection_time`. The cap ensures that a recovered
+/// endpoint is used again within minutes.
 const MAX_TIMES: u32 = 10;
 
-/// The minimum ejection time before an endpoint may be restored to let another failing one be
-/// ejected. This is enough for a restart, and an endpoint that is still dead costs only one
-/// request.
+/// When no more endpoints may be ejected, the oldest ejection can be ended early to make room, but
+/// only after it has lasted this long. That is enough time for a restart. If the restored endpoint
+/// is still dead, one failed request ejects it again.
 const LEAST_OUT: Duration = Duration::from_secs(1);
 
 /// The settings for ejecting an endpoint that fails while the backend's other endpoints do not.
@@ -61,16 +61,16 @@ impl EjectionReason {
 }
 
 impl Ejection {
-    /// Returns whether an ejection for this reason takes the other endpoints' health into account.
-    /// Ejection for consecutive failures ignores them if the fleet file has changed the default
-    /// settings.
+    /// Returns whether the health of the backend's other endpoints is considered before ejecting an
+    /// endpoint for this reason. It always is, with one exception: if the fleet file changes the
+    /// default ejection settings, consecutive failures alone are enough.
     pub fn heeds_siblings(&self, reason: EjectionReason) -> bool {
         reason != EjectionReason::FailuresInARow || *self == Self::default()
     }
 
-    /// Returns whether another endpoint failed recently enough to suggest a shared fault.
-    /// Consecutive failures may then be chance, and only a statistical comparison can justify an
-    /// ejection.
+    /// Returns whether another endpoint's `last_failure` is recent enough to suggest a fault that
+    /// affects the whole backend. Any endpoint may then have consecutive failures by chance, so one
+    /// is ejected only if it fails significantly more often than the others.
     pub fn shares_trouble(&self, last_failure: Duration, now: Duration) -> bool {
         now < last_failure + self.base_ejection_time
     }
@@ -151,8 +151,9 @@ impl EjectionRecord {
         self.is_ejected(now).then(|| self.until - now)
     }
 
-    /// Returns the record for a new ejection starting at `now`. The duration grows with each
-    /// consecutive ejection, and shrinks with each base period that passed without one.
+    /// Returns the record for a new ejection starting at `now`. The ejection lasts a multiple of
+    /// `base_ejection_time`. The multiple rises by one with each ejection, and falls by one for
+    /// each `base_ejection_time` that has passed since the last ejection ended.
     #[must_use]
     pub fn ejected(self, now: Duration, settings: &Ejection) -> Self {
         let base = settings.base_ejection_time;
@@ -162,9 +163,9 @@ impl EjectionRecord {
         Self::new(now, now + base * times, times)
     }
 
-    /// Returns whether a passing health check ends the ejection. `vouched` is true if a health
-    /// check ended the previous ejection and no request has succeeded since, which shows that the
-    /// checks are unreliable.
+    /// Returns whether a passing health check ends the ejection early. It does not if `vouched` is
+    /// true, meaning that a health check ended the previous ejection but no request succeeded
+    /// afterwards. The checks are then evidently unreliable.
     pub fn ends_by_check(self, vouched: bool, now: Duration) -> bool {
         self.is_ejected(now) && !vouched
     }

@@ -1,10 +1,12 @@
 //! Tracks an endpoint's latency and compares it with another endpoint's.
 //!
-//! The latency is an average that decays with time, not with requests, and jumps to a worse value
-//! immediately ("peak EWMA", as in Finagle and linkerd). An endpoint that becomes slow is therefore
-//! avoided after its first slow response. As a measurement ages, it converges to that of the
-//! endpoint being compared. A slow endpoint is thus tried again, but is never preferred just
-//! because it has no recent data.
+//! The latency is a time-decayed average that jumps up immediately after a slower response ("peak
+//! EWMA", as in Finagle and linkerd). An endpoint that becomes slow is therefore avoided after its
+//! first slow response.
+//!
+//! When two endpoints are compared, the older measurement is moved towards the newer one according
+//! to its age. A slow endpoint is thus eventually tried again, but is never preferred just because
+//! it has no recent data.
 
 use std::time::Duration;
 
@@ -43,8 +45,8 @@ impl PeakEwma {
         Self { seconds, at }
     }
 
-    /// Records the wait of a request that may still fail. The wait can only raise an already known
-    /// latency, never lower it.
+    /// Records how long a request has waited without a successful response. This can only raise an
+    /// existing latency estimate, so that an endpoint does not look fast by failing quickly.
     #[inline]
     #[must_use]
     pub fn at_least(self, waited: Duration, at: Duration) -> Self {

@@ -1,8 +1,9 @@
-//! Detects a region whose connections keep breaking.
+//! Detects a region whose connections keep breaking, so that agents can prefer another.
 //!
-//! An error status may be caused by the request and could come from any region. A broken connection
-//! is the region's fault, and its request often cannot be retried. A plain proxy avoids an endpoint
-//! after the first broken connection, long before a low-traffic breaker has enough evidence.
+//! Broken connections are treated more strictly than error statuses. An error status may be caused
+//! by the request itself. A broken connection is the region's fault, and its request often cannot
+//! be retried. At low traffic, the breaker would take much longer to react than a plain proxy,
+//! which avoids an endpoint after one broken connection.
 
 use std::time::Duration;
 
@@ -10,16 +11,18 @@ use std::time::Duration;
 /// matches nginx's `fail_timeout`.
 pub const AVOIDED_FOR: Duration = Duration::from_secs(10);
 
-/// The number of responses that cancel out one broken connection (`ANSWERS_PER_RESET`), and any
-/// number of broken connections (`MAX_ANSWERS_OWED`).
+/// An endpoint's broken connections are forgotten after it has sent enough responses. Each broken
+/// connection requires `ANSWERS_PER_RESET` responses, up to a total of `MAX_ANSWERS_OWED`.
 const ANSWERS_PER_RESET: u8 = 6;
 const MAX_ANSWERS_OWED: u8 = 18;
 
-/// The minimum time for which connections must keep breaking before a region is avoided. A restart
-/// breaks many connections at once, and under heavy traffic the breaker reacts sooner anyway.
+/// The minimum time for which connections must keep breaking before a region is avoided. The delay
+/// ignores a restart, which breaks many connections in one instant. Under heavy traffic, the
+/// circuit breaker reacts to a real fault sooner than this anyway.
 const LASTING: Duration = Duration::from_secs(1);
 
-/// Tracks one endpoint's broken connections that later responses have not yet cancelled out.
+/// Tracks one endpoint's recently broken connections. They are forgotten once the endpoint has sent
+/// enough responses.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Resets {
     answers_due: u8,

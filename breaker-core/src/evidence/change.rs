@@ -7,19 +7,22 @@ use std::time::Duration;
 use super::{Rule, Score};
 use crate::window::slot_start;
 
-/// The minimum period and number of requests before a suspected fault that are used for comparison.
-/// Over a shorter period, the last responses of a dead backend would look like a partial failure.
+/// A suspected fault is compared with the traffic just before it. That traffic must cover at least
+/// `SHORT_SPAN` and `SHORT_VOLUME` requests. A smaller sample could consist of a dying backend's
+/// last responses, and make it seem that the backend had always failed some requests.
 const SHORT_SPAN: Duration = Duration::from_millis(500);
 const SHORT_VOLUME: u64 = 8;
 
-/// The score against the configured threshold, in nats, at which the breaker opens regardless of
-/// the earlier failure rate. This is 8 consecutive failures at a threshold of 50 %.
+/// The evidence, in nats, needed to conclude that the failure rate is clearly above the configured
+/// threshold. The breaker may then open even if the rate did not change suddenly. At a threshold of
+/// 50 %, 8 consecutive failures are enough.
 const BEYOND_THRESHOLD: f64 = 5.5;
 
 impl Rule {
-    /// Returns the strongest score whose start time marks a real change in the failure rate. `best`
-    /// is the strongest score overall. `sums` holds the total and failed requests since each time
-    /// slot, newest first.
+    /// Returns the strongest score, counting as failing only those scores at whose start time the
+    /// failure rate really changed. `best` is the strongest score without that condition. For each
+    /// time slot, newest first, `sums` holds the numbers of all requests and of failed requests
+    /// from that slot until now.
     pub(super) fn strongest_change(
         &self,
         best: Score,
@@ -48,10 +51,12 @@ impl Rule {
 
     /// Returns whether the failure rate really changed at `found.onset`.
     ///
-    /// A backend that always fails some requests has consecutive failures by chance, which score
-    /// highly against a healthy baseline. The failures therefore count only if the rate just before
-    /// them cannot explain them, or if they are clearly above the threshold, as after a slow rise.
-    /// `sums` holds the total and failed requests since each time slot, newest first.
+    /// A backend that always fails some requests will sometimes fail several in a row by chance.
+    /// Such failures count only in two cases. Either they are much more frequent than just before,
+    /// or their rate is clearly above the threshold, which catches a slow rise.
+    ///
+    /// For each time slot, newest first, `sums` holds the numbers of all requests and of failed
+    /// requests from that slot until now.
     fn is_change(&self, found: &Score, sums: &[(u64, (u64, u64))], bar: f64) -> bool {
         let since = (found.requests, found.bad);
         if nats_against(since, self.intolerable.min(0.999)) >= BEYOND_THRESHOLD {

@@ -10,43 +10,51 @@ use crate::{
     window::{SLOT, slot_start},
 };
 
-/// The number of rejections needed to open the breaker when only one in [`HEARD_SHARE`] of the
-/// agents without failures has reported. If the backend accepts every other request, those agents
-/// all miss a success in only 0.3 % of cases.
+/// The number of rejections needed to open the breaker before all agents have reported their
+/// successes. One in [`HEARD_SHARE`] of the agents without failures must have reported. With this
+/// many rejections, a backend that accepts half of its requests has only a 0.3 % chance of looking
+/// dead in that sample.
 const PARTLY_HEARD_VOLUME: u64 = 20;
 
-/// How far back to search for the first failed or rejected request. The search goes further back if
-/// it covers fewer than [`LATE_VOLUME`] requests.
+/// How far back to search for the first failed or rejected request of a fault. At low traffic, the
+/// search continues further back until it has covered [`LATE_VOLUME`] requests.
 const LATE: Duration = Duration::from_millis(1500);
 
 /// The number of time slots by which two agents' first failures may differ and still count as
 /// simultaneous.
 const APART: u64 = 2;
 
-/// The number of extra time slots allowed for successes that are reported late. Each extra slot
-/// requires one more rejection: the slot doubles the chance that a backend accepting every other
-/// request looks dead, and the rejection halves it again.
+/// The maximum number of extra time slots after the first rejection in which successes may still
+/// appear without showing that the backend is alive. This allows for successes that are reported
+/// late.
+///
+/// Each extra slot requires one more rejection to open the breaker. For a backend that accepts half
+/// of its requests, the slot doubles the risk of a wrong trip, and the extra rejection halves it
+/// again.
 const LATER: u64 = 3;
 
-/// A rejection followed by this many served requests is unrelated to later rejections. A backend
-/// that accepts every other request serves this many in a row in only one of 65,000 cases.
+/// A rejection is treated as isolated noise if more than this many requests were served after it. A
+/// backend that is really rejecting half of its requests has only a 1 in 65,000 chance of serving
+/// this many in a row.
 const STRAY: u64 = 16;
 
-/// This many consecutive rejections are never dismissed as noise. A rate-limited backend rejects
-/// all requests for the rest of each second.
+/// A series of at least this many consecutive rejections is never dismissed as noise, even if many
+/// successes follow. That pattern is typical of a rate-limited backend, which rejects everything
+/// for the rest of each second.
 const ROW: u64 = 2;
 
-/// Rejections count as consecutive if at most `ROW_SERVED` requests were served between them, and
-/// more than one in `ROW_SHARE` requests was rejected in each time slot.
+/// Rejections count as consecutive if at most `ROW_SERVED` requests were served between them. In
+/// addition, each of their time slots must have a rejection rate above one in `ROW_SHARE`.
 const ROW_SERVED: u64 = 4;
 const ROW_SHARE: u64 = 5;
 
-/// Requests needed to distinguish a rate of 50 % from one of 90 %.
+/// The number of requests needed to tell a backend that rejects 50 % of them (overloaded) from one
+/// that rejects 90 % (down).
 const LATE_VOLUME: u64 = 50;
 
-/// The recent outcomes since the first failure that is not isolated noise (see [`STRAY`]). These
-/// distinguish a backend that is down from one that still serves some requests and should be
-/// throttled.
+/// Counts a backend's outcomes since its current failures began, ignoring isolated earlier ones
+/// (see [`STRAY`]). The counts show whether the backend is down, or still serves some requests and
+/// should only be throttled.
 #[derive(Default)]
 pub(super) struct Late {
     forgives: bool,
@@ -110,12 +118,16 @@ impl Late {
         bad
     }
 
-    /// Returns whether the backend is down: enough agents have reported since the first failure,
-    /// and almost nothing was served since.
+    /// Returns whether the backend is down, as opposed to overloaded. Enough agents must have
+    /// reported since the first failure, and one of these must hold:
     ///
-    /// That must hold either for [`SILENCE`], or right from `onset` with `spare` more requests than
-    /// the minimum. At a threshold of 100 % only the first case counts, because a backend may
-    /// briefly reject everything while it adapts to a load.
+    /// * Almost nothing has been served for [`SILENCE`].
+    /// * The backend failed abruptly: `onset`, the estimated start of the fault, is within a few
+    ///   time slots of the first failure. `spare` is the number of requests beyond the required
+    ///   minimum, and allows a few more slots.
+    ///
+    /// The second case does not apply if the threshold is 100 %, because a backend may briefly
+    /// reject everything while it adapts to a load.
     pub(super) fn is_down(&self, rule: &Rule, onset: Timestamp, spare: u64) -> bool {
         let intolerable = rule.intolerable;
         let first = slot_start(self.onset);

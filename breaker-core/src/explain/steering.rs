@@ -126,8 +126,8 @@ pub fn region(plan: &Plan, revision: u64, region: &RegionName) -> Option<String>
     (!parts.is_empty()).then(|| format!("by plan r.{revision}, {region} {text}"))
 }
 
-/// Describes, for each region, where the traffic goes that prefers the region but is not served
-/// there.
+/// Returns one sentence for each region that cannot serve all of the traffic that prefers it,
+/// saying where the rest goes.
 fn moves(plan: &Plan) -> Vec<String> {
     let sentence = |(name, home): (&RegionName, Home<'_>)| {
         let sent = home.to.into_iter().filter(|(_, rate)| *rate >= 0.5);

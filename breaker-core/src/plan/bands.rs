@@ -13,19 +13,22 @@
 /// Rounding error of a sum of shares that should be 1.
 const ROUNDING: f64 = 1e-9;
 
-/// The failover plan for one group of POPs, as one range (band) of the shedding order per region,
-/// in order of preference.
+/// The failover plan for one group of POPs, in a form that is quick to apply. Each request has a
+/// position from 0 to 1, most important first, and each region gets one range (band) of those
+/// positions.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Bands(Box<[Band]>);
 
-/// The range of the shedding order that a failover plan assigns to one region.
+/// The range of request positions that a failover plan assigns to one region. Positions run from 0
+/// to 1, with the most important requests first.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Band {
     /// The share of the demand that goes to this region, from 0 to 1.
     pub share: f64,
     /// The additional share of the demand that this region could accept, from 0 to 1.
     pub headroom: f64,
-    /// The start and end of the band. An end of 1 is stored as infinity.
+    /// The start and end of this region's range of request positions. An end of 1 is stored as
+    /// infinity, so that rounding errors cannot leave a request outside every range.
     from: f64,
     to: f64,
 }
@@ -41,7 +44,8 @@ pub struct Placed {
 }
 
 impl Bands {
-    /// Creates the bands from each region's (share, headroom), in order of preference.
+    /// Creates the ranges of request positions from one (share, headroom) pair per region, in order
+    /// of preference. Headroom is the additional share of the demand that the region could accept.
     pub fn new(regions: impl IntoIterator<Item = (f64, f64)>) -> Self {
         let mut from = 0.0;
         let band = |(share, headroom): (f64, f64)| {
@@ -57,8 +61,9 @@ impl Bands {
         Self(regions.into_iter().map(band).collect())
     }
 
-    /// Returns the bands to use once the plan is stale. The region at index `home` gets all
-    /// traffic, and each other region accepts at most its last share plus headroom.
+    /// Returns the distribution to use once the control plane has stopped confirming the plan. All
+    /// requests go to the region at index `home` first. Each other region takes rejected requests,
+    /// up to its last planned share plus its spare capacity.
     pub fn stale(&self, home: usize) -> Self {
         let part = |(at, band): (usize, &Band)| match at == home {
             true => (1.0, 0.0),
@@ -106,7 +111,8 @@ impl Bands {
     /// that reject nothing are eligible.
     pub fn alternate(&self, placed: Placed, refused: impl Fn(usize) -> f64) -> Option<usize> {
         let mass = |at: usize| self.0[at].share * refused(at);
-        // Requests rejected by more preferred regions get the spare capacity first.
+        // Allocate spare capacity in order of region preference: requests rejected by earlier
+        // regions come before this one.
         let before: f64 = (0..placed.region).map(mass).sum();
         let rank = before + placed.within * mass(placed.region);
         let mut to = 0.0;

@@ -10,24 +10,27 @@ use crate::ids::RegionName;
 /// justify a new plan.
 const OUTWARD: f64 = 0.03;
 
-/// The share of the demand that must fail back, or stop being shed, to justify a new plan. This can
-/// be lower than `OUTWARD` without causing oscillation, because failback is rate-limited and drops
-/// in demand are followed with a delay.
+/// The minimum share of the demand that must fail back, or stop being shed, to justify a new plan.
+/// This is lower than the threshold for moving traffic away (`OUTWARD`). Plans still do not
+/// oscillate, because failback is rate-limited and small drops in demand take effect only after a
+/// delay.
 const INWARD: f64 = 0.01;
 
-/// The decrease in a region's headroom, as a share of the demand, that justifies a new plan.
+/// The minimum decrease in a region's spare capacity, as a share of the demand, that justifies a
+/// new plan.
 const LESS_ROOM: f64 = 0.05;
 
-/// The increase in a region's headroom, as a share of the demand, that justifies a new plan.
+/// The minimum increase in a region's spare capacity, as a share of the demand, that justifies a
+/// new plan.
 const MORE_ROOM: f64 = 0.1;
 
 /// The factor by which demand must change to justify a new plan. Operators see the demand that a
 /// plan was computed for, so it should stay roughly current.
 const OTHER_DEMAND: f64 = 1.5;
 
-/// The number of standard deviations by which demand must also change to justify a new plan. At a
-/// few requests per second, demand constantly varies by half, and plans tend to be made at the
-/// extremes.
+/// A change in demand justifies a new plan only if it also exceeds this many standard deviations of
+/// random variation. At a few requests per second, demand often varies by 50 % by chance, which
+/// would otherwise cause constant replanning.
 const BY_CHANCE: f64 = 3.0;
 
 /// The period over which demand is measured, in seconds.
@@ -38,7 +41,7 @@ const MEASURED_OVER: f64 = 3.0;
 pub enum Change {
     /// The difference is too small to commit.
     None,
-    /// Only the headroom or the demand differs, so no traffic moves.
+    /// Only the regions' spare capacity or the total demand differs, so no traffic moves.
     Headroom,
     /// Traffic moves, or the priority mix changes. Committing the new plan can wait briefly.
     Gradual,
@@ -72,8 +75,8 @@ impl Plan {
         change
     }
 
-    /// Returns whether both plans send all requests to their first-choice region, so that only
-    /// demand and headroom can differ.
+    /// Returns whether both plans send all requests to their first-choice region, so that they can
+    /// differ only in demand and spare capacity.
     pub fn only_figures_differ(&self, next: &Self) -> bool {
         self.all_home()
             && next.all_home()
@@ -81,7 +84,8 @@ impl Plan {
             && !self.regions_changed(next)
     }
 
-    /// Returns whether any group of POPs has significantly more or less headroom in `next`.
+    /// Returns whether the spare capacity available to any group of POPs is significantly different
+    /// in `next`.
     pub fn headroom_differs(&self, next: &Self) -> bool {
         next.origins.iter().any(|(order, new)| {
             let old = self.origins.get(order);
@@ -137,7 +141,8 @@ impl Plan {
         regions.filter_map(|(name, new)| Some((self.regions.get(name)?, new)))
     }
 
-    /// Whether this plan would overfill a region with the demand of `next`.
+    /// Returns whether keeping this plan's shares would overload a region, given the newer demand
+    /// in `next`.
     fn overfills(&self, next: &Self, target_utilization: f64) -> bool {
         let mut loads: BTreeMap<&RegionName, f64> = BTreeMap::new();
         let mut homes: BTreeMap<&RegionName, f64> = BTreeMap::new();

@@ -42,9 +42,9 @@ pub(super) fn headrooms(water: &Waterfall<'_>) -> Vec<Vec<f64>> {
 }
 
 impl Plan {
-    /// Gives a POP group's headroom to those of its POPs that cannot reach their preferred region.
-    /// `cut_off` holds their share of the group's demand. The other POPs are still served normally
-    /// and need no headroom.
+    /// Reassigns each POP group's spare failover capacity (headroom) to the POPs that cannot reach
+    /// their preferred region. The group's other POPs are served normally and do not need it.
+    /// `cut_off` holds the share of each group's demand that comes from the affected POPs.
     pub(crate) fn give_room_to(&mut self, cut_off: &BTreeMap<RegionOrder, f64>) {
         for (order, part) in cut_off {
             let Some(origin) = self.origins.get_mut(order).filter(|_| *part > 0.0) else {

@@ -19,8 +19,9 @@ use crate::{
     shed::Priority::{self, Critical, High, Low, Normal},
 };
 
-/// Pairs of (priority that needs capacity, priority that gives it up), in processing order. The
-/// most important requests are placed first, and the least important are displaced first.
+/// The pairs of priorities in which requests of the first may displace requests of the second from
+/// a full region. They are processed in this order, so the most important requests get capacity
+/// first and the least important lose it first.
 const PAIRS: [(Priority, Priority); 6] = [
     (Critical, Low),
     (Critical, Normal),
@@ -55,8 +56,8 @@ impl<'a> Waterfall<'a> {
                     moved |= !swaps.is_empty();
                     swaps.iter().for_each(|swap| self.swap(swap, lacks, ring));
                 }
-                // Apply the failback limit first, so that displaced traffic does not return to its
-                // preferred region ahead of schedule.
+                // Reassign the displaced traffic, first within the limit on how fast traffic may
+                // fail back. Otherwise it could return to its preferred region ahead of schedule.
                 self.pour(true);
                 self.pour(false);
             }
@@ -66,9 +67,9 @@ impl<'a> Waterfall<'a> {
         }
     }
 
-    /// Returns the exchanges in which unserved requests of priority `lacks` displace requests of
-    /// priority `yields` or lower. Each group of POPs tries the region at index `ring` in its order
-    /// of preference.
+    /// Returns the exchanges that make room for unserved requests of priority `lacks`, by
+    /// displacing requests of priority `yields` or lower. `ring` selects which region each group of
+    /// POPs tries: 0 for its first choice, 1 for its second, and so on.
     fn swaps(&self, lacks: Priority, yields: Priority, ring: usize) -> Vec<Swap<'a>> {
         let of_region = |name: &&'a RegionName| {
             let region = *name;
@@ -131,8 +132,8 @@ impl Flow<'_> {
         self.mix.position(priority, 1.0) * self.demand
     }
 
-    /// Returns the requests per second assigned to `region` that are not among the most important
-    /// `first` requests per second.
+    /// Returns how many of the requests per second assigned to `region` lie beyond a cutoff. The
+    /// cutoff is after the `first` most important requests per second of this POP group.
     fn behind(&self, first: f64, region: &RegionName) -> f64 {
         let mut reach = 0.0;
         for (name, outlet) in self.order().iter().zip(&self.outlets) {

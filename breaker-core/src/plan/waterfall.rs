@@ -15,7 +15,7 @@ use crate::{
     time::Timestamp,
 };
 
-/// Constraints on a new plan from earlier ones.
+/// The constraints that earlier failover plans place on a new one.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Bounds<'a> {
     /// The earlier plan whose demand and priority mix are kept unless they have changed
@@ -24,8 +24,8 @@ pub(crate) struct Bounds<'a> {
     /// The earlier plan from which traffic fails back gradually. If `None`, traffic fails back
     /// immediately.
     pub(crate) back: Option<&'a Plan>,
-    /// A region to which traffic fails back immediately. Less preferred regions are exempt from the
-    /// gradual failback too.
+    /// A region to which traffic may return all at once instead of gradually. The same then applies
+    /// to every region after it in the order of preference.
     pub(crate) at_once: Option<&'a str>,
     /// For each region order, which of its regions may be used. If `None`, all regions may be used.
     pub(crate) within: Option<&'a BTreeMap<RegionOrder, Vec<bool>>>,
@@ -86,8 +86,8 @@ pub(super) struct Outlet {
     pub(super) share: f64,
     /// The largest share of the demand that the region's breaker admits, ignoring capacity.
     pub(super) most: f64,
-    /// The limit on the combined load of this region and all more preferred ones during a gradual
-    /// failback, in requests per second.
+    /// Caps how much traffic may return during a gradual failback. The cap applies to this POP
+    /// group's combined load on this region and all more preferred ones, in requests per second.
     reach: f64,
 }
 
@@ -303,9 +303,9 @@ impl<'a> Flow<'a> {
     }
 }
 
-/// Returns, for each region, the maximum share of the demand that it and all more preferred regions
-/// may get during a gradual failback. The last region has no limit, because no traffic fails back
-/// to it.
+/// Returns the caps that keep a failback gradual, one per region in order of preference. Each is
+/// the maximum share of the demand for that region and all more preferred ones combined. The last
+/// region has no cap, because no traffic fails back to it.
 fn reach(input: &PlanInput, bounds: Bounds<'_>, order: &RegionOrder, now: Timestamp) -> Vec<f64> {
     let bounding = bounds
         .back

@@ -1,8 +1,8 @@
 //! Computes the share of a backend's demand that it can serve before clients time out.
 //!
-//! The backend gets as many requests as it serves, adjusted to bring its queue to the longest wait
-//! that is still useful to clients. The backend therefore stays busy, and the limit lifts by itself
-//! when the queue shrinks.
+//! Requests are admitted at about the rate at which the backend serves them. That rate is adjusted
+//! up or down so that queued requests are served just before their clients would give up. The
+//! backend therefore stays busy, and the limit lifts by itself when the queue shrinks.
 
 use std::time::Duration;
 
@@ -22,18 +22,19 @@ const DEFAULT_PATIENCE: f64 = 60.0;
 const RESERVE_SHARE: f64 = 0.2;
 const MAX_RESERVE_SECONDS: f64 = 2.0;
 
-/// The multiple of the baseline mean latency that even the fastest responses exceed behind a long
-/// queue.
+/// A long queue is assumed only if even the fastest responses take more than this multiple of the
+/// baseline mean latency.
 const QUEUED: f64 = 1.2;
 
-/// The share of the longest useful wait that LOW priority requests may spend queueing.
+/// LOW priority requests may queue for only this share of the time that other requests may, so they
+/// are shed first.
 const LOW_WAITS: f64 = 0.75;
 
 /// The minimum time, in seconds, that a request must save to be worth sending to another region.
 const WORTH_MOVING: f64 = 1.0;
 
-/// A backend with a long queue that still serves this share of its baseline rate is short of
-/// workers, as opposed to having slowed down.
+/// A backend with a long queue counts as overloaded only if it still serves at least this share of
+/// its baseline rate. With lower throughput, it has probably slowed down or stalled instead.
 const WORKING: f64 = 0.5;
 
 /// The period, in seconds, over which the response rate is averaged to estimate capacity.
@@ -42,9 +43,10 @@ const CAPACITY_SPAN: f64 = 1.5;
 /// The number of requests that may always be in flight.
 const MIN_IN_FLIGHT: f64 = 2.0;
 
-/// The minimum traffic for a responding backend, as a share of its throughput.
-/// `MIN_SHARE_WHILE_ALL_WAIT` applies while no client gives up. `MIN_SHARE` always applies, so that
-/// a fifth of the responses reveal how long new requests take.
+/// Lower bounds on the traffic sent to a backend that is still responding, as shares of its current
+/// throughput. `MIN_SHARE_WHILE_ALL_WAIT` applies while no client gives up, and the bound falls
+/// towards `MIN_SHARE` as more do. `MIN_SHARE` ensures enough new requests to measure the current
+/// latency, which is taken from the fastest fifth of responses.
 const MIN_SHARE_WHILE_ALL_WAIT: f64 = 0.9;
 const MIN_SHARE: f64 = 0.3;
 
@@ -64,7 +66,8 @@ pub struct Limiter {
     /// The requests per second that the backend served while clients were still receiving its
     /// responses.
     capacity: f64,
-    /// A latency, in seconds, that is accepted because reducing the load did not shorten it.
+    /// A latency, in seconds, up to which the backend is not limited, because an earlier reduction
+    /// of its load did not make it faster.
     tolerated: f64,
     /// The time since which most clients have been giving up.
     leaving_since: Option<Timestamp>,
@@ -116,8 +119,8 @@ impl Limiter {
         let limit = longest_wait(&queue, patience, terms.latency_target);
         self.follow(&queue, now);
         let limit = limit.max(self.tolerated);
-        // Some requests are too late at a wait beyond `limit`, and most are at a wait beyond
-        // `late`.
+        // `limit` is the queueing time at which some requests start to be too late for their
+        // clients. Compute `late`, the time at which most are.
         let late = match (terms.latency_target, terms.mix.shares()[Priority::Low]) {
             (None, 0.0) => limit.max(patience_of(&queue, patience) - queue.usual),
             _ => limit,
@@ -130,7 +133,8 @@ impl Limiter {
         if is_late && answers_queued {
             self.overloaded_at = Some(now);
         }
-        // Failover traffic from another region also counts as a traffic spike.
+        // Do not rule out a queue while this backend may be receiving another region's failover
+        // traffic, which has the same effect as a traffic spike.
         let has_no_queue = queue.is_slow_without_queue() && !terms.elsewhere.sends_callers;
         self.state = match self.state {
             _ if has_no_queue && terms.latency_target.is_none() => State::Free,
@@ -168,8 +172,8 @@ impl Limiter {
         };
         let queue = monitor.state();
         let least = kept_busy(&queue, terms.latency_target);
-        // Allow a longer wait during recovery. Without a queue the backend serves whatever it gets,
-        // so only more requests reveal its capacity.
+        // Allow a longer queueing time just after a stall. The backend's capacity can only be
+        // measured by sending it more than it can serve immediately.
         let limit = match terms.latency_target {
             None if monitor.is_recovering() && !queue.is_slow() => limit.max(queue.recovery()),
             _ => limit,
@@ -177,8 +181,8 @@ impl Limiter {
         let in_time = match self.state {
             State::Free => 1.0,
             State::Limited { .. } => by_priority(&queue, limit, terms.mix).max(least),
-            // Send only a trickle. More requests would prolong the drain, and fewer would delay
-            // noticing its end.
+            // Send very few requests while the backend works through abandoned ones. More would add
+            // to its backlog, and fewer would delay noticing that it has caught up.
             State::Draining { abandoned } => {
                 let least = TRICKLE_RATE.min(TRICKLE_SHARE * queue.usual_rate);
                 least.max(self.capacity / (MIN_IN_FLIGHT + abandoned).sqrt()) / queue.wanted
@@ -201,7 +205,8 @@ impl Limiter {
             self.capacity = self.capacity * kept + queue.served * (1.0 - kept);
         }
         self.tolerated = match queue.leaving > NEARLY_ALL {
-            // Almost all clients give up anyway, so trying the limit again costs little.
+            // Stop tolerating the high latency, so that limiting can start again. That risks
+            // little, because almost all clients are giving up anyway.
             true => 0.0,
             false => self.tolerated.min(2.0 * queue.latency),
         };
@@ -228,9 +233,11 @@ impl Limiter {
         monitor.silent_for() * self.capacity > 2.0 * MIN_IN_FLIGHT && !monitor.is_recovering()
     }
 
-    /// Returns whether a long wait means that new requests will be too late. A backend that serves
-    /// little or has stalled may have idle workers, and may recover before clients give up. Such a
-    /// backend is limited only after almost nobody has been served for a whole client timeout.
+    /// Returns whether a long queue justifies limiting the backend. It does if the backend is
+    /// overloaded, or if a latency target is set.
+    ///
+    /// A backend that has stalled or serves very little may instead recover before its clients give
+    /// up. It is limited only after almost no client has been served for a whole client timeout.
     fn is_late(
         &self,
         queue: &QueueState,
@@ -261,8 +268,9 @@ impl Limiter {
         let is_queued = queue.delay > limit / 2.0;
         let shows =
             |from: Timestamp| now.since(from).as_secs_f64() > queue.latency.max(limit) + 1.0;
-        // Require responses, because a silent backend may just have received too few requests.
-        // Compare the outflow, because the backend also works on abandoned requests.
+        // Lift the limit if it has lowered throughput without removing the delay. Require recent
+        // responses, because a silent backend may simply have been sent too little. Include
+        // abandoned requests in the throughput, because the backend works on those too.
         if is_queued && queue.is_answering && shows(since) && queue.outflow() < 0.6 * served {
             self.tolerated = 1.5 * queue.latency;
             return State::Free;
@@ -282,7 +290,8 @@ fn patience_of(queue: &QueueState, learned: Option<f64>) -> f64 {
     learned.unwrap_or(DEFAULT_PATIENCE + 3.0 * queue.usual)
 }
 
-/// Returns the longest wait that is still useful to clients, in seconds.
+/// Returns the longest time, in seconds, that a request can queue and still be served before its
+/// client gives up. The result is capped at the latency `target`, if there is one.
 fn longest_wait(queue: &QueueState, patience: Option<f64>, target: Option<Duration>) -> f64 {
     let patience = patience_of(queue, patience);
     // Keep a margin, because some requests take longer than the mean.
@@ -293,8 +302,9 @@ fn longest_wait(queue: &QueueState, patience: Option<f64>, target: Option<Durati
     target.map_or(longest, |target| longest.min(target.as_secs_f64()))
 }
 
-/// Returns the minimum share of the demand that is neither moved nor rejected. The predicted wait
-/// may be wrong, so traffic is cut sharply only to the extent that clients actually give up.
+/// Returns the minimum share of the demand that this backend keeps, however long its queue appears.
+/// The predicted wait may be wrong, so the minimum stays near the backend's throughput and falls
+/// only as clients actually give up.
 fn kept_busy(queue: &QueueState, target: Option<Duration>) -> f64 {
     queue.share_to_serve(match target {
         Some(_) => MIN_SHARE,
@@ -305,8 +315,8 @@ fn kept_busy(queue: &QueueState, target: Option<Duration>) -> f64 {
 /// Returns the request rate that brings the queueing time to `limit` seconds.
 fn rate_for(queue: &QueueState, limit: f64) -> f64 {
     let room = (queue.outflow() * limit).max(MIN_IN_FLIGHT) - queue.ahead();
-    // Without a traffic spike, clients that give up are left over from an earlier fault, and their
-    // departure frees capacity.
+    // Outside a traffic spike, count abandoned requests as part of the throughput. They are left
+    // over from an earlier fault, so each one that leaves makes room for a new request.
     let steady = match queue.is_in_demand {
         true => queue.served,
         false => queue.outflow(),

@@ -2,8 +2,8 @@
 
 use crate::waits::{Ages, BUCKETS, middle};
 
-/// Rates are averaged over `SAMPLE_REQUESTS` requests and latencies over half as many, both over at
-/// least `SAMPLE_SECONDS`.
+/// Rates are averaged over about the last `SAMPLE_REQUESTS` requests, and latencies over half that
+/// number. At high traffic, both are averaged over at least `SAMPLE_SECONDS` instead.
 pub(super) const SAMPLE_REQUESTS: f64 = 16.0;
 pub(super) const SAMPLE_SECONDS: f64 = 0.5;
 
@@ -44,7 +44,8 @@ impl Mean {
     /// `least` seconds.
     pub(super) fn add_rate(&mut self, requests: f64, passed: f64, least: f64) {
         let span = (SAMPLE_REQUESTS / self.get()).min(LONGEST_SAMPLE);
-        // A burst of requests is a full sample by itself, so it makes older values fade faster.
+        // Let older values fade faster after a burst, because the burst alone has enough requests
+        // to measure the rate.
         let faded = (passed / span)
             .max(requests / SAMPLE_REQUESTS)
             .min(passed / least);

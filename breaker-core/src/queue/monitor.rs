@@ -16,8 +16,9 @@ use crate::{
 /// The quantile of recent latencies that represents a backend's fast responses.
 const QUICK: f32 = 0.2;
 
-/// A delay always counts as abnormal once it uses this share of the slack between the baseline
-/// latency and the client timeout.
+/// Extra latency always counts as abnormal once it exceeds this share of the gap between the
+/// baseline latency and the client timeout. For example, with a baseline of 2 s and a timeout of 4
+/// s, 0.6 s extra is abnormal.
 const SPARE: f64 = 0.3;
 
 /// The time, in seconds, after which the baseline has moved two thirds of the way to a changed rate
@@ -30,16 +31,18 @@ const WHILE_FULL: f64 = 0.05;
 /// The number of extra requests in flight that random variation can explain.
 const BY_CHANCE: f64 = 5.0;
 
-/// A failover region counts as loaded if its latency exceeds `LOADED_LATENCY_FACTOR` times that of
-/// other regions, or if `LOADED_LEAVING_SHARE` of its clients give up.
+/// Thresholds at which a failover region is busy enough to share its traffic with other failover
+/// regions. Either its latency exceeds `LOADED_LATENCY_FACTOR` times that of other regions, or more
+/// than `LOADED_LEAVING_SHARE` of its clients give up.
 const LOADED_LATENCY_FACTOR: f64 = 1.3;
 const LOADED_LEAVING_SHARE: f64 = 0.1;
 
-/// The time within which a traffic spike shows up as a queue.
+/// A queue is attributed to a traffic spike if it appears within this time after the spike.
 const CROWDED_FOR: Duration = Duration::from_secs(2);
 
-/// A request counts as overtaken if a served request is younger than this share of its age. The
-/// margin allows for imprecise ages.
+/// A request counts as overtaken if a request sent clearly later has been served. Clearly later
+/// means that the served request's age is below this share of the waiting request's age. The margin
+/// allows for imprecise timing.
 const YOUNGER: f64 = 0.9;
 
 /// While less than this share of clients gives up, a rise in demand is not attributed to their
@@ -120,14 +123,16 @@ impl QueueMonitor {
         self.state
     }
 
-    /// Sets how long requests [`stay`](QueueState::stay) in flight in another region. A failover
-    /// region gets many requests at once, before it has a baseline of its own.
+    /// Sets the mean time, in seconds, that requests [`stay`](QueueState::stay) in flight in the
+    /// service's other regions. This serves as the baseline for a failover region, which gets many
+    /// requests before it can learn its own.
     pub const fn expect(&mut self, stay: f64) {
         self.expected_stay = stay;
     }
 
-    /// Returns the time in flight set by [`expect`](Self::expect), or else the backend's own.
-    /// Returns 0 if neither is known.
+    /// Returns the normal time, in seconds, that a request is in flight. Uses the value from other
+    /// regions if [`expect`](Self::expect) set one, and otherwise this backend's own. Returns 0 if
+    /// neither is known.
     pub(super) fn expected(&self) -> f64 {
         match self.expected_stay > 0.0 {
             true => self.expected_stay,
@@ -135,10 +140,12 @@ impl QueueMonitor {
         }
     }
 
-    /// Returns whether a failover region is loaded enough to share its traffic with other failover
-    /// regions. Sharing rejects no requests, so it needs less evidence than detecting a queue.
-    /// Latency is compared with other regions, because a region that is overloaded from its first
-    /// request would learn its queue as the baseline.
+    /// Returns whether a failover region is busy enough that other failover regions should take
+    /// some of its traffic. The thresholds are lower than for detecting a queue, because spreading
+    /// traffic rejects no requests.
+    ///
+    /// Latency is compared with that of other regions. A region that was overloaded from its first
+    /// request would have learned the overload as its own baseline.
     pub fn is_loaded(&self) -> bool {
         let is_slower = self.state.latency > (LOADED_LATENCY_FACTOR * self.expected()).max(NOISE);
         self.state.was_full || is_slower || self.state.leaving > LOADED_LEAVING_SHARE
@@ -231,15 +238,17 @@ impl QueueMonitor {
         let patience = self.patience.seconds(&waits.waiting);
         let excess = match (quick, self.usual_quick) {
             (Some(quick), Some(usual_quick)) => {
-                // Use a lower threshold if clients would give up before latency doubles.
+                // Latency normally counts as abnormal once it has doubled. Use a lower threshold if
+                // the client timeout is so short that clients would give up before then.
                 let spare =
                     patience.map_or(f64::INFINITY, |all| SPARE * (all - usual_quick) - NOISE);
                 (quick - usual_quick - spare.min(usual_quick).max(0.0)).max(silent - 3.0 * usual)
             }
             _ => 0.0,
         };
-        // Measured waits cannot exceed the client timeout, which may be barely above the baseline
-        // latency. So also count the backend as slow if most clients give up.
+        // Also count the backend as slow if most clients give up. Latency alone can miss this case:
+        // no measured wait exceeds the client timeout, which may be barely above the baseline
+        // latency.
         let in_vain = patience.filter(|all| *all < LONG_POLL && self.leaving.get() > NEARLY_ALL);
         let excess = in_vain.map_or(excess, |wait| excess.max(wait.min(confirmed) - usual));
         let is_used = waits.in_flight > 0 || self.wanted.sum >= 1.0;
@@ -361,9 +370,10 @@ impl QueueMonitor {
         self.at < self.recovered_at
     }
 
-    /// Resets the measurements after the queue has drained. Forgets the queued requests' latencies,
-    /// and assumes `capacity` until responses show the real value. For `recovery` seconds, missing
-    /// responses do not lower the assumed capacity.
+    /// Resets the measurements after the backend's queue has drained, discarding the latencies of
+    /// the requests that were in it. The throughput is assumed to be `capacity` until new responses
+    /// show the real value. During the next `recovery` seconds, a lack of responses does not lower
+    /// that assumption.
     pub(super) fn restart(&mut self, capacity: f64, recovery: f64) {
         self.assumed_capacity = capacity;
         self.recovered_at = self.at + Duration::from_secs_f64(recovery);

@@ -1,9 +1,11 @@
 //! Estimates the client timeout: how long clients wait before they give up.
 //!
-//! Of the requests that reach a given age, some share is abandoned at that age. The product of the
-//! remaining shares is the share of clients that wait longer (Kaplan and Meier, 1958). With this
-//! estimator, a few clients with short timeouts do not represent the rest, and a fast response
-//! implies nothing about how long its client would have waited.
+//! This uses the Kaplan–Meier survival estimator (1958). For each waiting time, it computes the
+//! share of the clients still waiting that did not give up then. Multiplying these shares gives the
+//! share of clients willing to wait at least that long.
+//!
+//! A few clients with short timeouts therefore do not determine the result. Nor do fast responses,
+//! which do not show how long their clients would have waited.
 
 use super::mean::add;
 use crate::waits::{Ages, BUCKETS, middle};
@@ -11,12 +13,13 @@ use crate::waits::{Ages, BUCKETS, middle};
 /// The time, in seconds, after which a recorded request has about a third of its weight.
 pub(super) const REMEMBERED: f64 = 600.0;
 
-/// The number of extra clients assumed to keep waiting at every age, so that one or two clients
-/// giving up do not set the estimate.
+/// A smoothing term: this many imaginary clients that never give up are added to every histogram
+/// bucket. One or two real clients giving up then cannot determine the estimated timeout.
 const DOUBT: f32 = 1.25;
 
-/// The share of requests still waiting at the estimated client timeout. This is less than half,
-/// because clients with short timeouts retry and are counted several times.
+/// The client timeout is estimated as the wait after which only this share of requests is still
+/// waiting. The share is below a half because clients with short timeouts retry, and so are
+/// overrepresented.
 const STAYING: f32 = 1.0 / 3.0;
 
 /// Histograms of completed requests by how long they waited, used to estimate the client timeout.
@@ -55,8 +58,9 @@ impl Patience {
         add(&mut reached, waiting);
         let mut beyond = 0.0;
         for (here, left) in reached.iter_mut().zip(self.left).rev() {
-            // Count only a quarter of the bucket's other requests as at risk, because most of them
-            // ended just before the abandoned ones.
+            // Count the requests that could have been abandoned in this bucket. Of those that ended
+            // here for another reason, include only a quarter, because most of them ended before
+            // any client's timeout was reached.
             let at_risk = beyond + left + (*here - left) / 4.0;
             beyond += std::mem::replace(here, at_risk);
         }

@@ -24,8 +24,8 @@ pub struct Flow {
 }
 
 impl Flow {
-    /// Estimates the queue length: the requests in flight beyond the normal number, capped by how
-    /// much slower recent responses were.
+    /// Estimates the queue length as the number of requests in flight beyond the normal number. The
+    /// estimate is capped at the queue length that the recent rise in latency can explain.
     fn waits(&self) -> f64 {
         let usual = self.usual.as_secs_f64();
         let longer = (self.took.as_secs_f64() - usual).max(0.0);
@@ -60,12 +60,13 @@ const UNUSUAL: f64 = 1.7;
 /// The number of extra requests in flight that is ignored as random variation.
 const FEW: f64 = 5.0;
 
-/// A growing queue may be this many times longer than recent responses suggest, because those
-/// requests joined it when it was shorter.
+/// Caps the estimated queue length at this multiple of what recent latencies suggest. Latencies
+/// understate a growing queue, because the requests that just completed joined it when it was
+/// shorter.
 const LAGS: f64 = 4.0;
 
-/// The minimum share of requests that must accumulate in the queue for load to count as the cause
-/// of slowness.
+/// Slowness is attributed to overload only if at least this share of the arriving requests piles up
+/// in the queue instead of being served.
 const LEFT: f64 = 0.05;
 
 /// The target time for draining a queue.
@@ -74,8 +75,8 @@ const RUN_OFF: Duration = Duration::from_millis(600);
 /// The share of the estimated capacity that is admitted once the queue is gone.
 const CAREFUL: f64 = 0.97;
 
-/// The relative growth per second of the assumed capacity, to find out whether the backend can take
-/// more.
+/// The share by which the assumed capacity is raised each second, to find out whether the backend
+/// can take more.
 const MORE: f64 = 0.02;
 
 /// If reducing the load has not helped within this time, load is not the cause of the slowness.

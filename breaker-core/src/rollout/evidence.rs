@@ -19,8 +19,9 @@ const MORE_CLIENT_ERRORS: f64 = 0.1;
 /// The minimum number of requests for a comparison to be meaningful.
 const MIN_REQUESTS: f64 = 3.0;
 
-/// The time for which a problem must persist before a rollback, so that agents without the new file
-/// can report the same problem.
+/// The time for which a problem must persist before a rollout is rolled back. The delay lets agents
+/// without the new fleet file report the same problem, which would show that the file is not the
+/// cause.
 const STANDS_FOR: Duration = Duration::from_millis(1400);
 
 #[derive(Debug, Clone, Copy)]
@@ -94,8 +95,9 @@ pub struct ServiceEvidence {
     pub before: Counts,
     /// The outcomes at the agents that do not have the new fleet file.
     pub others: Counts,
-    /// For each kind of problem, the highest rate that it has risen to in any POP among agents
-    /// without the new fleet file.
+    /// For each kind of problem, the highest rate seen in any POP where it increased at agents
+    /// without the new fleet file. This indicates an unrelated outage, so the file is blamed only
+    /// for clearly higher rates.
     pub outage: [f64; 4],
 }
 
@@ -159,8 +161,9 @@ pub struct Evidence {
 }
 
 impl Evidence {
-    /// Recomputes the results from the agents' latest reports. Detected outages are kept, because
-    /// their requests remain in the counts.
+    /// Recomputes the results from the agents' latest reports. Unrelated outages that were detected
+    /// earlier are remembered, because the requests that failed in them are still included in the
+    /// counts.
     pub fn update<'w>(&mut self, witnesses: impl Iterator<Item = &'w Witness>) {
         (self.agents, self.vanished) = Default::default();
         for service in self.services.values_mut() {

@@ -49,7 +49,7 @@ pub fn quantile(buckets: &[f64], share: f64) -> Duration {
 pub enum Answer {
     /// Any response that fits none of the other classes.
     Served,
-    /// A 4xx, or a gRPC error of that kind.
+    /// A 4xx response, or a gRPC status that indicates a client error.
     ClientError,
     /// A 5xx, or no response before the client disconnected.
     Failed,

@@ -6,15 +6,17 @@ use std::{collections::BTreeMap, time::Duration};
 use super::{Callers, Drill, DrillObservation, DrillReport, DrillState};
 use crate::{explain, ids::RegionName, plan::Plan, time::Timestamp};
 
-/// The minimum number of requests in a second for the success rate to be checked against a drill's
-/// safety limit.
+/// A drill is aborted for a low success rate only if the last second had at least this many
+/// requests. A smaller sample would be unreliable.
 const JUDGED_FROM: f64 = 5.0;
 
-/// A region's traffic counts as moved once at most this share remains. The remainder allows for
-/// requests in flight and trial requests.
+/// During a drill, traffic counts as having failed over once the region gets at most this share of
+/// its earlier request rate. The rate need not reach zero, because of requests in flight and trial
+/// requests.
 const STAYS: f64 = 0.1;
 
-/// Factor by which a new highest p99 must exceed the last one to be committed.
+/// A drill's worst p99 latency is updated in the store only when a new measurement exceeds it by
+/// this factor.
 const WORSE: f64 = 1.1;
 
 impl Drill {
@@ -31,15 +33,16 @@ impl Drill {
         let region = self.backend.region();
         let planned = plan.and_then(|plan| plan.regions.get(region));
         if report.before.is_empty() {
-            // Use the first observation as the "before" rates, since nearly all of its second
-            // precedes the drill.
+            // Use the first observation as the request rates before the drill. It covers the
+            // preceding second, nearly all of which was before the drill started.
             report.before.clone_from(&seen.rates);
         }
         if seen.open || planned.is_some_and(|figures| figures.admission <= 0.0) {
             report.detected_after.get_or_insert(elapsed);
         }
         if report.detected_after.is_some() && self.moved(&report, seen) {
-            // The rates cover a whole second, so date the move to the start of that second.
+            // Request rates are measured over a whole second, so record the failover as having
+            // happened at the start of that second.
             let by = seen.rates_since.unwrap_or(now).since(self.started);
             let moved = by.max(report.detected_after.unwrap_or_default());
             report.moved_after.get_or_insert(moved);

@@ -12,11 +12,13 @@ use crate::{
 /// A region that gets at most this share of a POP group's demand counts as unused by that group.
 const UNUSED: f64 = 1e-6;
 
-/// The tiny share of a full region that a POP group keeps while its requests are shed, so that it
-/// can return there without approval.
+/// The token share of traffic that a POP group keeps in a full region while its requests are being
+/// shed. The region then still counts as in use, so the group can send more there later without an
+/// operator's approval.
 const FOOTHOLD: f64 = 2.0 * UNUSED;
 
-/// The minimum share of a POP group's demand for which an additional region is proposed.
+/// An operator is asked to approve an additional region only if it would get at least this share of
+/// a POP group's demand.
 const WORTH_ASKING: f64 = 0.01;
 
 type Within = BTreeMap<RegionOrder, Vec<bool>>;
@@ -114,9 +116,10 @@ fn within(current: Option<&Plan>, input: &PlanInput) -> Within {
     orders.map(|order| (order.clone(), of(order))).collect()
 }
 
-/// Keeps each group of POPs on its approved regions. If those regions admit nothing, the shares
-/// stay, so that their breakers reject the requests with the right reason. A group whose requests
-/// are shed keeps a minimal share of each full region.
+/// Adjusts a new plan so that no group of POPs loses its approved regions. If none of a group's
+/// regions admits requests, it keeps its previous shares, so that clients are rejected with the
+/// breaker's reason instead of being shed. If a group's regions are full, it keeps a token share in
+/// each.
 fn stay(plan: &mut Plan, current: Option<&Plan>, used: &Within) {
     let regions = &plan.regions;
     for (order, origin) in &mut plan.origins {
@@ -147,7 +150,8 @@ fn stay(plan: &mut Plan, current: Option<&Plan>, used: &Within) {
     seal(plan);
 }
 
-/// Removes all headroom from the plan, so that no request moves to another region without approval.
+/// Sets the plan's spare capacity (headroom) to zero, so that agents cannot move rejected requests
+/// to an unapproved region.
 fn seal(plan: &mut Plan) {
     for origin in plan.origins.values_mut() {
         origin.headrooms.fill(0.0);
@@ -163,8 +167,8 @@ fn needs_more(wanted: &Plan, used: &Within) -> bool {
     })
 }
 
-/// Turns an approved plan into the first step of a gradual failback. Traffic returning from regions
-/// that still admit it starts by moving only `part` of the demand.
+/// Limits a newly approved plan to the first step of a gradual failback, in which only the share
+/// `part` of the demand moves. Traffic is not held back in a region that no longer admits requests.
 fn begin(plan: &mut Plan, current: &Plan, part: f64) {
     let regions = &plan.regions;
     for (order, origin) in &mut plan.origins {

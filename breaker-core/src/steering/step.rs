@@ -13,16 +13,17 @@ use crate::{ids::RegionName, plan, shed::ByPriority, time::Timestamp};
 /// be aborted within a second.
 const DRILL_LOOK: Duration = Duration::from_millis(100);
 
-/// The time after a drill during which traffic returns to the drilled region immediately. This is
-/// long enough for a replica to close the breaker, even if the replica that ended the drill has
-/// died.
+/// For this long after a drill ends, traffic may return to the drilled region all at once instead
+/// of gradually. The period is long enough for another replica to close the breaker if the one that
+/// ended the drill has died.
 const AFTER_DRILL: Duration = Duration::from_secs(10);
 
 /// A learned capacity is committed when it has grown by this factor.
 const LEARNED_MORE: f64 = 1.05;
 
-/// A learned capacity is committed when it has shrunk to this share. The gap keeps replicas with
-/// slightly different measurements from overwriting each other.
+/// A lower learned capacity is stored only once it has fallen to this share of the stored value.
+/// The wide margin keeps replicas with slightly different measurements from repeatedly overwriting
+/// each other.
 const LEARNED_LESS: f64 = 0.8;
 
 impl Steering {

@@ -62,8 +62,8 @@ impl Stepping<'_> {
         self.next.slow = false;
         let closed = Circuit::Closed {
             since: self.now,
-            // Hold the admitted share at the minimum until a ramp starting from zero would have
-            // reached it.
+            // Start the ramp at `RAMP_FLOOR`, but delay its rise by the time it would have taken to
+            // get there from zero. The ramp then still lasts `duration`.
             ramp: (!duration.is_zero()).then(|| Ramp {
                 from: RAMP_FLOOR,
                 from_at: self.now + duration.mul_f64(RAMP_FLOOR),

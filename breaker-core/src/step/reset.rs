@@ -11,8 +11,8 @@ use crate::{
 
 impl Stepping<'_> {
     /// Closes every circuit immediately, without a ramp, and discards all evidence and outstanding
-    /// trials. The trip count is cleared entirely, because earlier trips are not recorded
-    /// separately. An override stays in place.
+    /// trials. The trip count is set to zero, even if it includes trips from before the event that
+    /// caused the reset. An operator's override stays in place.
     pub(super) fn reset(&mut self) {
         let before: Vec<(Option<PopId>, StateName, bool)> = self
             .next

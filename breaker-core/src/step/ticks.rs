@@ -13,15 +13,17 @@ use crate::{
     vantage::Verdict,
 };
 
-/// The minimum pause of a ramp after new failures reduce it, so that the next reduction is based on
-/// new evidence. The pause is a tenth of the ramp's length if that is longer.
+/// When new failures cut back a recovery ramp, the ramp pauses so that any further cut is based on
+/// new outcomes. The pause lasts a tenth of the ramp's duration, but at least this long.
 const MIN_HOLD: Duration = Duration::from_secs(1);
 
-/// The number of increments in which healthy time is committed, per length of the last open period.
-/// The number is small because each commit is sent to every agent.
+/// After a breaker closes, its trip count is cleared once requests have succeeded for as long as it
+/// was open. Progress towards that is stored in this many steps. The number is small because each
+/// update is sent to every agent.
 const SERVED_PARTS: u32 = 8;
 
-/// The smallest increment in which healthy time is committed.
+/// The minimum interval between stored updates of how long requests have succeeded since a breaker
+/// closed.
 const MIN_SERVED_PART: Duration = Duration::from_secs(1);
 
 impl Stepping<'_> {
@@ -55,16 +57,16 @@ impl Stepping<'_> {
         }
     }
 
-    /// Returns whether the backend appears to be serving a maintenance page: it rejects everything
-    /// with a `Retry-After`, or just did, and no other region can serve. Requests are then still
-    /// forwarded, because that page helps clients more than our own rejection and costs the backend
-    /// almost nothing.
+    /// Returns whether the breaker should stay closed because the backend appears to be serving a
+    /// maintenance page. The signs are that it rejects every request with a `Retry-After`, or did
+    /// until a moment ago. This applies only if no other region can serve. The backend's page is
+    /// then more useful to clients than a rejection by the gateway, and is cheap to serve.
     pub(super) fn has_own_answer(&self, verdict: &Verdict, opening: Opening) -> bool {
         let (seen, recent) = (&verdict.evidence, verdict.recent);
         let all = &seen.overall;
-        // A backend that steadily serves a few requests is overloaded, not in maintenance. Allow
-        // for a few successes from just before the maintenance began, and from the last second
-        // after it ended.
+        // A backend that keeps serving some requests is overloaded, not in maintenance. Do not
+        // count a few successes from just before the maintenance began, or those of the last
+        // second, when it may have ended.
         let taken = recent.requests - recent.overloads.min(recent.requests);
         let steadily_serves = all.requests - all.bad > taken + recent.requests / 10 + 1;
         let refuses = seen.rule == TripReason::OverloadRate
@@ -130,8 +132,9 @@ impl Stepping<'_> {
         }
     }
 
-    /// Returns whether a POP's circuit has fully recovered and can be removed. The circuit is kept
-    /// for one window after closing, because its `since` time excludes older evidence.
+    /// Returns whether a POP's circuit has fully recovered and can be removed. It is kept for the
+    /// policy's `window` after closing. Until then, its closing time is needed to keep the old
+    /// failures from counting as evidence again.
     fn healthy(&self, pop: &PopId) -> bool {
         match self.next.pops.get(pop) {
             Some(Circuit::Closed {
@@ -188,8 +191,8 @@ impl Stepping<'_> {
         let metered =
             self.policy.overload_throttle && verdict.evidence.rule == TripReason::OverloadRate;
         let cut = bad_recently && !metered && nats >= TROUBLE_SCORE;
-        // End a ramp that began while other regions could serve the remaining traffic, if none can
-        // any more.
+        // Skip the rest of the recovery ramp if no other region can serve any more, because the
+        // requests that the ramp holds back would be rejected.
         let is_needed = self.policy.is_alone && self.policy.ramp_duration.is_zero();
         let Some(Circuit::Closed { ramp, .. }) = self.next.circuit_mut(pop) else {
             return;
@@ -213,9 +216,9 @@ impl Stepping<'_> {
         }
     }
 
-    /// Accumulates the time for which real traffic has succeeded, in a few increments, and
-    /// eventually clears the trip count. An increment counts if there was traffic and no sign of
-    /// failure at its end.
+    /// Adds to the time for which requests have succeeded since the circuit closed. Once that time
+    /// equals the last open period, clears the trip count. Time is added in a few large steps, each
+    /// only if the backend has traffic and currently shows no sign of failure.
     fn count_served(&mut self, pop: Option<&PopId>, verdict: &Verdict) {
         let now = self.now;
         let good = verdict.seen.requests > 0 && verdict.evidence.is_clean();
@@ -242,7 +245,8 @@ impl Stepping<'_> {
     }
 }
 
-/// Returns the amount of healthy time that one commit adds.
+/// Returns the step size in which a closed circuit accumulates its time of successful traffic,
+/// given the length of its last open period.
 pub(crate) fn served_part(last_open: Duration) -> Duration {
     (last_open / SERVED_PARTS).max(MIN_SERVED_PART)
 }

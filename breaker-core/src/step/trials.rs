@@ -68,10 +68,12 @@ impl Stepping<'_> {
         }
     }
 
-    /// Counts a successful health check as a trial. The n-th success must come more than n - 1
-    /// intervals after HALF_OPEN began. The committed state thus ensures that each check counts
-    /// once, whichever replica reports it, and that many checking agents close the breaker no
-    /// faster than one.
+    /// Counts a successful health check as a successful trial request, at most once per `interval`.
+    /// The first may count as soon as the circuit is HALF_OPEN, the second after one interval, and
+    /// so on.
+    ///
+    /// A check that several replicas report therefore counts only once, and many checking agents
+    /// close the breaker no faster than one.
     pub(super) fn probe_as_trial(
         &mut self,
         pop: Option<PopId>,

@@ -3,8 +3,8 @@
 use super::LONGEST;
 use crate::shed::{ByPriority, Mix};
 
-/// The change in one priority's share that is committed: `MIX_STEP_CALM` normally, and
-/// `MIX_STEP_SHEDDING` while requests are being shed.
+/// The minimum change in a priority's share of requests that is worth committing. `MIX_STEP_CALM`
+/// applies normally, and `MIX_STEP_SHEDDING` while requests are being shed.
 const MIX_STEP_CALM: f64 = 0.05;
 const MIX_STEP_SHEDDING: f64 = 0.02;
 

@@ -1,8 +1,9 @@
-//! Opens a breaker on consecutive failed or slow requests (a `Run`), without a quorum of POPs.
+//! Opens a breaker after consecutive failed or slow requests (a `Run`), without waiting for a
+//! quorum of POPs.
 //!
-//! At a low-traffic backend, most agents have sent nothing since the fault began, so a quorum would
-//! take too long. Only a served request could show that the backend is healthy, and consecutive
-//! failures mean that no agent has seen one.
+//! At a low-traffic backend, most agents have sent nothing since the fault began, so reaching a
+//! quorum would take too long. The failures are consecutive across the whole fleet, so no agent has
+//! any evidence that the backend is healthy.
 
 use std::time::Duration;
 
@@ -20,24 +21,28 @@ use crate::{
 /// The demand, in requests per second, up to which a backend counts as low-traffic.
 pub(crate) const QUIET: f64 = 10.0;
 
-/// The assumed probability that a request fails by chance, added to the backend's earlier failure
-/// rate.
+/// A margin added to a backend's earlier failure rate when computing how likely consecutive
+/// failures are to occur by chance. A backend that has never failed is thus assumed to fail 5 % of
+/// requests.
 const CHANCE: f64 = 0.05;
 
-/// The score, in nats, at which consecutive failures open a breaker. `BY_ITSELF` is 7 failures at a
-/// backend that had none before. `IN_A_REGION` is 3 failures, and applies in a region that is down.
+/// The scores, in nats, at which consecutive failures open a breaker. `BY_ITSELF` normally applies,
+/// and takes 7 failures at a backend that had none before. `IN_A_REGION` applies if the backend's
+/// whole region is down, and takes 3.
 const BY_ITSELF: f64 = 20.0;
 const IN_A_REGION: f64 = 8.9;
 
-/// The number of consecutive failures that must come from outside the worst POP or agent.
+/// The minimum number of failures in a consecutive series that must come from other POPs or agents
+/// than the one with the most failures.
 const CONFIRMING: u64 = 2;
 
 /// The minimum time that consecutive failures must span. A shorter series may be a burst, or may be
 /// missing successes that are not reported yet.
 const LASTS: Duration = Duration::from_millis(500);
 
-/// The number of requests by which a series of failures may fall short of the expected demand and
-/// still count as completely reported.
+/// A series of failures counts as fully reported if it has at most this many requests fewer than
+/// the backend's request rate predicts. A larger gap could hide successes that agents have not
+/// reported yet.
 const MISSING: f64 = 2.0;
 
 /// Facts about a backend, other than its outcomes, that affect how many consecutive failures open
@@ -123,7 +128,8 @@ pub(crate) fn judge_run(
             || prior.demand * (age + SLOT).as_secs_f64() <= run.bad as f64 + MISSING;
         let has_volume =
             volume == BreakerPolicy::default().min_request_volume || run.bad >= volume.into();
-        // One slow response, for example after an idle period, does not count as a relapse.
+        // A single slow response, for example after an idle period, must not reopen a breaker that
+        // has just closed. Slow calls do so only if no request has completed at all.
         let is_unanswered =
             || rule.reason != TripReason::SlowCallRate || outcomes.total_since(since).requests == 0;
         let is_relapse = is_quiet && prior.is_on_probation && run.earlier == 0 && is_unanswered();
@@ -162,8 +168,8 @@ enum Scope<'a> {
 }
 
 impl<'a> Scope<'a> {
-    /// Returns the scope of the consecutive failures, or `None` if they are essentially confined to
-    /// one agent.
+    /// Returns whether the consecutive failures affect the whole fleet or one POP. Returns `None`
+    /// if nearly all of them come from one agent.
     fn of(rule: &Rule, run: Run, pops: &[&'a PopView]) -> Option<Self> {
         let bad = |window: &Window| rule.bad_of(rule.total(window, run.onset));
         let worst = *pops.iter().max_by_key(|pop| bad(&pop.total))?;

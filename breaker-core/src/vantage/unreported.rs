@@ -16,13 +16,13 @@ pub(super) const REPORTED_WITHIN: Duration = Duration::from_millis(1200);
 /// The period over which a POP's request rate is measured.
 const MEASURED: Duration = Duration::from_secs(1);
 
-/// The highest failure rate required when unreported successes are estimated. The estimate is too
-/// rough for higher thresholds.
+/// Caps the failure rate threshold when it is checked against counts that include estimated
+/// successes. The estimate is too rough to check a higher threshold.
 const MOST_NEEDED: f64 = 0.5;
 
-/// The first failure may have happened up to `ROUNDING` after its recorded time, because both the
-/// agent and the control plane round down to a time slot. The correction is capped at
-/// `MAX_ROUNDING_SHARE` of the time since then.
+/// A correction added to the recorded time of a fault's first failure. That time can be up to
+/// `ROUNDING` too early, because both the agent and the control plane round it down to a time slot.
+/// The correction is at most `MAX_ROUNDING_SHARE` of the fault's duration so far.
 const ROUNDING: Duration = Duration::from_millis(25);
 const MAX_ROUNDING_SHARE: f64 = 0.7;
 
@@ -46,9 +46,11 @@ pub(super) fn may_outweigh(rule: &Rule, score: &Score, pops: &[&PopView], now: T
         || rule.nats(requests, score.bad) < CONVICT_SCORE
 }
 
-/// Returns when the failures in `score` began. The [`ROUNDING`] correction applies only to the
-/// first failures across several POPs, because with many POPs or a long history of failures, some
-/// time slot looks bad by chance.
+/// Returns when the failures in `score` began. The time is moved later by up to [`ROUNDING`], but
+/// only if several POPs have traffic and the failures are new.
+///
+/// If the backend was already failing some requests, its recorded start may just be a time slot
+/// that looks bad by chance, so it is not corrected.
 fn began(rule: &Rule, score: &Score, pops: &[&PopView], end: Timestamp) -> Timestamp {
     let bad = |pop: &&PopView| rule.bad_of(rule.total(&pop.total, score.onset - MEASURED));
     let before = pops.iter().map(bad).sum::<u64>().saturating_sub(score.bad);
@@ -64,8 +66,9 @@ fn began(rule: &Rule, score: &Score, pops: &[&PopView], end: Timestamp) -> Times
     }
 }
 
-/// Estimates how many of one POP's requests during the period `failures` are missing from the
-/// counts since `onset`. The estimate uses the POP's rate in the last fully reported second.
+/// Estimates how many successful requests one POP has not reported yet for the period `failures`.
+/// The estimate is the number expected from the POP's rate in its last fully reported second, minus
+/// the requests already reported since `onset`.
 fn served(
     rule: &Rule,
     pop: &PopView,
@@ -85,13 +88,15 @@ fn served(
     (expected - reported.requests as f64) * without_failure
 }
 
-/// Returns whether `onset` is so recent that reports about any time since then may still arrive.
+/// Returns whether a fault's start time (`onset`) is so recent that some agents may not have
+/// reported any outcomes since then.
 pub(super) fn is_recent(onset: Timestamp, pops: &[&PopView], now: Timestamp) -> bool {
     now.since(onset) < REPORTED_WITHIN && pops.iter().any(|pop| pop.heard < now)
 }
 
-/// Returns whether traffic began so recently that POPs without failures may not have reported yet,
-/// and could change the verdict. This happens after a failover to a standby region, for example.
+/// Returns whether the backend's traffic began so recently that some POPs may not have reported
+/// yet, for example just after a failover. POPs that see only successes report later than those
+/// with failures, and could still change the verdict.
 pub(super) fn may_lack_pops(
     view: &FleetView,
     active: &[&PopView],

@@ -12,8 +12,9 @@ use crate::{
     window::Window,
 };
 
-/// The maximum number of agents per POP that are excluded in turn to find the worst one. The agents
-/// with the strongest evidence of failure are chosen.
+/// The maximum number of agents per POP that are considered when finding the one that contributes
+/// most to the evidence of failure. Each candidate requires rescoring the POP without it, so only
+/// the agents with the highest scores of their own are tried.
 const COMPARED: usize = 16;
 
 /// One agent's outcomes, kept separately so that they can be subtracted from a POP's total.
@@ -38,8 +39,9 @@ pub struct PopView {
     pub agents: u32,
     /// The combined outcomes of all of the POP's agents.
     pub total: Window,
-    /// The agents with the worst outcomes, at most one per rule and replica. An agent that moved
-    /// between replicas has one entry with both windows merged.
+    /// The agents with the most failed or slow requests, kept so that they can be excluded from
+    /// `total`. Each replica adds at most one agent per rule (failures, overload, slow calls). An
+    /// agent that moved between replicas has a single merged entry.
     pub worst: Vec<Witness>,
     /// The time up to which four fifths of the POP's agents have reported: see [`PopView::heard`].
     pub heard: Timestamp,
@@ -102,8 +104,9 @@ impl PopView {
             .collect();
         accused.sort_by_key(|(agent, _)| *agent);
         accused.dedup_by_key(|(agent, _)| *agent);
-        // List a POP's only agent even if it has no failures. If it moves to another replica, its
-        // successes there must not be mistaken for a second agent's.
+        // List a POP's only agent by name even if it has no failures. If it reconnects to another
+        // replica, its outcomes from both replicas can then be merged. Otherwise they would look
+        // like those of two different agents.
         if let (1, &[alone]) = (count, agents) {
             accused = vec![alone];
         }
@@ -161,7 +164,8 @@ impl PopView {
     }
 }
 
-/// Returns the time at index `earlier` in ascending order.
+/// Returns the timestamp that would be at index `earlier` if `times` were sorted in ascending
+/// order.
 fn nth(times: &mut [Timestamp], earlier: usize) -> Option<Timestamp> {
     (earlier < times.len()).then(|| *times.select_nth_unstable(earlier).1)
 }

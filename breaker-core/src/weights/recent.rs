@@ -1,5 +1,6 @@
-//! Tracks a backend's recent outcomes at Envoy and HAProxy, to detect states that its breaker does
-//! not show: completely down, full, or overrun.
+//! Tracks a backend's recent outcomes at Envoy and HAProxy, to detect three states that its breaker
+//! does not show. The backend may be down (every request fails immediately), full (requests queue),
+//! or overrun (most clients give up waiting).
 
 use std::time::Duration;
 
@@ -27,11 +28,12 @@ const FULL_EXTRA_SECONDS: f64 = 0.05;
 const USUAL_FALLS_BY: f64 = 0.5;
 const USUAL_RISES_BY: f64 = 0.01;
 
-/// The share of failover traffic that an overrun backend regains per second.
+/// A backend gets less failover traffic after most of its clients gave up waiting. The share that
+/// it may receive then rises again by this much per second.
 const ROOM_REGAINED: f64 = 0.05;
 
-/// The time for which a backend still counts as full or overrun after the last sample that showed
-/// it.
+/// How long a backend is still treated as overloaded after the last sample in which requests queued
+/// or most clients gave up.
 const REMEMBERED_FOR: Duration = Duration::from_secs(30);
 
 /// The outcomes of the requests in one report from a proxy.

@@ -8,15 +8,17 @@ use std::time::Duration;
 use crate::queue::{OVERTAKES, QueueMonitor, patience::REMEMBERED};
 use crate::waits::{Ages, Waits};
 
-/// A response counts as fast within `OF_HOME` times the preferred region's latency, plus
-/// `FOR_DISTANCE` seconds for the longer network path.
+/// A response from the failover region counts as fast if it takes at most `OF_HOME` times the
+/// preferred region's latency, plus `FOR_DISTANCE` seconds for the longer network path.
 const OF_HOME: f64 = 1.3;
 const FOR_DISTANCE: f64 = 0.4;
 
-/// A response also counts as fast within this multiple of the region's own fastest response.
+/// A response also counts as fast if it takes at most this multiple of the failover region's lowest
+/// observed latency.
 const OF_QUICKEST: f64 = 1.5;
 
-/// A response also counts as fast within this share of the time that clients were seen to wait.
+/// A response also counts as fast if it takes at most this share of the time that clients have
+/// shown they will wait.
 const OF_PATIENCE: f64 = 0.3;
 
 /// The number of consecutive slow requests that indicates a queue.
@@ -37,7 +39,8 @@ pub struct FailoverLimit {
     /// The number of requests pending for so long that they may be long polls. These do not count
     /// against the limit.
     overtaken: u64,
-    /// The number of slow requests that fast responses have not yet cancelled out.
+    /// A running count that rises with each slow request and falls with each fast response.
+    /// Limiting starts when it reaches `IN_A_ROW`.
     slow: f64,
     /// The latency of the backend's fastest response, in seconds.
     quickest: Option<f64>,
@@ -58,9 +61,9 @@ struct Sample {
 }
 
 impl FailoverLimit {
-    /// Updates the limit from the `waits` of the last `passed`, which `monitor` must have just
-    /// observed. `held_for` is how long a client was seen to wait in the agent's queue during that
-    /// time.
+    /// Updates the limit from `waits`, the measurements for the period `passed` since the last
+    /// call. `monitor` must have just observed the same measurements. `held_for` is how long a
+    /// client was seen to wait in the agent's queue during that period.
     pub fn observe(
         &mut self,
         monitor: &QueueMonitor,
@@ -91,8 +94,8 @@ impl FailoverLimit {
                 None
             }
             Some(limit) => {
-                // With no requests in flight, there are no fast responses, so raise the limit with
-                // time instead.
+                // Fast responses normally raise the limit. With no requests in flight there can be
+                // none, so raise it as time passes instead.
                 let idle = match queued {
                     0 => passed.as_secs_f64() / quick_within,
                     _ => 0.0,
@@ -121,7 +124,8 @@ impl FailoverLimit {
     }
 
     fn quick_within(&self, monitor: &QueueMonitor) -> f64 {
-        // Once most clients were seen to give up, use their timeout even if a few wait longer.
+        // `held_for` is the longest that any client has waited, which a few patient clients can
+        // inflate. Cap it at the time after which most clients give up, if that is known.
         let patience = monitor.state().patience.unwrap_or(f64::INFINITY);
         (OF_HOME * monitor.expected() + FOR_DISTANCE)
             .max(OF_QUICKEST * self.quickest.unwrap_or_default())
