@@ -103,7 +103,8 @@ impl Directives {
         let name = parts.next().unwrap_or_default();
         let value = parts.next();
         let clean = name.trim_ascii_end();
-        // A space before the equals sign invalidates the value, not the name.
+        // If there is a space before the equals sign, as in `max-age =5`, the directive is still
+        // recognised, but its value counts as invalid.
         let value = value.map(|value| if clean == name { value } else { b"?" });
         let is = |word: &str| clean.eq_ignore_ascii_case(word.as_bytes());
         let times = [

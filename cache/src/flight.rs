@@ -1,8 +1,10 @@
 //! Coalesces concurrent cache misses for the same key on one core. The first request is forwarded,
-//! and the others wait a limited time for its response. Cores do not wait for each other.
+//! and the others wait a limited time for its response. Requests on different cores are not
+//! coalesced.
 //!
-//! If the response cannot be stored, all waiting requests are forwarded immediately. The key is
-//! then remembered for a while, so that later requests for it do not wait.
+//! If the response turns out to be uncacheable, all waiting requests are forwarded immediately. The
+//! key is then marked as uncacheable for a while, so that later requests for it are forwarded
+//! without waiting.
 
 use std::{
     cell::RefCell,
@@ -19,8 +21,8 @@ use tokio::{
 
 use crate::key::Key;
 
-/// The maximum time to wait for another request's response. It is longer than nearly all responses
-/// take, but shorter than typical client timeouts.
+/// The maximum time that a request waits for a concurrent request to fetch the same response.
+/// Nearly all responses arrive sooner, and typical clients time out later.
 const PATIENCE: Duration = Duration::from_secs(5);
 
 /// How long a key is remembered as uncacheable after its response could not be stored.
@@ -87,7 +89,8 @@ impl Flights {
     }
 }
 
-/// Waits for the first request with the same key to finish, for at most `PATIENCE`.
+/// Waits for the request that is already fetching the same cache key to finish, for at most
+/// `PATIENCE`.
 pub async fn follow(done: Rc<Notify>) {
     // The timeout is ignored, because the calling code checks the cache next in either case.
     let _ = timeout(PATIENCE, done.notified()).await;

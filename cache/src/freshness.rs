@@ -14,11 +14,12 @@ use crate::{
 /// `Cache-Control`.
 pub(crate) const TARGETED: HeaderName = HeaderName::from_static("cdn-cache-control");
 
-/// The divisor for heuristic freshness. A response stays fresh for a tenth of the time since its
-/// last modification, as RFC 9111 §4.2.2 suggests.
+/// The divisor for estimating how long a response stays fresh if it does not say so itself. The
+/// estimate is a tenth of the time since the response was last modified, as RFC 9111 §4.2.2
+/// suggests.
 const HEURISTIC_PART: u32 = 10;
 
-/// The maximum heuristic freshness lifetime.
+/// The upper limit on the estimated freshness lifetime of a response that does not state its own.
 const HEURISTIC_LIMIT: Duration = Duration::from_secs(24 * 3600);
 
 /// The conditions under which a cached response may be reused.
@@ -121,8 +122,9 @@ fn date_in(value: &[u8]) -> Option<SystemTime> {
     httpdate::parse_http_date(str::from_utf8(value).ok()?).ok()
 }
 
-/// Returns the age of a response on arrival, `delay` after it was requested. If `Age` has several
-/// values, the first is used, and a non-numeric value is ignored (RFC 9111 §5.1).
+/// Returns how old a response already is when it arrives. `delay` is the time from sending the
+/// request to receiving the response. If `Age` has several values, the first is used, and a
+/// non-numeric value is ignored (RFC 9111 §5.1).
 pub(crate) fn initial_age(headers: &HeaderMap, delay: Duration, now: SystemTime) -> Duration {
     let sent = date(headers, &header::DATE);
     let apparent = sent.and_then(|sent| now.duration_since(sent).ok());
@@ -172,9 +174,9 @@ impl Terms {
         }
     }
 
-    /// Returns whether a cached response of this `age` may be served when no newer one is
-    /// available. The response's own `stale-if-error` applies if it has one, but never beyond the
-    /// configured `limit`.
+    /// Returns whether a cached response of this `age` may be served when the backend cannot
+    /// provide a newer one. The response may be stale for up to the configured `limit`, or for its
+    /// own `stale-if-error` time if that is shorter.
     pub fn helps(&self, asked: &Directives, age: Duration, limit: Duration) -> bool {
         if self.validate || asked.no_cache || asked.no_store {
             return false;

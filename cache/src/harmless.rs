@@ -1,10 +1,13 @@
-//! Request headers that are known to identify no user.
+//! Lists the "harmless" request headers: those that are known not to identify a user, and so do not
+//! prevent sharing a cached response.
 //!
-//! This is an allow list because a credential can have any name. A header that is missing here costs cache hits until its
-//! service lists it in `fallback.harmless_headers`, but it never shows one user's response to another.
+//! This is an allow list because a credential can have any name. If a harmless header is missing
+//! from the list, requests with it miss the cache until their service lists it in
+//! `fallback.harmless_headers`. Such an omission never exposes one user's response to another.
 //!
-//! The client's address counts as harmless, because every request has one. Vendors' prefixes such as `cf-` and
-//! `cloudfront-viewer-` are not listed as a whole, because they also cover logins and client certificates.
+//! Headers with the client's address count as harmless, because every request has an address.
+//! Vendor prefixes such as `cf-` and `cloudfront-viewer-` are not allowed wholesale, because some
+//! headers with these prefixes carry logins or client certificates.
 
 use http::HeaderName;
 
@@ -12,8 +15,8 @@ use http::HeaderName;
 /// and CloudFront's device types.
 const PREFIXES: [&str; 4] = ["sec-ch-", "sec-fetch-", "x-b3-", "cloudfront-is-"];
 
-/// Returns whether requests that differ only in this header may get the same response, unless
-/// `Vary` names the header.
+/// Returns whether this request header is known not to identify a user. Requests that differ only
+/// in such a header may share a cached response, unless the response's `Vary` names the header.
 pub(crate) fn is_harmless(name: &HeaderName) -> bool {
     let name = name.as_str();
     is_listed(name) || PREFIXES.iter().any(|prefix| name.starts_with(prefix))

@@ -12,8 +12,9 @@ use crate::{
     sharing::Credentials,
 };
 
-/// The request headers that the gateway sets, apart from those for scheme and host, which are part
-/// of every cache key.
+/// The request headers that the gateway itself sets, such as the client's address. A response that
+/// varies by one of them is not cached. The scheme and host headers are left out, because they are
+/// already part of every cache key.
 const OURS: [HeaderName; 6] = [
     header::FORWARDED,
     header::VIA,
@@ -81,8 +82,9 @@ fn known(status: StatusCode) -> bool {
     )
 }
 
-/// Returns whether the `Vary` header keeps any other request from matching. That is the case for
-/// `*`, an invalid name, or a header that the gateway sets, such as the client's address.
+/// Returns whether the response's `Vary` header makes it useless to cache, because no other request
+/// could match it. That is the case if `Vary` contains `*`, an invalid name, or a header that the
+/// gateway sets, such as the client's address.
 fn varies_without_end(headers: &HeaderMap) -> bool {
     let values = headers.get_all(header::VARY).iter();
     let mut names = values.flat_map(|value| members(value.as_bytes()));

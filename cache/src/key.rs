@@ -1,9 +1,10 @@
 //! Cache keys, which have two parts. The first is the service and the full URL, including scheme
-//! and host. The second is the route and the headers that `Vary` names, with the values that the
-//! backend receives.
+//! and host. The second is the route and the request headers that `Vary` names, with the values
+//! that the backend receives.
 //!
-//! A write invalidates by the first part, and therefore for all routes. Scheme and host are
-//! included because a key without them would serve one site's responses to another (CVE-2026-2836).
+//! A write request such as a POST invalidates all entries with the same first part, whatever their
+//! route. Scheme and host are included because a key without them would serve one site's responses
+//! to another (CVE-2026-2836).
 
 use std::{borrow::Cow, sync::Arc};
 
@@ -13,7 +14,7 @@ use http::{HeaderMap, HeaderName, Uri, header};
 use crate::{directives::members, sharing::is_read_as};
 
 /// The headers in which a trusted proxy can pass parts of the original URL. Backends build links
-/// from them, so responses always vary by them.
+/// from them, so the cache treats every response as if its `Vary` named these headers.
 const OF_THE_URL: [HeaderName; 3] = [
     HeaderName::from_static("x-forwarded-host"),
     HeaderName::from_static("x-forwarded-port"),
@@ -46,8 +47,8 @@ impl Key {
         Self(format!("{service} {scheme}://{authority}{path}{mark}{query}").into())
     }
 
-    /// Returns this key narrowed to one route. Requests with the same narrowed key can wait for
-    /// each other's response.
+    /// Returns a key that combines this cache key with a route. Concurrent cache misses with the
+    /// same combined key can share one backend request.
     pub fn of_route(&self, route: u64) -> Self {
         Self(format!("{} {route}", self.0).into())
     }
@@ -73,9 +74,9 @@ impl BaseUrl {
         Key::new(service, self.scheme, &self.authority, &self.path, query)
     }
 
-    /// Resolves a URI `reference` (RFC 3986 §4.1) against this URL, and returns its cache key.
-    /// Returns `None` if the reference is invalid or names another host, whose responses must not
-    /// be invalidated.
+    /// Resolves a URI `reference` (RFC 3986 §4.1) against this URL, and returns the cache key of
+    /// the result. Returns `None` if the reference is invalid. Also returns `None` if it names
+    /// another host, because one host must not invalidate another's cached responses.
     pub fn key_of(&self, service: &str, reference: &str) -> Option<Key> {
         let reference = reference.split('#').next()?;
         let uri: Uri = match reference.bytes().next()? {
@@ -120,8 +121,8 @@ impl Variant {
         )
     }
 
-    /// Returns whether the request has another header that the backend might have mistaken for one
-    /// of this variant's headers.
+    /// Returns whether the request has a look-alike of a header that `Vary` names, such as
+    /// `Accept_Language` for `Accept-Language`. The backend might have confused the two.
     pub(crate) fn is_ambiguous(&self, request: &HeaderMap) -> bool {
         let has_alias = |(name, _): &Selected| {
             request

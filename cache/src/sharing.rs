@@ -1,13 +1,13 @@
 //! Decides when the response to one client's request may be served to another client.
 //!
-//! **A response is shared only among requests of one route that look the same to backends, and only
-//! if it is marked public or no credential was involved.** [`key`](crate::key) defines which
-//! requests look the same. Every request header counts as a credential unless it is known to be
-//! harmless.
+//! **A response is shared only if both requests use the same route and have the same cache
+//! [`key`](crate::key). In addition, the response must be marked as public, or no credential may be
+//! involved.** Every request header counts as a credential unless it is known not to identify a
+//! user.
 //!
 //! This is stricter than RFC 9111, which treats only `Authorization` as a credential and also
-//! accepts `must-revalidate` as permission to share. Applications send that directive on personal
-//! pages.
+//! accepts `must-revalidate` as permission to share. That would be unsafe, because applications
+//! also send `must-revalidate` on personal pages.
 
 use http::{HeaderMap, HeaderName, HeaderValue, header};
 
@@ -24,10 +24,12 @@ use crate::{
 pub enum Credentials {
     /// The request is anonymous.
     None,
-    /// The request has only cookies, which browsers send with every request.
+    /// The request's only credentials are cookies. They are a weak sign of a personal response,
+    /// because browsers send them with every request.
     Cookies,
-    /// The request has a header that is not known to be harmless, arrived on an authenticated
-    /// connection, or uses a route that identifies its clients.
+    /// The request may identify a user by something other than cookies. It has a header that is not
+    /// known to be anonymous, arrived on an authenticated connection, or uses a route that
+    /// identifies its clients.
     Explicit,
 }
 
@@ -39,8 +41,8 @@ impl Credentials {
     }
 
     /// Classifies credentials like [`Self::of`], and also returns the header that determined the
-    /// result. `is_exempt` extends the built-in list of harmless headers. A header in `named` is
-    /// always a credential.
+    /// result. `is_exempt` selects further headers that do not count as credentials, in addition to
+    /// the built-in list. A header in `named` always counts as a credential.
     pub fn find<'h>(
         request: &'h HeaderMap,
         named: &[HeaderName],

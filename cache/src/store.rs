@@ -29,8 +29,8 @@ use crate::{
 /// time.
 const SHARDS: usize = 16;
 
-/// The maximum number of `Vary` variants stored per key and route. With more variants, caching does
-/// not help.
+/// The maximum number of `Vary` variants stored per key and route. A response with more variants
+/// than this gains little from caching.
 const VARIANTS: usize = 8;
 
 /// The maximum number of responses stored per key over all routes. The limit keeps lookups fast,
@@ -40,24 +40,27 @@ const ANSWERS: usize = 32 * VARIANTS;
 /// The estimated memory overhead of a key, in bytes, in addition to its text.
 const SLOT: usize = 192;
 
-/// The number of invalidation counters, which take 64 KiB. Keys share counters, so a response may
-/// be discarded needlessly if other keys with the same counter were invalidated twice while it was
-/// being fetched.
+/// The number of invalidation counters, which together take 64 KiB. A counter shows whether a key
+/// was invalidated while its response was being fetched, in which case the response is not stored.
+///
+/// Several keys share each counter. Two invalidations of other keys during one fetch can therefore
+/// discard a response needlessly.
 const GENERATIONS: usize = 1 << 13;
 
 /// The maximum number of entries that eviction examines while it holds a shard's lock.
 const STEPS: usize = 64;
 
-/// The maximum number of evictions for one allocation. It is enough small responses to free space
-/// for the largest one, and takes about a millisecond.
+/// The maximum number of entries evicted to make space for one allocation. Evicting this many small
+/// responses frees enough space for the largest allowed response, and takes about a millisecond.
 const EVICTIONS: usize = 1 << 10;
 
 /// An agent's response cache.
 #[derive(Debug)]
 pub struct Store {
     shards: [Mutex<Shard>; SHARDS],
-    /// The invalidation counters. The lower 16 bits of each count invalidations, and the rest hold
-    /// the upper hash bits of the last invalidated key.
+    /// Counters that show whether a key was invalidated while its response was being fetched. In
+    /// each value, the lower 16 bits count invalidations. The upper 48 bits are those of the hash
+    /// of the most recently invalidated key.
     generations: Box<[AtomicU64]>,
     hasher: RandomState,
     bytes: AtomicU64,
@@ -81,7 +84,8 @@ struct Slot {
     _charge: Charge,
 }
 
-/// The value of a key's invalidation counter at the time its request was forwarded.
+/// The value of a key's invalidation counter when a request was forwarded. It is compared with the
+/// current value before the response is stored, to detect an invalidation in between.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Generation(u64);
 
@@ -91,8 +95,8 @@ impl Generation {
         Self((hash & !0xffff) | (self.0.wrapping_add(1) & 0xffff))
     }
 
-    /// Returns whether the key with this hash may have been invalidated between this counter value
-    /// and `now`.
+    /// Returns whether the key with this hash may have been invalidated between two readings of its
+    /// invalidation counter: `self` (earlier) and `now`.
     fn is_over(self, now: Self, hash: u64) -> bool {
         let only_another = now.0 & !0xffff != hash & !0xffff && now.0 & 0xffff == self.next(0).0;
         now != self && !only_another
@@ -155,8 +159,9 @@ impl Store {
         Generation(self.counter(self.hash(key)).load(Relaxed))
     }
 
-    /// Stores a response, replacing any with the same variant, unless the key has been invalidated
-    /// since `asked`. Returns whether the response was stored.
+    /// Stores a response, replacing any that has the same `Vary` header values. Nothing is stored
+    /// if the key was invalidated after the counter value `asked` was read. Returns whether the
+    /// response was stored.
     pub fn insert(self: &Arc<Self>, key: Key, answer: Arc<Stored>, asked: Generation) -> bool {
         let Some(room) = Charge::of(self, SLOT + key.len()) else {
             return false;
@@ -188,7 +193,8 @@ impl Store {
         self.counter(hash)
             .update(Relaxed, Relaxed, |last| Generation(last).next(hash).0);
         if let Some(slot) = shard.slots.get_mut(key) {
-            // Keep the empty slot, so that the eviction order still contains each key exactly once.
+            // Keep the key's now empty slot in the map, because the key is still in the eviction
+            // queue. Otherwise a later insertion would queue the key twice.
             self.entries.fetch_sub(slot.answers.len() as u64, Relaxed);
             slot.answers.clear();
         }

@@ -69,7 +69,7 @@ impl Times {
 }
 
 impl Head {
-    /// Like [`Self::for_asker`], assuming that there is only one route.
+    /// Like [`Self::for_asker`], but treats all requests as belonging to the same route.
     pub fn of(
         kept: &ServiceCache,
         request: &HeaderMap,
@@ -117,7 +117,7 @@ impl Head {
         })
     }
 
-    /// Returns the approximate memory used by the response head, in bytes.
+    /// Returns the approximate memory used by the cached response without its body, in bytes.
     pub fn weight(&self) -> usize {
         let field = |(name, value): (&HeaderName, &HeaderValue)| {
             FIELD_OVERHEAD + name.as_str().len() + value.len()
@@ -184,7 +184,8 @@ pub struct Stored {
     pub body: Bytes,
     /// The cache of the service that the response belongs to.
     pub kept: Arc<ServiceCache>,
-    /// The memory reservation for the head. The body has its own reservation.
+    /// The reservation of cache memory for the response's status and headers. The body has its own
+    /// reservation.
     pub _charge: Charge,
 }
 

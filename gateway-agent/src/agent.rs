@@ -310,8 +310,8 @@ fn prepare(
             let (text, file) = local_file::read_file(&path).map_err(StartError::Config)?;
             let installed = control.install_file(ConfigSource::File, 0, file, now);
             installed.map_err(StartError::Config)?;
-            // A local fleet file is written for this host, so a missing file that it refers to is a
-            // startup error.
+            // If the fleet file refers to a missing file, fail at startup. A local fleet file is
+            // written for this very host, so all of its files should exist here.
             if let Some(problem) = control.problems().first() {
                 return Err(StartError::Config(format!("{}: {problem}", path.display())));
             }
@@ -372,7 +372,8 @@ impl ControlParts {
             Some((handover, copies)) => handover.wait(copies).await,
             None => None,
         };
-        // The tasks in `alone` stop as soon as a new agent process takes over.
+        // `alone` holds the tasks that only one agent process may run at a time. They stop as soon
+        // as a new process takes over.
         let (leave, leaving) = watch::channel(false);
         let mut alone = JoinSet::new();
         let host = HostInForce {
@@ -444,8 +445,9 @@ impl ControlParts {
             () = leaving => None,
             successor = next(waiting.as_ref()) => Some(successor),
         };
-        // Close the duplicated listening sockets before draining. Otherwise they would be the last
-        // to close, and connections waiting in their accept queues would be reset.
+        // Close the copies of the listening sockets that were kept for a handover, before draining.
+        // Otherwise the copies would keep the sockets open after the cores stop accepting, and the
+        // connections queued there would eventually be reset.
         drop(waiting);
         let end = match successor {
             None => End::Stopped,

@@ -72,8 +72,8 @@ pub(crate) struct Core {
     pub(crate) gate: CoreGate,
     pub(crate) edge: Edge,
     pub(crate) drain: Rc<Drain>,
-    /// Signals the final moment of a drain, when requests that have not been forwarded yet get an
-    /// error response.
+    /// A signal that fires shortly before a shutdown drain times out. Requests that have not been
+    /// forwarded by then get an error response.
     pub(crate) drain_end: Drain,
     pub(crate) via: Via,
     pub(crate) telemetry: CoreTelemetry,
@@ -121,8 +121,9 @@ pub(crate) struct Upstream {
 #[derive(Debug)]
 pub(crate) struct Retries {
     pub(crate) settings: Retry,
-    /// Whether the service has a `retry:` section. Without one, a request is resent only if it was
-    /// rejected, hangs or had a connection failure, and only to a different endpoint or region.
+    /// Whether the service has a `retry:` section. Without one, a request is resent in only three
+    /// cases: the endpoint rejected it, it hangs, or its connection failed. It then always goes to
+    /// a different endpoint or region.
     pub(crate) configured: bool,
     /// Whether the service has more than one region.
     pub(crate) regions: bool,

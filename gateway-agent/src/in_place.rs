@@ -1,5 +1,5 @@
-//! Builds futures directly on the heap. hyper and tokio move the futures they get, and moving a
-//! kilobyte twice for each request is measurable.
+//! Builds futures directly on the heap. hyper and tokio move the futures that they are given, and
+//! copying a one-kilobyte future twice per request has a measurable cost.
 
 use std::pin::Pin;
 

@@ -7,16 +7,17 @@ pub use breaker_core::step::MAX_RETRY_AFTER;
 use fleet_config::{HostLimits, UpstreamLimits};
 use http::HeaderMap;
 
-/// The average number of concurrent requests allowed per connection. Multiplied by
-/// `max_connections`, this gives the agent's limit on concurrent requests.
+/// The factor from which the agent's limit on concurrent requests is derived: the limit is
+/// `max_connections` times this number.
 pub(crate) const REQUESTS_PER_CONNECTION: u32 = 2;
 
-/// The minimum for a core's limit on concurrent requests. It lets a single HTTP/2 client use all of
-/// its streams.
+/// The lower bound on a core's concurrent request limit. It is high enough for a single HTTP/2
+/// client to use all of its streams.
 pub(crate) const LEAST_REQUESTS: u32 = 1_000;
 
-/// The maximum size of an HTTP/1 connection's read and write buffers, in bytes. Bodies benefit from
-/// large reads; oversized headers are rejected by a lower limit.
+/// The maximum size of an HTTP/1 connection's read and write buffers, in bytes. The size is
+/// generous because bodies benefit from large reads. It does not limit header sizes, which have
+/// their own, lower limit.
 pub const MAX_BUFFER_BYTES: usize = 64 << 10;
 
 /// The number of unsent bytes that the kernel may buffer for a client. This keeps any link busy
@@ -39,13 +40,15 @@ pub const STREAM_IDLE: Duration = HostLimits::DEFAULT.stream_idle_timeout;
 /// The flow-control window of one HTTP/2 stream, in bytes.
 pub const H2_STREAM_WINDOW: u32 = 64 << 10;
 
-/// The flow-control window of an HTTP/2 connection, in bytes. h2 charges 256 bytes per unread DATA
-/// frame, and closes the connection when that reaches half the window. This size lets one stream
-/// fill its window with ten-byte messages.
+/// The flow-control window of an HTTP/2 connection, in bytes. It is large because of the h2 crate's
+/// flood protection, which counts 256 bytes for each unread DATA frame and closes the connection
+/// when the sum reaches half this window. With this size, one stream can fill its own window with
+/// ten-byte messages without triggering that protection.
 pub const H2_CONNECTION_WINDOW: u32 = 4 << 20;
 
 /// The flow-control window of an HTTP/2 connection to a backend, in bytes. Many clients share such
-/// a connection, and the size allows for ten of them to be stalled.
+/// a connection, so the window is large enough to keep it working while ten of them have stopped
+/// reading.
 pub const H2_BACKEND_WINDOW: u32 = 32 << 20;
 
 /// The maximum number of unsent bytes buffered for one HTTP/2 stream.
@@ -75,12 +78,12 @@ pub(crate) fn header_buffer_bytes(limits: &HostLimits) -> usize {
     limits.max_target_bytes as usize + limits.max_header_bytes as usize + lines
 }
 
-/// Returns the HTTP/2 header list size to accept for requests, which includes the target and 32
-/// bytes of overhead per header (RFC 9113 §6.5.2).
+/// Returns the maximum header list size to configure in h2 for requests. That size includes the
+/// request target and 32 bytes of overhead per header (RFC 9113 §6.5.2).
 ///
-/// The result is 50% above the limit, so that the agent can report the actual size in its error. h2
-/// rejects larger lists without giving a reason, and closes the connection only at four times its
-/// limit.
+/// The result is 50% above the agent's own limit. Moderately oversized requests therefore reach the
+/// agent, which can report their actual size in its error. Above the returned size, h2 rejects a
+/// request without giving a reason. At four times that size, it closes the connection.
 pub(crate) fn header_list_bytes(limits: &HostLimits) -> u32 {
     let allowed = limits.max_target_bytes + limits.max_header_bytes + 32 * (limits.max_headers + 4);
     allowed + allowed / 2
@@ -130,8 +133,9 @@ impl From<&UpstreamLimits> for HeaderLimits {
 }
 
 impl HeaderLimits {
-    /// Describes the limit for headers that hyper rejected as too large. hyper does not say whether
-    /// their size or their number was exceeded, so the result names both.
+    /// Builds the limit violation to report when hyper has rejected headers as too large. hyper
+    /// does not say whether their total size or their number was the problem, so the result names
+    /// both limits.
     pub(crate) fn exceeded_unread(self) -> Excess {
         Excess {
             part: LimitedPart::HeaderOrFields(self.number),
@@ -174,7 +178,8 @@ pub(crate) enum LimitedPart {
     Header,
     /// The number of headers.
     Fields,
-    /// Either the total size or the number of headers. The value is the allowed number.
+    /// The total size or the number of headers, when it is not known which limit was exceeded. The
+    /// value is the maximum number of headers.
     HeaderOrFields(u32),
 }
 

@@ -25,8 +25,8 @@ use tracing_subscriber::{
 
 use crate::telemetry::failure_limit::FailureLimit;
 
-/// The maximum number of message kinds that the rate limiter tracks. When it is reached, kinds not
-/// seen in the current second are dropped.
+/// The maximum number of distinct log messages that the rate limiter tracks. When the table is
+/// full, it forgets the messages that have not occurred in the current second.
 const MOST_KINDS: usize = 1000;
 
 /// Installs the global logger, which writes text to standard error.

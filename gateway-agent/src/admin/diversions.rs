@@ -8,9 +8,9 @@ use fleet_client::admit::{
 };
 use serde_json::{Value, json};
 
-/// Lists the reasons why the agent currently tries other regions before this backend, each with the
-/// time until it expires unless renewed. The time is null for a reason that only health checks can
-/// clear.
+/// Lists the reasons why the agent currently avoids this backend and tries other regions first.
+/// Each reason comes with the time left until it expires, unless it is renewed. That time is null
+/// if the reason does not expire, but lasts until health checks pass.
 pub(super) fn avoided(backend: &Backend, now: Timestamp) -> Vec<Value> {
     let avoid = &backend.shared.avoid;
     let entry = |reason: DiversionReason| {

@@ -8,11 +8,13 @@ use fleet_client::{
     fleet::{backend_state::BackendState, control::Control, service_state::ServiceState},
 };
 
-/// The largest number of backends, or of services, for which `/metrics` also lists the unused ones.
+/// The fleet size up to which `/metrics` lists everything. If there are more backends than this,
+/// unused backends are omitted, and likewise for services.
 const USUAL: usize = 1000;
 
-/// Returns the backends to list. A backend that has had requests stays listed. `all` is set for
-/// `/metrics/all`, which lists every backend.
+/// Returns the backends to list in the metrics. In a very large fleet, these are only the backends
+/// that this agent has used; once used, a backend stays listed. `all` is set for `/metrics/all`,
+/// which lists every backend.
 pub(super) fn backends(control: &Control, all: bool) -> impl Iterator<Item = &BackendState> {
     let all = all || control.backends.len() <= USUAL;
     let backends = control.backends.values().map(Box::as_ref);

@@ -14,8 +14,9 @@ use program::metrics::{Families, Labels};
 
 use crate::attached::Serving;
 
-/// The label names that identify a backend. `region` and `backend_name` mean the same in the
-/// control plane's metrics. `backend` does not: the control plane uses it for the region.
+/// The names of the labels that identify a backend. `region` and `backend_name` have the same
+/// meaning here as in the control plane's metrics. Beware that the label `backend` differs: in the
+/// control plane's metrics, it holds the region.
 pub(super) const BACKEND: [&str; 4] = ["service", "backend", "region", "backend_name"];
 
 /// Renders the `/metrics` page. In a fleet with thousands of backends and services, only those in

@@ -40,8 +40,8 @@ use crate::{
 /// so few are needed.
 pub(crate) const MAX_CONNECTIONS: usize = 64;
 
-/// The maximum lifetime of an admin connection. Scrapers that keep a connection open then
-/// reconnect.
+/// The maximum lifetime of an admin connection. A metrics scraper that keeps its connection open
+/// must reconnect after this time.
 const MAX_CONNECTION: Duration = Duration::from_secs(60);
 
 /// The time that unfinished responses get to complete when a new agent process takes over the admin

@@ -314,8 +314,8 @@ fn mode_name(mode: Mode) -> &'static str {
     }
 }
 
-/// Returns who made the decision that currently rejects requests (`FLEET`, `POP`, `AGENT` or
-/// `OPERATOR`), or `None` if no decision rejects any.
+/// Returns the source of the decision that is currently rejecting requests to the backend: `FLEET`,
+/// `POP`, `AGENT` or `OPERATOR`. Returns `None` if no decision is rejecting requests.
 fn decided_by(
     control: &Control,
     rule: &AdmissionRule,

@@ -1,8 +1,9 @@
 //! Keeps a backend request open after its client has disconnected.
 //!
-//! Most backends keep working on a request after the connection has closed. While a learned
-//! concurrency limit is active, an abandoned request therefore stays open and keeps its concurrency
-//! slot.
+//! Most backends keep working on a request after the connection has closed, so cancelling the
+//! request would hide load that is still there. While the backend has a learned (adaptive)
+//! concurrency limit, an abandoned request therefore stays open and still counts towards that
+//! limit.
 
 use std::{
     pin::Pin,

@@ -1,9 +1,10 @@
 //! An upstream connection, or an HTTP/2 stream of one, that is in use by a request.
 //!
-//! An HTTP/2 connection can be open but dead. It is marked as silent when a request on it is
-//! overdue or abandoned, and no data has arrived for a second since requests were sent. A silent
-//! connection takes no new requests until data arrives again. Its existing streams continue, and it
-//! closes when the last one ends.
+//! An HTTP/2 connection can be open but dead. To detect this, the connection is checked whenever a
+//! request on it is overdue or abandoned. If nothing at all has been received for a second after
+//! sending a request, the connection is marked as "silent". A silent connection takes no new
+//! requests until data arrives again. Its existing streams continue, and it closes when the last
+//! one ends.
 
 use std::{cell::Cell, rc::Rc, time::Duration};
 
@@ -128,8 +129,9 @@ impl Connection {
         }
     }
 
-    /// Records that the request has waited far longer than the baseline latency, which may mark an
-    /// HTTP/2 connection as silent.
+    /// Records that the request has waited far longer than the backend's normal latency. If its
+    /// HTTP/2 connection is receiving no data at all, the connection is marked as silent and gets
+    /// no new requests.
     pub(crate) fn note_overdue(&self) {
         if let Kind::Http2 { stream, .. } = &self.kind {
             stream.all.check_silence(Instant::now());
@@ -137,11 +139,12 @@ impl Connection {
     }
 
     /// Records that the request timed out after `waited` without a response. Returns whether the
-    /// request may still have been waiting for a free HTTP/2 stream, which is not the endpoint's
-    /// fault.
+    /// request may still have been queued for a free HTTP/2 stream, in which case the timeout is
+    /// not the endpoint's fault.
     ///
-    /// `by_caller` means that the client's deadline expired. Such a deadline may be too short to
-    /// show that the connection is silent.
+    /// If the HTTP/2 connection received no data during the wait, it is marked as silent and gets
+    /// no new requests. This is skipped if `by_caller` is set, which means that the client's own
+    /// deadline expired. Such a deadline may be too short to show that the connection is dead.
     pub(crate) fn ran_out_of_time(&self, waited: Duration, by_caller: bool) -> bool {
         let Kind::Http2 { stream, .. } = &self.kind else {
             return false;
@@ -203,11 +206,13 @@ struct Streams {
     used: Cell<bool>,
     /// Whether the endpoint has sent GOAWAY.
     going_away: Cell<bool>,
-    /// The value of [`Received::reads`], and the time, when the first request after the latest read
-    /// was sent.
+    /// Marks when the connection began waiting for data: the read count ([`Received::reads`]) and
+    /// the time at which a request was sent. Further requests do not update the mark until data has
+    /// arrived.
     asked: Cell<Option<(u64, Instant)>>,
-    /// The value of [`Received::reads`] when the connection was marked as silent. Any further read
-    /// clears the mark.
+    /// The read count ([`Received::reads`]) at which the connection was marked as silent, meaning
+    /// possibly dead. The mark applies only while the count is unchanged, so any new data clears
+    /// it.
     silent: Cell<Option<u64>>,
     /// The configured maximum number of concurrent streams on the connection.
     most: u32,
@@ -217,8 +222,8 @@ struct Streams {
 }
 
 impl Streams {
-    /// Returns when the first request after the latest read was sent, or `None` if data has arrived
-    /// since.
+    /// Returns when the connection began waiting for data, which is when the oldest request since
+    /// the last read was sent. Returns `None` if no request has been sent since the last read.
     fn unanswered_since(&self) -> Option<Instant> {
         let (reads, since) = self.asked.get()?;
         (reads == self.line.received.reads()).then_some(since)
@@ -232,8 +237,8 @@ impl Streams {
         }
     }
 
-    /// Marks the connection as silent if no data has arrived for `NOTICED` since a request was
-    /// sent. Called when a request is overdue or abandoned.
+    /// Marks the connection as silent (possibly dead) if a request was sent at least `NOTICED` ago
+    /// and no data has arrived since. Called when a request is overdue or abandoned.
     fn check_silence(&self, now: Instant) {
         if self
             .unanswered_since()
@@ -270,8 +275,8 @@ impl Multiplexed {
         Self { sender, streams }
     }
 
-    /// Returns whether the connection is closed, has received GOAWAY, or is silent and has no open
-    /// streams.
+    /// Returns whether the connection can no longer be used: it is closed, it has received GOAWAY,
+    /// or it has stopped receiving data and has no open streams.
     pub(crate) fn is_closed(&self) -> bool {
         self.sender.is_closed()
             || self.streams.going_away.get()

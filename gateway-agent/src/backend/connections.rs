@@ -3,9 +3,11 @@
 //!
 //! Each connection needs a file descriptor, and some descriptors must remain for the control plane
 //! stream and the admin port. The number of connections is therefore limited, and idle ones are
-//! closed to allow new ones. A hung backend holds on to its connections. To leave some for other
-//! backends, each backend may use only a multiple of the number still free (the dynamic threshold
-//! of Choudhury and Hahne, 1998).
+//! closed to allow new ones.
+//!
+//! A hung backend holds on to its connections, and could use up the whole limit. To prevent that, a
+//! backend's own limit is a multiple of the number of connections that are still free, so it
+//! shrinks as they run out (the dynamic threshold of Choudhury and Hahne, 1998).
 
 use std::{
     cell::{Cell, RefCell},
@@ -26,16 +28,17 @@ use crate::{
     limits::HeaderLimits,
 };
 
-/// A backend may hold at most this many times the number of free connections. A single backend can
-/// therefore use four fifths of the total.
+/// Limits one backend's connections to this multiple of the connections that are still free. For
+/// example, with a total limit of 1,000, a single backend can open 800, leaving 200 for others.
 const TIMES_WHAT_IS_LEFT: u32 = 4;
 
-/// A `forward_auth` service may hold at most this many times the number of free connections. That
-/// limits it to half of the total, because each request that it admits also needs a backend
-/// connection.
+/// Limits one `forward_auth` service's connections to this multiple of the connections that are
+/// still free. A factor of 1 gives it at most half of the total. The other half is needed because
+/// each request that it allows also needs a backend connection.
 const AUTH_TIMES_WHAT_IS_LEFT: u32 = 1;
 
-/// Mirrored requests, across all mirrors, may use at most one in this many connections.
+/// The divisor that gives the limit on mirrored requests. With 4, all mirrors together may use at
+/// most a quarter of the core's upstream connections.
 const CONNECTIONS_PER_COPY: u32 = 4;
 
 /// One core's upstream connection counts and limits.
@@ -129,8 +132,9 @@ impl Connections {
         self.auth_pools.borrow_mut().push(Rc::downgrade(pool));
     }
 
-    /// Evicts the longest-stalled client in all pools that `fits` accepts, retired ones
-    /// included. Returns whether there was one.
+    /// Aborts the request whose client has been stalled (not reading or sending) the longest.
+    /// Searches all pools for which `fits` returns true, including pools of removed endpoints.
+    /// Returns whether a request was aborted.
     pub(crate) fn evict_one(
         &self,
         search: &Search,
@@ -168,8 +172,8 @@ impl Connections {
         self.count_within(of_backend, TIMES_WHAT_IS_LEFT)
     }
 
-    /// Counts one more connection to a `forward_auth` service, if the limits allow it. Closes idle
-    /// connections if necessary, but never evicts a client.
+    /// Counts one more connection to a `forward_auth` service, if the limits allow it. To get below
+    /// the limit, this may close idle connections, but it never aborts a stalled client's request.
     pub(crate) async fn count_auth(self: &Rc<Self>, of_service: &Rc<Cell<u32>>) -> Option<Counted> {
         let count = || self.count_within(of_service, AUTH_TIMES_WHAT_IS_LEFT);
         let mut counted = count();
@@ -196,9 +200,13 @@ impl Connections {
         })
     }
 
-    /// Frees a connection for `pool` by closing the oldest idle one or, if none is idle, by
-    /// evicting the longest-stalled client. If only the backend's own limit is reached, only that
-    /// backend's clients can be evicted. Returns whether a connection is about to close.
+    /// Frees a connection so that `pool` can open one, and returns whether a connection is about to
+    /// close.
+    ///
+    /// The oldest idle connection is closed if there is one. Otherwise the request whose client has
+    /// been stalled longest is aborted. That request may belong to any backend if the core's total
+    /// limit is reached. If just the per-backend limit is reached, it must belong to the same
+    /// backend as `pool`.
     pub(crate) fn make_room(&self, pool: &Pool) -> bool {
         let fits = |other: &Pool| self.left() == 0 || other.is_sibling_of(pool);
         self.close_idle() || self.evict_one(&pool.search, Wanted::Connection, fits)

@@ -110,9 +110,9 @@ pub(crate) fn deliver(
             parts.extensions.insert(UntilClose);
         }
         let mut relay = Relay::new(body, exchange, patience, grpc, parts.status);
-        // gRPC and event stream clients reconnect automatically, so a region drain may end these
-        // streams. An event stream in response to a POST is exempt, because it could not be
-        // resumed.
+        // Let a region drain end gRPC and server-sent event streams, because their clients
+        // reconnect automatically. An event stream in response to a POST is left running, because
+        // the client could not resume it.
         if grpc || (call.trip.info.idempotent && !sized && is_event_stream(&parts.headers)) {
             relay.leave_when_drained();
             if !grpc {
@@ -161,9 +161,9 @@ fn mend_length(parts: &mut http::response::Parts, body: &Incoming) {
     }
 }
 
-/// Chooses the timeouts for a response body. Streams pause by design and get the stream idle
-/// timeout. By default so does any body of unknown length, which may be a stream such as JSON lines
-/// or a watch.
+/// Chooses the timeouts for a response body. gRPC and server-sent event streams pause by design, so
+/// they get `stream_idle_timeout` instead of `body_idle_timeout`. By default, so does any body of
+/// unknown length, because it may also be a stream, such as JSON lines.
 fn patience(headers: &HeaderMap, sized: bool, left: Option<Duration>, call: Call<'_>) -> Patience {
     let streams = call.grpc || is_event_stream(headers);
     let limits = call.trip.limits();

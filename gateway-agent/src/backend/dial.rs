@@ -17,8 +17,8 @@ use crate::{
 };
 
 /// The TCP keepalive settings: the idle time before the first probe, the interval between probes,
-/// and their number. HTTP/2 PINGs are not used, because gRPC servers close a connection that gets
-/// more than one in five minutes.
+/// and the number of probes. Dead connections are detected this way rather than with HTTP/2 PINGs,
+/// because gRPC servers close a connection that sends more than one PING in five minutes.
 const SILENT: Duration = Duration::from_secs(15);
 const ASK_EVERY: Duration = Duration::from_secs(5);
 const ASK: u32 = 2;

@@ -28,8 +28,8 @@ use crate::backend::{
     stalled::{Search, Wanted},
 };
 
-/// The maximum number of stalled clients that a core evicts in one sweep to free concurrency slots
-/// for other cores.
+/// The maximum number of stalled clients' requests that a core aborts in one periodic sweep.
+/// Aborting them frees concurrency slots for requests on other cores.
 const ROOM_AT_ONCE: u32 = 16;
 
 /// A core's index and the total number of cores, used to divide limits between cores.
@@ -58,7 +58,9 @@ pub(crate) struct Endpoints {
     open: Rc<Cell<u32>>,
     siblings: Rc<Siblings>,
     search: Search,
-    /// The value of `SharedState::missed` at the previous sweep.
+    /// The value of `SharedState::missed` at the previous sweep. That counter rises whenever a
+    /// request on any core finds no free concurrency slot, so a change means that stalled clients
+    /// should be evicted.
     missed: Cell<u32>,
     view: RefCell<View>,
 }
@@ -69,7 +71,8 @@ struct View {
     /// The value of the address list's change counter when the view was built, or `None` if it has
     /// not been built yet.
     seen: Option<u64>,
-    /// The time at which the next ejection ends and the view must be rebuilt.
+    /// The time at which the next ejected (temporarily excluded) endpoint returns to service, so
+    /// that this view must be rebuilt.
     until: Option<Instant>,
     /// One connection pool per endpoint address.
     pools: Vec<Rc<Pool>>,
@@ -108,16 +111,17 @@ impl Endpoints {
         view.pools.get(*at).cloned()
     }
 
-    /// Returns the endpoint that has a connection reserved for this client, if any.
+    /// Returns the endpoint that has a connection reserved for this client by NTLM or Negotiate
+    /// authentication, if any.
     pub(crate) fn pick_own(&self, tie: Tie<'_>) -> Option<Rc<Pool>> {
         self.refresh();
         let view = self.view.borrow();
         view.pools.iter().find(|pool| pool.has_own(tie)).cloned()
     }
 
-    /// Picks the endpoint for an affinity `key` by rendezvous hashing, so that every agent picks
-    /// the same one. Another endpoint is picked only while that one is unusable. `is_wanted`
-    /// filters the candidates by their hash salt.
+    /// Picks the endpoint for a session affinity `key` by rendezvous hashing, so that every agent
+    /// picks the same one. While that endpoint is unusable, another is picked. `is_wanted`
+    /// restricts the choice: it is called with the hash that identifies each candidate endpoint.
     pub(crate) fn pick_for(
         &self,
         key: ShedKey,
@@ -136,8 +140,9 @@ impl Endpoints {
         Some(pool.clone())
     }
 
-    /// Picks an endpoint that is not in `tried`. Prefers a usable one, then an ejected one, which
-    /// may have recovered. If all have been tried, picks any endpoint.
+    /// Picks an endpoint for a retry, avoiding those in `tried`. Endpoints in service come first.
+    /// Next come endpoints that were ejected for failing, because they may have recovered. If all
+    /// have been tried, picks any endpoint.
     pub(crate) fn pick_other(&self, roll: u64, tried: &[Rc<Pool>]) -> Option<Rc<Pool>> {
         self.refresh();
         let view = self.view.borrow();
@@ -192,8 +197,9 @@ impl Endpoints {
         }
     }
 
-    /// Evicts one stalled client to free a concurrency slot, and returns whether there was one. If
-    /// this core has none, another core may evict one in its [`Self::sweep`].
+    /// Frees a concurrency slot by aborting one request whose client has stalled, and returns
+    /// whether there was such a request. If this core has none, another core may abort one later,
+    /// in its [`Self::sweep`].
     pub(crate) fn make_room(&self) -> bool {
         let made = self.evict_one();
         if !made {

@@ -74,8 +74,8 @@ impl Exchange {
         !self.upload.ended() && self.upload.waits_for_client()
     }
 
-    /// Records a backend failure, unless a fault in the client's upload caused the connection to
-    /// end.
+    /// Records a broken connection as a backend failure. Nothing is recorded against the backend if
+    /// a problem with the client's upload caused the break.
     pub(crate) fn broke(mut self, kind: FailureKind) {
         if self.upload.fault().is_none() {
             self.settle(Verdict::failure(kind));
@@ -93,8 +93,9 @@ impl Exchange {
         self.upload.cut(UploadFault::Over);
     }
 
-    /// Handles an error that the backend returned at the client's deadline. The error counts as a
-    /// client disconnect, unless the deadline gave the backend enough time to respond.
+    /// Handles a backend error that arrived just as the client's deadline expired. If the backend
+    /// had enough time to respond, the error counts against it. Otherwise the deadline was too
+    /// short, and the error counts as a client disconnect.
     pub(crate) fn met_deadline(&mut self, waited: Duration) {
         self.permit.take_if(|permit| !permit.is_late(waited));
     }
@@ -179,8 +180,8 @@ impl SendingPermit {
         self.with(|permit| permit.owed_for(owed))
     }
 
-    /// Releases the request's slot of the learned concurrency limit while the client is still
-    /// sending its body.
+    /// Stops counting the request towards the backend's learned concurrency limit. Used while the
+    /// client is still sending its body.
     pub(crate) fn give_back_place(&self) {
         self.permit()
             .borrow()
@@ -188,12 +189,14 @@ impl SendingPermit {
             .for_each(Permit::give_back_place);
     }
 
-    /// Calls `ask` with the permit. Returns `None` if the client was evicted.
+    /// Calls `ask` with the request's admission permit. Returns `None` if the permit is gone
+    /// because the request was aborted for stalling.
     pub(crate) fn with<T>(&self, ask: impl FnOnce(&Permit) -> Option<T>) -> Option<T> {
         ask(self.permit().borrow().as_ref()?)
     }
 
-    /// Takes the permit out. Returns `None` if the client was evicted.
+    /// Removes and returns the request's admission permit. Returns `None` if the permit is gone
+    /// because the request was aborted for stalling.
     pub(crate) fn end(&self) -> Option<Permit> {
         self.permit().take()
     }
@@ -213,7 +216,8 @@ impl Stands for Uploading {
         (frees && !evicted).then(|| self.progress.stands_since())?
     }
 
-    /// Ends the upload as if the client had paused for too long.
+    /// Aborts the upload and releases its permit, with the same error as when the client exceeds
+    /// the body idle timeout.
     fn evict(&self) {
         if let Some(permit) = self.permit.take() {
             permit.evict();

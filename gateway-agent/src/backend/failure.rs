@@ -75,7 +75,7 @@ impl Failure {
         })
     }
 
-    /// Returns whether the endpoint sent a GOAWAY that excludes the request.
+    /// Returns whether the endpoint sent a GOAWAY which says that it did not process this request.
     pub(crate) fn is_go_away(&self) -> bool {
         self.remote_http2_error().is_some_and(h2::Error::is_go_away)
     }
@@ -110,7 +110,8 @@ impl Failure {
     }
 
     /// Returns whether this failure is worth retrying, assuming that the request is safe to send
-    /// twice. A timeout of the whole request is not, because retries make a slow backend slower.
+    /// twice. A timeout of the whole request is not retried, because retries would make a slow
+    /// backend even slower.
     pub(crate) fn is_worth_it(&self) -> bool {
         match self {
             Self::Connect(ConnectError::Limit)

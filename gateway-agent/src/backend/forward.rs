@@ -1,9 +1,10 @@
 //! Sends one request to one endpoint and waits for the response headers. The outcome is counted
 //! exactly once.
 //!
-//! Timeouts count only the time spent waiting for the backend. `response_headers` starts once the
-//! client's data has been sent, and what remains of `total` applies to the response body. Streams
-//! (gRPC, server-sent events) pause by design, so only their idle timeout ends them.
+//! Timeouts count only the time spent waiting for the backend. The `response_headers` timeout
+//! starts once the client's data has been sent. Whatever then remains of the `total` timeout
+//! applies to the response body. Streams (gRPC, server-sent events) pause by design, so only their
+//! idle timeout ends them.
 
 use std::{pin::pin, rc::Rc, time::Duration};
 
@@ -52,14 +53,14 @@ pub(crate) struct Call<'a> {
     /// Whether the request may be sent elsewhere after a connection failure, even when `retry` is
     /// `None`.
     pub(crate) may_resend: bool,
-    /// The backends that the request has already left and must not return to.
+    /// The backends that this request has already tried and must not be sent to again.
     pub(crate) refused: &'a [BackendIndex],
     pub(crate) trip: &'a Trip<'a>,
 }
 
 impl Call<'_> {
-    /// Returns whether the client's deadline is so close that a failure now is attributed to the
-    /// deadline.
+    /// Returns whether the client's deadline has almost expired. A failure at that point is blamed
+    /// on the deadline rather than on the backend.
     pub(crate) fn runs_out(&self) -> bool {
         self.trip
             .deadline
@@ -194,7 +195,8 @@ pub(crate) struct Failed {
 }
 
 impl Failed {
-    /// Counts this failed attempt for its backend and endpoint, or leaves its outcome pending for a retry.
+    /// Records this failed attempt in the statistics of its backend and endpoint. If the request
+    /// may be retried, the backend's outcome is left pending for the retry code to settle.
     pub(crate) fn conclude(
         self,
         mut permit: Permit,
@@ -207,8 +209,8 @@ impl Failed {
         let timed_out = matches!(self.why, Failure::Timeout { .. });
         let may_go_on = call.retry.is_some() || (call.may_resend && !timed_out);
         let mut kind = self.why.held_against_backend();
-        // A request that got no connection is kept even if no retry is left, because it may still
-        // wait for a connection.
+        // If connecting failed, keep the request even when it has no retries left, because it may
+        // still be allowed to wait until a connection succeeds.
         let unsent = kind == Some(FailureKind::Connect);
         let leaves = call.trip.has_moved();
         let hopeful = unsent || leaves || (may_go_on && self.why.is_worth_it());
@@ -485,10 +487,11 @@ fn spare(request: &Request<Upload>, call: Call<'_>) -> Option<Box<RetryCopy>> {
     (is_free || retention(http2, call).is_some()).then(|| RetryCopy::of(request))?
 }
 
-/// Returns the reason to buffer a request's body for a retry, or `None` if the body is not
-/// buffered. Buffering costs memory, so for HTTP/1 the fleet file must enable it. Over HTTP/2, even
-/// non-repeatable requests are buffered, because a server can report that it did not process them
-/// ([`unprocessed`]).
+/// Returns the reason to buffer a request's body for a retry, or `None` if it is not buffered.
+///
+/// Buffering costs memory, so for HTTP/1 backends it must be enabled in the fleet file. For HTTP/2
+/// backends, even requests that are unsafe to repeat are buffered. An HTTP/2 server can report that
+/// it did not process a request, which makes resending it safe ([`unprocessed`]).
 pub(crate) fn retention(http2: bool, call: Call<'_>) -> Option<Retention> {
     if !call.may_resend {
         None

@@ -1,6 +1,6 @@
-//! Limits the unproductive HTTP/2 frames that a backend may send, as the agent also does for
-//! clients. Without this, h2 would acknowledge PING and SETTINGS frames and accept empty frames
-//! without limit.
+//! Limits how many HTTP/2 control frames and empty frames a backend may send, as the agent also
+//! does for clients. Otherwise a backend could flood the agent, because h2 acknowledges PING and
+//! SETTINGS frames and accepts empty frames without limit.
 
 use std::{
     io::{self, IoSlice},
@@ -20,19 +20,20 @@ use crate::{
     stream::Stream,
 };
 
-/// The number of extra frames that a backend may send per request, for headers, trailers, a reset
-/// and window updates.
+/// The number of frames that each request adds to the backend's frame allowance. They cover the
+/// response headers, trailers, a reset and window updates.
 const FRAMES_PER_REQUEST: u32 = 4;
 
-/// An HTTP/2 backend connection that fails if the backend sends too many unproductive frames.
+/// An HTTP/2 backend connection that fails if the backend floods it with control frames or empty
+/// frames.
 #[derive(Debug)]
 pub(crate) struct FrameLimited {
     inner: StillReadable,
     received: Rc<Received>,
     came: FrameLimit,
     sent: Frames,
-    /// The number of frames that the backend may send in response to the agent's frames, not yet
-    /// credited to `came`.
+    /// The frame allowance that the backend has gained from frames that the agent sent. It is added
+    /// to the limiter `came` on the next read.
     owed: u32,
 }
 

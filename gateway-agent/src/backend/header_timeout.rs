@@ -16,11 +16,12 @@ use tokio::time::{Instant, Sleep, sleep_until};
 
 use crate::backend::{exchange::SendingPermit, lookout::Lookout, upload::Progress};
 
-/// A timer that fires at least this late indicates that the process was suspended or the core was
-/// busy.
+/// The threshold for treating a timer as late. A timer that fires at least this long after its due
+/// time indicates that the process was suspended or the core was busy.
 const LATE: Duration = Duration::from_millis(250);
 
-/// The extra time granted after a late timer, to read responses that arrived in the meantime.
+/// How long the timeout is extended if its timer fired late, so that the agent can read a response
+/// that arrived while it was not running.
 const GRACE: Duration = Duration::from_secs(1);
 
 /// The time remaining for the response headers to arrive.
@@ -31,8 +32,11 @@ pub(crate) struct Limit {
     pub(crate) per_try: bool,
 }
 
-/// Returns the time remaining for the response headers after `spent` was used for connecting.
-/// `total` bounds all attempts together, because the lease of a trial request relies on that bound.
+/// Returns the time remaining for the response headers, after `spent` was used for connecting.
+///
+/// The `total` timeout covers all attempts together. This matters for a half-open breaker's trial
+/// request, because the control plane's permission to send it expires, and assumes that the request
+/// ends within `total`.
 pub(crate) fn header_limit(timeouts: &Timeouts, spent: Duration) -> Limit {
     let left = timeouts.total.saturating_sub(spent);
     let limit = timeouts.response_headers.min(left);
@@ -53,7 +57,8 @@ pub(crate) fn header_limit(timeouts: &Timeouts, spent: Duration) -> Limit {
 #[derive(Debug, Default)]
 pub(crate) struct Alarm {
     sleep: Option<Pin<Box<Sleep>>>,
-    /// The time at which the current wait was next due to be checked.
+    /// The time at which the timer should next fire during the current wait, used to detect that it
+    /// is late.
     due: Option<Instant>,
     /// Whether the timer fired late during the current wait.
     late: bool,
@@ -92,21 +97,22 @@ pub(crate) struct Wait<'a> {
     /// The progress of the request body's upload.
     pub(crate) progress: Rc<Progress>,
     pub(crate) alarm: Alarm,
-    /// The request's permit, which is notified when the response headers are overdue.
+    /// The request's admission permit. It is notified when the response headers are overdue.
     pub(crate) sending: Option<&'a SendingPermit>,
     /// A periodic check that can end the wait early to move the request to another region.
     pub(crate) lookout: Option<Lookout<'a>>,
 }
 
 pin_project! {
-    /// A future that resolves to the response, or to `None` if the timeout expires or the `Lookout`
-    /// ends the wait.
+    /// A future that resolves to the response. It resolves to `None` if the timeout expires, or if
+    /// the periodic check (`Lookout`) moves the request to another region.
     pub(crate) struct HeaderWithin<'a, F> {
         #[pin]
         sent: F,
         wait: Wait<'a>,
         until: Instant,
-        // The wait time after which `wait.sending` is next told that the headers are overdue.
+        // How long the request must have waited before its permit (`wait.sending`) is next notified
+        // that the response headers are overdue.
         overdue: Option<Duration>,
         // Whether the grace period after a late timer has been used.
         forgiven: bool,

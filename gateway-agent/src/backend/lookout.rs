@@ -19,9 +19,9 @@ use crate::{
 /// time waited, so that long polls cost little.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 
-/// Periodically checks one request that is waiting for response headers. It flags a silent HTTP/2
-/// connection for replacement, and moves the request to another region if the current region's
-/// breaker has opened.
+/// Periodically checks one request that is waiting for response headers. If the request's HTTP/2
+/// connection has stopped receiving data, the connection is flagged for replacement. If the breaker
+/// of the request's region has opened, the request is moved to another region.
 #[derive(Debug)]
 pub(crate) struct Lookout<'a> {
     sending: &'a SendingPermit,
@@ -102,8 +102,8 @@ impl Drop for Cancelled<'_> {
             return;
         };
         let waited = since.elapsed();
-        // Without a baseline latency to compare with, count the call as an ordinary client
-        // disconnect.
+        // If the backend's normal latency is not known yet, there is no way to tell whether it was
+        // too slow. Count the call as an ordinary client disconnect.
         let Some(had_time) = permit.had_time(waited) else {
             return;
         };

@@ -15,7 +15,8 @@ use http::{HeaderMap, header};
 #[derive(Debug, Default)]
 pub(crate) struct Ties(OnceCell<Rc<()>>);
 
-/// A request's reference to its client connection, used to find or pin a backend connection.
+/// A handle to the client connection that a request arrived on. It is used to reserve a backend
+/// connection for that client, or to find one that is already reserved.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Tie<'a> {
     to: &'a Rc<()>,

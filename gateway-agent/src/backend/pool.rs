@@ -36,8 +36,8 @@ pub(crate) use record::Siblings;
 use recovery::Recovery;
 pub(crate) use recovery::wait_for_turn;
 
-/// How long a connection may take to become ready again after a response, before it is dropped
-/// instead of pooled.
+/// How long to wait after a response for its connection to become ready for another request. A
+/// connection that takes longer is closed instead of being returned to the pool.
 const READY_AGAIN: Duration = Duration::from_secs(1);
 
 /// The HTTP version used to talk to an endpoint.
@@ -69,7 +69,8 @@ pub(crate) struct Pool {
     /// pooled.
     retired: Cell<bool>,
     idle: RefCell<VecDeque<Idle>>,
-    /// The pool's requests whose clients can be evicted if they stall.
+    /// The pool's in-flight requests that may be aborted to free capacity if their clients stop
+    /// reading or sending.
     pub(crate) standing: Clients,
     pub(crate) search: Search,
     multiplexed: RefCell<Vec<Multiplexed>>,
@@ -141,8 +142,8 @@ impl Pool {
         self.is_of_backend(&other.shared)
     }
 
-    /// Closes the idle connections and stops pooling new ones. This must be explicit, because the
-    /// connections' tasks and the pool keep each other alive.
+    /// Closes the idle connections and stops pooling new ones. Dropping the pool would not be
+    /// enough, because the pool and its connections' tasks hold references to each other.
     pub(crate) fn retire(&self) {
         self.retired.set(true);
         self.idle.borrow_mut().clear();

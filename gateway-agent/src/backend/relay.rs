@@ -41,8 +41,8 @@ pub(crate) enum Broken {
     /// The client's deadline has passed.
     #[error("the client's deadline passed")]
     Deadline,
-    /// The client had stalled, and was evicted because another request needed its concurrency slot
-    /// or connection.
+    /// The response was aborted because its client had stopped reading, and another request needed
+    /// its concurrency slot or connection.
     #[error("the client stalled and was evicted")]
     Evicted,
     /// Polling the body panicked, which indicates a bug in the agent.
@@ -75,10 +75,11 @@ impl Broken {
 #[derive(Debug)]
 enum Source {
     Backend(Incoming),
-    /// The stalled client was evicted.
+    /// There is no body any more, because the client stopped reading and the response was aborted
+    /// to free capacity.
     Evicted,
-    /// The client's deadline has passed or the region is drained, and the end of the body has been
-    /// sent.
+    /// The agent has already ended the body early, because the client's deadline passed or the
+    /// region was drained.
     Expired,
 }
 
@@ -104,8 +105,9 @@ struct Expiry {
 /// Tracks whether a streaming response must end because its region is drained.
 enum Leaving {
     Never,
-    /// The stream ends on a drain, but the drain is not watched until the stream first waits for
-    /// the backend. Most calls never wait.
+    /// The stream must end if its region is drained, but nothing is watching for a drain yet.
+    /// Watching starts when the stream first has to wait for the backend, which most calls never
+    /// do.
     Later,
     When(LocalBoxFuture<'static, ()>),
 }
@@ -119,8 +121,8 @@ impl std::fmt::Debug for Leaving {
 /// A shared handle to a relay, which lets the pool evict a stalled client.
 pub(crate) type SharedRelay = Rc<RefCell<Relay>>;
 
-/// Polls for the next frame of the body. A response with more than one frame is registered with its
-/// pool, so that its client can be evicted if it stalls.
+/// Polls for the next frame of the body. If the response has more than one frame, it is registered
+/// with its pool, so that it can be aborted to free capacity if the client stops reading.
 pub(crate) fn poll(
     relay: &SharedRelay,
     cx: &mut Context<'_>,
@@ -147,7 +149,8 @@ pub(crate) struct Relay {
     exchange: Option<Exchange>,
     /// The time since which the relay has been waiting for the client to take the next frame.
     stands_since: Option<Instant>,
-    /// Whether the relay is registered with its pool for eviction.
+    /// Whether the response is registered with its pool as one that may be aborted if the client
+    /// stops reading.
     known: bool,
     patience: Patience,
     expiry: Option<Expiry>,
@@ -253,8 +256,8 @@ impl Relay {
         self.expiry = Some(Expiry { sleep, trailers });
     }
 
-    /// Arranges for the response to end when its region is drained, at a moment when the backend is
-    /// not sending.
+    /// Arranges for the response to end if its region is drained. The response is ended only while
+    /// the backend has no data ready to send.
     pub(crate) fn leave_when_drained(&mut self) {
         self.leaving = Leaving::Later;
     }

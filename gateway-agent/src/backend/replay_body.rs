@@ -25,9 +25,9 @@ const MAX_KEPT_BYTES: usize = 64 << 10;
 /// such as prompts for a language model.
 const MAX_LARGE_BYTES: usize = 1 << 20;
 
-/// The number of bytes that one core may use to buffer request bodies. This budget covers what
-/// large bodies buffer beyond their first [`MAX_KEPT_BYTES`], and bodies for which the fleet file
-/// does not enable buffering.
+/// One core's memory budget for buffering request bodies, in bytes. If the fleet file enables
+/// buffering for a request, the first [`MAX_KEPT_BYTES`] of its body are free, and only the rest
+/// counts. A body that is buffered only because the backend uses HTTP/2 counts in full.
 const BUDGET_BYTES: usize = 32 << 20;
 
 /// The minimum number of bytes that each chunk counts as, because even a tiny chunk has memory
@@ -42,18 +42,22 @@ thread_local! {
 /// The reason for buffering a request body, which determines how much memory the body may use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Retention {
-    /// An HTTP/2 server may leave the request unprocessed.
+    /// The backend uses HTTP/2, so it may report that it did not process the request, which is then
+    /// resent.
     Http2,
-    /// The service has `retry:`.
+    /// The service has a `retry:` section in the fleet file.
     Retry,
-    /// The route has `repeatable`.
+    /// The route's `repeatable` setting declares that its requests are safe to send twice.
     RepeatableRoute,
 }
 
 impl Retention {
-    /// Returns how many bytes a body of `size` bytes takes from the core's budget, or `None` if the
-    /// body cannot be buffered. `others` is the number of bytes that other bodies use. Bodies for
-    /// which the fleet file does not enable buffering leave half of the budget to large bodies.
+    /// Returns how many bytes a body of `size` bytes takes from the core's buffering budget, or
+    /// `None` if the body cannot be buffered. `others` is the number of bytes that other bodies
+    /// have taken.
+    ///
+    /// A body that is buffered only because the backend uses HTTP/2 must fit within the first half
+    /// of the budget. The other half stays available for the large bodies of `repeatable` routes.
     fn charge(self, size: usize, others: usize) -> Option<usize> {
         let (uncharged, largest, budget) = match self {
             Self::Http2 => (0, MAX_KEPT_BYTES, BUDGET_BYTES / 2),

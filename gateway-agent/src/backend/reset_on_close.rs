@@ -42,9 +42,9 @@ pub(crate) struct ResetOnClose {
 pub(crate) enum StillExpected {
     #[default]
     BoxedResponse,
-    /// The response has started. If the connection is closed now with unread data, the kernel
-    /// resets it anyway. Otherwise the close is normal, so that data already sent, such as the rest
-    /// of an upload, still arrives.
+    /// The response has started, so the agent does not force a reset on close. If unread response
+    /// data is pending, the kernel resets the connection anyway. Otherwise a normal close lets data
+    /// that was already sent, such as the rest of an upload, still reach the backend.
     Rest,
     /// The response is complete, but the request body is still being sent.
     Nothing,
@@ -53,8 +53,8 @@ pub(crate) enum StillExpected {
 pub(crate) type Owes = Rc<Cell<StillExpected>>;
 
 impl ResetOnClose {
-    /// Wraps a newly opened connection. The calling code must set `owes` whenever it sends a
-    /// request.
+    /// Wraps a newly opened connection. Whenever the calling code sends a request, it must update
+    /// `owes` to show that a response is outstanding.
     pub(crate) fn new(inner: Stream, owes: Owes) -> Self {
         owes.set(StillExpected::BoxedResponse);
         Self {

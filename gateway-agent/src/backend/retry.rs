@@ -19,17 +19,18 @@ const PUSHBACK: &str = "grpc-retry-pushback-ms";
 /// The gRPC status code `UNAVAILABLE`.
 pub(crate) const UNAVAILABLE: u8 = 14;
 
-/// The length of the retry budget's window, in seconds. It is long enough to allow bursts, and
-/// short enough that a long healthy period cannot save up for a retry storm.
+/// The length of the sliding window over which the retry budget is calculated, in seconds. It is
+/// long enough to allow short bursts of retries. A longer window would let a healthy period build
+/// up enough budget for a retry storm.
 const WINDOW_SECONDS: usize = 10;
 
 /// The number of retries per second that each service is always allowed, across the whole agent.
 /// Without this floor, a percentage of very little traffic would round to zero.
 const FLOOR_PER_SECOND: usize = 3;
 
-/// Returns whether a request is safe to send again even though a backend may have acted on it. No
-/// response proves that the backend did not act: an application may book a payment and then relay a
-/// 429 from its bank.
+/// Returns whether a request is safe to send again even though a backend may have acted on it. The
+/// response status is not considered, because no status can prove that the backend did nothing. For
+/// example, an application may record a payment and then relay a 429 from its bank.
 #[inline]
 pub(crate) fn is_repeatable(route: Repeatable, request: &Parts) -> bool {
     let backend_gets_key = || {
@@ -63,9 +64,9 @@ fn grpc_code(headers: &HeaderMap) -> Option<u8> {
     headers.get("grpc-status")?.to_str().ok()?.parse().ok()
 }
 
-/// Returns whether a response is worth retrying because it reports a transient failure rather than
-/// overload. A 503 without `Retry-After` may be retried, but still counts as overload for the
-/// breaker.
+/// Returns whether a response is worth retrying, which is the case if it reports a transient
+/// failure rather than overload. A 503 without `Retry-After` is a special case: it may be retried,
+/// although the circuit breaker counts it as overload.
 pub(crate) fn is_worth_it(
     settings: &Retry,
     grpc: bool,
@@ -117,8 +118,8 @@ impl Budget {
     }
 
     /// Takes one retry from the budget, and returns whether one was available. The budget is
-    /// `percent` of the requests in the window, or this core's share of the guaranteed minimum if
-    /// that is larger.
+    /// `percent` of the requests in the sliding window. With little traffic, a fixed minimum
+    /// applies instead, which is divided among the `cores`.
     pub(crate) fn take(&mut self, now: u64, percent: f64, cores: usize) -> bool {
         self.second(now);
         let (mut requests, mut retries) = (0, 0);

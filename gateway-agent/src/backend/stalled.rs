@@ -1,8 +1,9 @@
 //! Finds and evicts stalled clients, which have stopped reading a long response or sending their
-//! request body.
+//! request body. To evict a client means to abort its request.
 //!
-//! Each stalled client holds a concurrency slot and usually a connection, so a few could block a
-//! backend for everyone. When no slot is free, the client that has been stalled longest is evicted.
+//! Each stalled client holds one of the backend's concurrency slots, and usually a connection, so a
+//! few of them could block the backend for everyone. When no slot is free, the client that has been
+//! stalled longest is evicted.
 
 use std::{
     cell::{Cell, RefCell},
@@ -19,8 +20,8 @@ use crate::backend::pool::Pool;
 /// to 64 KiB, so this corresponds to reading less than 13 KB/s.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// The pause after a search that found no stalled client. A search visits every client, and
-/// rejecting requests must stay cheap.
+/// How long to skip further searches for stalled clients after a search found none. A search visits
+/// every client, so repeating it for each rejected request would be too expensive.
 const SEARCH_AGAIN: Duration = Duration::from_millis(100);
 
 /// The resource that a new request needs, and that an eviction should free.
@@ -35,8 +36,8 @@ pub(crate) enum Wanted {
 
 /// A request that can be evicted if its client stalls.
 pub(crate) trait Stands {
-    /// Returns when the client stopped making progress. Returns `None` if it has not, or if
-    /// evicting it would not free the `wanted` resource.
+    /// Returns the time at which the client stopped making progress. Returns `None` if the client
+    /// is still making progress, or if aborting its request would not free the `wanted` resource.
     fn stands_since(&self, wanted: Wanted) -> Option<Instant>;
 
     /// Aborts the request. Its concurrency slot is freed immediately, and its connection once the

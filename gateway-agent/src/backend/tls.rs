@@ -82,8 +82,8 @@ impl Tls {
         }
     }
 
-    /// Loads changed TLS settings. If the new client certificate is not currently valid, the one
-    /// from `before` stays in use until it is.
+    /// Loads changed TLS settings. If the new client certificate has expired or is not valid yet,
+    /// the certificate from `before` stays in use until the new one is valid.
     pub(crate) fn load_after(before: Option<&Self>, settings: &UpstreamTls) -> Self {
         let mut next = Self::load(settings);
         let Some(Err(why)) = next.client_expiry().map(Expiry::check) else {
@@ -107,8 +107,9 @@ impl Tls {
         next
     }
 
-    /// Returns a configuration that also accepts certificates for the service name in the SRV name
-    /// `srv`, or `None` if nothing changes.
+    /// Returns a copy of this configuration that also accepts certificates for the domain in the
+    /// DNS SRV name `srv`, such as `shop.example` for `_https._tcp.shop.example`. Returns `None` if
+    /// the copy would be identical.
     pub(crate) fn for_srv(&self, srv: Option<&str>) -> Option<Self> {
         let name = srv
             .filter(|_| self.settings.server_name.is_none())
@@ -144,7 +145,8 @@ impl Tls {
     /// ones are invalid.
     pub(crate) fn reload(&self) -> Option<Self> {
         let has_changed = stamps(&self.settings) != self.stamps || self.system_has_changed();
-        // A failed read is repeated even without a change, because it may have timed out.
+        // If the last load failed, try again even though the files are unchanged, because the
+        // failure may have been a timeout.
         if !has_changed && self.loaded.is_ok() {
             return None;
         }

@@ -17,12 +17,13 @@ use crate::backend::{
     pool::{Pool, Protocol},
 };
 
-/// The maximum number of resends of one request after its connection closed. A burst can use up
-/// several connections in a row.
+/// The maximum number of times that one request is resent because its HTTP/2 connection closed
+/// before processing it. More than one is allowed because servers close a connection after a set
+/// number of requests, so a burst can exhaust several connections in a row.
 const MAX_AFTER_CLOSE: u8 = 3;
 
-/// The maximum number of resends after REFUSED_STREAM, which can also mean that the endpoint is
-/// overloaded.
+/// The maximum number of times that one request is resent after REFUSED_STREAM. The limit is low
+/// because that error can also mean that the endpoint is overloaded.
 const MAX_AFTER_REFUSED_STREAM: u8 = 1;
 
 /// Returns whether the request of a failed send is resent to the same endpoint.

@@ -103,8 +103,8 @@ impl Progress {
         self.ended.get()
     }
 
-    /// Returns since when the request has been waiting for the backend, but no earlier than
-    /// `started`. Returns `None` while it is waiting for the client.
+    /// Returns the time at which the request began waiting for the backend, or `started` if that is
+    /// later. Returns `None` while the request is waiting for the client instead.
     pub(crate) fn owed_since(&self, started: Instant) -> Option<Instant> {
         match self.turn.get() {
             ActsNext::Client => None,
@@ -223,7 +223,8 @@ struct Sending {
     body: Source,
     watchdog: Watchdog,
     pace: BodyPace,
-    /// The number of bytes received since the total last reached [`LEAST_PROGRESS`].
+    /// The number of bytes received since the slow-upload timeout was last renewed. It is renewed
+    /// each time this count reaches [`LEAST_PROGRESS`].
     progressed: usize,
     /// The number of bytes that the client may still send before the body is too large.
     allowance: u64,

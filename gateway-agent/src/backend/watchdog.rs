@@ -44,8 +44,9 @@ impl Watchdog {
         }
     }
 
-    /// Returns the start of the current wait, moved back by the duration of earlier waits. Returns
-    /// `None` if no wait is in progress.
+    /// Returns when the current wait would have started if all waits so far had been one continuous
+    /// wait. For example, after an earlier wait of 3 s, this is 3 s before the current wait began.
+    /// Returns `None` if no wait is in progress.
     pub(crate) fn waits_since(&self) -> Option<Instant> {
         self.waiting_since?.checked_sub(self.waited)
     }
@@ -61,7 +62,8 @@ impl Watchdog {
         self.budget.is_some_and(|budget| waited >= budget)
     }
 
-    /// Restarts the current wait after an expiry that was not the peer's fault.
+    /// Restarts the timeout of the current wait. Used when the timeout expired through no fault of
+    /// the peer.
     pub(crate) fn forgive(&mut self) {
         let now = Instant::now();
         self.waiting_since = Some(now);

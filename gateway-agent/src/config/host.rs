@@ -73,7 +73,8 @@ impl Host {
             .map(|listener| listener.address)
     }
 
-    /// Returns the settings of the listener at index `place`, or the defaults if there is none.
+    /// Returns the settings of the listener whose index in the host file is `place`, or the default
+    /// settings if there is no such listener.
     pub(crate) fn listener(&self, place: usize) -> Listener {
         self.listeners.get(place).cloned().unwrap_or_default()
     }
@@ -125,7 +126,8 @@ impl Host {
 #[derive(Debug, Default)]
 pub struct HostFile {
     path: Option<PathBuf>,
-    /// The hash of the files that were last loaded or rejected, used to detect changes.
+    /// The hash of the host file and its certificate files as of the last load, whether or not they
+    /// were valid. It is used to detect changes.
     seen: u64,
     /// The file contents from which `host` was loaded.
     in_use: Files,

@@ -86,9 +86,10 @@ impl AddressHealth {
     }
 }
 
-/// Returns whether this host could connect to any address of the same IP family as `target`. On a
-/// host without IPv6, all IPv6 addresses fail, and reporting that would make the whole fleet check
-/// them forever.
+/// Returns whether any health check in this `round` connected to an address of the same family
+/// (IPv4 or IPv6) as `target`. If none did, the problem may be local: on a host without IPv6, all
+/// IPv6 addresses fail. Reporting such failures would make the whole fleet keep checking those
+/// addresses.
 fn reaches_family_of(target: &TargetAddress, round: &[Probed]) -> bool {
     let is_ipv6 = |one: &TargetAddress| one.address.map(|address| address.is_ipv6());
     let mut family = round

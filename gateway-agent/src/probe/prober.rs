@@ -31,13 +31,13 @@ use crate::{
 /// many endpoints do not respond.
 pub(crate) const AT_A_TIME: usize = 128;
 
-/// How often to re-evaluate whether this agent must check all endpoints itself, and which checks
-/// should run early.
+/// How often to re-evaluate two things: whether this agent must health-check all endpoints itself
+/// because it has no control plane, and which checks should run ahead of schedule.
 const LOOK: Duration = Duration::from_millis(100);
 
-/// The factor by which the check interval is shortened for endpoints that refuse connections or are
-/// ejected, so that they return to service sooner. It also applies to the first check of a new
-/// endpoint.
+/// The divisor of the health check interval for endpoints that refuse connections or have been
+/// ejected for failing requests. Checking them more often returns them to service sooner. The wait
+/// before a new endpoint's first check is shortened in the same way.
 const SOONER: u32 = 5;
 
 /// The random variation of the check interval, as a fraction. It keeps agents from checking in
@@ -143,8 +143,9 @@ async fn watch(
         });
         let round =
             stream::iter(&addresses).map(async |one| (one.clone(), probe(one.address).await));
-        // Use at most half of the concurrency limit, so that a host name with many unresponsive
-        // addresses cannot block other checks.
+        // Check at most half as many addresses at once as the agent-wide limit on concurrent health
+        // checks. Otherwise a host name with many unresponsive addresses could block all other
+        // checks.
         let round: Vec<_> = round.buffered(AT_A_TIME / 2).collect().await;
         let failing = health.record(if has_several { &round } else { &[] }, limits);
         let best = round

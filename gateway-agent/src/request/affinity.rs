@@ -51,8 +51,8 @@ impl Affinity {
         }
     }
 
-    /// Picks the client's endpoint. Also returns an updated pin cookie if the client's current one
-    /// does not name that endpoint.
+    /// Picks the client's endpoint. The client's pin cookie records which endpoint it used before.
+    /// If that cookie does not name the picked endpoint, an updated cookie is also returned.
     pub(crate) fn pick(
         &self,
         client: &Client,
@@ -82,8 +82,9 @@ impl Affinity {
         ))
     }
 
-    /// Returns the name, `SameSite` attribute and value of the request's pin cookie. A client that
-    /// does not send the cookie back is not issued it again.
+    /// Returns the name, `SameSite` attribute and value of the request's pin cookie, which records
+    /// the endpoints that the client has used. Returns `None` if the request lacks the cookie, so a
+    /// client that ignores cookies is not sent updates to it.
     fn pins<'h>(&self, headers: &'h HeaderMap) -> Option<(&str, SameSite, Pins<'h>)> {
         let Self::Cookie {
             of_pins, same_site, ..

@@ -27,7 +27,7 @@ pub(crate) enum AgentError {
     NoRoute,
     /// The agent has no configuration yet.
     Unconfigured,
-    /// None of the service's regions is in this POP's region order.
+    /// The service has no backend in any of the regions that this POP is configured to use.
     NoRegion,
     /// The route's `access` rules do not allow this client.
     Forbidden,

@@ -39,8 +39,8 @@ pub(crate) const HEADER_TIMEOUT: &str = "HTTP/1.1 408 Request Timeout\r\n\
     {\"type\":\"about:blank\",\"title\":\"Request Timeout\",\"status\":408,\
     \"detail\":\"the request header did not end in time\",\"reason\":\"header_timeout\"}\n";
 
-/// The raw 408 response for an HTTP/1 client that did not finish a small body, which the agent was
-/// waiting for together with the headers.
+/// The raw 408 response for an HTTP/1 client that sent its request headers, but not its small body,
+/// in time. The agent waits for a small body to be complete before it passes the request to hyper.
 pub(crate) const BODY_TIMEOUT: &str = "HTTP/1.1 408 Request Timeout\r\n\
     content-type: application/problem+json\r\n\
     content-length: 147\r\n\
@@ -103,12 +103,13 @@ pub(crate) fn over_quota(over: &OverQuota, grpc: bool) -> Response<Body> {
     response
 }
 
-/// The longest window advertised in `RateLimit-Policy`, in seconds. Only rates below one request
-/// per this window use a longer one.
+/// The longest time window advertised in the `RateLimit-Policy` header, in seconds. The exception
+/// is a quota so low that this window would not allow one whole request.
 const MAX_WINDOW: u64 = 60;
 
-/// Expresses `rate` as a whole number of requests, rounded down, per whole number of seconds. Picks
-/// the shortest window with an error below 0.1%.
+/// Converts a `rate` per second into a pair of integers, (requests, window in seconds). For
+/// example, 2.5 becomes 5 requests per 2 seconds. The request count is rounded down, and the
+/// shortest window with a rounding error below 0.1% is chosen.
 fn policy(rate: f64) -> (u64, u64) {
     let least = (1.0 / rate).ceil().max(1.0) as u64;
     let within = |window: u64| ((rate * window as f64 + 1e-9) as u64, window);

@@ -111,8 +111,8 @@ struct Begun<'a> {
 
 /// Prepares an admitted request and starts its first attempt.
 ///
-/// Nothing here waits, so this is not an `async fn`. Its temporaries would otherwise enlarge every
-/// request's future, which hyper moves in memory.
+/// This is deliberately not an `async fn`, since it never waits. As an `async fn`, its local
+/// variables would enlarge every request's future, which hyper copies in memory.
 fn begin<'a>(
     trip: &'a Trip<'a>,
     permit: Permit,
@@ -169,8 +169,10 @@ fn begin<'a>(
     })
 }
 
-/// Picks the endpoint for a request. An endpoint with a connection reserved for this client comes
-/// first, then the one chosen by session affinity, then the less loaded of two random endpoints.
+/// Picks the endpoint for a request, in this order of preference:
+/// 1. An endpoint with a connection that is reserved for this client (NTLM or Negotiate).
+/// 2. The endpoint that session affinity selects.
+/// 3. The less loaded of two random endpoints.
 #[inline]
 fn pick_endpoint(
     trip: &Trip<'_>,
@@ -279,8 +281,9 @@ fn timeouts(trip: &Trip<'_>, permit: &Permit, request: &mut Request<Upload>) -> 
     deadline.bound(timeouts)
 }
 
-/// Returns the timeouts for one attempt. gRPC calls get longer ones because they may be streams,
-/// except for trial requests, which must finish within their lease.
+/// Returns the timeouts for one attempt. gRPC calls get longer timeouts, because they may be
+/// streams. A half-open breaker's trial request does not, because it must finish before the control
+/// plane's permission to send it expires.
 pub(crate) fn patience(timeouts: Timeouts, grpc: bool, permit: &Permit) -> Timeouts {
     match grpc && !permit.is_trial() {
         true => timeouts.of_call(),
@@ -310,12 +313,12 @@ pub(crate) fn send<'a>(
     }
 }
 
-/// Converts the result of the last attempt into the result of the request. A 409 that the agent's
-/// own retry may have caused becomes a 504.
+/// Converts the result of the last attempt into the result of the request. If the agent's own retry
+/// may have caused a 409, the status is changed to 504.
 ///
-/// A server responds with 409 while it still processes a request with the same `Idempotency-Key`.
-/// The client would treat that as a final rejection, although the first attempt may succeed. A 504
-/// says that the outcome is unknown.
+/// A server responds to a retry with 409 if it is still processing an earlier attempt with the same
+/// `Idempotency-Key`. The client would treat the 409 as a final rejection, although the earlier
+/// attempt may still succeed. A 504 correctly says that the outcome is unknown.
 pub(crate) fn conclude(
     trip: &Trip<'_>,
     answer: Result<BoxedResponse, AgentError>,

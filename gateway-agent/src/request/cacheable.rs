@@ -39,11 +39,11 @@ pub(crate) struct Sharing {
     credentials: Vec<HeaderName>,
     /// The service's `harmless_headers`.
     harmless: Vec<HeaderName>,
-    /// The headers that the route matches on. All of the route's requests have the same values in
-    /// these headers.
+    /// The request headers that the route matches on. They cannot identify a user, because all
+    /// requests on the route have the same values in them.
     matched: Vec<HeaderName>,
-    /// Whether the route distinguishes every client, through an `access` check or by client
-    /// address.
+    /// Whether every request on the route counts as personal, because the route has an `access`
+    /// check or tells clients apart by their address.
     identifies_all: bool,
 }
 
@@ -113,15 +113,17 @@ impl Sharing {
             self.harmless.contains(name)
                 || !forwarded.contains_key(name)
                 || (self.matched.contains(name) && sent.get_all(name).iter().count() == 1)
-                // Headers that override the path are part of the cache key.
+                // A header that overrides the request path does not count as a credential, because
+                // its value is already part of the cache key.
                 || overrides_path(name)
         };
         let (credentials, name) = Credentials::find(sent, &self.credentials, is_exempt);
         (credentials, name.cloned().map(Identifier::Header))
     }
 
-    /// Returns a hash of the route and of the headers with which a trusted proxy changes the path
-    /// that backends serve.
+    /// Returns the hash that separates this request's cache entries from those of other routes. It
+    /// also covers any headers with which a trusted proxy overrides the request path, because they
+    /// change what the backend serves.
     fn route_of(&self, forwarded: &HeaderMap) -> u64 {
         let overrides = forwarded.iter().filter(|(name, _)| overrides_path(name));
         overrides.fold(self.route, |route, header| {
@@ -132,8 +134,8 @@ impl Sharing {
     }
 }
 
-/// The reason why a request counts as personal. `Cache-Status` shows the reason, so that operators
-/// can see why a response was not stored.
+/// The part of a request that may identify a user, and so keeps its response out of the shared
+/// cache. It is shown in `Cache-Status`, so that operators can see why a response was not stored.
 #[derive(Debug)]
 pub(crate) enum Identifier {
     /// The route identifies every client, through an `access` check or by client address.
@@ -284,8 +286,8 @@ fn said(headers: &HeaderMap) -> Directives {
 }
 
 impl Get {
-    /// Checks the connection again once the response has arrived. Another request of the client may have authenticated
-    /// the connection while this one waited.
+    /// Checks again, after the response has arrived, whether the client's connection identifies a
+    /// user. Another request on the same connection may have authenticated it in the meantime.
     pub(crate) fn recheck_connection(&mut self, client: &Client) {
         if self.credentials != Credentials::Explicit
             && let Some(connection) = Identifier::of_connection(client)

@@ -42,8 +42,8 @@ use crate::{
     telemetry::request_record::RequestRecord,
 };
 
-/// The minimum age of a response that is cached only as an outage fallback, before a newer one
-/// replaces it.
+/// The minimum age at which a cached response is replaced by a newer one, in a cache that is used
+/// only during outages. The delay avoids copying every response for a busy URL.
 const REPLACE_AFTER: Duration = Duration::from_secs(1);
 
 /// A request's context together with its service's cache.
@@ -267,8 +267,9 @@ impl Cache {
         Some((response, stored))
     }
 
-    /// Updates the cache with a backend's response, and returns the response for the client. The
-    /// flag is true if a cached response replaced a backend error.
+    /// Updates the cache with a backend's response, and returns the response for the client. Also
+    /// returns `true` if the backend's response was an error and a cached response is served
+    /// instead.
     fn answered(
         &self,
         get: &Get,
@@ -349,8 +350,9 @@ impl Cache {
         fill
     }
 
-    /// Returns whether a fallback-only cache already holds a recent enough response for this
-    /// request. This avoids copying every response for a busy key.
+    /// Returns whether the cache is used only during outages and already holds a recent response
+    /// for this request. The new response then need not be stored, which avoids copying every
+    /// response for a busy URL.
     fn has_one_as_good(&self, get: &Get, status: StatusCode, now: Instant) -> bool {
         let fits = |stored: Arc<Stored>| {
             stored.head.status == status && now < stored.head.came + REPLACE_AFTER
@@ -358,8 +360,9 @@ impl Cache {
         !self.kept.purpose().serve_fresh && self.find(get).is_some_and(fits)
     }
 
-    /// Refreshes a cached response that the backend confirmed with a 304, and returns whether the
-    /// result was stored. If it must not be shared, only this client gets it.
+    /// Refreshes a cached response that the backend confirmed with a 304. Returns the refreshed
+    /// response, and whether it was stored. If it must not be shared with other clients, it is
+    /// served to this client but not stored.
     fn renew(
         &self,
         get: &Get,
@@ -375,8 +378,9 @@ impl Cache {
             kept.store.invalidate(&get.key);
             return (stored.clone(), false);
         }
-        // A 304 that sets a cookie must itself be marked as shareable, because the stored
-        // directives came without this cookie.
+        // If the 304 sets a cookie, only the 304's own cache directives can allow sharing. The
+        // stored directives do not count, because they were sent with a response that did not set
+        // this cookie.
         let marks = match unchanged.contains_key(header::SET_COOKIE) {
             true => freshness::directives(unchanged),
             false => said,

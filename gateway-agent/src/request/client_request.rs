@@ -80,7 +80,8 @@ pub(crate) struct ClientRequest {
 }
 
 impl ClientRequest {
-    /// Returns the request's class, which selects the baseline latency that it is compared with.
+    /// Returns the request's class. Each class has its own baseline (normal) latency, so that a
+    /// request is compared only with similar requests.
     pub(crate) fn class(&self) -> RequestClass {
         // gRPC requests declare no length and are small, so they are classed as having no body.
         let body = match self.grpc {

@@ -48,8 +48,9 @@ impl Context {
             done = caller.watch(work) => Some(done),
             () = end.begun() => None,
         };
-        // At the end of a drain, finishing requests free their slots, but a request forwarded now
-        // would be aborted. Reject it instead.
+        // If shutdown has reached its final moment, reject the request even though its wait
+        // succeeded. Other requests free their concurrency slots as they finish, but a request
+        // forwarded this late would be cut off.
         done.filter(|_| !end.has_begun())
             .ok_or(AgentError::ShuttingDown)
     }

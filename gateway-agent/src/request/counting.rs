@@ -1,6 +1,9 @@
-//! Counts each request's outcome under the route that the active fleet file gives it, even while a
-//! rollout's staged file routes it differently. If the staged file diverts or loses a service's
-//! requests, that service's own statistics then show it.
+//! Counts request outcomes per route, always using the routes of the active fleet file.
+//!
+//! During a rollout, this agent may actually route requests with a staged (new) fleet file. Each
+//! request is still counted under the route that the active file would have chosen. So if the
+//! staged file misroutes or drops a service's requests, the damage shows in that service's
+//! statistics.
 
 use std::sync::Arc;
 
@@ -20,8 +23,8 @@ use super::{agent_error::GRPC_STATUS, body::BoxedResponse, client_request::Clien
 #[derive(Debug)]
 pub(crate) struct Counting {
     answers: Arc<Answers>,
-    /// A router for the active fleet file, present only while a different file is staged on this
-    /// agent.
+    /// A router for the active fleet file. It is set only while a rollout makes this agent route
+    /// requests with a different, staged file.
     in_force: Option<Router<usize>>,
 }
 

@@ -61,15 +61,17 @@ impl Deadline {
         self.at.saturating_duration_since(Instant::now())
     }
 
-    /// Returns whether a failure now should be attributed to the deadline. This holds for the last
-    /// quarter of the allowed time, because the client and the backend have their own timers, and a
-    /// backend may reserve time for responding.
+    /// Returns whether the deadline is so close that a failure now should be blamed on it rather
+    /// than on the backend. This is the case in the last quarter of the allowed time. The margin is
+    /// needed because the client and the backend run their own timers, and a backend may give up
+    /// early to leave time for its response.
     pub(crate) fn runs_out(self) -> bool {
         self.left() <= (self.at - self.arrived) / 4
     }
 
-    /// Caps `timeouts` at the time remaining. The connect timeout is unchanged, because its expiry
-    /// counts against the endpoint.
+    /// Caps `timeouts` at the time left until the deadline. The connect timeout is not capped: its
+    /// expiry counts as an endpoint failure, and a short client deadline is not the endpoint's
+    /// fault.
     pub(crate) fn bound(self, timeouts: Timeouts) -> Timeouts {
         let left = self.left();
         Timeouts {
@@ -89,8 +91,8 @@ impl Deadline {
     }
 }
 
-/// Changes a rejection's retry pushback to "do not retry" if the delay would extend past the
-/// client's deadline.
+/// Adjusts the retry delay (gRPC pushback) in a rejection's headers. If waiting that long would
+/// take the client past its deadline, the delay is replaced with "do not retry".
 pub(crate) fn bound_pushback(deadline: Instant, refusal: &mut HeaderMap) {
     let millis = refusal
         .get(GRPC_PUSHBACK)

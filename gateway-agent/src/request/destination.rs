@@ -34,7 +34,8 @@ pub(crate) struct Destination {
     /// Whether the destination is part of a traffic split, so that its outcomes are compared with
     /// those of another version.
     pub(crate) is_split: bool,
-    /// The rules that give each request its priority and shed key.
+    /// The rules that give each request its priority and its shed key, a value such as a user ID by
+    /// which requests are grouped for load shedding.
     pub(crate) ranking: Ranking,
     /// The session affinity setting, if clients must stay with one endpoint.
     pub(crate) affinity: Option<Affinity>,
@@ -54,7 +55,9 @@ pub(crate) struct Destination {
     pub(crate) renames: bool,
     /// Whether paths are forwarded without normalisation.
     pub(crate) as_it_came: bool,
-    /// Whether the route's servers also have paths with an access rule that this route lacks.
+    /// Whether another route protects other paths on the same servers with an access rule that this
+    /// route lacks. If so, headers that override the path are removed even from trusted proxies,
+    /// because they could bypass that rule.
     pub(crate) is_beside_guard: bool,
     pub(crate) repeatable: Repeatable,
     pub(crate) sharing: Sharing,

@@ -11,16 +11,17 @@ pub(crate) const FORWARDED_PREFIX: HeaderName = HeaderName::from_static("x-forwa
 pub(super) static NEVER: [HeaderName; 3] = [
     // The agent handles `Expect` itself.
     header::EXPECT,
-    // This header states the identity in a client certificate. Only the agent could verify that
-    // identity, and it does not forward it.
+    // This header tells a backend who a client certificate belongs to. Only the agent could verify
+    // that, and it never sets the header, so any incoming value is unverified.
     HeaderName::from_static("x-forwarded-client-cert"),
     // CGI turns this header into `HTTP_PROXY`, which makes libraries send their requests to that
     // address (CVE-2016-5385).
     HeaderName::from_static("proxy"),
 ];
 
-/// Further headers that describe the client's address or original URL. Backends trust them, so they
-/// are forwarded only from trusted proxies.
+/// Headers that describe the client's address or the original URL, other than those that the agent
+/// always sets itself. Backends trust their values, so they are forwarded only if they come from a
+/// trusted proxy.
 pub(super) static CLAIMS: [HeaderName; 5] = [
     header::FORWARDED,
     FORWARDED_PREFIX,

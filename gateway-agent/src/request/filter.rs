@@ -59,7 +59,8 @@ enum Filter {
 #[derive(Debug)]
 pub(crate) struct Filters {
     all: Box<[Filter]>,
-    /// The number of leading filters, up to and including `access`, that `identify` runs.
+    /// The number of filters at the start of the list, up to and including `access`. `identify`
+    /// runs these, and `on_request` runs the rest.
     identifying: usize,
 }
 
@@ -87,7 +88,7 @@ enum Step<'a> {
 /// Information about a request that filters save for processing its response.
 #[derive(Debug, Default)]
 pub(crate) struct Notes {
-    /// The rarely needed notes, boxed because few requests have any.
+    /// The saved information that few requests need. It is boxed to keep this struct small.
     more: Option<Box<More>>,
     gzip: gzip::Asked,
 }
@@ -98,8 +99,8 @@ struct More {
     request_id: Option<HeaderValue>,
     /// The `Set-Cookie` values to add to the response.
     cookies: Vec<HeaderValue>,
-    /// The route that first matched the request, if the identity established by its `access` check
-    /// moved the request to another route.
+    /// The route that the request matched first. Set only if that route's `access` check added
+    /// identity headers that made the request match a different route.
     first_route: Option<Rc<Destination>>,
 }
 
@@ -119,9 +120,9 @@ impl Notes {
         self.more().first_route = Some(route.clone());
     }
 
-    /// Returns the `access` checks that the request passed on its first route, if they also count
-    /// on its current route. They count if both routes have the same service or the same
-    /// authentication settings.
+    /// For a request that was rerouted after its `access` check, returns the checks that it passed
+    /// on its first route. Returns `None` unless those checks are also valid for the current route,
+    /// which requires both routes to have the same service or the same authentication settings.
     fn passed(&self, context: &Context) -> Option<&fleet_config::Access> {
         let first = self.more.as_ref()?.first_route.as_ref()?;
         let passed = first.filters.as_ref()?.access()?;

@@ -1,5 +1,5 @@
-//! Moves requests that hang in a region whose breaker has opened to another region. A request keeps
-//! waiting in its current region until another one has admitted it.
+//! Moves a hanging request to another region when the circuit breaker of its current region opens.
+//! The request keeps waiting in its current region until another one has admitted it.
 
 use std::time::Duration;
 
@@ -8,8 +8,9 @@ use fleet_client::admit::{backend::BackendIndex, permit::Permit};
 
 use crate::request::trip::Trip;
 
-/// How long a region's breaker must have been open before hanging requests leave. If the other
-/// regions lack capacity, the fleet closes the breaker again within this time.
+/// How long a region's breaker must have been open before requests that hang there are moved to
+/// another region. The delay avoids pointless moves: if the other regions lack capacity, the fleet
+/// closes the breaker again within this time.
 const SHUT_FOR: Duration = Duration::from_secs(1);
 
 /// What a waiting request has observed about its region's breaker.
@@ -18,15 +19,16 @@ pub(crate) enum ShutWatch {
     #[default]
     Admitting,
     ShutSince(Timestamp),
-    /// The request has tried once to move, and no other region had spare capacity. It does not try
-    /// again, because repeated tries would exceed those regions' admitted share.
+    /// The request tried to move, but no other region had spare capacity, so it stays where it is.
+    /// It gets only one try, because repeated tries would let more requests into those regions than
+    /// they are meant to admit.
     Stays,
 }
 
 impl ShutWatch {
-    /// Checks the region of `permit`, and returns whether its breaker has been open long enough for
-    /// the request to leave. A trial request never leaves, because it was sent to that region on
-    /// purpose.
+    /// Returns whether the breaker of the region that issued `permit` has been open long enough for
+    /// the request to move to another region. Always false for a trial request, which was sent on
+    /// purpose to test whether that region has recovered.
     pub(crate) fn has_lasted(&mut self, permit: &Permit, now: Timestamp) -> bool {
         let is_shut = !permit.is_trial() && permit.shard.shared.stance.load().is_shut();
         match *self {
@@ -40,9 +42,9 @@ impl ShutWatch {
 }
 
 impl Trip<'_> {
-    /// Tries to admit the request to a region other than that of `permit` and those in `refused`.
-    /// Regions with an open breaker are skipped, because the request would only serve as their
-    /// trial request.
+    /// Tries to get the request admitted to another region, excluding the region of `permit` and
+    /// those in `refused`. Regions whose breaker is open are also skipped, because they could
+    /// accept the request only as a trial to test their recovery.
     pub(crate) fn leave(
         &self,
         permit: &Permit,

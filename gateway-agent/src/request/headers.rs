@@ -29,8 +29,8 @@ pub(crate) struct Via {
 }
 
 impl Via {
-    /// Builds the agent's `Via` values. Each core builds its own, because clones of a header value
-    /// share a reference count.
+    /// Builds the agent's `Via` header values. Each core builds its own, because clones of a header
+    /// value share a reference count, which the cores would otherwise contend for.
     pub(crate) fn new(agent: Option<&AgentId>) -> Self {
         let pseudonym = agent.map_or_else(
             || "rampmeter".to_owned(),
@@ -103,8 +103,8 @@ pub(crate) fn accepts_trailers(headers: &HeaderMap) -> bool {
     tokens.any(|token| token.trim_ascii().eq_ignore_ascii_case(b"trailers"))
 }
 
-/// Returns the `Transfer-Encoding` value if it is more than plain `chunked`. The backend then needs
-/// it to decode the body.
+/// Returns the `Transfer-Encoding` value if it lists any coding besides `chunked`, such as
+/// `gzip, chunked`. The backend needs such a value to decode the body.
 fn codings_of_content(headers: &HeaderMap) -> Option<HeaderValue> {
     let codings = headers.get(header::TRANSFER_ENCODING)?;
     let plain = codings.as_bytes().eq_ignore_ascii_case(CHUNKED.as_bytes());

@@ -38,7 +38,8 @@ pub(crate) fn is_outage(rejection: &Rejection) -> bool {
     }
 }
 
-/// Returns whether the request was forwarded, or would have been if the backend had been reachable.
+/// Returns whether the rejection came from an attempt to forward the request, including an attempt
+/// that could not reach the backend.
 pub(crate) fn is_forwarded(rejection: &Rejection) -> bool {
     matches!(rejection, Rejection::ErrorAt(fault, ..) if !matches!(fault, AgentError::Limit | AgentError::NoEndpoints))
 }

@@ -1,8 +1,10 @@
-//! Request headers that make some servers and frameworks serve another path than the one in the request line.
+//! Request headers that make some servers and frameworks serve a different path from the one in the
+//! request line.
 //!
-//! Routes and access rules see only the request line, so these headers would bypass them. The agent removes them from
-//! every client except trusted proxies. Most proxies pass on whatever their own clients send, so the agent also removes
-//! them from a trusted proxy's request where an access rule could be bypassed.
+//! Routes and access rules see only the request line, so these headers could bypass them. The agent
+//! therefore removes the headers from all requests that do not come from a trusted proxy. It also
+//! removes them from a trusted proxy's request if they could bypass an access rule, because most
+//! proxies pass on whatever their own clients send.
 
 use http::{HeaderMap, HeaderName};
 
@@ -12,21 +14,24 @@ static NAMES: [&str; 19] = [
     // gunicorn copies these CGI variables from a local proxy's headers.
     "path-info",
     "script-name",
-    // WSGI and Plack middleware remove a prefix, and Pyramid adds one.
+    // WSGI and Plack middleware use these headers to remove a prefix from the path, and Pyramid
+    // uses one to add a prefix.
     "x-forwarded-script-name",
     "x-script-name",
     "x-traversal-path",
     "x-vhm-root",
-    // IIS's rewrite modules set these, and Symfony, Zend and Yii have read them on any server.
+    // IIS's rewrite modules set these headers. Symfony, Zend and Yii have trusted them even when
+    // not running on IIS.
     "iis-wasurlrewritten",
     "unencoded-url",
     "x-original-url",
     "x-rewrite-url",
     "x-waws-unencoded-url",
-    // Next.js routes by these internally.
+    // Next.js uses these headers internally to choose the page to serve.
     "x-invoke-path",
     "x-matched-path",
-    // Proxies report the path before a rewrite in these, and applications restore it.
+    // Proxies use these headers to report the path from before a rewrite, and some applications
+    // then serve that path.
     "x-envoy-original-path",
     "x-forwarded-path",
     "x-forwarded-uri",

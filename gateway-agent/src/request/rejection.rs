@@ -12,8 +12,8 @@ use crate::request::{agent_error::AgentError, answer, body::Body};
 pub(crate) enum Rejection {
     /// The request failed before it reached a backend.
     Error(AgentError),
-    /// The request failed at the given backend, after being admitted under the given decision
-    /// version.
+    /// The request failed at the given backend. The version identifies the control plane decision
+    /// that was active when the request was admitted.
     ErrorAt(AgentError, BackendName, breaker_core::Version),
     /// The request exceeds its quota.
     OverQuota(OverQuota),

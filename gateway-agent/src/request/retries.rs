@@ -48,7 +48,8 @@ enum Cause {
     Reset,
     /// The endpoint rejected the request as overloaded (503).
     Busy,
-    /// The backend rejected the request with 429. Its other endpoints would apply the same quota.
+    /// The backend rejected the request with 429. Retrying at another of its endpoints is
+    /// pointless, because they apply the same quota.
     OverQuota,
     /// Any other failure.
     Failed,
@@ -60,8 +61,9 @@ impl Cause {
     }
 }
 
-/// Returns whether the application may still be processing an attempt that ended with `answer`. A
-/// 502 or 504 comes from a proxy in front of the application.
+/// Returns whether the application may still be processing an attempt that ended with `answer`.
+/// That includes a 502 or 504, because these come from a proxy in front of the application and not
+/// from the application itself.
 fn may_still_run(answer: &Result<BoxedResponse, AgentError>) -> bool {
     match answer {
         Ok(response) => matches!(
@@ -97,8 +99,9 @@ pub(crate) struct Attempts<'a> {
     /// The time used so far, which counts against `timeouts.total`.
     spent: Duration,
     retries: u32,
-    /// Whether every attempt so far only [waited out packet loss](Self::waits_for_packets), and the
-    /// service has no `retry:` section.
+    /// Whether the service has no `retry:` section, and every attempt so far was a connect timeout
+    /// [attributed to packet loss](Self::waits_for_packets). Such attempts stop counting as retries
+    /// once a connection succeeds.
     has_only_waited: bool,
 }
 
@@ -167,8 +170,8 @@ impl<'a> Attempts<'a> {
             let call = trip.call(upstream, &pool, retries, used, &self.refused);
             let at = (upstream, pool.clone());
             last = send(permit, at, timeouts, (request, None), call, record).await;
-            // Discard any connection opened in advance, because a drill may have ended the attempt
-            // before it was used.
+            // Discard any connection that was opened for this attempt but not used. That happens if
+            // a drill (an injected fault) ended the attempt first.
             trip.connected.take();
             if let Some(renamed) = renamed {
                 renamed.answered(&mut last.answer, (upstream, &pool));
@@ -215,9 +218,11 @@ impl<'a> Attempts<'a> {
         retries.filter(|retries| retries.may_resend(self.retries))
     }
 
-    /// Chooses the next attempt: the region that admitted the request while it was hanging, a
-    /// normal retry, or a connection that the request waits for. If that wait fails, `answer` is
-    /// replaced with its error.
+    /// Chooses where the next attempt goes, trying these options in order:
+    /// 1. Another region that already admitted the request while the last attempt was hanging.
+    /// 2. A normal retry.
+    /// 3. Waiting until an endpoint accepts a connection. If the wait fails, `answer` is replaced
+    ///    with its error.
     async fn next(
         &mut self,
         cause: Cause,
@@ -270,16 +275,17 @@ impl<'a> Attempts<'a> {
         })
     }
 
-    /// Resets the retry counts once packets get through again. The earlier attempts sent nothing,
-    /// and say nothing about their endpoints.
+    /// Resets the retry counts when a connection succeeds after packet loss. The earlier attempts
+    /// are not counted, because they never sent the request and do not show that their endpoints
+    /// are faulty.
     fn count_from_last_attempt(&mut self) {
         self.tried.drain(..self.tried.len() - 1);
         (self.here, self.retries) = (1, 0);
     }
 
-    /// Returns whether connecting to the request's only available region timed out, and that region
-    /// may recover soon. A client that disconnects in this state does not shorten the agent's
-    /// timeout.
+    /// Returns whether the request is waiting out packet loss: connecting timed out, no other
+    /// region is available, and this region may recover soon. Such a request still counts as
+    /// waiting for the backend, so its client disconnecting does not shorten the agent's timeout.
     fn waits_for_packets(&self, cause: Cause, owed: &PendingOutcome) -> bool {
         let may_recover =
             |permit: &Permit| permit.shard.shared.may_recover(self.trip.core.gate.now());
@@ -350,9 +356,10 @@ impl<'a> Attempts<'a> {
         affordable.then_some(second)
     }
 
-    /// Returns whether the failure is reported to the backend's breaker before the backoff.
-    /// Reporting is deferred while another endpoint of the backend may serve the request, or while
-    /// the request waits for a connection to its only backend.
+    /// Returns whether a failed attempt is reported to the backend's breaker immediately, before
+    /// the retry backoff. Reporting is postponed in two cases: another endpoint of the same backend
+    /// may still serve the request, or the request is waiting for a connection and has no other
+    /// region to go to.
     fn counts_at_once(&self, cause: Cause) -> bool {
         let (endpoints, only) = (
             &self.upstream.endpoints,
@@ -377,9 +384,12 @@ impl<'a> Attempts<'a> {
         self.tried.iter().any(|tried| Rc::ptr_eq(tried, pool))
     }
 
-    /// Picks an endpoint of the same backend for a retry. After a rejection, the endpoint must not
-    /// be rejecting requests itself. After a failure, it is any untried endpoint or, with `retry:`,
-    /// one that was already tried. An endpoint that rejected this request is never picked.
+    /// Picks an endpoint of the same backend for a retry. An endpoint that has rejected this
+    /// request is never picked.
+    ///
+    /// After a rejection, picks an untried endpoint that is not repeatedly rejecting other
+    /// requests. After a failure, picks any untried endpoint. If none is left and the service has
+    /// `retry:`, an endpoint that failed may be tried again.
     fn endpoint(&self, cause: Cause) -> Option<Rc<Pool>> {
         let endpoints = &self.upstream.endpoints;
         let not = |these: &[Rc<Pool>]| {
@@ -389,8 +399,8 @@ impl<'a> Attempts<'a> {
         match cause {
             Cause::OverQuota => None,
             Cause::Busy => endpoints.pick_serving(self.trip.core.dice.roll(), &self.tried),
-            // Do not repeat an endpoint here, because waiting for a connection retries the same
-            // endpoints sooner.
+            // Pick only an untried endpoint. If there is none, the request waits for a connection
+            // instead, which tries the same endpoints again sooner than a retry with backoff would.
             Cause::Unsent(error) if self.trip.may_wait(error).is_some() => not(&self.tried),
             Cause::Unsent(_) | Cause::Reset | Cause::Failed => {
                 let once_more = || self.is_configured().then(|| not(&self.busy))?;
@@ -436,8 +446,8 @@ impl<'a> Attempts<'a> {
         full.chain(self.refused.iter().copied()).collect()
     }
 
-    /// Settles the outcome of the previous attempt, and returns the permit and endpoint for the
-    /// next one.
+    /// Records the final outcome of the previous attempt, and returns the admission permit and the
+    /// endpoint for the next attempt.
     fn enter(
         &mut self,
         next: NextTry,

@@ -90,7 +90,8 @@ pub(crate) struct Renamed {
     /// The path and query after the route's rewrite has been applied.
     target: PathAndQuery,
     rewrite: Option<Rc<Rewrite>>,
-    /// The original values of the headers that earlier attempts changed for their region.
+    /// The original values of the headers that earlier attempts changed for their own region. They
+    /// are restored before the request goes to another region.
     changed: RefCell<Vec<(HeaderName, Vec<HeaderValue>)>>,
 }
 
@@ -131,7 +132,7 @@ impl Renamed {
     }
 
     /// Applies a backend's header changes. Changes made for earlier attempts are undone first, so
-    /// that one provider never receives another provider's API key.
+    /// that an API key added for one backend is never sent to another.
     fn change_fields(
         &self,
         headers: &mut HeaderMap,

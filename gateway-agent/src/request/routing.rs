@@ -1,8 +1,9 @@
 //! Finds the route for a request, and checks that the request is acceptable on that route.
 //!
-//! A route can match a header that the `access` filter sets, such as a subscription plan taken from
-//! a token. If the client sends that header itself, its value only selects which route's `access`
-//! filter checks the request first. The request is then routed again using the verified value.
+//! A route can match on a header that the `access` filter sets, such as a subscription plan taken
+//! from a token. A client cannot gain access by sending that header itself. The client's value only
+//! decides which route's `access` filter runs first. The request is then routed again, using the
+//! value that the filter has verified.
 
 use std::{borrow::Cow, collections::BTreeSet, rc::Rc};
 
@@ -123,10 +124,11 @@ pub(super) fn route(
     Ok(routed.apply(asked))
 }
 
-/// Finds a route that can verify the identity headers on which the route `claimed` matched.
+/// Finds a route whose `access` filter can verify a request's identity headers. This is needed when
+/// the request matched the route `claimed` on identity headers that `claimed` cannot verify itself.
 ///
-/// The request is routed again without those headers. The resulting route is returned only if it
-/// sets at least one of them.
+/// The request is routed again without those headers. The resulting route is returned only if its
+/// `access` filter sets at least one of them.
 #[cold]
 fn verifier(
     claimed: &Destination,
@@ -153,8 +155,9 @@ fn verifier(
 }
 
 /// Runs the route's filters up to and including `access`, then routes the request again using the
-/// verified headers. If the route changes, the request must also pass the new route's checks, and
-/// must still match the new route afterwards.
+/// identity headers that `access` has verified. If that gives a different route, the new route's
+/// checks are run too. They may change the headers again, so the request must still match the new
+/// route afterwards.
 pub(super) async fn route_by_identity(
     context: &mut Context,
     asked: &mut ClientRequest,
@@ -253,8 +256,8 @@ fn fit(
     Ok((path, offer))
 }
 
-/// Checks that a path that is forwarded without normalisation still matches its route, however the
-/// backend treats `..` and repeated slashes.
+/// Checks a path that is forwarded without normalisation. The path must match the same route
+/// regardless of whether the backend resolves `..` and merges repeated slashes.
 fn check_as_it_came(path: &str, leads_here: impl Fn(&str) -> bool) -> Result<(), AgentError> {
     let stays = |path: String| {
         leads_here(&path) && paths::normalise(&path).is_ok_and(|resolved| leads_here(&resolved))

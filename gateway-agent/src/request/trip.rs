@@ -1,6 +1,7 @@
 //! State that is shared by all attempts to send one request, including retries and failovers.
 //!
-//! The request is classified once, so every attempt has the same priority, shed key and deadline.
+//! The request is classified only once, so every attempt has the same priority, deadline and shed
+//! key (the value, such as a user ID, that groups requests for load shedding).
 
 use std::{cell::Cell, fmt, ops::Deref, pin::pin, rc::Rc, slice, time::Instant};
 
@@ -41,8 +42,8 @@ pub(crate) struct Trip<'a> {
     /// A permit for another region, obtained while the current attempt was hanging. The next
     /// attempt uses this permit.
     pub(crate) moved: Cell<Option<Permit>>,
-    /// A backend connection that the request had to wait for. The next attempt uses this
-    /// connection.
+    /// A backend connection that was established while the request waited for an endpoint to accept
+    /// connections. The next attempt uses this connection.
     pub(crate) connected: Cell<Option<Box<Connection>>>,
     /// The number of times the request was resent because an HTTP/2 endpoint did not process it.
     pub(crate) resends: Cell<u8>,
@@ -135,8 +136,9 @@ impl Trip<'_> {
             .map_err(|denied| self.rejection(denied))
     }
 
-    /// Converts a denial by the gate into a rejection. The gate reports a backend without endpoints
-    /// as being at its concurrency limit, so that case is turned into a `NoEndpoints` error here.
+    /// Converts a denied admission into the rejection that the client gets. The admission check
+    /// reports a backend without endpoints as being at its concurrency limit, so that case is
+    /// corrected to a `NoEndpoints` error here.
     fn rejection(&self, denied: Denied) -> Rejection {
         match denied {
             Denied::Refused(refusal) | Denied::Full(refusal)
@@ -180,9 +182,10 @@ impl Trip<'_> {
         }
     }
 
-    /// Returns whether the request may be retried after a response that is listed under `retry:`.
-    /// For gRPC calls, listing a code in `grpc_codes` declares the retry safe, unless the route has
-    /// its own setting for repeatable requests.
+    /// Returns whether the request is safe to retry after a response whose status is listed under
+    /// `retry:`. That is true for any request that is safe to send twice. It is also true for gRPC
+    /// calls, because listing a code in `grpc_codes` declares the retry safe. If the route has its
+    /// own `repeatable` setting, that setting decides for gRPC calls too.
     pub(crate) fn may_retry_answer(&self) -> bool {
         self.is_repeatable || (self.grpc && self.destination.repeatable == Repeatable::ByMethod)
     }

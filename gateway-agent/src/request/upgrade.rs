@@ -82,8 +82,8 @@ impl Offer {
     /// Determines whether a request offers an upgrade to one of the `allowed` protocols. `empty`
     /// says whether the request has no body.
     pub(crate) fn of(parts: &Parts, empty: bool, allowed: &[String]) -> Result<Self, AgentError> {
-        // hyper adds this extension only for `Upgrade` and `CONNECT`, so for other requests the
-        // check is a cheap lookup in an empty map.
+        // Check for hyper's `OnUpgrade` extension first, because that is cheap. hyper adds it only
+        // to `Upgrade` and `CONNECT` requests, so for all others the extension map is empty.
         let Some(client) = parts.extensions.get::<OnUpgrade>() else {
             return Ok(Self::None);
         };
@@ -117,8 +117,9 @@ impl Offer {
         }
     }
 
-    /// Returns whether the connection must be closed after this request, because the following
-    /// bytes may belong to the other protocol or to the body.
+    /// Returns whether the connection must be closed after this request. That is necessary after an
+    /// upgrade offer, because the bytes that follow might not be a new request, but part of the
+    /// offered protocol or of the body.
     pub(crate) fn is_last_on_its_connection(&self) -> bool {
         !matches!(self, Self::None)
     }

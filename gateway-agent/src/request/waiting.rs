@@ -1,5 +1,6 @@
-//! Keeps retrying the connection for a request that cannot connect and has nowhere else to go. This
-//! bridges packet loss and, with `timeouts.wait_for_endpoint`, the restart of an instance.
+//! Keeps trying to connect for a request that has no other endpoint or region to go to. This lets
+//! the request survive brief packet loss and, with `timeouts.wait_for_endpoint`, the restart of a
+//! backend instance.
 //!
 //! No part of the request has been sent, so waiting is safe for any method. The request keeps its
 //! `max_concurrency` slot, which bounds the number of waiting requests. A failure is recorded only
@@ -28,9 +29,9 @@ use crate::{
 /// so that waiting requests do not all reconnect at once.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// The maximum timeout for one connection attempt. The timeout doubles each time an attempt times
-/// out. A longer attempt would be slow to notice that the network has recovered, because the
-/// kernel's retransmission intervals double too.
+/// The upper limit on the timeout of one connection attempt, which doubles after each attempt that
+/// times out. Longer attempts would be slow to notice that the network has recovered, because the
+/// kernel waits longer and longer between retransmissions within one attempt.
 const LONGEST_TRY: Duration = Duration::from_secs(8);
 
 /// The result of waiting for a backend connection.

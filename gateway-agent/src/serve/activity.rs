@@ -25,9 +25,10 @@ use crate::{
     },
 };
 
-/// The assumed minimum size of an HTTP/2 DATA frame, used to estimate how many frames a large chunk
-/// of a response becomes. h2 splits data at 16 KiB and at the client's remaining flow-control
-/// window. The client may send two window updates for each frame.
+/// The assumed minimum size of an HTTP/2 DATA frame, in bytes. It is used to estimate how many
+/// frames a large response chunk is split into, because the flood protection must allow the client
+/// two window updates per frame. The real size varies: h2 splits data at 16 KiB, or earlier if the
+/// client's flow-control window is smaller.
 const FRAME_BYTES: usize = 4 << 10;
 
 /// The minimum number of bytes that a connection must send or receive within the body timeout. A
@@ -38,8 +39,8 @@ pub(crate) const LEAST_PROGRESS: usize = 1 << 10;
 /// of up to the same length is added.
 pub(crate) const REST_AFTER: Duration = Duration::from_secs(2);
 
-// Once an idle connection has freed its buffers, its timeouts are no longer checked here. A drain
-// must therefore be able to close the connection by that time.
+// A drain must be able to close an idle connection no later than when the connection frees its
+// buffers, because after that this module no longer checks its timeouts.
 const _: () = assert!(LAST_REQUEST.as_millis() <= REST_AFTER.as_millis());
 
 /// The longest interval between two timeout checks.
@@ -67,8 +68,9 @@ pub(crate) struct Activity {
     in_body: Cell<bool>,
     /// Whether hyper may be buffering body data that the backend has not read yet.
     holds_body: Cell<bool>,
-    /// Whether the socket should check that the client is still connected. Set for a request that
-    /// had to wait and is not fully forwarded yet, so that it is cancelled if the client has left.
+    /// Whether the socket should check that the client is still connected. This is set while a
+    /// request that had to wait has not been fully forwarded, so that the request is cancelled if
+    /// its client has disconnected.
     pub(super) wants_close_check: Cell<bool>,
     since: Cell<Instant>,
     rest_after: Duration,
@@ -89,7 +91,8 @@ pub(crate) struct Activity {
 #[derive(Debug, Default)]
 pub(crate) struct RequestLimit {
     running: Rc<Cell<u32>>,
-    /// The maximum number of concurrent requests, including the one being checked.
+    /// The maximum number of concurrent requests. A new request is already included in the count
+    /// that is compared with this limit.
     most: u32,
 }
 
@@ -104,8 +107,8 @@ impl RequestLimit {
 struct Writing {
     /// The time when writes became blocked, or `None` if they are not blocked.
     stuck_since: Cell<Option<Instant>>,
-    /// The total length of earlier blocked periods since the client last read [`LEAST_PROGRESS`]
-    /// bytes.
+    /// The total time for which writes were blocked, not counting the current blocked period. It is
+    /// reset each time the client has read another [`LEAST_PROGRESS`] bytes.
     stuck_for: Cell<Duration>,
     taken: Cell<usize>,
     /// Whether a TLS flush is currently blocked.
@@ -199,8 +202,8 @@ impl Activity {
             (limits.keep_alive_timeout, Health::Idle)
         };
         let unread = self.writing.due(limits.body_idle_timeout);
-        // The keep-alive timeout does not apply while a response is unread, because the write
-        // timeout covers that case.
+        // While the client has not read all of a response, the write timeout applies instead of the
+        // keep-alive timeout.
         let rests = resting && !(over == Health::Idle && unread.is_some());
         let due = rests.then(|| self.since.get() + limit);
         if unread.is_some_and(|due| due <= now) {
@@ -218,8 +221,8 @@ impl Activity {
             },
             (due, _) => due,
         };
-        // Any state that begins from now on lasts at least the shortest timeout, so no earlier
-        // check is needed.
+        // A timeout that starts after this check cannot expire sooner than the shortest configured
+        // timeout, so the next check can wait that long.
         let shortest = limits.header_read_timeout.min(limits.keep_alive_timeout);
         let shortest = shortest.min(limits.body_idle_timeout).min(REST_AFTER);
         let later = now + shortest.max(LOOK_AT_LEAST_EVERY);
@@ -227,9 +230,9 @@ impl Activity {
         Health::Fine(next.map_or(later, |due| due.min(later)))
     }
 
-    /// Returns whether the grace period for one last request has expired, for a drain that began at
-    /// `drain`. Over HTTP/1, the grace period starts only once the previous response has been
-    /// written.
+    /// Returns whether the client's time to send one last request has run out, during a shutdown
+    /// drain that began at `drain`. Over HTTP/1, that time starts only once the previous response
+    /// has been written.
     pub(crate) fn last_request_is_late(&self, drain: Instant, now: Instant) -> bool {
         let is_written = self.rests() && self.writing.stuck_since.get().is_none();
         let is_idle = is_written && self.since.get() + LAST_REQUEST <= now;
@@ -354,8 +357,8 @@ impl Activity {
         self.ending.refused.get().is_some()
     }
 
-    /// Returns the reason for the rejection if `method` is `REFUSED`, the placeholder that hyper
-    /// receives instead of a rejected request.
+    /// Returns why a request was rejected, if `method` is `REFUSED`. When the agent rejects a
+    /// request before parsing, it gives hyper a placeholder request with that method.
     pub(crate) fn refusal(&self, method: &Method) -> Option<&Refused> {
         let refused = self.ending.refused.get()?;
         (method.as_str() == REFUSED).then_some(refused)
@@ -384,8 +387,8 @@ impl Activity {
         self.ending.dead.get()
     }
 
-    /// Abandons a tunnel's client that has stopped reading. Has no effect over HTTP/2, where the
-    /// tunnel is only one stream of the connection.
+    /// Gives up on the connection of a tunnel whose client has stopped reading. Does nothing over
+    /// HTTP/2, where the tunnel is only one stream and the connection may carry others.
     pub(crate) fn give_up(&self) {
         if !self.http2 {
             self.ending.dead.set(true);

@@ -1,10 +1,12 @@
 //! Cancels a waiting request if its HTTP/1 client disconnects before the request is forwarded.
 //!
-//! hyper notices a close only by reading, and it stops reading while nobody consumes the request
-//! body. So while a request waits, its socket asks the kernel directly whether the client has
-//! closed. If the unread body is larger than the kernel's buffer, the close arrives only after more
-//! of the body has been read. The socket therefore keeps checking until the end of the body, and
-//! the backend never receives the complete body of a cancelled request.
+//! hyper notices a disconnect only by reading, and it stops reading while nobody consumes the
+//! request body. So while a request waits, its socket asks the kernel directly whether the client
+//! has closed the connection.
+//!
+//! If the unread body is larger than the kernel's buffer, the kernel sees the close only after more
+//! of the body has been read. The socket therefore keeps checking until the end of the body. This
+//! ensures that the backend never receives the complete body of a cancelled request.
 
 use std::{pin::Pin, rc::Rc, time::Duration};
 
@@ -13,13 +15,13 @@ use tokio::{net::TcpStream, task::yield_now, time::timeout};
 
 use crate::serve::activity::Activity;
 
-/// The wait after which the client's connection is first checked. Shorter waits are never checked.
-/// The first check is early enough to recognise a client that half-closes right after sending its
-/// request.
+/// How long a request waits before the agent first checks whether its client has disconnected. The
+/// delay is short so that the check can still recognise a client that closed only its sending side
+/// right after the request, and still expects a response.
 const FIRST_CHECK: Duration = Duration::from_millis(20);
 
-/// The interval between later checks for a disconnected client. Detecting a disconnect frees the
-/// request's slot.
+/// The interval between further checks of whether a waiting request's client has disconnected. If
+/// it has, the request is cancelled, which frees its concurrency slot.
 const CHECK_EVERY: Duration = Duration::from_millis(250);
 
 /// A handle for detecting that a request's HTTP/1 client has disconnected. The default value

@@ -34,8 +34,9 @@ pub(crate) fn connections(descriptors: Option<u64>, cores: usize, listeners: usi
     usize::try_from(left / 2).unwrap_or(usize::MAX).max(1)
 }
 
-/// Upper bounds, in bytes, on the memory that an agent uses for clients and backends. Everything
-/// else (tables and code) takes a few tens of MiB and depends only on the fleet file.
+/// Upper bounds, in bytes, on the memory that an agent uses for clients and backends. The agent's
+/// other memory, for its code and configuration tables, is a few tens of MiB and depends only on
+/// the fleet file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Memory {
     pub(crate) connections: u64,

@@ -41,12 +41,13 @@ const READ_BYTES: usize = 64 << 10;
 /// The maximum number of bytes buffered after an `Upgrade` request while its response is pending.
 const MAX_WAITING: usize = 64 << 10;
 
-/// The maximum number of reads discarded after a rejected request. Discarding input prevents a TCP
-/// reset, which could make the client lose the error response.
+/// The maximum number of socket reads whose data is discarded after a request has been rejected.
+/// Closing with unread input would cause a TCP reset, which could make the client lose the error
+/// response.
 const MAX_THROWN_AWAY: u32 = 16;
 
-/// A client that half-closes within this time after its request, as `nc -N` does, still gets its
-/// response. A client that closes later is assumed to have disconnected.
+/// The time after a request within which a client may close its sending side and still get the
+/// response, as `nc -N` expects. A client that closes later is assumed to have disconnected.
 const ENDS_WITH_REQUEST: Duration = Duration::from_millis(100);
 const HALF_CLOSED: Duration = Duration::from_millis(NOTICED.as_millis() as u64 / 2);
 
@@ -83,7 +84,8 @@ pub(crate) struct ClientSocket {
     /// HTTP/2 frames created by the agent (interim responses), to be written between two of hyper's
     /// frames.
     between: Vec<u8>,
-    /// A timer that hides the client's half-close from hyper until it expires.
+    /// A timer that starts when the client closes its sending side. Until it expires, the close is
+    /// hidden from hyper, which would otherwise cancel the request.
     half_closed: Option<Pin<Box<Sleep>>>,
     activity: Rc<Activity>,
 }
@@ -240,8 +242,8 @@ impl ClientSocket {
         Ok(())
     }
 
-    /// Returns whether this connection has used up its turn and must yield to the core's other
-    /// connections. If so, the task is scheduled to run again after them.
+    /// Returns whether this connection has done its share of work for now, and must yield to the
+    /// core's other connections. If so, its task is scheduled to run again after them.
     fn yields(&mut self, cx: &mut Context<'_>) -> bool {
         match &mut self.guard {
             Guard::Http2(meter) if meter.turn_is_over() => {
@@ -253,7 +255,8 @@ impl ClientSocket {
         }
     }
 
-    /// Resets the connection's work budget, because it has nothing more to read and yields anyway.
+    /// Resets the amount of work that the connection may do before it must yield. Called when there
+    /// is nothing more to read, because the connection then yields anyway.
     fn pauses(&mut self) {
         if let Guard::Http2(meter) = &mut self.guard {
             meter.take_turn();
@@ -285,7 +288,9 @@ impl ClientSocket {
         }
     }
 
-    /// Returns `Ready` once a client that has closed its sending side counts as disconnected.
+    /// Handles a client that has closed its sending side, and returns `Ready` once it counts as
+    /// disconnected. That is immediate, unless the client closed right after its request and may
+    /// still be waiting for the response.
     fn poll_left(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let activity = &self.activity;
         if self.half_closed.is_none() && activity.since().elapsed() > ENDS_WITH_REQUEST {
@@ -352,7 +357,8 @@ impl Read for ClientSocket {
         }
         let room = buffer.remaining();
         if this.passed.is_empty() {
-            // hyper reads again only after it has passed on the earlier body data.
+            // hyper holds no buffered body data now, because it reads from the socket again only
+            // after it has passed on what it had.
             this.activity.holds_body(false);
         }
         if !this.waiting.is_empty() {
@@ -387,8 +393,8 @@ impl Read for ClientSocket {
                 return this.inner()?.poll_read(cx, buffer);
             }
             if !this.waiting.is_empty() {
-                // The buffered bytes may be waiting for a response to complete. Register a waker,
-                // because hyper may not poll the socket again then.
+                // The buffered bytes may be held back until the current response is complete. Ask
+                // to be woken at that point, because hyper may not poll the socket again by itself.
                 this.activity.wait_behind(cx.waker());
             }
             let enough = this.waiting.len() >= MAX_WAITING && !this.activity.waits_for_more();

@@ -86,7 +86,8 @@ pub(crate) fn serve(core: Rc<Core>, arrived: Arrived) -> impl Future<Output = ()
         }
         while let Some((mut stream, since)) = Box::pin(serve_http1(&session, io)).await {
             if !session.is_used_again(&stream, since).await {
-                // Limit the shutdown, because the client may have vanished.
+                // Put a timeout on closing the stream, because the client may no longer be
+                // responding.
                 let _ = timeout(GOODBYE, Box::pin(stream.shutdown())).await;
                 return;
             }
@@ -300,8 +301,9 @@ fn run_in_stream(mut tunnel: Box<Tunnel>, runs: RunningRequest, drain: &Rc<Drain
     });
 }
 
-/// Handles the last HTTP response on a connection: records a protocol switch, or adds
-/// `Connection: close`. `version` is the request's HTTP version.
+/// Prepares a response that may be the last on its connection. If it switches protocols, the switch
+/// is recorded. If the connection must close afterwards, `Connection: close` is added. `version` is
+/// the request's HTTP version.
 fn announce_end(response: &mut Response<Body>, activity: &Activity, version: Version) {
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
         activity.switch();
@@ -310,7 +312,8 @@ fn announce_end(response: &mut Response<Body>, activity: &Activity, version: Ver
         response.headers_mut().insert(header::CONNECTION, close);
     }
     if version == Version::HTTP_10 && response.headers().contains_key(header::CONNECTION) {
-        // Respond with HTTP/1.0, or hyper would change the header to `close, keep-alive`.
+        // Use the request's HTTP/1.0 in the response too. Otherwise hyper would change the
+        // `Connection` header to `close, keep-alive`.
         *response.version_mut() = version;
     }
 }

@@ -1,13 +1,15 @@
 //! Protects against floods of HTTP/2 control frames.
 //!
-//! h2 responds to any number of pings, settings and resets, and responding costs more than sending
-//! them. Each connection therefore has a budget of points. Control frames cost points, responses
-//! earn points, and a connection that runs out is closed. Connections to HTTP/2 backends are
-//! limited in the same way, and there the agent's requests earn the points.
+//! h2 responds to any number of pings, settings and resets, and responding costs the agent more
+//! than sending them costs the client. Each connection therefore has a budget of points. Control
+//! frames from the client cost points, the agent's response frames earn points, and a connection
+//! that runs out is closed. Connections to HTTP/2 backends are limited in the same way, and there
+//! the agent's requests earn the points.
 //!
-//! A peer replies to a frame only when it reads that frame, which may be thousands of frames later.
-//! Points earned above the maximum are therefore saved separately, and can pay only for such
-//! replies.
+//! A peer legitimately replies to the agent's frames, for example with window updates. It does so
+//! only when it reads a frame, which may be thousands of frames after the agent sent it. Points
+//! earned while the budget is full are therefore not discarded. They go into a separate reserve
+//! that can pay only for such replies.
 
 use std::{io, rc::Rc};
 
@@ -22,20 +24,24 @@ pub(crate) const MAX_POINTS: u32 = 4_000;
 /// The points added to a connection's budget every second.
 pub(crate) const POINTS_PER_SECOND: u32 = 400;
 
-/// The points earned for each response frame. This is more than an ordinary request costs, but less
-/// than a reset, so that resetting streams always loses points.
+/// The points that each response frame adds to the connection's budget. This is more than the cost
+/// of an ordinary request but less than the cost of a stream reset, so a client that keeps
+/// resetting streams runs out of points.
 const POINTS_PER_ANSWER: u32 = 4;
 
-/// The maximum number of sent frames to which a peer may still reply, which is as many as fit in
-/// HTTP/2's initial window. The reply to one frame is at most two window updates and a PING that
-/// measures bandwidth. Together they cost less than the frame earned.
+/// The maximum number of frames that the agent may have sent without the peer having replied to
+/// them yet. It is the number of one-byte frames that fit in HTTP/2's initial flow-control window.
+///
+/// A peer replies to one frame with at most two window updates and a PING that measures bandwidth.
+/// These replies cost fewer points than sending the frame earned.
 const MAX_UNREPLIED: u32 = 65_535;
 
-/// The maximum number of points saved to pay for a peer's replies to the agent's frames.
+/// The maximum size of the reserve of points that pays for a peer's delayed replies, such as window
+/// updates, to the agent's frames.
 const MAX_SAVED: u32 = MAX_UNREPLIED * POINTS_PER_ANSWER;
 
-/// The work, in points, that one connection may cause before it yields to other connections on its
-/// core. This is about a millisecond.
+/// The amount of work, in points, after which a connection must yield to the other connections on
+/// its core. It corresponds to about a millisecond of processing.
 const POINTS_PER_TURN: u32 = 128;
 const POINTS_OF_A_REQUEST: u32 = 14;
 const HEADER_BYTES_PER_POINT: u32 = 64;
@@ -55,7 +61,8 @@ pub(crate) const END_HEADERS: u8 = 4;
 #[derive(Debug)]
 pub(crate) struct FrameLimit {
     points: u32,
-    /// Points that can pay only for the peer's replies to frames that the agent sent.
+    /// A reserve of points that were earned while the budget was full. It can pay only for the
+    /// peer's replies, such as window updates, to frames that the agent sent.
     saved: u32,
     /// The points of work left before this connection must yield to others.
     turn: u32,
@@ -67,7 +74,8 @@ pub(crate) struct FrameLimit {
     header: Option<bool>,
     /// Whether the last frame was a DATA frame.
     data: bool,
-    /// The number of PINGs that the peer may still send at a reduced cost to measure bandwidth.
+    /// The number of further PINGs that are charged at a reduced cost, because they are assumed to
+    /// be the peer's bandwidth measurements.
     measuring: u32,
     unfinished: Unfinished,
     /// The connection's interim (1xx) responses, which need to know the streams that the client
@@ -104,9 +112,12 @@ impl FrameLimit {
         }
     }
 
-    /// Charges the frames in `bytes` to the budget until this connection must yield, and returns
-    /// the number of bytes processed. `answers` is the number of response frames sent since the
-    /// last call. Also corrects the error code of a stream that is reset in the middle of a body.
+    /// Charges the received frames in `bytes` to the connection's budget, and returns the number of
+    /// bytes processed. Stops early if the connection must yield to others. `answers` is the number
+    /// of response frames sent since the last call, which earn points.
+    ///
+    /// If a stream is reset with NO_ERROR in the middle of a body, the error code in `bytes` is
+    /// changed, so that hyper does not treat the body as complete.
     ///
     /// # Errors
     ///

@@ -50,7 +50,8 @@ const MAX_SOCKETS: usize = 100 * 1024 + 1;
 const SERVES: u8 = b'!';
 const GONE: u8 = b'.';
 
-/// Everything taken over from the previous agent.
+/// The sockets that a new agent has received from the running agent that it replaces, and the
+/// connection to that agent.
 #[derive(Debug)]
 pub struct Taken {
     /// The sockets that accept client connections, grouped by address.
@@ -282,7 +283,8 @@ impl Waiting {
 }
 
 impl Successor {
-    /// Notifies the successor that everything is released.
+    /// Notifies the new agent that this one has released the admin port, the state directory and
+    /// the control plane stream.
     pub(crate) async fn leave(mut self) {
         // The write fails harmlessly if the successor has exited in the meantime.
         let _ = self.0.write_u8(GONE).await;

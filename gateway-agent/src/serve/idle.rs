@@ -19,8 +19,9 @@ use tokio::{
 use crate::serve::drain::Drain;
 
 /// How long an idle connection stays open after a drain begins, in case a request is already in
-/// transit. The response to that request then closes the connection. HTTP/2 connections wait too,
-/// because not every client retries the requests that a GOAWAY excludes.
+/// transit. The response to that request then closes the connection. HTTP/2 connections get the
+/// same delay before their GOAWAY, because not every client retries a request that a GOAWAY leaves
+/// unprocessed.
 pub(crate) const LAST_REQUEST: Duration = Duration::from_secs(2);
 
 pin_project! {

@@ -44,8 +44,9 @@ struct OpenedStreams {
     streams: VecDeque<u32>,
     last: u32,
     table_size: u32,
-    /// Whether interim responses are disabled on this connection, because streams can no longer be
-    /// matched to requests or the client's header table may have shrunk.
+    /// Whether interim responses are disabled on this connection. This happens if stream IDs can no
+    /// longer be matched to requests, or if the client may have reduced the size of its HPACK
+    /// header table.
     lost: bool,
 }
 
@@ -79,8 +80,9 @@ impl OpenedStreams {
         }
     }
 
-    /// Disables interim responses if the client's settings shrink the HPACK table. The next header
-    /// block must announce the new size, and only h2's own header blocks do that.
+    /// Disables interim responses if the client's settings shrink the HPACK header table. After
+    /// such a change, the next header block must announce the new table size. h2 does that in its
+    /// own header blocks, but this module does not.
     fn set(&mut self, settings: &[u8]) {
         for setting in settings.chunks_exact(6) {
             if let [a, b, c, d, e, f] = *setting

@@ -30,8 +30,8 @@ pub(crate) struct Port {
 }
 
 impl Listeners {
-    /// Listens on `address` with one socket per core. Port 0 selects a free port. A port that is in
-    /// use is an error, even if the other process would share it.
+    /// Listens on `address` with one socket per core. Port 0 selects a free port. Fails if another
+    /// process already uses the port, even if that process allows sharing it with `SO_REUSEPORT`.
     pub fn bind(address: SocketAddr, cores: usize) -> io::Result<Self> {
         Self::bind_all(&[address], cores)
     }

@@ -29,16 +29,17 @@ use crate::{
     },
 };
 
-/// The maximum number of task polls between two checks of sockets and timers. With tokio's default
-/// of 61, a busy core interleaves different steps of its requests. With this value it performs the
-/// same step for many requests in a row, which uses less CPU.
+/// The maximum number of tasks that tokio polls before it checks sockets and timers again. With
+/// tokio's default of 61, a busy core alternates between different processing steps of its
+/// requests. With this higher value, it performs the same step for many requests in a row, which
+/// uses less CPU.
 const EVENT_INTERVAL: u32 = 255;
 
 /// The minimum interval between log messages about too many connections.
 const LOG_EVERY: Duration = Duration::from_secs(10);
 
-/// How long before the drain deadline queued requests stop waiting, so that their clients get a
-/// response before the connections are closed.
+/// How long before the shutdown drain times out the agent rejects the requests that are still
+/// queued. This gives their clients a response before the connections are closed.
 const LAST_ANSWERS: Duration = Duration::from_secs(1);
 
 /// A handle to the running worker threads, one per core.
@@ -49,7 +50,8 @@ pub struct Server {
 }
 
 impl Server {
-    /// Starts serving on `listeners`, with one core for each gate.
+    /// Starts serving on `listeners`. One worker thread (core) is started for each gate, which is
+    /// that thread's admission control state.
     ///
     /// When `drain` becomes true, the server stops accepting connections and asks clients to
     /// reconnect elsewhere. It stops once all requests have finished, or when the drain timeout

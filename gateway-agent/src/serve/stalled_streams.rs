@@ -60,8 +60,8 @@ impl<F: Future<Output = ()>> Future for StreamFuture<F> {
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         let this = self.project();
-        // A stream polls only its own response body, so the result from `take_turn` belongs to this
-        // stream.
+        // `take_turn` reports on the response body that was polled last on this connection. That
+        // body belongs to this stream, because a stream polls only its own body.
         let ended = this.stream.poll(cx);
         if let Some(turn) = this.activity.take_turn() {
             this.watchdog.fed();

@@ -1,8 +1,8 @@
 //! Terminates TLS for clients, selecting the certificate by SNI.
 //!
 //! A TLS configuration is immutable. When a file changes, a new configuration is built and used for
-//! new connections. Session tickets expire with their configuration, so a client never resumes a
-//! session under different rules from those it was verified with.
+//! new connections. A session ticket works only with the configuration that issued it, so a client
+//! cannot resume an old session to bypass changed verification rules.
 
 use std::{collections::HashMap, path::Path, sync::Arc};
 

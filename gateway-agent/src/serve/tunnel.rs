@@ -36,8 +36,9 @@ const CHUNK: usize = 16 << 10;
 /// reconnect at once. Capped at a quarter of the drain timeout.
 const SPREAD: Duration = Duration::from_secs(5);
 
-/// How long a closing tunnel waits for the current WebSocket message to end before it inserts a
-/// close frame between fragments. The client then gets the same time to send its own close frame.
+/// How long a closing tunnel waits for the current WebSocket message to end. After this time, it
+/// sends its close frame in the middle of the message, between two fragments. It then waits equally
+/// long for the client's own close frame.
 const MANNERS: Duration = Duration::from_secs(2);
 
 /// A bidirectional byte stream.
@@ -107,8 +108,8 @@ struct Joined<C, B> {
 }
 
 impl<C: Io, B: Io> Joined<C, B> {
-    /// Runs the tunnel until it closes. `departure` resolves when the tunnel must leave its region,
-    /// and the tunnel is then closed even if both sides are still active.
+    /// Runs the tunnel until it closes. `departure` resolves when traffic must move away from the
+    /// backend's region. The tunnel is then closed even if both sides are still active.
     async fn run(&mut self, drain: &Drain, departure: impl Future<Output = ()>) {
         let (mut departure, mut close) = (pin!(departure), pin!(None));
         let limits = self.limits();
@@ -236,7 +237,8 @@ struct Flow {
     between_fragments: bool,
     /// The time of the last successful write.
     moved: Instant,
-    /// The number of writes that have not been reported to the client's connection yet.
+    /// The number of writes that have not yet been counted as progress in the client connection's
+    /// activity state.
     writes: u32,
     /// The time when writes became blocked, or `None` if they are not blocked.
     stuck: Option<Instant>,

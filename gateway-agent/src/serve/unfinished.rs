@@ -20,8 +20,8 @@ const REASON: usize = 4;
 #[derive(Debug, Default)]
 pub(crate) struct Unfinished {
     streams: Vec<u32>,
-    /// The number of bytes until the end of an RST_STREAM error code that must be changed. The code
-    /// may be split across reads.
+    /// Set while an RST_STREAM frame's error code still has to be rewritten. The value is the
+    /// number of bytes left until the end of that code, which may be split across reads.
     reason: Option<usize>,
 }
 

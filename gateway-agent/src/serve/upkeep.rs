@@ -22,8 +22,8 @@ const LOOK: Duration = Duration::from_secs(1);
 /// The interval between routine DNS lookups and file checks. Up to 50% of random jitter is added.
 const REFRESH: Duration = Duration::from_secs(10);
 
-/// The interval between checks for newly configured sources of token keys. Requests wait for those
-/// keys, so the interval is short.
+/// The interval between checks for newly configured sources of JWT verification keys. The interval
+/// is short because requests have to wait until those keys are fetched.
 const LOOK_FOR_KEYS: Duration = Duration::from_millis(250);
 
 /// Runs the periodic refresh of DNS records, files and token keys. Never returns.

@@ -83,7 +83,8 @@ pub(crate) struct Record {
     pub(crate) response_bytes: u64,
     /// The request's first [`MAX_ATTEMPTS`] attempts.
     pub(crate) attempts: Vec<AttemptRecord>,
-    /// The first backend that the request was diverted from, and the reason.
+    /// The first backend that the agent skipped for this request in favour of another region, and
+    /// the reason for skipping it.
     pub(crate) moved: Option<(BackendName, DiversionReason)>,
     /// The total number of attempts, including those not recorded in `attempts`.
     pub(crate) tries: u32,
@@ -120,7 +121,8 @@ pub(crate) struct Trace {
 pub(crate) struct AttemptRecord {
     pub(crate) backend: BackendName,
     pub(crate) endpoint: Endpoint,
-    /// The version of the decision under which the attempt was admitted.
+    /// The version of the control plane decision that was active for the backend when this attempt
+    /// was admitted.
     pub(crate) decision: Version,
     /// The time from the start of the request to the start of this attempt.
     pub(crate) started: Duration,

@@ -338,8 +338,9 @@ fn state(flags: Flags, headers: &HeaderMap) -> Option<Box<str>> {
 /// Sets the trace headers for an attempt at a backend, and returns the attempt's new span if the
 /// trace is sampled.
 ///
-/// If the client's trace is not sampled, its headers are forwarded unchanged. A trace that the
-/// agent started is propagated even when it is not sampled, so that sampling is decided only once.
+/// If the client sent a trace that is not sampled, its trace headers are forwarded unchanged. If
+/// the agent started the trace, it sends trace headers even when the trace is not sampled, so that
+/// backends do not make their own sampling decision.
 fn lead(trace: &Trace, view: &View, headers: &mut HeaderMap) -> Option<SpanId> {
     let sampled = trace.flags.sampled();
     if trace.parent.is_some() && !sampled {

@@ -37,8 +37,9 @@ pub(crate) struct Queues {
 }
 
 impl Queues {
-    /// Passes records to `take` until the queues are empty or it returns `false`. Returns
-    /// `false` when all cores have ended.
+    /// Passes queued records to `take`, until the queues are empty or `take` returns `false`. This
+    /// function itself returns `false` once every core has dropped its queue, so that no more
+    /// records can arrive.
     pub(crate) fn drain(&mut self, mut take: impl FnMut(Box<Record>) -> bool) -> bool {
         let count = self.queues.len();
         let mut gone = 0;
@@ -157,8 +158,8 @@ impl CoreTelemetry {
         self.view.borrow().clone()
     }
 
-    /// Updates this core's copy of the settings if they have changed. A core without requests must
-    /// call this too, or it would keep the old queues open.
+    /// Updates this core's copy of the settings if they have changed. This must also be called on a
+    /// core that gets no requests, because its outdated copy would keep the old record queues open.
     pub(crate) fn refresh(&self) {
         let mut news = self.news.borrow_mut();
         // An error means that the sender is gone, so the settings will not change again.

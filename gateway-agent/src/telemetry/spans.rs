@@ -120,8 +120,8 @@ fn client(record: &Record, trace: &Trace, at: usize, attempt: &AttemptRecord) ->
             whole(at as u64),
         ));
     }
-    // The record's gRPC status and early end apply only to the last attempt, whose response the
-    // client received.
+    // The recorded gRPC status and any premature end of the body describe the response that the
+    // client received, so they apply only to the last attempt.
     let is_last = at + 1 == record.tries as usize && record.answer.is_none();
     let grpc_status = record.grpc_status.filter(|_| is_last);
     let broken = record.broken.filter(|_| is_last);

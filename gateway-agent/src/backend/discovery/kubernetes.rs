@@ -17,12 +17,13 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use self::slices::{Event, Slices};
 use super::Finding;
 
-/// The minimum duration of a watch. The API server is asked to end each watch after this time plus
-/// up to 50% jitter, which shows that the server is still alive.
+/// The minimum duration of one Kubernetes watch request. The agent asks the API server to end each
+/// watch after this time, plus up to 50% jitter. A watch that ends on time proves that the server
+/// is still alive.
 const WATCH_FOR: Duration = Duration::from_secs(20);
 
-/// How long to wait for response headers from the API server, and for an expired watch to end.
-/// `LIST_WITHIN` limits the time for a complete list.
+/// The timeout for the API server's response headers. It is also how long a watch may run past its
+/// requested end. `LIST_WITHIN` is the timeout for receiving a complete list.
 const PATIENCE: Duration = Duration::from_secs(5);
 const LIST_WITHIN: Duration = Duration::from_secs(30);
 
@@ -169,8 +170,8 @@ impl<'a> Api<'a> {
         match response.status() {
             StatusCode::OK => Ok(Some(response)),
             StatusCode::GONE => Ok(None),
-            // Treat 403 as unreachable rather than as having no pods, because an API server that
-            // has just started rejects all clients.
+            // Treat 403 as "API server unreachable" rather than "no pods", because a server that
+            // has just started briefly rejects all clients.
             StatusCode::FORBIDDEN => Err(Finding::Unreachable(
                 "the API server responded with 403: the agent's service account needs the list \
                  and watch permissions on endpointslices in that namespace"

@@ -86,8 +86,8 @@ impl Names {
         self.resolve(snapshot, &names).await;
     }
 
-    /// Resolves the names whose TTL has expired, that DNS reported as missing, or to which a
-    /// connection has failed.
+    /// Resolves a host name again if its TTL has expired, if DNS last reported that it does not
+    /// exist, or if a connection to it has failed.
     pub(crate) async fn resolve_due(&mut self, snapshot: &Snapshot) {
         let now = Instant::now();
         let names = names(snapshot, |endpoint| {

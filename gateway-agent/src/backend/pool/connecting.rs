@@ -218,8 +218,8 @@ impl Pool {
         made
     }
 
-    /// Completes a shared connection attempt. The first request to see the result adds the
-    /// connection to the pool for all the others.
+    /// Handles the result of an HTTP/2 connection attempt that several requests were waiting for.
+    /// Only the first of them to see the result adds the connection to the pool.
     fn file(
         &self,
         attempt: &Connecting,
@@ -254,7 +254,8 @@ impl Pool {
         let limits = self.connections.limits();
         let (stream, open) = self.open(true, limit).await?;
         let line = Rc::new(Http2State::default());
-        // hyper moves the socket into a task of its own, which may outlive this one.
+        // Share the guard that counts this connection with hyper's executor. hyper moves the socket
+        // into a task of its own, so the socket may stay open after this task has ended.
         let open = Rc::new(open);
         let (sender, task) = http2::Builder::new(Holding(open.clone()))
             .initial_stream_window_size(H2_STREAM_WINDOW)
@@ -325,7 +326,8 @@ impl Pool {
         let raced = timeout(limit, race(attempts.collect(), delay))
             .await
             .unwrap_or(Err(None));
-        // Addresses that started before the winner and are still connecting count as unreachable.
+        // An address counts as unreachable if its connection attempt started before the successful
+        // one and has still not completed.
         let lost = raced.as_ref().map_or(targets.len(), |(winner, _)| *winner);
         for nth in (0..lost).filter(|nth| under_way[*nth].get()) {
             self.count_unreachable(&targets[nth]);

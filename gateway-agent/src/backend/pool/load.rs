@@ -42,7 +42,8 @@ impl Pool {
         }
     }
 
-    /// Adds a request whose outcome has already been recorded to the endpoint's load.
+    /// Counts an abandoned request as in flight at the endpoint. Its outcome has already been
+    /// recorded, so the returned guard does not record one.
     pub(crate) fn occupy(self: &Rc<Self>) -> Load {
         self.in_flight.update(|n| n + 1);
         Load {
@@ -71,9 +72,12 @@ impl Load {
         self.pool.standing.add(client);
     }
 
-    /// Records that response headers with a status below 400, or a timeout, occurred after
-    /// `waited`. The sample cannot lower the endpoint's latency estimate until the request has
-    /// succeeded, because gRPC sends errors with status 200.
+    /// Records a latency sample: after `waited`, the request either timed out or got response
+    /// headers with a status below 400.
+    ///
+    /// The sample can raise the endpoint's latency estimate immediately, but can lower it only once
+    /// the request has succeeded. A fast 200 is not proof of success, because gRPC also sends
+    /// errors with status 200.
     pub(crate) fn observe(&self, waited: Duration, now: Instant) {
         let at = self.pool.shared.addresses.since_start(now.into_std());
         self.pool.waited_at_least(waited, at);

@@ -1,7 +1,9 @@
-//! Keeps one core's statistics about an endpoint, and ejects endpoints that perform badly.
+//! Keeps one core's statistics about an endpoint, and ejects (temporarily stops using) endpoints
+//! that perform badly.
 //!
 //! Each core counts separately, so a successful response writes no shared memory. An ejection
-//! applies to all cores, and the core that started it checks whether it helps.
+//! applies to all cores. The core that started it then checks whether it improved the backend's
+//! results, and cancels it if not.
 
 use std::{
     cell::{Cell, RefCell},
@@ -24,8 +26,10 @@ use fleet_client::{addresses::TargetAddress, clock};
 
 use super::Pool;
 
-/// How long an endpoint that keeps rejecting requests is skipped when retrying rejected requests.
-/// The mark must expire, because a standby endpoint gets no other requests that could clear it.
+/// How long an endpoint stays marked as overloaded after it has repeatedly rejected requests. While
+/// it is marked, requests that other endpoints rejected are not retried there. The mark must
+/// expire, because a standby endpoint receives only retries, and so would never get a request that
+/// clears it.
 const REFUSALS_COUNT_FOR: Duration = Duration::from_secs(3);
 
 /// One core's statistics about the requests to one endpoint.
@@ -33,16 +37,18 @@ const REFUSALS_COUNT_FOR: Duration = Duration::from_secs(3);
 pub(super) struct Record {
     latency: Cell<PeakEwma>,
     misses: Cell<Misses>,
-    /// The sequence number of the first request that failed. Cleared when a later request gets a
-    /// response that is not an error.
+    /// The sequence number of the first request in the endpoint's current series of errors. Cleared
+    /// when a newer request gets a response that is not an error.
     first_error: Cell<Option<u64>>,
     resets: Cell<Resets>,
     /// The time at which the endpoint last rejected a request.
     refused_at: Cell<Option<Instant>>,
     comparison: RefCell<Comparison>,
-    /// The client of the request that was just assigned to this endpoint by session affinity.
+    /// Identifies the client for which session affinity has just picked this endpoint. The value is
+    /// passed on to that client's request when it starts.
     next_caller: Cell<Caller>,
-    /// A bit set of the clients whose rejections `comparison` has already counted.
+    /// A bit set of the session affinity clients that have already had a rejection counted against
+    /// this endpoint. Each client's rejections count only once.
     refused_callers: Cell<u64>,
 }
 
@@ -66,16 +72,18 @@ impl Record {
         comparison.add(ending, all);
     }
 
-    /// Clears the error statistics of an ejected endpoint. Otherwise, after its return, its old
-    /// errors would mask those of the next endpoint that restarts.
+    /// Clears the error statistics of an ejected endpoint. Otherwise its old errors would still
+    /// count after it returns to service, and the next endpoint to fail would not stand out in
+    /// comparison.
     fn forget_errors(&self) {
         self.misses.take();
         self.comparison.take();
     }
 }
 
-/// Identifies a client that session affinity keeps at one endpoint, hashed to one of 64 bits. The
-/// default value stands for any client without affinity.
+/// Identifies a client that session affinity keeps at one endpoint. The client is hashed to a
+/// number from 0 to 63, which is its position in a bit set. The default value stands for any client
+/// without affinity.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Caller(Option<u8>);
 
@@ -85,7 +93,8 @@ pub(crate) struct Siblings {
     totals: Cell<Totals>,
     /// The number of requests started so far, which is also the next sequence number.
     begun: Cell<u64>,
-    /// The ejections whose effect is being checked, at most one per ejected address.
+    /// The endpoint ejections that this core is monitoring, to cancel any that do not improve the
+    /// backend's results. There is at most one per address.
     reviews: RefCell<Vec<Ejected>>,
 }
 
@@ -146,9 +155,10 @@ impl Pool {
         self.record.next_caller.take()
     }
 
-    /// Classifies a rejection of a request from `caller`. For a client with session affinity, only
-    /// the first rejection counts against the endpoint. The client may be hitting its own rate
-    /// limit, and other endpoints never see that client for comparison.
+    /// Decides whether a rejected request from `caller` counts against the endpoint. For a client
+    /// with session affinity, only the first rejection counts. Such a client may simply be
+    /// exceeding its own rate limit. All of its requests go to this one endpoint, which would then
+    /// look worse than the others.
     pub(super) fn refusal_of(&self, caller: Caller) -> Ending {
         let bit = caller.0.map_or(0, |bit| 1 << bit);
         let counted = match self.record.comparison.borrow().has_begun() {
@@ -188,8 +198,8 @@ impl Pool {
             record.refused_at.set(Some(now));
         }
         if addresses.ejected_for(&self.target, now).is_some() {
-            // The endpoint is already ejected, so this request was sent before the ejection or as a
-            // last resort. Ignore the error.
+            // The endpoint is already ejected, so ignore the error. The request was either sent
+            // before the ejection, or sent here because no other endpoint was available.
             record.forget_errors();
             return;
         }
@@ -245,8 +255,8 @@ impl Pool {
         }
     }
 
-    /// Uses a finished request to check the ejections of the backend's other endpoints, and cancels
-    /// any ejection that does not help.
+    /// Uses the outcome of a finished request to check whether ejecting the backend's other
+    /// endpoints has improved results. Cancels any ejection that has not.
     fn review(&self, number: u64, ending: Ending) {
         let (addresses, now) = (&self.shared.addresses, clock::instant());
         let time = addresses.since_start(now);

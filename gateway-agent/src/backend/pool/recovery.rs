@@ -1,6 +1,6 @@
-//! Speeds up recovery after packet loss to an endpoint. As soon as one request connects, all other
-//! requests that are waiting for a connection try again, and are then sent in order of their
-//! remaining time.
+//! Speeds up recovery after packet loss to an endpoint. As soon as one request manages to connect,
+//! all requests that are still waiting for a connection try again. They are then sent in order of
+//! urgency: those closest to their timeout go first.
 
 use std::time::Duration;
 
@@ -9,16 +9,19 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-/// After connecting, a request waits for its remaining time divided by this number, up to
-/// `MAX_TURN`. Requests with less time left are thus sent first.
+/// The divisor for the short delay that puts waiting requests in order of urgency once they have
+/// connected. The delay is the time left until the request's timeout divided by this number, capped
+/// at `MAX_TURN`. For example, a request with 2 s left waits 2 ms, and so goes before one with 30 s
+/// left.
 const TURN_DIVISOR: u32 = 1000;
 const MAX_TURN: Duration = Duration::from_millis(100);
 
-/// The minimum interval between wake-ups of the waiting requests, of which there may be thousands.
+/// The minimum interval between two wake-ups of the requests that are waiting for a connection.
+/// Wake-ups are limited because thousands of requests may be waiting.
 const WAKE_EVERY: Duration = Duration::from_millis(250);
 
-/// Broadcasts the approximate start time of the pool's latest successful connection attempt to
-/// waiting requests.
+/// Tells requests that are waiting for a connection that connecting works again. The value is
+/// roughly when the pool's latest successful connection attempt started.
 #[derive(Debug, Default)]
 pub(crate) struct Recovery(watch::Sender<Option<Instant>>);
 
@@ -35,9 +38,9 @@ impl Recovery {
         }
     }
 
-    /// Runs `connect`, and restarts it if an attempt that began more than `head_start` later
-    /// succeeds first. The earlier attempt's packets were evidently lost, and the kernel would take
-    /// seconds to retransmit them.
+    /// Runs the connection attempt `connect`. The attempt is restarted if another one succeeds
+    /// first despite starting more than `head_start` later. In that case this attempt's packets
+    /// were evidently lost, and the kernel would take seconds to retransmit them.
     pub(crate) async fn attempt<T>(&self, head_start: Duration, connect: impl AsyncFn() -> T) -> T {
         let (mut began, later) = (self.0.subscribe(), Some(Instant::now() + head_start));
         tokio::select! {

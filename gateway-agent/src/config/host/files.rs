@@ -60,9 +60,10 @@ impl Files {
             .collect()
     }
 
-    /// Replaces each new certificate that is not currently valid, and its key, with the version
-    /// from `in_use`. One bad renewal therefore does not block the others. Returns an error message
-    /// for each rejected certificate.
+    /// Undoes certificate changes that would install an expired or not yet valid certificate. Each
+    /// such certificate and its key are replaced with the versions from `in_use`, so that one bad
+    /// renewal does not block the other renewals. Returns an error message for each rejected
+    /// certificate.
     pub(super) fn keep_valid(&mut self, in_use: &Self, running: &HostConfig) -> Vec<String> {
         let (before, mut refused) = (in_use.expiries(running), Vec::new());
         for new in self.expiries(running) {
@@ -132,7 +133,7 @@ impl Files {
     }
 }
 
-/// Reads the host file. The command line names this file, and may name a special file such as
+/// Reads the host file. Its path comes from the command line, and may be a special file such as
 /// `/dev/null`.
 fn read_host_file(path: &Path) -> Result<Vec<u8>, String> {
     let length = fs::metadata(path).map_err(|error| error.to_string())?.len();

@@ -19,7 +19,8 @@ pub(crate) fn is_cross_site_write(request: &Parts) -> bool {
     let Some(origin) = request.headers.get(header::ORIGIN) else {
         return false;
     };
-    // `Origin: null` parses as a host of that name, which differs from the request's host.
+    // `Origin: null` needs no special case. It parses as a host named `null`, which differs from
+    // the request's host, so the request counts as cross-site.
     let origin = Uri::try_from(origin.as_bytes()).ok();
     let from_header = || Authority::try_from(request.headers.get(header::HOST)?.as_bytes()).ok();
     let own = request.uri.authority().cloned().or_else(from_header);

@@ -1,8 +1,9 @@
-//! The pin cookie, which is the second cookie set by `affinity: cookie:NAME`.
+//! The pin cookie, which records the endpoints that a client has used, so that adding an endpoint
+//! does not move existing sessions.
 //!
-//! It records which endpoints a client has used, so that adding an endpoint does not move existing
-//! sessions. It is separate because the first cookie must never change: traffic splits and older
-//! agents hash that one.
+//! `affinity: cookie:NAME` sets two cookies: the affinity cookie `NAME`, which identifies the
+//! client, and this one. They are separate because the affinity cookie's value must never change:
+//! traffic splits and older agents hash it to decide where the client goes.
 
 use breaker_core::shed::ShedKey;
 use http::HeaderValue;
@@ -13,8 +14,8 @@ pub(crate) const SUFFIX: &str = "-at";
 /// The value of the pin cookie before any backend has responded.
 pub(crate) const NONE: &str = "new";
 
-/// The maximum number of backends recorded in the pin cookie. Several services may share the
-/// cookie.
+/// The maximum number of backends for which the pin cookie records the client's endpoint. Many
+/// entries may be needed, because several services can share one cookie.
 const MOST: usize = 32;
 
 /// A response extension that holds the `Set-Cookie` value for an updated pin cookie.

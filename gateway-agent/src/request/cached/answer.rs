@@ -35,13 +35,14 @@ pub(crate) enum Why {
     Hit,
     /// The response is stale and is being revalidated in the background (`stale-while-revalidate`).
     Admission,
-    /// A concurrent request has just fetched the response.
+    /// The request waited for a concurrent request for the same URL, which has just fetched this
+    /// response.
     Collapsed,
     /// The backend has just confirmed the response with a 304. `stored` says whether the refreshed
     /// entry was stored.
     Validated { stored: bool },
-    /// The response is a fallback, because no newer one is available. The value is `None` if the
-    /// request was not forwarded.
+    /// The response is served because the backend could not provide a newer one. The value
+    /// describes the failed backend request, and is `None` if the request was never forwarded.
     Emergency(Option<Asked>),
 }
 

@@ -32,7 +32,9 @@ impl AffinityCookie {
             return;
         }
         let scheme = context.client.scheme_of(&request.headers);
-        // The browser may have a cookie that it did not send. A new one would replace it and end the session.
+        // Do not issue a cookie on a cross-site write such as a POST. The browser may already have
+        // one that `SameSite` kept it from sending, and replacing that cookie would end the
+        // session.
         if !is_sent_cross_site(self.same_site, scheme) && is_cross_site_write(request) {
             return;
         }

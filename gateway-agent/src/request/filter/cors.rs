@@ -1,5 +1,6 @@
-//! The `cors` filter, which lets pages from other origins read either the responses that the agent
-//! generates, or all responses. Without it, a browser tells the page only that the request failed.
+//! The `cors` filter, which lets web pages from other origins read responses. Depending on its
+//! settings, it covers only the responses that the agent generates, such as rejections, or all
+//! responses. Without it, a browser tells the page only that the request failed.
 
 use std::rc::Rc;
 
@@ -36,8 +37,8 @@ struct All {
 enum Allowed {
     None,
     These(HeaderValue),
-    /// Any name is allowed. The names are listed explicitly for each request, because browsers
-    /// treat `*` literally in requests with credentials.
+    /// Any method or header name is allowed. The response repeats the requested names instead of
+    /// sending `*`, because browsers do not treat `*` as a wildcard in requests with credentials.
     Any,
 }
 
@@ -88,8 +89,11 @@ impl Cors {
         }
     }
 
-    /// Adds the CORS headers to a response. A preflight that the agent would reject is allowed
-    /// instead, so that the page can read the rejection of its actual request.
+    /// Adds the CORS headers to a response.
+    ///
+    /// If the agent has rejected a preflight request, the rejection is replaced with a successful
+    /// preflight response. The browser then sends the actual request, whose rejection the page is
+    /// able to read.
     pub(super) fn on_response(
         &self,
         response: &mut Response<Body>,
@@ -134,8 +138,8 @@ impl Cors {
     fn preflight(&self, request: &HeaderMap) -> Vec<(HeaderName, HeaderValue)> {
         let (methods, headers, max_age) = match &self.all {
             Some(all) => (&all.methods, &all.headers, all.max_age.clone()),
-            // Tell the browser not to cache this result, because the backend may handle the next
-            // preflight.
+            // Tell the browser not to cache this preflight response. The agent is only standing in
+            // for the backend, which may answer the next preflight differently.
             None => (&Allowed::Any, &Allowed::Any, HeaderValue::from_static("0")),
         };
         let asked = |name| move || request.get(name).cloned();

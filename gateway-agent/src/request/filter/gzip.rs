@@ -30,8 +30,9 @@ use crate::{
 /// The smallest body that is compressed, in bytes. A smaller one fits into a single packet anyway.
 const MIN_BYTES: u64 = 1024;
 
-/// A body of unknown length counts as a stream unless it ends, or reaches `AT_ONCE_BYTES`, within
-/// this time.
+/// How long to buffer a body of unknown length to find out whether it is a stream. If the body
+/// neither ends nor reaches `AT_ONCE_BYTES` within this time, it counts as a stream and is not
+/// compressed.
 const AT_ONCE: Duration = Duration::from_millis(20);
 const AT_ONCE_BYTES: usize = 256 << 10;
 
@@ -96,7 +97,8 @@ fn restore_tags(headers: &mut HeaderMap, name: HeaderName) -> bool {
     had_ours
 }
 
-/// Weakens and marks a strong `ETag`, because a strong tag identifies the exact uncompressed bytes.
+/// Turns a strong `ETag` into a weak one with a gzip marker: `"1"` becomes `W/"1+gzip"`. A strong
+/// tag promises the exact original bytes, which compression changes.
 fn mark_tag(headers: &mut HeaderMap) {
     let strong = headers
         .get(header::ETAG)

@@ -22,8 +22,9 @@ pub(crate) fn of_services<'n, 'f>(
     names.map(String::as_str).collect()
 }
 
-/// Returns whether clients send their credentials in the header `name`. Such a header is not
-/// stripped up front: `access` replaces it after reading it.
+/// Returns whether clients send their credentials in the header `name`. Unlike other identity
+/// headers, such a header must not be stripped on arrival, because the `access` filter has to read
+/// it first. The filter then replaces it.
 pub(crate) fn is_sent_by_clients(name: &str) -> bool {
     Access::is_client_credential(name)
 }

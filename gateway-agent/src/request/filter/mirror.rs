@@ -1,5 +1,5 @@
-//! The `mirror` filter, which sends a copy of a share of the requests to other services. The client
-//! does not wait for a copy, and the copy's response is discarded.
+//! The `mirror` filter, which copies a configured fraction of requests to other services. The
+//! client does not wait for the copy, and the copy's response is discarded.
 
 use std::{rc::Rc, time::Duration};
 

@@ -32,8 +32,9 @@ pub(crate) struct Parts<'a> {
     external: &'a External,
     fleet: &'a Fleet,
     pools: AuthPools,
-    /// The header filters built so far, keyed by the address of their settings, which inheriting
-    /// routes share. Holding the `Arc` prevents that address from being reused.
+    /// The header filters built so far, keyed by the memory address of their settings. Routes that
+    /// inherit the same settings share that address, and therefore share one filter. Each entry
+    /// holds the settings' `Arc`, so that the address cannot be reused.
     changes: HashMap<*const HeaderChanges, (Arc<HeaderChanges>, Rc<Changes>)>,
     identity_headers: HashMap<Vec<ServiceName>, Option<Rc<IdentityHeaders>>>,
 }

@@ -63,8 +63,8 @@ impl Rewrite {
         *request.uri_mut() = Uri::from_parts(uri).map_err(|_| AgentError::Internal)?;
         if let Some(prefix) = self.stripped() {
             let headers = request.headers_mut();
-            // Append to any existing prefix. It can only come from a trusted proxy, because other
-            // clients' values were removed.
+            // Append to any existing `X-Forwarded-Prefix` value. Such a value can only come from a
+            // trusted proxy, because the header was already removed from other clients' requests.
             let before = headers
                 .get(FORWARDED_PREFIX)
                 .and_then(|before| before.to_str().ok());
@@ -89,7 +89,8 @@ impl Rewrite {
         paths::has_prefix(path, &self.to).then(|| paths::replace_prefix(path, &self.to, from))
     }
 
-    /// Returns the prefix that the route strips, if it is not replaced by another.
+    /// Returns the path prefix that the route removes. Returns `None` if the route replaces the
+    /// prefix with another instead of just removing it.
     fn stripped(&self) -> Option<&str> {
         match &self.from {
             PathMatch::Prefix(from) if !self.is_whole && self.to == "/" && from != "/" => {

@@ -1,9 +1,10 @@
-//! The `split` filter, which sends a share of a route's users to other services and counts the
-//! outcomes of each version.
+//! The `split` filter, which sends a share of a route's users to other services (the targets) and
+//! counts the outcomes at each service.
 //!
-//! A user's hash position depends only on the user's key and the service's name. All agents
-//! therefore choose alike, and raising a share keeps the users it already had. A request that the
-//! target does not admit goes to the route's own service.
+//! Each user is hashed to a position between 0 and 1, and each target covers a range of positions.
+//! The hash depends only on the user's key and the service's name. All agents therefore choose the
+//! same target for a user, and a target keeps its existing users when its share is raised. If the
+//! target does not admit a request, the request goes to the route's own service.
 
 use std::{cell::Cell, pin::pin, rc::Rc, sync::Arc};
 
@@ -43,9 +44,11 @@ pub(crate) struct Split {
     targets: Rc<[Target]>,
     /// The header that identifies a user. If it is absent, the service's affinity key is used.
     key: Option<HeaderName>,
-    /// The hash salt, which makes the choice of version independent of load shedding.
+    /// The salt for hashing users to split targets. It keeps the choice of target independent of
+    /// which users are rejected first under overload.
     salt: ShedKey,
-    /// A source of hash positions for requests that identify no user.
+    /// Generates a position between 0 and 1 for each request that identifies no user, in place of
+    /// the user's hash. The position selects the split target.
     places: Places,
     usual: Cell<UsualLatency>,
 }
@@ -53,14 +56,15 @@ pub(crate) struct Split {
 #[derive(Debug)]
 struct Target {
     destination: Rc<Destination>,
-    /// The upper end of this target's range of hash positions. The range starts at the previous
-    /// target's `end`.
+    /// The upper end of this target's range of user hashes, between 0 and 1. The range starts at
+    /// the previous target's `end`, and users whose hash falls into it go to this target.
     end: f64,
     state: Arc<SplitState>,
 }
 
-/// Records one request's outcome for its split target. A request to the route's own service is
-/// recorded as the baseline of every target.
+/// Records one request's outcome for the split target that served it. If the route's own service
+/// served it, the outcome is added to every target's baseline, which is what that target is
+/// compared with.
 struct Counter {
     all: Rc<[Target]>,
     target: Option<(usize, UserGroup)>,
@@ -138,8 +142,9 @@ impl Split {
         (!target.state.is_rolled_back()).then_some(&target.destination)
     }
 
-    /// Awaits a response and counts its outcome. `target` holds the index in `targets` and the
-    /// user's group, and is `None` for the route's own service.
+    /// Awaits a response and counts its outcome. For a request sent to a split target, `target`
+    /// holds that target's index in `targets`, and the group that the user is counted in. It is
+    /// `None` for a request sent to the route's own service.
     async fn watch(
         &self,
         context: &Context,
@@ -210,8 +215,9 @@ pub(crate) async fn run(
                 return split.watch(context, Some((at, user)), grpc, answer).await;
             }
             Err(denied) if is_by_breaker(&denied) => target.state.count_refusal(gate.core(), user),
-            // Other rejections do not count against the target's current version. After a split is
-            // resumed, for example, its breaker is still ramping up.
+            // Only rejections by the target's breaker count against the target, because the others
+            // do not show that its current version is faulty. For example, after a split is
+            // resumed, the target still rejects requests while its traffic is ramped up.
             Err(_) => {}
         }
         record.routed(&own.service().name, &own.destination.route);

@@ -57,8 +57,9 @@ pub(super) async fn drive<C: GracefulConnection>(
 ) -> Ended {
     let mut bell = pin!(drain.bell());
     let mut look = pin!(sleep_until(Instant::now()));
-    // The waker last registered with `bell` and `look`. While it is unchanged, they need not be
-    // polled on every wake-up, which would be expensive.
+    // The waker that was last registered with the drain signal (`bell`) and the timer (`look`).
+    // Polling them on every wake-up would be expensive, and is unnecessary while the waker stays
+    // the same.
     let mut registered: Option<Waker> = None;
     let mut draining = false;
     // The time when the drain began. Set only while the client may still send one last request.
@@ -78,8 +79,9 @@ pub(super) async fn drive<C: GracefulConnection>(
             if let Some(Poll::Ready(Err(_))) = batched.map(|socket| socket.poll_send(cx)) {
                 return Poll::Ready(AfterPoll::Over(Ended::Cut));
             }
-            // This applies only to HTTP/2. Over HTTP/1, hyper would close the connection even after
-            // a response whose headers promised keep-alive.
+            // During a drain, start closing an HTTP/2 connection as soon as a request is in
+            // progress. This is not done for HTTP/1, where hyper would close the connection even
+            // after a response whose headers had promised keep-alive.
             if last_call.is_some() && activity.is_http2() && !activity.rests() {
                 return Poll::Ready(AfterPoll::Busy);
             }

@@ -17,7 +17,8 @@ use crate::request::validate::Invalid;
 use chunks::Chunks;
 use head::{Head, Payload, Whole};
 
-/// The maximum size in bytes of a body that is received in full before its request is passed on.
+/// The size limit for a "small" request body, in bytes. A request with such a body is passed to
+/// hyper only once the whole body has arrived.
 pub(crate) const SMALL_BODY: u64 = 64 << 10;
 
 /// The parser state for the input of one HTTP/1 connection.

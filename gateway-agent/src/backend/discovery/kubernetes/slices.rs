@@ -61,8 +61,8 @@ struct Pod {
     conditions: Conditions,
 }
 
-/// A pod's readiness conditions. A missing condition has the value that it would have for a ready
-/// pod.
+/// A pod's readiness conditions. If Kubernetes omits a condition, it defaults to the value for a
+/// ready pod.
 #[derive(Debug, Default, Deserialize)]
 struct Conditions {
     ready: Option<bool>,

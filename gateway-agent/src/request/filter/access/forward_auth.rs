@@ -26,8 +26,8 @@ use crate::{
 /// The minimum interval between failure warnings, per route and core.
 const WARN_EVERY: Duration = Duration::from_secs(10);
 
-/// The header that marks a request to the auth service. It breaks the loop if the auth URL leads
-/// back to a route with `forward_auth`.
+/// The header that marks the agent's own requests to the auth service. If the auth URL leads back
+/// to a route with `forward_auth`, this header lets the agent detect the loop.
 const QUESTION: HeaderName = HeaderName::from_static("x-rampmeter-forward-auth");
 
 const REASON: HeaderValue = HeaderValue::from_static("reason=forward_auth");
@@ -176,8 +176,9 @@ impl ForwardAuth {
     }
 
     fn fail(&self, context: &Context, why: &AskError) -> Result<(), Stop> {
-        // Fail open only if the auth service itself is failing. Clients can exhaust the connections
-        // to a healthy one, and must not be able to bypass it that way.
+        // Apply `fail_open` (allow the request unchecked) only if the auth service itself is
+        // failing. Otherwise clients could bypass a healthy auth service by using up all
+        // connections to it.
         let fail_open = self.settings.fail_open && self.fails.get();
         if self
             .warned
@@ -198,9 +199,9 @@ impl ForwardAuth {
     }
 }
 
-/// Returns the address to come back to after logging in. If the login page is on the same host,
-/// this is only the path and query, because oauth2-proxy ignores absolute URLs that are not on its
-/// allowlist.
+/// Returns the URL to which the login page should send the user back. If the login page is on the
+/// same host, this is only the path and query, because oauth2-proxy ignores absolute URLs that are
+/// not on its allowlist.
 fn way_back<'u>(login: &str, url: &'u str) -> &'u str {
     // Browsers treat `//x` and `/\x` as URLs of another host, so these do not count as paths.
     let is_path = |text: &str| {

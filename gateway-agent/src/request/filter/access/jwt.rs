@@ -58,14 +58,15 @@ impl Jwt {
         let token = bearer(headers).ok_or(AgentError::Unauthenticated(
             "the request has not exactly one bearer token",
         ))?;
-        // Read the version before verifying. If the keys change in between, the only cost is
-        // verifying the token again later.
+        // Read the version of the key set before verifying, because the result is cached under that
+        // version. If the keys change in between, the cached result looks outdated, and the token
+        // is simply verified again later.
         let keys_version = keys.version();
         let verify = || keys.check(token, &self.expected);
         let mut verdict = verify();
         if verdict == Err(TokenFault::UnknownKey) {
-            // Issuers sign with a new key immediately, so fetch the keys again before rejecting the
-            // token.
+            // The token may be signed with a new key, because issuers start using new keys
+            // immediately. Fetch the keys again before rejecting it.
             keys.refresh().await;
             verdict = verify();
         }
