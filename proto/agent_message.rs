@@ -19,11 +19,12 @@ pub struct AgentMessage {
     /// The main content, as in [`v1::ConnectRequest`].
     #[prost(oneof = "v1::connect_request::Message", tags = "1, 2, 3, 4, 5, 6")]
     pub message: Option<v1::connect_request::Message>,
-    /// The requests that the agent moved or rejected outside the failover plan.
+    /// The counts of requests that the agent sent to another region or rejected, although the
+    /// failover plan did not prescribe that.
     #[prost(message, optional, tag = "7")]
     pub diversions: Option<v1::DiversionsReport>,
-    /// The waiting times that accompany a report, with one entry for each of the report's backends,
-    /// in the same order.
+    /// Histograms of how long requests waited for response headers. There is one entry for each
+    /// backend of the report in `message`, in the same order.
     #[prost(message, repeated, tag = "8")]
     pub waits: Vec<v1::WaitsReport>,
     /// The agent's use of limits and other resources that the fleet shares.
@@ -32,8 +33,8 @@ pub struct AgentMessage {
     /// Information about the agent's machine.
     #[prost(message, optional, tag = "10")]
     pub host: Option<v1::HostReport>,
-    /// The agent's backup. Only the digest is sent with `Hello`; the whole backup is sent on
-    /// request.
+    /// The copy of the control plane's decisions and configuration that this agent stores. Only its
+    /// digest is sent with `Hello`; the whole backup is sent on request.
     #[prost(message, optional, boxed, tag = "11")]
     pub backup: Option<Box<v1::Backup>>,
 }
@@ -49,7 +50,7 @@ pub struct PlaneMessage {
         tags = "1, 2, 3, 4, 5, 6, 7, 8, 9"
     )]
     pub message: Option<v1::connect_response::Message>,
-    /// The agent's shares of limits that the whole fleet shares.
+    /// The parts of the fleet-wide limits that are allocated to this agent.
     #[prost(message, optional, tag = "10")]
     pub allowances: Option<v1::Allowances>,
     /// The endpoints that operators have drained.
@@ -58,7 +59,8 @@ pub struct PlaneMessage {
     /// The traffic splits that are rolled back, whose targets get no requests.
     #[prost(message, optional, tag = "12")]
     pub rolled_back_splits: Option<v1::RolledBackSplits>,
-    /// A backup for the agent to keep, in case the control plane's store loses its data.
+    /// A copy of the decisions and the configuration for the agent to keep, in case the control
+    /// plane's store loses its data.
     #[prost(message, optional, boxed, tag = "13")]
     pub backup: Option<Box<v1::Backup>>,
     /// A request that the agent send its whole backup.

@@ -49,8 +49,8 @@ impl WireError {
     }
 }
 
-/// Returns whether a stream that closes with this status code was rejected, so that retrying will
-/// not help.
+/// Returns whether this gRPC status code means that the server rejected the stream, in which case
+/// retrying will not help.
 pub fn is_refusal(code: tonic::Code) -> bool {
     use tonic::Code;
     matches!(
@@ -84,7 +84,8 @@ pub fn duration_up_to(
     parsed.ok_or_else(|| WireError::range(field, value, format!("0 s to {} s", max.as_secs_f64())))
 }
 
-/// Converts a timestamp to its protobuf form. Milliseconds on the store's clock are Unix time.
+/// Converts a timestamp to its protobuf form. A `Timestamp` on the store's clock counts
+/// milliseconds since the Unix epoch, so no offset is needed.
 pub fn timestamp(value: Timestamp) -> prost_types::Timestamp {
     prost_types::Timestamp {
         seconds: (value.as_millis() / 1000) as i64,

@@ -27,7 +27,8 @@ pub const RESOURCE_TYPE: &str = "type.googleapis.com/envoy.service.discovery.v3.
 #[derive(Clone, PartialEq, Message)]
 #[non_exhaustive]
 pub struct LoadStatsRequest {
-    /// An encoded [`Node`]. It is not decoded here, because every report repeats its 61 KB.
+    /// An encoded [`Node`]. It is left undecoded to save time, because it is about 61 KB and Envoy
+    /// repeats it in every report.
     #[prost(bytes = "bytes", tag = "1")]
     pub node: Bytes,
     #[prost(message, repeated, tag = "2")]

@@ -4,12 +4,13 @@ use std::collections::HashMap;
 
 use crate::v1::{Event, EventKind, FoldedEvent};
 
-/// The maximum number of seconds between two events for the second to count as a repeat. It is
-/// longer than the longest default open period.
+/// The maximum gap, in seconds, between two similar events for the later one to count as a repeat.
+/// It is longer than a breaker stays open by default, so that successive recovery attempts are
+/// collapsed.
 const REPEATS_WITHIN: i64 = 360;
 
-/// Collapses repeats in `events`, which must be sorted oldest first. Each entry takes the position
-/// of its latest repeat.
+/// Collapses repeated events into one entry each. `events` must be sorted oldest first. Each entry
+/// appears at the position of its most recent event.
 pub fn fold(events: impl IntoIterator<Item = Event>) -> Vec<FoldedEvent> {
     let mut folded: Vec<Option<FoldedEvent>> = Vec::new();
     let mut places = HashMap::new();
@@ -33,8 +34,9 @@ fn seconds(event: &Event) -> i64 {
     event.event_time.map_or(0, |at| at.seconds)
 }
 
-/// Returns a key that is equal for events that differ only in their numbers, or in the agent that
-/// sent a trial request. Returns `None` for operators' actions, which are never collapsed.
+/// Returns the key by which repeated events are recognised. Two events have the same key if they
+/// differ only in their numbers, or in which agent sent a trial request. Returns `None` for
+/// operators' actions, which are never collapsed.
 fn key(event: &Event) -> Option<String> {
     use EventKind as Kind;
     let words = match event.kind() {

@@ -47,9 +47,10 @@ pub struct ForwardAuth {
     pub login_url: Option<String>,
     /// The timeout for the auth service's complete response.
     pub timeout: Duration,
-    /// Whether requests are admitted while the auth service is failing.
+    /// Whether requests are let through without approval while the auth service is failing.
     pub fail_open: bool,
-    /// A file with CA certificates to trust in addition to the host's.
+    /// A file with CA certificates to trust for the auth service, in addition to the machine's own
+    /// trust store.
     pub ca_file: Option<PathBuf>,
 }
 
@@ -72,7 +73,8 @@ pub struct Jwt {
     /// The URL of the issuer's public keys. If neither this nor `jwks_file` is set, the keys are
     /// found by OpenID Connect discovery.
     pub jwks_url: Option<String>,
-    /// A file with CA certificates to trust in addition to the host's.
+    /// A file with CA certificates to trust when fetching the issuer's keys, in addition to the
+    /// machine's own trust store.
     pub ca_file: Option<PathBuf>,
     /// Pairs of a claim and the header in which backends receive its value.
     pub claims_to_headers: Vec<(String, String)>,
@@ -89,8 +91,9 @@ impl Access {
         (self.allow.is_empty() || is_in(&self.allow)) && !is_in(&self.deny)
     }
 
-    /// Returns whether clients send their credentials in the header `name`. `access` may replace
-    /// such a header after reading it, but routes always match the client's value.
+    /// Returns whether `name` is a header in which clients send their credentials. An `access`
+    /// check may overwrite such a header for the backend, but a route's header conditions are
+    /// always compared with the value that the client sent.
     pub fn is_client_credential(name: &str) -> bool {
         matches!(name, "authorization" | "cookie")
     }
@@ -145,8 +148,9 @@ impl Access {
     }
 }
 
-/// Parses `access` on top of the inherited checks, so that adding one check never removes another.
-/// The value `none` removes one check, or all of them.
+/// Parses `access` and adds its checks to the `inherited` ones, so that setting one check never
+/// removes another. Setting a check to `none` removes that check, and `access: none` removes all of
+/// them.
 pub(crate) fn read(at: &At<'_>, inherited: Option<&Access>) -> Option<Access> {
     if is_none(at.value) {
         return Some(Access::default());

@@ -20,8 +20,9 @@ use crate::{
 /// pool for each.
 const MAX_ENDPOINTS: usize = 1000;
 
-/// Parses the backends, and returns each with its location in the file. An invalid backend is
-/// returned as `None`, so that later checks still see its region.
+/// Parses the backends, and returns each by region with its location in the file. An invalid
+/// backend keeps its entry, with the value `None`, so that later checks still know that the service
+/// has a backend in that region.
 pub(crate) fn read<'a>(
     at: &At<'a>,
     service: &ServiceName,

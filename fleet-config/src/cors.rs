@@ -1,5 +1,6 @@
-//! Parses a service's `cors` setting, which lets web pages from other origins read either the
-//! gateway's own responses or all responses.
+//! Parses a service's `cors` setting, which lets web pages from other origins read responses. It
+//! covers either all responses, or only those that the gateway generates itself, such as
+//! rejections.
 
 use std::time::Duration;
 
@@ -12,7 +13,8 @@ use crate::{
     values::{boolean, duration, header_name, list, one_of},
 };
 
-/// The keys that make the gateway handle CORS for all responses, unless `answers` is set to `own`.
+/// Setting any of these `cors` keys makes the gateway handle CORS for backends' responses too. The
+/// exception is `answers: own`, which limits it to responses that the gateway generates itself.
 pub(crate) const KEYS_OF_ALL: [&str; 5] =
     ["answers", "methods", "headers", "expose_headers", "max_age"];
 

@@ -42,8 +42,8 @@ impl Fleet {
                 name.is_some_and(|name| new.services.contains_key(name))
             };
             let count = lines.iter().filter(|line| is_inherited(line)).count();
-            // These timeouts are capped at `timeouts.total`, so they change along with it and need
-            // no line of their own.
+            // The connect and response header timeouts are capped at `timeouts.total`. If one of
+            // them changed only because `total` did, it needs no diff line of its own.
             let follows_total = was != is
                 && ["timeouts.connect:", "timeouts.response_headers:"]
                     .iter()
@@ -126,8 +126,8 @@ fn join(path: &str, key: &str) -> String {
 #[derive(PartialEq)]
 pub(crate) enum Shown {
     Leaf(String),
-    /// A value that the file sets explicitly, for settings where that changes the behaviour even if
-    /// the value equals the default.
+    /// A value that the file sets explicitly. For some settings, writing out the default value
+    /// behaves differently from omitting the key, so the diff must tell the two apart.
     Fixed(String),
     /// A secret value, which is compared but never printed.
     Secret(String),

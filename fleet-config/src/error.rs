@@ -6,8 +6,8 @@ use breaker_core::text::escape;
 
 use crate::spelling::{Respelled, Span};
 
-/// The maximum number of errors kept. If the wrong kind of file is given, every line can be an
-/// error, and nobody would read more.
+/// The maximum number of errors kept. If the user passes the wrong kind of file, every line can be
+/// an error, and nobody would read that many.
 const MAX_ERRORS: usize = 1000;
 
 /// All errors found in a configuration. `Display` prints one error per line.
@@ -88,7 +88,8 @@ impl fmt::Display for ConfigErrors {
     }
 }
 
-/// Collects errors, warnings and normalised spellings while a file is parsed.
+/// Collects errors and warnings while a file is parsed, and the values that must be written
+/// differently for older versions to parse them.
 #[derive(Debug)]
 pub(crate) struct Report<'t> {
     source: String,
@@ -154,14 +155,16 @@ impl<'t> Report<'t> {
         }
     }
 
-    /// Records a replacement for the value at `at`, in the spelling that older versions can parse.
+    /// Records that the text at `at` must be replaced with `value`, which means the same but is
+    /// written in a form that older versions can parse.
     pub(crate) fn respell(&self, at: Span, value: String) {
         if at != Span::default() {
             self.respelled.borrow_mut().insert(at, value);
         }
     }
 
-    /// Returns the warnings and the values to respell, or the errors if there were any.
+    /// Returns the errors if there were any. Otherwise returns the warnings, and the text
+    /// replacements that make the file readable by older versions.
     pub(crate) fn finish(self) -> Result<(Vec<String>, Respelled), ConfigErrors> {
         let mut errors = self.errors.into_inner();
         if !errors.is_empty() {

@@ -4,8 +4,9 @@
 //! newer restriction. To prevent that, older agents get a modified file in which such a service
 //! keeps its routes but returns 503.
 //!
-//! When you add a key that changes who is served, or whose value older agents cannot parse, add a
-//! feature for it here at a new level. A service that uses the key requires the feature implicitly.
+//! Add a feature here, at a new level, whenever you add a key that changes which clients are
+//! served, or a value that older agents cannot parse. Any service that uses the key then requires
+//! the feature, without having to list it.
 
 mod older;
 
@@ -17,8 +18,8 @@ use crate::{
     values::{is_word, list},
 };
 
-/// The feature level of this version. An agent supports all features up to its level. Version
-/// e8bd73a has level 0.
+/// The feature level of this version. Each feature has the level at which it was added, and an
+/// agent supports all features up to its own level. The release at commit e8bd73a has level 0.
 pub const LEVEL: usize = 6;
 
 /// The feature level that added filters, splits and service discovery.
@@ -83,14 +84,16 @@ pub fn level_of(version: &str) -> usize {
     level.and_then(|(_, level)| level.parse().ok()).unwrap_or(0)
 }
 
-/// Returns whether agents at `level` lack a feature. Agents newer than this version are assumed to
-/// support unknown features, and check that themselves.
+/// Returns whether agents at feature level `level` lack `feature`. If this version does not know
+/// the feature, agents with a higher level are assumed to support it, and must verify that
+/// themselves.
 pub fn lacks(level: usize, feature: &str) -> bool {
     let known = FEATURES.iter().find(|(name, _)| *name == feature);
     level < known.map_or(LEVEL + 1, |(_, since)| *since)
 }
 
-/// Builds the error for a valid file whose `requires` the running fleet cannot satisfy.
+/// Builds the error for a file that is valid, but `requires` a feature that the running fleet does
+/// not support.
 pub fn refusal(why: String) -> ConfigErrors {
     ConfigErrors::single("requires", 0, why)
 }

@@ -77,8 +77,8 @@ impl Files {
         Ok(root)
     }
 
-    /// Returns the files' owners if all files are team files, which have no `pops` and an owner for
-    /// every service.
+    /// Returns the owners named in the files, or `None` unless every file is a team file. A team
+    /// file has no `pops` section, and gives each of its services an owner.
     pub fn teams(&self) -> Option<BTreeSet<String>> {
         let is_team = |root: &Node| {
             root.value.get("pops").is_none()
@@ -101,8 +101,9 @@ impl Files {
             .collect()
     }
 
-    /// Returns the owners that are listed under `owners` but have no services in these files. Their
-    /// active services are kept unchanged.
+    /// Returns the owners that are listed under `owners` but have no services in these files. When
+    /// the files are applied, those owners' services are kept as they are in the active
+    /// configuration.
     fn absent_owners(&self) -> BTreeSet<String> {
         let listed = self
             .roots
@@ -197,8 +198,9 @@ impl Files {
         }
     }
 
-    /// Merges the submitted parts with those of the active configuration. Existing services keep
-    /// their positions, because the order decides ties between routes.
+    /// Merges the contents of the submitted files (`own`) with the active configuration (`live`).
+    /// Existing services keep their positions, because the earlier service wins when two routes
+    /// match a request equally well.
     fn with_live(&self, mut own: Parts, live: Parts) -> Parts {
         let (teams, absent) = (self.teams(), self.absent_owners());
         let names = BTreeSet::from_iter(own.services.iter().map(|entry| entry.key.clone()));

@@ -31,8 +31,9 @@ pub struct Filters {
 }
 
 impl Filters {
-    /// Parses the filter keys in `fields` on top of `self`. Returns the request and response header
-    /// changes that `fields` itself contains, without inherited ones.
+    /// Parses the filter keys in `fields`, and overwrites the inherited values in `self` with them.
+    /// Returns the request and response header changes that `fields` itself contains, without
+    /// inherited ones.
     pub(crate) fn read(&mut self, fields: &mut Fields<'_>) -> [HeaderChanges; 2] {
         fields.read(
             "https_redirect",

@@ -41,8 +41,8 @@ impl Fleet {
     }
 }
 
-/// Parses and validates a fleet file. Also returns its text, normalised to the spelling that every
-/// version can parse.
+/// Parses and validates a fleet file. Also returns its text, with values rewritten in the form that
+/// every version can parse, such as `20` for `"20"`.
 pub(crate) fn read<'t>(
     text: &'t str,
     source: &str,
@@ -132,12 +132,13 @@ fn sections(root: &At<'_>) -> Option<Fleet> {
         owners,
         warnings: Vec::new(),
     };
-    // Skip these checks after an error. Invalid routes have been dropped, and one of them might be
-    // the route that ends a chain of redirects.
+    // Skip these checks after an error, because invalid routes have been dropped. Without such a
+    // route, a chain of redirects that it would end could be mistaken for a loop.
     if root.report.count() == 0 {
         redirect::loops::check(&fleet, &places);
         guard::warnings::check(&fleet, &places);
-        // Another file may have the route that matches the CORS preflights.
+        // Warn about unrouted CORS preflights only if the configuration is complete, because
+        // another file may have the route that matches them.
         if !root.report.is_partial {
             router::preflight::warn_of_lost(&fleet, &places);
         }
@@ -294,8 +295,8 @@ fn service<'a>(
     defaults: &Defaults<'_>,
 ) -> Option<ServiceRead<'a>> {
     let mut fields = at.fields()?;
-    // `routes` is optional here, because split targets need none. `split::check` reports other
-    // services without routes.
+    // `routes` is optional here, because a service that only receives split or mirrored traffic
+    // needs none. `split::check` reports any other service that has no routes.
     let routes = fields.get("routes");
     if let Some(at) = routes.as_ref().filter(|at| at.is_empty()) {
         at.error("is empty: give at least one route, for example [{path_prefix: /}]");
@@ -338,9 +339,9 @@ fn service<'a>(
     })
 }
 
-/// Warns if a service combines `upgrades` with plain-text HTTP/2. Upgrades always use HTTP/1.1.
-/// With TLS the backend negotiates the protocol, but in plain text it may support only one of the
-/// two.
+/// Warns if a service combines `upgrades` with HTTP/2 over plain text. Upgrade requests are always
+/// sent over HTTP/1.1, which a plain-text HTTP/2 backend may not support. With TLS there is no
+/// warning, because the protocol is negotiated.
 fn warn_of_upgrades(at: &At<'_>, backends: &Backends<'_>, settings: &Service) {
     let plain = |backend: &Backend| backend.endpoints.iter().any(|e| e.scheme == Scheme::Http);
     let mut regions = backends.iter();

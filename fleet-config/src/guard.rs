@@ -1,10 +1,13 @@
 //! Defines access rules (guards), which are routes that have `access` or that `respond` with an
 //! error.
 //!
-//! An access rule protects the paths that its backends receive. The router rejects a request that
-//! would reach such a path without the rule's checks, through an alternative spelling or a rewrite.
-//! If the file itself exposes the path, with a route that names it or that wins over the rule, the
-//! request is served and validation gives a warning.
+//! An access rule protects the paths that its backends receive, such as `/admin`. A request could
+//! reach such a path through another route, by spelling the path differently or by having it
+//! rewritten. The router rejects that request unless it has passed the same checks.
+//!
+//! The fleet file can also expose a protected path on purpose, with a route that names the path or
+//! that takes precedence over the access rule. Such requests are served, and validation gives a
+//! warning.
 
 mod hosts;
 pub(crate) mod reach;
@@ -48,8 +51,8 @@ impl Guard {
         }
     }
 
-    /// Returns whether a request that has passed the access rule `met` has thereby passed all
-    /// checks of this rule.
+    /// Returns whether the access rule `met` includes all checks of this rule, so that a request
+    /// that has passed `met` also satisfies this rule.
     pub(crate) fn is_part_of(&self, met: Option<&Self>) -> bool {
         match (self, met) {
             (_, Some(Self::Blocked)) => true,
@@ -66,9 +69,9 @@ impl Guard {
 }
 
 impl Fleet {
-    /// Returns the [numbers](crate::model::RouteEntry::number) of the routes whose servers also
-    /// have paths with an access rule that the route itself lacks. A request whose path changes
-    /// after such a route would bypass that rule.
+    /// Returns the [numbers](crate::model::RouteEntry::number) of the routes that share a server
+    /// with an access rule but lack that rule's checks. If a request's path were changed after it
+    /// had matched such a route, the request could reach a protected path unchecked.
     pub fn routes_beside_guards(&self) -> BTreeSet<usize> {
         if self.routes().all(|entry| Guard::of(entry.route).is_none()) {
             return BTreeSet::new();
@@ -78,7 +81,8 @@ impl Fleet {
         for entry in self.routes() {
             for root in roots.of(entry) {
                 let guards = by_server.entry(root.server).or_default();
-                // Most routes inherit their checks, so equal access rules are adjacent.
+                // Skip an access rule that equals the previous one. This removes most duplicates,
+                // because consecutive routes usually inherit the same checks.
                 let guard = Guard::of(entry.route).filter(|guard| guards.last() != Some(guard));
                 guards.extend(guard);
             }

@@ -166,8 +166,8 @@ impl HostConfig {
         Self::parse_with_options(text, source).map(|(config, _)| config)
     }
 
-    /// Parses a host file like [`parse`](Self::parse), and also returns the settings that
-    /// `HostConfig` has no fields for.
+    /// Parses a host file like [`parse`](Self::parse), and also returns the newer settings, which
+    /// could not be added to the released `HostConfig` struct.
     ///
     /// # Errors
     ///

@@ -20,7 +20,8 @@ pub enum Kind {
     HaProxy,
 }
 
-/// What agents of one kind can do, in addition to reporting outcomes and sending trial requests.
+/// The optional capabilities of one kind of agent. Every kind can report request outcomes and send
+/// trial requests, so those are not listed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Capabilities {
@@ -31,8 +32,8 @@ pub struct Capabilities {
     pub probes: bool,
     /// Whether the agent reports immediately when the control plane asks it to.
     pub reports_on_request: bool,
-    /// Whether the agent can reject requests, and stops doing so by itself if it loses the control
-    /// plane.
+    /// Whether the agent can be told to reject requests. This requires that it stops rejecting them
+    /// by itself if it loses contact with the control plane.
     pub refuses: bool,
 }
 
@@ -61,7 +62,7 @@ impl Kind {
     }
 
     /// Returns the version string that an agent of this kind announces, such as `0.1.0+features.4`
-    /// or `envoy/1.40.0`. `of_software` may be empty.
+    /// or `envoy/1.40.0`. `of_software` is the software's own version number, and may be empty.
     pub fn version(self, of_software: &str) -> String {
         match self {
             Self::Gateway => features::version_with_level(of_software),

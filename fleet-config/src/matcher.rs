@@ -39,7 +39,8 @@ impl PathMatcher {
     /// Returns the prefix that all matching paths share.
     pub(crate) fn start(&self) -> &str {
         match &self.path {
-            // A decoded path has other characters in place of the expression's escapes.
+            // Stop at the first percent-escape, because the prefix must also hold for decoded
+            // paths, which do not contain the escape.
             PathMatch::Regex(_) => self.literals.start.split('%').next().unwrap_or_default(),
             path => path.as_str(),
         }
@@ -73,7 +74,8 @@ impl PathMatcher {
         }
     }
 
-    /// Compiles a loose matcher for the paths that a route's `path_rewrite` template can produce.
+    /// Compiles a matcher for the paths that a route's `path_rewrite` template can produce. It
+    /// ignores case and trailing slashes.
     pub(crate) fn loose_template(route: &Route, template: &str) -> Self {
         let mut parts = template.split('$');
         let mut regex = regex_lite::escape(&paths::decode(parts.next().unwrap_or_default()));
@@ -82,8 +84,9 @@ impl PathMatcher {
                 .regex()
                 .and_then(|regex| pattern::group(regex, number));
             let mut group = group.unwrap_or_else(|| ".*".to_owned());
-            // Repeated slashes count as one, so allow for a group that starts with a slash, or that
-            // is empty between two slashes.
+            // Paths are matched with repeated slashes merged, so the expression must not require
+            // two slashes in a row. That would happen if a capture group follows a slash and starts
+            // with one, or is empty between two slashes.
             if regex.ends_with('/') && group.trim_start_matches("(?:").starts_with('/') {
                 regex.push('?');
             } else if regex.ends_with('/')
@@ -124,9 +127,9 @@ impl PathMatcher {
             .then_some(regex)
     }
 
-    /// Returns whether a folded path matches. A regular expression is written for encoded paths,
-    /// where `\S` also matches the `%20` of a space, so it is tried on the path's encodings as
-    /// well.
+    /// Returns whether `path` matches, given in the decoded, canonical form of `paths::fold`. A
+    /// regular expression is also tried on the percent-encoded forms of the path, because it was
+    /// written for those. For example, `\S+` matches `a%20b` but not `a b`.
     pub(crate) fn matches_loosely(&self, path: &str) -> bool {
         let matches = |path: &str| {
             self.matches(path)
@@ -174,8 +177,9 @@ fn whole(regex: &str) -> Result<Regex, regex_lite::Error> {
     builder.size_limit(MAX_COMPILED_BYTES).build()
 }
 
-/// Folds the case of a regular expression's non-ASCII characters, whether percent-encoded or not,
-/// because the regex engine ignores only the case of ASCII letters.
+/// Converts the non-ASCII characters of a regular expression to one canonical case, whether they
+/// are percent-encoded or not. This is needed because the regex engine ignores case only for ASCII
+/// letters.
 fn fold_non_ascii(regex: &str) -> String {
     static NON_ASCII: LazyLock<Option<Regex>> =
         LazyLock::new(|| Regex::new(r"(?i:%[89a-f][0-9a-f])+|[^\x00-\x7F]+").ok());

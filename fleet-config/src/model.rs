@@ -29,7 +29,8 @@ pub struct Fleet {
     pub pops: BTreeMap<PopId, Pop>,
     /// The services by name, with inherited settings already applied.
     pub services: BTreeMap<ServiceName, Service>,
-    /// The services whose routes can tie, in file order. The earliest service wins a tie.
+    /// The services, in file order, that have routes which could match a request equally well as
+    /// another route. In such a tie, the earliest service wins.
     pub route_order: Vec<ServiceName>,
     /// The settings that services inherit.
     pub defaults: Service,
@@ -82,7 +83,8 @@ impl Fleet {
         regions.filter_map(|region| service.backends.get(region))
     }
 
-    /// Returns all routes, in the order that decides ties between them.
+    /// Returns all routes in order of precedence: if two routes match a request equally well, the
+    /// earlier one wins.
     pub fn routes(&self) -> impl Iterator<Item = RouteEntry<'_>> {
         let places: HashMap<_, _> = self.route_order.iter().zip(0_usize..).collect();
         let mut services = Vec::from_iter(&self.services);
@@ -110,7 +112,7 @@ impl Fleet {
         self.services.values().flat_map(Service::all_filters)
     }
 
-    /// Returns the files with header values, which must exist on each agent's host.
+    /// Returns the files from which header values are read. They must exist on each agent's host.
     pub fn value_files(&self) -> BTreeSet<&PathBuf> {
         self.services
             .values()

@@ -130,9 +130,9 @@ fn status_range(at: &At<'_>) -> Option<RangeInclusive<u16>> {
     }
 }
 
-/// Warns if `host_header` is unset and clients use a different host name than a TLS endpoint's. A
-/// backend with name-based virtual hosting would then return 404, which the breaker counts as
-/// success.
+/// Warns if `host_header` is unset and a TLS endpoint has a different host name from the one that
+/// clients use. The endpoint then receives the client's `Host`, and may respond with 404 if it uses
+/// name-based virtual hosting. The breaker would not notice, because it counts 404 as success.
 pub(crate) fn warn_of_names(
     at: &At<'_>,
     routes: &[(At<'_>, Route)],

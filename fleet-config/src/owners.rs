@@ -1,8 +1,9 @@
-//! Reads the `owner` and `owners` keys, and decides which changes an owner may make without an
-//! admin of the whole fleet.
+//! Reads the `owner` and `owners` keys, and decides which changes an owner (a team) may make by
+//! itself, without a fleet-wide admin.
 //!
-//! `classes` assigns every key of the fleet file to a class. Each other submodule checks one way in
-//! which a key can affect the services of other owners.
+//! `classes` says for every key of the fleet file whether a team may set it freely, only with an
+//! admin's grant, or not at all. Each other submodule checks one way in which a key can affect
+//! other owners' services.
 
 pub(crate) mod classes;
 mod envoy;
@@ -26,12 +27,13 @@ use crate::{
     values::{file, header_name, items},
 };
 
-/// The grants of an owner: what it may use in addition to what its services already use.
+/// The permissions that an admin has granted to an owner (a team). The owner may use these routes,
+/// files, headers and Envoy clusters in addition to those that its services already use.
 #[derive(Debug, Clone, Default, PartialEq)]
 #[non_exhaustive]
 pub struct Owner {
-    /// The hosts and paths for which the owner may take requests from less specific routes of other
-    /// owners.
+    /// The hosts and paths on which the owner may add routes even though they take requests away
+    /// from other owners' less specific routes.
     pub routes: Vec<Route>,
     /// The files and directories on agents' hosts that the owner's services may refer to.
     pub files: Vec<PathBuf>,
@@ -100,9 +102,9 @@ pub fn objections(live: &Fleet, next: &Fleet, owners: &BTreeSet<String>) -> Vec<
     classes::objections(&Change { live, next, owners })
 }
 
-/// Returns the additional reasons to reject a change in a fleet that has Envoys. Envoy clusters are
-/// also mapped to backends implicitly, by name or address, so a change can affect them without any
-/// setting.
+/// Returns the additional reasons to reject an owner's change in a fleet that has Envoys. An Envoy
+/// cluster is mapped to a backend automatically if its name or address matches, so a change can
+/// affect another owner's cluster without naming it.
 pub fn objections_with_envoys(
     live: &Fleet,
     next: &Fleet,
@@ -119,8 +121,8 @@ fn whose(name: &ServiceName, service: &Service) -> String {
     )
 }
 
-/// Returns the key of one of the grant lists of a service's owner, for example
-/// `owners.payments.files`.
+/// Returns the fleet file key under which an admin grants permissions of the kind `list` to the
+/// service's owner, for example `owners.payments.files`.
 fn grant_key(service: &Service, list: &str) -> String {
     format!(
         "owners.{}.{list}",
@@ -149,7 +151,7 @@ impl Change<'_> {
             .filter_map(|owner| self.live.owners.get(owner))
     }
 
-    /// Returns the owners' services that are new or changed.
+    /// Returns the new or changed services of the owners who make this change.
     fn own_changed(&self) -> impl Iterator<Item = (&ServiceName, &Service)> {
         self.next.services.iter().filter(|(name, service)| {
             self.owns(service) && self.live.services.get(*name) != Some(service)
@@ -164,8 +166,8 @@ impl Change<'_> {
             .filter(|(_, service)| !self.owns(service))
     }
 
-    /// Rejects any change to a service that does not belong to the owners both before and after the
-    /// change.
+    /// Rejects a change to any service unless the owners who make the change own that service both
+    /// before and after it.
     fn foreign_services(&self) -> Vec<String> {
         let changed = self.live.changed_services(self.next).into_iter();
         let found = changed.filter_map(|name| {

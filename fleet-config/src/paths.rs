@@ -1,12 +1,12 @@
 //! Normalises request paths, so that routing and backends see the same path.
 //!
-//! Following RFC 3986 §6.2.2, it decodes escaped unreserved characters, converts other escapes to
-//! upper case, and resolves dot segments. Encoded slashes stay encoded. Repeated slashes may be
-//! data (`/fetch/https://a/b`), so they are forwarded, but routing treats them as one, as many
-//! backends do.
+//! Following RFC 3986 §6.2.2, normalisation decodes escaped unreserved characters, converts other
+//! escapes to upper case, and resolves dot segments. Encoded slashes stay encoded. Repeated slashes
+//! may be data (`/fetch/https://a/b`), so they are forwarded, but routing treats them as one, as
+//! many backends do.
 //!
-//! A route may forward paths unchanged, which signed URLs need. The route is still selected by the
-//! normalised path, and the unchanged path must not match a different route.
+//! A route may forward the client's original path instead, which signed URLs need. The route is
+//! still selected by the normalised path, and the original path must not match a different route.
 
 use std::borrow::Cow;
 
@@ -56,8 +56,8 @@ pub fn has_dot_segment(path: &str) -> bool {
     path.split('/').any(|segment| matches!(segment, "." | ".."))
 }
 
-/// Returns whether `holds` is true for any of the ways in which a server might interpret `path`.
-/// Each interpretation is [folded](fold) first.
+/// Returns whether the predicate `holds` is true for any of the ways in which a server might
+/// interpret `path`. Each interpretation is first reduced to a [canonical form](fold).
 ///
 /// Servers differ in whether they decode `%2F` and `%5C`, decode twice, treat `\` as `/`, strip
 /// `;parameters` before or after decoding, end the path at a decoded `?`, `#` or NUL, and resolve
@@ -134,23 +134,24 @@ pub(crate) fn fold(path: &str) -> String {
     if out.is_empty() { "/".to_owned() } else { out }
 }
 
-/// Returns whether some server trims this character. U+FFFD stands for a byte that is not UTF-8,
-/// such as Latin-1's `%A0`.
+/// Returns whether some servers strip this character from the ends of a path segment. U+FFFD is
+/// included because it replaces bytes that are not valid UTF-8, such as `%A0`, the no-break space
+/// of Latin-1.
 fn is_blank(char: char) -> bool {
     char.is_whitespace() || char.is_control() || matches!(char, '\u{FEFF}' | '\u{FFFD}')
 }
 
-/// Returns one representative for all characters that Java or .NET compare as equal when they
-/// ignore case, such as `i`, `I` and the dotless `ı`.
+/// Maps a character to a canonical case. Characters that Java or .NET treat as equal when ignoring
+/// case get the same result, such as `i`, `I` and the dotless `ı`.
 pub(crate) fn fold_case(char: char) -> char {
     let mut upper = char.to_uppercase();
     let upper = upper.next().filter(|_| upper.len() == 0).unwrap_or(char);
     upper.to_lowercase().next().unwrap_or(char)
 }
 
-/// Returns the ways in which a client writes a decoded path: with only the escapes that a URL
-/// requires, and with all reserved characters escaped. There are none if the path needs no escape.
-/// Escapes are in lower case, like a folded path.
+/// Returns up to two percent-encoded forms in which a client might send the decoded `path`. One has
+/// only the escapes that a URL requires, and the other escapes all reserved characters too. A form
+/// that equals `path` is omitted. Escapes are in lower case, to match the output of `fold`.
 pub(crate) fn encodings(path: &str) -> impl Iterator<Item = String> {
     let optional: [&[u8]; 2] = [b"!$&'()*+,:;=@", b""];
     let differs = move |literal: &&[u8]| !path.bytes().all(|byte| stays_literal(byte, literal));
@@ -202,8 +203,8 @@ fn merge_slashes(path: &str) -> String {
     out
 }
 
-/// Quickly checks that a path is already normalised. It returns true for nearly all such paths, and
-/// never for others.
+/// A fast check for whether a path is already normalised. It may return false for a few normalised
+/// paths, but never returns true for a path that needs normalising.
 #[inline]
 fn is_normal(path: &str) -> bool {
     let mut previous = 0;

@@ -18,7 +18,8 @@ pub(crate) fn examples(regex: &str) -> Vec<String> {
     paths
 }
 
-/// Extends each partial path in `starts` with text that this `part` of `regex` matches.
+/// Extends each partial example path in `starts` with text that matches `part`, which is one node
+/// of the parsed `regex`.
 fn extend(regex: &str, part: &Ast, starts: Vec<String>) -> Vec<String> {
     let mut paths = match part {
         Ast::Empty(_) | Ast::Flags(_) | Ast::Assertion(_) => starts,
@@ -53,8 +54,8 @@ fn extend(regex: &str, part: &Ast, starts: Vec<String>) -> Vec<String> {
     paths
 }
 
-/// Extends each partial path with the first two of `chars` that are valid at that position in a
-/// path.
+/// Extends each partial example path by one character. The first two of `chars` that are valid at
+/// that position each give one new path.
 fn append(starts: &[String], chars: impl Iterator<Item = char> + Clone) -> Vec<String> {
     let longer = starts.iter().flat_map(|start| {
         let fits = |char: &char| match start.is_empty() {

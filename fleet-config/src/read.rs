@@ -47,8 +47,8 @@ impl<'a> At<'a> {
             .error(self.line, &self.path, message.to_string());
     }
 
-    /// Reports that the value is not `what`, and returns `None`. `allowed` describes the valid
-    /// values.
+    /// Reports an error saying that the value is not of the expected kind, and returns `None`.
+    /// `what` names that kind, such as "a feature", and `allowed` describes the valid values.
     pub(crate) fn refuse<T>(
         &self,
         what: impl fmt::Display,
@@ -77,7 +77,8 @@ impl<'a> At<'a> {
     pub(crate) fn shown(&self) -> String {
         let typed = self.span.of(self.report.text).trim();
         match self.value {
-            // Do not quote the text, because a token file may have been passed by mistake.
+            // Do not quote the file's text in the message, because the user may have passed a file
+            // with a secret token by mistake.
             Value::Text(_) if self.path.is_empty() => "the file".to_owned(),
             Value::Text(_) | Value::Integer(_) | Value::Float(_)
                 if secrets::may_be_secret_at(&self.path) =>
@@ -90,7 +91,8 @@ impl<'a> At<'a> {
         }
     }
 
-    /// Records a replacement for this value, in the spelling that older versions can parse.
+    /// Records that this value's text must be replaced with `value`, which means the same but is
+    /// written in a form that older versions can parse.
     pub(crate) fn respell(&self, value: impl fmt::Display) {
         self.report.respell(self.span, value.to_string());
     }
@@ -137,8 +139,9 @@ impl<'a> At<'a> {
         }
     }
 
-    /// Returns whether `text` is the placeholder that replaces secrets in a viewer's copy of the
-    /// file, and reports an error if so.
+    /// Returns whether `text` is the `<hidden>` placeholder, and reports an error if so. Users with
+    /// the viewer role get a copy of the fleet file with that placeholder instead of each secret,
+    /// and such a copy must not be applied.
     pub(crate) fn is_hidden(&self, text: &str) -> bool {
         let is_hidden = text.starts_with(secrets::HIDDEN) && !self.report.lenient;
         if is_hidden {
@@ -183,8 +186,8 @@ fn looks_like_number(text: &str) -> bool {
     text.len() <= 40 && digit.is_some_and(u8::is_ascii_digit) && text.bytes().all(part)
 }
 
-/// A mapping that is being parsed. It tracks which keys were requested, so that the others can be
-/// reported as unknown.
+/// A mapping that is being parsed. It tracks which keys the parser has looked up, so that the
+/// remaining keys can be reported as unknown.
 pub(crate) struct Fields<'a> {
     pub(crate) at: At<'a>,
     entries: Vec<&'a Entry>,
@@ -245,7 +248,8 @@ impl<'a> Fields<'a> {
         parse(&self.get(key)?)
     }
 
-    /// Parses the value of `key`, and reports an error with `example` if it is absent.
+    /// Parses the value of `key`. If the key is absent, reports an error that suggests `example` as
+    /// a value.
     pub(crate) fn required<T>(
         &mut self,
         key: &'static str,
@@ -304,7 +308,7 @@ impl<'a> Fields<'a> {
         self.entries.retain(|entry| !entry.key.starts_with("x-"));
     }
 
-    /// Reports every key that was not requested as unknown.
+    /// Reports an unknown key for every key that the parser did not look up.
     pub(crate) fn finish(self) {
         for entry in &self.entries {
             if !self.known.contains(&entry.key.as_str()) {
@@ -369,8 +373,8 @@ fn nearest<'k>(key: &str, known: &[&'k str]) -> Option<&'k str> {
     if let Some(same) = known.iter().find(|known| letters(known) == letters(key)) {
         return Some(same);
     }
-    // Allow a third of the letters to be wrong, but at most four, so that a very long key matches
-    // nothing.
+    // Allow an edit distance of a third of the key's length. Cap it at four, so that a very long
+    // key is not matched with an unrelated one.
     let limit = (key.len() / 3).clamp(1, 4);
     let close = |known: &&'k str| Some((distance(key, known, limit)?, *known));
     known.iter().filter_map(close).min().map(|(_, known)| known)

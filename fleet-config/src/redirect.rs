@@ -72,9 +72,11 @@ impl fmt::Display for Location {
 }
 
 impl Redirect {
-    /// Returns the redirect target for a request that `matcher` matches. Returns `None` if the
-    /// redirect changes only the scheme, host or port and the request already has those, in which
-    /// case the request is served normally.
+    /// Returns the URL to which a request for `from` is redirected. `matcher` is the path condition
+    /// of the request's route.
+    ///
+    /// Returns `None` if the redirect does not set a path and the request is already at the target
+    /// URL, such as an HTTPS request under `https_redirect`. The request is then served normally.
     pub fn target(&self, from: &Location, matcher: &PathMatcher) -> Option<Location> {
         let scheme = self.scheme.unwrap_or(from.scheme);
         let port = self.port.or(from.port.filter(|_| self.scheme.is_none()));

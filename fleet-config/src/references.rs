@@ -75,8 +75,8 @@ pub(crate) fn check_regions(pops: &Pops<'_>, services: &Services<'_>) {
         .flat_map(|(_, pop)| &pop.region_order)
         .collect();
     if served.is_empty() || listed.is_empty() {
-        // The missing POPs or backends have already been reported, and more errors would only
-        // repeat that.
+        // Stop here. The missing POPs or backends have already been reported, and further errors
+        // would have the same cause.
         return;
     }
     for (at, pop) in pops.values() {
@@ -94,8 +94,8 @@ pub(crate) fn check_regions(pops: &Pops<'_>, services: &Services<'_>) {
             "no POP has {region:?} in its region_order, so no request could go there: POPs list {}",
             join(&listed)
         );
-        // Released versions accept this mistake in a file with `owners`, so such a file must still
-        // load.
+        // Only warn if the files are incomplete, as a file with `owners` can be. Earlier releases
+        // accept an unlisted region in such a file, so it must still load.
         if at.report.is_partial {
             at.warn(&problem);
         } else {
@@ -105,8 +105,8 @@ pub(crate) fn check_regions(pops: &Pops<'_>, services: &Services<'_>) {
     warn_of_gaps(pops, services);
 }
 
-/// Warns if a region order includes a region without backends, which may get some soon. Reports an
-/// error if all of its regions lack backends.
+/// Checks one POP's `region_order`. A region without backends is only a warning, because backends
+/// may be added there soon. It is an error if none of the listed regions has a backend.
 fn check_order(at: &At<'_>, order: &[RegionName], served: &BTreeSet<&RegionName>) {
     let without: Vec<_> = order
         .iter()
@@ -129,8 +129,9 @@ fn check_order(at: &At<'_>, order: &[RegionName], served: &BTreeSet<&RegionName>
     ));
 }
 
-/// Warns about misspelt regions in a `region_order`. Teams' files may have backends in regions that
-/// these files do not use, so only a likely typo gets a warning.
+/// Warns about misspelt regions in a `region_order`. A region without backends in these files may
+/// have some in a team's file, so it gets a warning only if its name looks like a typo of a known
+/// region.
 fn warn_of_misspelt_regions(at: &At<'_>, order: &[RegionName], served: &BTreeSet<&RegionName>) {
     for region in order.iter().filter(|region| !served.contains(region)) {
         if let Some(meant) = served

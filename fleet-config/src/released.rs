@@ -93,7 +93,7 @@ fn read<'t>(
     fleet::read(text, source, lenient).map(|(fleet, text)| (Arc::new(fleet).into(), text))
 }
 
-/// A route together with its service and their options.
+/// A route together with its service, and the newer settings (options) of both.
 #[derive(Debug, Clone, Copy)]
 #[non_exhaustive]
 pub struct RouteEntry<'f> {
@@ -106,7 +106,8 @@ pub struct RouteEntry<'f> {
 }
 
 impl<'f> RouteEntry<'f> {
-    /// Returns all routes of a fleet, in the order that decides ties between them.
+    /// Returns all routes of a fleet in order of precedence: if two routes match a request equally
+    /// well, the earlier one wins.
     pub fn all(config: &'f FleetConfig, options: &'f FleetOptions) -> impl Iterator<Item = Self> {
         let places: HashMap<_, _> = options.route_order().iter().zip(0_usize..).collect();
         let mut services = Vec::from_iter(&config.services);
@@ -160,7 +161,8 @@ pub fn diff(old: &FleetConfig, new: &FleetConfig) -> Vec<String> {
     diff_with_options((old, &none), (new, &none))
 }
 
-/// Compares two configurations like [`diff`], including the settings in their options.
+/// Compares two configurations like [`diff`], but also compares the newer settings in
+/// `FleetOptions`.
 pub fn diff_with_options(
     old: (&FleetConfig, &FleetOptions),
     new: (&FleetConfig, &FleetOptions),
@@ -175,7 +177,7 @@ pub fn settings(config: &FleetConfig) -> Vec<(String, String)> {
     settings_with_options(config.clone().into())
 }
 
-/// Lists settings like [`settings`], including those in the file's options.
+/// Lists settings like [`settings`], but also lists the newer settings in `FleetOptions`.
 pub fn settings_with_options(file: FleetFile) -> Vec<(String, String)> {
     Fleet::of_views(&file.config, &file.options).settings()
 }

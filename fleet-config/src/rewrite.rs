@@ -29,11 +29,13 @@ pub(crate) fn read(text: &str) -> Option<Value> {
     Some(file)
 }
 
-/// Writes a tree so that every reader gets the same keys and values back. Readers replace unusual spaces before they
-/// parse a file (see [`plain_spaces`]), so those are written as escapes within double quotes.
+/// Serialises a tree so that parsing the text gives the same keys and values back. Unicode spaces
+/// such as the no-break space are written as escapes within double quotes, because they could
+/// otherwise be replaced with ASCII spaces before parsing (see [`plain_spaces`]).
 pub(crate) fn write(file: &Value) -> Option<String> {
     if has_key_with_odd_space(file) {
-        // The YAML writer cannot be told to quote a key. JSON quotes all of them, and is valid YAML.
+        // A key with a Unicode space must be quoted, which the YAML writer cannot be told to do.
+        // Write JSON instead, which quotes every key and is valid YAML.
         let json = serde_json::to_string_pretty(file).ok()?;
         return Some(escape(&json, |c| ('\u{7f}'..='\u{ffff}').contains(&c)));
     }
@@ -51,7 +53,8 @@ fn has_key_with_odd_space(value: &Value) -> bool {
             .any(|item| has_key_with_odd_space(&item.value))
 }
 
-/// Replaces the selected characters with `\uXXXX`. They must occur only within double quotes.
+/// Replaces the selected characters with `\uXXXX`. They must occur only within double-quoted
+/// strings, because YAML does not decode escapes elsewhere.
 fn escape(text: &str, is_selected: impl Fn(char) -> bool) -> String {
     let mut escaped = String::with_capacity(text.len());
     for c in text.chars() {

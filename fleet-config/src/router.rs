@@ -31,7 +31,7 @@ use crate::{
 pub struct RouteRequest<'a> {
     host: &'a str,
     method: &'a str,
-    /// The method that a CORS preflight asks about.
+    /// For a CORS preflight, the method in its `Access-Control-Request-Method` header.
     requested_method: Option<&'a str>,
     query: &'a str,
     has_header: &'a dyn Fn(&str, &str) -> bool,
@@ -74,10 +74,11 @@ pub struct Router<T> {
     any: Rules<T>,
     /// Whether any route has an access rule.
     has_guards: bool,
-    /// Whether there are access rules, and some backend also receives a different path than the
-    /// client sent.
+    /// Whether the fleet has both access rules and a route or backend that changes request paths.
+    /// Only then must rewritten paths be checked against the access rules.
     has_rewrites: bool,
-    /// The access rules that have `hosts`, by server. Filled only if the router has rewrites.
+    /// The routes that have both an access rule and `hosts`, by the ID of each server that they
+    /// send requests to. Empty unless `has_rewrites` is set.
     guards_with_hosts: HashMap<usize, Vec<Rc<Rule<T>>>>,
 }
 
@@ -88,8 +89,9 @@ struct Rules<T> {
     all: Vec<Rc<Rule<T>>>,
     by_path: Index,
     by_loose_path: Index,
-    /// Indexes of the routes with access rules. `guards_by_path` is keyed by their loosely matched
-    /// paths, and `guards` lists all of them under the empty path.
+    /// Indexes of the routes with access rules. `guards_by_path` finds them by path, ignoring case
+    /// and trailing slashes. `guards` stores them all under the empty prefix, so every lookup tries
+    /// all of them.
     guards_by_path: Index,
     guards: Index,
 }
@@ -232,9 +234,12 @@ impl<T> Router<T> {
         Some(&rule.target)
     }
 
-    /// Returns whether the request could bypass an access rule. That is the case if some server
-    /// might interpret `path`, before or after rewriting, as the path of a route with checks that
-    /// the request has not passed. `sent` is the path that would be forwarded without a rewrite.
+    /// Returns whether the request could bypass an access rule. That is the case if a server might
+    /// interpret the forwarded path as a protected one whose checks the request has not passed,
+    /// such as `/ADMIN` for `/admin`.
+    ///
+    /// `path` is the normalised path that selects the route. `sent` is the path to forward, before
+    /// any rewrite. It is checked both before and after rewriting.
     #[inline]
     pub fn evades_guard(&self, request: &RouteRequest<'_>, path: &str, sent: &str) -> bool {
         if !self.has_guards {
@@ -290,8 +295,9 @@ impl<T> Router<T> {
         })
     }
 
-    /// Returns whether an access rule for other `hosts` protects `path`. This happens when
-    /// `host_header` sends the requests of both routes to the same virtual host.
+    /// Returns whether `path` is protected by an access rule whose `hosts` do not match the
+    /// request. Such a rule still applies if `host_header` sends its route's requests and this
+    /// request to the same virtual host.
     fn is_guarded_for_another_host(
         &self,
         request: &RouteRequest<'_>,
@@ -314,8 +320,9 @@ impl<T> Router<T> {
         })
     }
 
-    /// Returns whether `rule` protects this server `path` against requests that arrive through
-    /// another route, whose reachable paths are `from`.
+    /// Returns whether the access rule of `rule` applies to a request that arrives through another
+    /// route. `path` is the path that the server would receive, and `from` describes the paths that
+    /// the other route can reach on that server.
     fn guards(
         &self,
         request: &RouteRequest<'_>,
@@ -346,7 +353,8 @@ impl<T> Router<T> {
             })
     }
 
-    /// Finds the route for a folded path, ignoring case and trailing slashes.
+    /// Finds the route for a path in the canonical form of `paths::fold`, ignoring case and
+    /// trailing slashes.
     fn find_loosely(&self, request: &RouteRequest<'_>, path: &str) -> Option<&Rule<T>> {
         self.find(
             request,

@@ -17,8 +17,8 @@ use crate::{
     values::{boolean, bytes, header_name, is_token, one_of, path},
 };
 
-/// The maximum number of routes of a service, and of hosts, methods or headers of a route. More
-/// would indicate a bug in a configuration generator.
+/// The maximum number of routes in one service, and the maximum number of hosts, methods or headers
+/// in one route. More would indicate a bug in a configuration generator.
 const MAX_ROUTES: usize = 1000;
 const MAX_CONDITIONS: usize = 100;
 

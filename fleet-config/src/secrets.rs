@@ -1,7 +1,9 @@
-//! Keeps a fleet file's secrets out of diffs, error messages and API responses to viewers.
+//! Keeps a fleet file's secrets out of diffs, error messages, and API responses to users with the
+//! viewer role.
 //!
-//! All values of `health_check.headers` and `request_headers` count as secrets. So do the values in
-//! a route's `headers` and `query` conditions whose names suggest a secret.
+//! All values of `health_check.headers` and `request_headers` count as secrets. A value in a
+//! route's `headers` or `query` conditions counts as one if its name suggests a secret, such as
+//! `x-api-key`.
 
 use std::{
     cmp::Reverse,
@@ -140,8 +142,9 @@ fn has_anchored_secret(text: &str) -> bool {
         })
 }
 
-/// Replaces the secrets below `path` with placeholders. The placeholders are numbered, because two
-/// routes may differ only in a secret.
+/// Replaces the secrets below `path` with placeholders. Different secrets get differently numbered
+/// placeholders, because two routes that differ only in a secret would otherwise look like
+/// duplicates.
 fn hide_below(path: &str, value: &mut Value, hidden: &mut HashMap<String, usize>) {
     match value {
         Value::Map(entries) => {
@@ -204,8 +207,9 @@ pub(crate) fn hide_in_diff(lines: &mut [String], fleets: [&Fleet; 2]) {
     }
 }
 
-/// Truncates a stored change summary at any health check headers, which version e8bd73a stored
-/// without hiding their values.
+/// Cuts off a stored summary of a configuration change where it starts to list health check
+/// headers. The release at commit e8bd73a stored their values, which are secrets, without hiding
+/// them.
 pub fn hide_in_summary(summary: &mut String) {
     let key = format!("{PROBE_HEADERS}: [");
     if let Some(at) = summary.find(&key).filter(|_| !summary.contains(HIDDEN)) {

@@ -57,7 +57,8 @@ const FULL_AT: f64 = 0.9;
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Settings {
     pub(crate) service: Service,
-    /// The breaker settings as written in the file, before dependent defaults are applied.
+    /// The breaker settings as written in the file. Defaults that depend on other settings, such as
+    /// the total timeout, are not filled in yet.
     pub(crate) thresholds: Thresholds,
 }
 
@@ -71,7 +72,7 @@ impl Settings {
         key.is_some_and(RequestKey::is_client_address)
     }
 
-    /// Parses the settings in `fields` on top of those in `self`.
+    /// Parses the settings in `fields`. A setting that `fields` omits keeps its value from `self`.
     pub(crate) fn read(mut self, fields: &mut Fields<'_>) -> Self {
         section(fields, "timeouts", |f| {
             timeouts(f, &mut self.service);
@@ -184,9 +185,9 @@ fn timeouts(fields: &mut Fields<'_>, service: &mut Service) {
     });
 }
 
-/// Parses a route's `timeouts`. Setting `total` also replaces the service's timeouts for response
-/// headers, which would otherwise make a longer `total` ineffective. `0s` means no limit, as in the
-/// Kubernetes Gateway API.
+/// Parses a route's `timeouts`. If the route sets `total`, its response header timeouts default to
+/// that value instead of the service's. Otherwise the service's shorter timeouts would end a
+/// request before the route's `total`. `0s` means no limit, as in the Kubernetes Gateway API.
 pub(crate) fn route_timeouts(at: &At<'_>, service: Timeouts) -> Option<Timeouts> {
     let (mut fields, mut out) = (at.fields()?, service);
     let limit = |at: &At<'_>| duration(ms(0)..=secs(24 * 3600))(at);
@@ -261,8 +262,8 @@ fn limits(fields: &mut Fields<'_>, service: &mut Service) {
         &mut out.max_connections,
         count(1..=60_000),
     );
-    // With a fleet-wide limit, a free concurrency slot may be at another agent, so requests need a
-    // queue to wait for it.
+    // Under a fleet-wide concurrency limit, the free slots may be assigned to other agents.
+    // Requests therefore need a queue by default, to wait until this agent is granted one.
     if for_fleet.is_some() && !service.fixed_max_queue {
         out.max_queue = FLEET_QUEUE_LENGTH;
     }
@@ -368,8 +369,9 @@ fn priority(fields: &mut Fields<'_>, out: &mut PriorityRule) {
         request_key(at).map(Some)
     });
     match (&out.header, &out.shed_key) {
-        // If the priority header were also the shed key, all clients of one priority would count as
-        // a single client.
+        // The shed key identifies the client, so that its requests are admitted or shed together.
+        // If it were the priority header, all clients of one priority would count as a single
+        // client.
         (Some(name), Some(RequestKey::Header(key_name))) if name == key_name && (header || key) => {
             fields.at.error(format_args!(
                 "shed_key is the header that sets the priority ({name}), so all requests of one \
@@ -474,8 +476,9 @@ fn probe_headers(at: &At<'_>) -> Option<Vec<(String, String)>> {
     }
 }
 
-/// Parses a health check's protocol and target. A key for the other protocol is an error, unless it
-/// is inherited from `defaults`, in which case it is dropped.
+/// Parses a health check's protocol (HTTP or gRPC) and what it requests. Setting a key that belongs
+/// to the other protocol is an error. If such a key is only inherited from `defaults`, it is
+/// ignored.
 fn probe(fields: &mut Fields<'_>, out: &mut Probe) {
     let grpc = matches!(out, Probe::Grpc { .. });
     let protocols = [("http", false), ("grpc", true)];

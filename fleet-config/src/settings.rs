@@ -7,8 +7,8 @@ pub use breaker_core::endpoints::ejection::Ejection;
 pub use breaker_core::{Priority, steering::FailoverMode};
 use breaker_core::{probing::RiseFall, steering::SteeringSettings};
 
-/// The timeouts for requests to a backend. Each is at most `total`, except for the default
-/// `call_headers`.
+/// The timeouts for requests to a backend. None of them exceeds `total`, except that `call_headers`
+/// may do so while both have their default values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timeouts {
     /// The timeout for establishing a connection, from 1 ms to 5 min.
@@ -16,10 +16,10 @@ pub struct Timeouts {
     /// The time from sending a request until its response headers must arrive, from 1 ms to 1 h.
     /// The default is long enough for long polls, which usually respond within a minute.
     pub response_headers: Duration,
-    /// The timeout for the response headers of a gRPC call. Its default is longer, because a server
-    /// may send the headers with its first message, and a subscription may be silent for minutes.
-    /// It equals `response_headers` if the file sets that, and never exceeds an explicitly set
-    /// `total`.
+    /// The timeout for the response headers of a gRPC call. Its default is longer than that of
+    /// `response_headers`, because a server may delay the headers until its first message, which
+    /// can take minutes on a subscription. If the file sets `response_headers`, that value applies
+    /// instead. If the file sets `total`, this timeout is capped at it.
     pub call_headers: Duration,
     /// The timeout for one attempt, from connecting until the response headers arrive, from 1 ms to
     /// 1 h. It restarts for each retry. If `None`, an attempt may use the rest of `total`.
@@ -32,7 +32,7 @@ pub struct Timeouts {
 }
 
 impl Timeouts {
-    /// Returns the timeouts that remain after `spent` of the total has elapsed.
+    /// Returns the timeouts for the rest of a request that has already taken the time `spent`.
     #[must_use]
     pub fn within(&self, spent: Duration) -> Self {
         let total = self.total.saturating_sub(spent);
@@ -58,8 +58,11 @@ impl Timeouts {
 }
 
 /// The default for the total and response header timeouts: one minute, which covers most long
-/// polls, plus a margin for the network. It is no longer because a trial lease lasts for the total
-/// timeout, and a lost lease is granted again only after that.
+/// polls, plus a margin for the network.
+///
+/// A longer default would delay recovery. An agent's permission to send a trial request (its lease)
+/// lasts as long as the total timeout. If that agent dies, the lease cannot be granted again until
+/// it expires.
 const PATIENCE: Duration = Duration::from_secs(65);
 
 impl Default for Timeouts {
@@ -112,7 +115,8 @@ impl RequestKey {
     /// name.
     const CLIENT_ADDRESS: &str = ":client_address";
 
-    /// Returns the key that identifies a client by its address, including behind trusted proxies.
+    /// Returns the key that identifies a client by its IP address. Behind trusted proxies, that is
+    /// the address which they report.
     pub fn client_address() -> Self {
         Self::Header(Self::CLIENT_ADDRESS.to_owned())
     }
@@ -124,7 +128,8 @@ impl RequestKey {
     }
 }
 
-/// The settings that determine a request's priority and shed key.
+/// The settings that determine which requests are rejected first in an overload: each request's
+/// priority, and the shed key that groups the requests of one client.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PriorityRule {
     /// The header that carries a request's priority, in lower case.
@@ -235,11 +240,11 @@ impl Default for Fallback {
 pub struct Failover {
     /// Whether failover plans take effect automatically or need an operator's approval.
     pub mode: FailoverMode,
-    /// The share of a region's capacity that failover traffic may fill it to: above 0 and at most
-    /// 1.
+    /// The maximum utilisation up to which a region is given failover traffic, as a share of its
+    /// capacity. Above 0 and at most 1.
     pub target_utilization: f64,
-    /// The percentage of the demand that moves back to a recovered region each second: above 0 and
-    /// at most 100.
+    /// The speed at which traffic returns to a recovered region, as a percentage of the demand per
+    /// second. Above 0 and at most 100.
     pub failback_percent_per_second: f64,
 }
 
@@ -297,8 +302,8 @@ pub struct HealthCheck {
     pub host: Option<String>,
     /// Additional request headers, sorted, with names in lower case.
     pub headers: Vec<(String, String)>,
-    /// The HTTP statuses that count as healthy, as at least one range. gRPC health checks require
-    /// `SERVING` instead.
+    /// The ranges of HTTP statuses that count as healthy. There is at least one range. gRPC health
+    /// checks require `SERVING` instead.
     pub expected_status: Vec<RangeInclusive<u16>>,
     /// The time between health checks, from 100 ms to 1 h.
     pub interval: Duration,

@@ -59,8 +59,8 @@ pub(crate) fn path_parameter(at: &At<'_>, path: &str) {
     }
 }
 
-/// Warns about route header conditions that do not work as expected: `*` as a wildcard, and
-/// `x-forwarded-proto`.
+/// Warns about two kinds of route header conditions that do not work as people expect: a `*` that
+/// is meant as a wildcard, and a condition on `x-forwarded-proto`.
 pub(crate) fn conditions(at: &At<'_>, fields: &[(String, String)]) {
     for (name, value) in fields {
         if value == "*" {
@@ -105,8 +105,8 @@ pub(crate) fn path_regex(at: &At<'_>, route: &Route) {
     }
 }
 
-/// Warns about a misspelt owner, such as `owner: paymnets`. An owner need not be declared, so only
-/// a name that is close to a declared one gets a warning.
+/// Warns about a misspelt owner, such as `owner: paymnets`. Owners need not be listed under
+/// `owners`, so an unlisted name gets a warning only if it looks like a typo of a listed one.
 pub(crate) fn misspelt_owners<'o>(
     services: &Services<'_>,
     declared: impl Iterator<Item = &'o String>,

@@ -55,8 +55,9 @@ pub(crate) fn show(shares: &Shares) -> Option<Shown> {
     (!shares.is_empty()).then(|| branch(each))
 }
 
-/// Checks that every split or mirror target is another service whose `access` is not bypassed, and
-/// that every service either has routes or is a target.
+/// Checks splits and mirrors. Each target must be another service, and sending requests to it must
+/// not bypass its `access` checks. Also checks that every service can receive requests, through its
+/// own routes or as such a target.
 pub(crate) fn check(services: &Services<'_>) {
     let mut targets = std::collections::BTreeSet::new();
     for (name, service) in services {
@@ -105,7 +106,8 @@ fn check_target(
     let access_of = |name| &services[name].settings.filters.access;
     match services.get(target) {
         None if at.report.is_partial => {}
-        // The target may have been removed from this agent's file because it needs a newer agent.
+        // Only warn on an agent. The target service may be missing from this agent's copy of the
+        // fleet file because it requires a newer agent version.
         None if at.report.lenient => at.warn(format_args!(
             "{key} ignores the target {target}, which is not available to this agent"
         )),

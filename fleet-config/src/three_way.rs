@@ -1,7 +1,9 @@
-//! Merges two fleet files that were changed independently from a common one.
+//! Performs a three-way merge of two fleet files that were changed independently from a common
+//! base.
 //!
-//! A service, a POP or an owner is merged as a whole, and so is every other top-level key. Two changes to the same
-//! service are therefore a conflict even if they touch different settings, because nobody has seen them together.
+//! Each service, POP and owner is merged as one unit, and so is every other top-level key. Two
+//! changes to the same service therefore conflict even if they touch different settings, because
+//! nobody has reviewed the combination.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -14,15 +16,17 @@ use crate::{
 /// Top-level keys whose entries are merged one by one.
 const COLLECTIONS: [&str; 3] = ["services", "pops", "owners"];
 
-/// A valid fleet file with the changes of two others.
+/// The result of a merge: a valid fleet file that combines the changes made in two files.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Merged {
     /// The text of the merged file.
     pub text: String,
-    /// The keys whose value comes from the other file, such as `services.payments`.
+    /// The keys whose value was taken from the non-preferred file (`other`), such as
+    /// `services.payments`.
     pub taken: Vec<String>,
-    /// The keys that the files changed in different ways. They have the preferred file's value.
+    /// The keys that both files changed, to different values. The merged file uses the value from
+    /// the preferred file.
     pub conflicts: Vec<String>,
 }
 
@@ -32,14 +36,17 @@ pub struct Merged {
 pub enum MergeError {
     /// The changes are valid separately, but not together.
     Invalid,
-    /// After the other file's change, an owner would not have been allowed to make its own.
+    /// One change was made by a team that would not have had permission for it if the other change
+    /// had come first.
     Forbidden,
 }
 
-/// Applies to `preferred` the changes that lead from `base` to `other`.
+/// Takes the changes between `base` and `other`, and applies them to `preferred`.
 ///
 /// # Errors
-/// The changes do not fit together.
+///
+/// Fails if the merged file would be invalid, or would give a team a change that it has no
+/// permission for.
 pub fn merge(base: &str, preferred: &str, other: &str) -> Result<Merged, MergeError> {
     let (base_tree, mut tree, other_tree) = (read(base)?, read(preferred)?, read(other)?);
     let mut merged = Merged {
@@ -48,7 +55,8 @@ pub fn merge(base: &str, preferred: &str, other: &str) -> Result<Merged, MergeEr
         conflicts: Vec::new(),
     };
     merged.merge_map("", &base_tree, &mut tree, &other_tree);
-    // The order of services decides between routes that tie.
+    // A different order of services is a conflict too, because the earlier service wins when two
+    // routes match a request equally well.
     if is_reordered(&base_tree, &other_tree) && is_reordered(&tree, &other_tree) {
         merged.conflicts.push("the order of services".to_owned());
     }
@@ -67,7 +75,8 @@ pub fn merge(base: &str, preferred: &str, other: &str) -> Result<Merged, MergeEr
     Ok(merged)
 }
 
-/// Reads a file, and moves a top-level `owner` to the services that inherit it, as joining files does.
+/// Parses a file, and moves a top-level `owner` key into each service that inherits it. The same
+/// happens when several files are assembled into one.
 fn read(text: &str) -> Result<Value, MergeError> {
     let mut file = rewrite::read(text).ok_or(MergeError::Invalid)?;
     let owner = file.entries().iter().find(|entry| entry.key == "owner");
@@ -128,7 +137,8 @@ impl Merged {
     }
 }
 
-/// Inserts at the start if there is no predecessor, and at the end if `entries` lacks the predecessor.
+/// Inserts `entry` after the entry with the key `predecessor`. Inserts it at the start if
+/// `predecessor` is `None`, and at the end if no entry has that key.
 fn insert_after(entries: &mut Vec<Entry>, predecessor: Option<&str>, entry: Entry) {
     let at = predecessor.map_or(0, |key| {
         let position = entries.iter().position(|own| own.key == key);
@@ -144,7 +154,8 @@ fn by_key(map: &Value) -> HashMap<&str, &Value> {
         .collect()
 }
 
-/// Compares two values without their positions in the file. `None` is a missing key.
+/// Returns whether two values are equal, ignoring where they are in their files. `None` stands for
+/// a missing key.
 fn is_same(one: Option<&Value>, other: Option<&Value>) -> bool {
     match (one, other) {
         (Some(Value::List(one)), Some(Value::List(other))) => {
@@ -162,7 +173,7 @@ fn is_same(one: Option<&Value>, other: Option<&Value>) -> bool {
     }
 }
 
-/// Returns whether two files list the services that they both have in a different order.
+/// Returns whether the services that appear in both files are in a different order in each.
 fn is_reordered(one: &Value, other: &Value) -> bool {
     fn common<'v>(services: &'v Value, others: &Value) -> Vec<&'v str> {
         let others = by_key(others);
@@ -173,8 +184,9 @@ fn is_reordered(one: &Value, other: &Value) -> bool {
     services.is_some_and(|(one, other)| common(one, other) != common(other, one))
 }
 
-/// Returns whether a change that its services' owners were allowed to make is no longer allowed
-/// when it is `repeated` on another file. Each pair is the file before and after.
+/// Returns whether merging would let a team exceed its permissions. That is the case if the teams
+/// that own the changed services were allowed to change `before` into `after`, but may not make the
+/// same change to the other file. `repeated` is that other file, before and after the change.
 fn exceeds_rights([before, after]: [&Fleet; 2], repeated: [&Fleet; 2]) -> bool {
     let changed = before.changed_services(after).into_iter();
     let versions = changed.flat_map(|name| [before, after].map(|fleet| fleet.services.get(name)));

@@ -11,12 +11,14 @@ use crate::{
     values::{boolean, count, duration, is_word, number, positive_share, share, word},
 };
 
-/// The time by which a trial lease outlasts the service's total timeout, so that the trial's result
-/// can still be reported.
+/// The time added to the service's total timeout to get the duration of a trial lease, which is an
+/// agent's permission to send one trial request. It lets the agent report the result before the
+/// lease expires.
 const TRIAL_GRACE: Duration = Duration::from_secs(1);
 
-/// The share of overload responses that the throttle causes deliberately to test for spare
-/// capacity, rounded up.
+/// The share of requests that get overload responses even while throttling works as intended,
+/// rounded up. The throttle deliberately admits slightly more than the backend accepts, to detect
+/// spare capacity.
 const PROBED: f64 = 0.1;
 
 /// The breaker settings as parsed, before the values that depend on other service settings are
@@ -24,15 +26,17 @@ const PROBED: f64 = 0.1;
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Thresholds {
     policy: BreakerPolicy,
-    /// The values that the file sets explicitly. They also apply while no other region can serve.
+    /// The values that the file sets explicitly. They also replace the separate defaults that a
+    /// breaker uses while no other region can take its traffic.
     alone: Written,
-    /// The `overload_rate_threshold`, if the file sets it. The default is high while the throttle
-    /// handles overload, and equals `failure_rate_threshold` if the throttle is off.
+    /// The `overload_rate_threshold`, if the file sets it. With `overload_throttle` on, the default
+    /// is high, because throttling deals with overload instead of the breaker. With it off, the
+    /// default equals `failure_rate_threshold`.
     overload: Option<f64>,
 }
 
-/// The breaker settings whose defaults change while no other region can serve. `None` means that
-/// the file does not set the value.
+/// The file's values for the breaker settings that have a second default, which applies while no
+/// other region can take the backend's traffic. `None` means that the file does not set the value.
 #[derive(Debug, Clone, Copy, Default)]
 struct Written {
     failure_rate_threshold: Option<f64>,
@@ -205,12 +209,12 @@ fn slow_factor(at: &At<'_>) -> Option<f64> {
     None
 }
 
-/// Checks that `overload_rate_threshold` is above the overload rate that the throttle itself
-/// causes. The throttle admits a tenth more than the backend accepts, to detect spare capacity, and
-/// a lower threshold would make the breaker open on that.
+/// Checks that `overload_rate_threshold` is above 10 %. To detect spare capacity, the throttle
+/// deliberately admits a tenth more requests than the backend accepts. With a lower threshold, the
+/// resulting overload responses would open the breaker.
 ///
-/// This is an error if the file enables the throttle explicitly. Otherwise it is a warning, because
-/// the file may predate the throttle.
+/// A low threshold is an error if the file enables the throttle explicitly. Otherwise it is a
+/// warning, because the file may have been written before the throttle existed.
 fn check_overload(fields: &Fields<'_>, asked_for: bool, read: &Thresholds) {
     let low = read.overload.filter(|threshold| *threshold <= PROBED);
     let Some(threshold) = low.filter(|_| read.policy.overload_throttle) else {

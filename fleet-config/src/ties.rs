@@ -16,12 +16,15 @@ use crate::{
 /// of large files fast.
 const MAX_COMPARED: usize = 100;
 
-/// The earlier routes with the same host, path and specificity, grouped by the names of their
-/// header and query conditions. Routes with the same names differ in a value, so they cannot tie.
+/// The earlier routes that might tie with a route, because they have the same host, path and
+/// specificity. They are grouped by the names in their header and query conditions. Two routes in
+/// one group must require different values for some name, so no request matches both and they need
+/// not be compared.
 type Rivals<'a> = BTreeMap<Vec<&'a str>, Vec<&'a (At<'a>, Route)>>;
 
-/// Returns the services whose routes can tie, in file order. Only routes with `headers`, `query` or
-/// `path_regex` can tie; for other routes, equal conditions are an error.
+/// Returns, in file order, the services with routes that can tie, meaning match a request equally
+/// well as another route. Only routes with `headers`, `query` or `path_regex` can tie. Any other
+/// two routes would need identical conditions, which is an error.
 pub(crate) fn order(services: &Services<'_>) -> Vec<ServiceName> {
     let can_tie = |service: &ServiceRead<'_>| {
         service.routes.iter().any(|(_, route)| {
@@ -33,7 +36,7 @@ pub(crate) fn order(services: &Services<'_>) -> Vec<ServiceName> {
     order.into_iter().map(|(name, _)| name.clone()).collect()
 }
 
-/// Warns about each route that loses a tie.
+/// Warns about each route that loses requests to an equally specific route earlier in the file.
 pub(crate) fn warn(services: &Services<'_>, order: &[ServiceName]) {
     let mut earlier: HashMap<_, Rivals<'_>> = HashMap::new();
     for placed @ (at, route) in order.iter().flat_map(|name| &services[name].routes) {

@@ -15,8 +15,8 @@ use crate::{error::ConfigErrors, read::misleading_note, secrets, spelling::Span}
 /// The maximum size of a fleet file in bytes, chosen so that it fits into one gRPC message to an
 /// agent.
 pub const MAX_FILE_BYTES: usize = 4 << 20;
-/// The maximum number of keys and values in a file. It allows 10,000 services with 40 each, plus a
-/// margin.
+/// The maximum number of keys and values in a file. It allows 10,000 services with 40 keys and
+/// values each, plus a margin.
 const MAX_NODES: usize = 500_000;
 /// The maximum nesting depth. The deepest real setting is at depth 8.
 const MAX_DEPTH: usize = 32;
@@ -91,8 +91,9 @@ pub(crate) fn read(text: &str, source: &str) -> Result<Node, ConfigErrors> {
             max_nodes: MAX_NODES,
             max_depth: MAX_DEPTH,
             max_recorded_anchor_events: MAX_ALIAS_EVENTS,
-            // It is normal for every service to use the same anchor, so do not limit the ratio. The
-            // limit on events is what protects against alias expansion.
+            // Do not limit the number of aliases per anchor, because it is normal for every service
+            // to use the same anchor. `MAX_ALIAS_EVENTS` already stops aliases from expanding into
+            // a huge document.
             enforce_alias_anchor_ratio: false,
         },
         alias_limits: serde_saphyr::alias_limits! {
@@ -125,7 +126,8 @@ fn syntax_error(error: &serde_saphyr::Error, file: &str, source: &str) -> Config
             "YAML tags are not supported: put a value that starts with ! in quotation marks"
                 .to_owned()
         }
-        // The parser's messages for these errors repeat no word of the file. Others may quote a secret.
+        // Show the parser's own message only for these errors, which never quote the file. Its
+        // other messages might quote a secret.
         Error::Eof { .. }
         | Error::ExternalMessage { .. }
         | Error::FoldedBlockScalarMustIndentContent { .. }

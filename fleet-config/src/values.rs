@@ -192,8 +192,8 @@ pub(crate) fn is_word(text: &str, word: &str) -> bool {
     text.len() == word.len() && text.bytes().zip(word.bytes()).all(same)
 }
 
-/// Looks up `text` among the keywords in `words`, and records its canonical spelling for older
-/// versions.
+/// Looks up `text` among the keywords in `words`. Also records that `text` must be replaced with
+/// the keyword's exact spelling, which older versions require.
 pub(crate) fn word<T: Copy>(at: &At<'_>, text: &str, words: &[(&'static str, T)]) -> Option<T> {
     let (word, value) = words.iter().find(|(word, _)| is_word(text, word))?;
     if *word != text {

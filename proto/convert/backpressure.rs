@@ -118,7 +118,8 @@ impl From<Grant> for v1::LimitGrant {
 }
 
 impl v1::LimitGrant {
-    /// Converts this message to a grant. Returns `None` if the limit has been lifted.
+    /// Converts this message to a `Grant`, which is one agent's share of a backend's learned
+    /// concurrency limit. Returns `None` if the backend no longer has a limit.
     pub fn grant(&self) -> Option<Grant> {
         let mut grant = Grant::default();
         [grant.places, grant.probes, grant.reserve] =

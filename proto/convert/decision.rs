@@ -12,8 +12,8 @@ use breaker_core::{
 use super::{WireError, duration, duration_up_to, steering::from_mix, words};
 use crate::v1;
 
-/// The longest relative time that a decision may contain. It is one day, the maximum duration of an
-/// override.
+/// The furthest that a time in a decision may lie in the future. It is one day, the maximum
+/// duration of an override.
 pub const MAX_AHEAD: Duration = Duration::from_secs(24 * 3600);
 
 /// The `Retry-After` value while a breaker is HALF_OPEN. It is short because the next trial request
@@ -29,24 +29,24 @@ pub struct Decision {
     pub version: Version,
     /// The breaker's mode when the decision was sent. See [`Decision::mode`] for the current mode.
     pub mode: Mode,
-    /// The circuit for every POP that has no circuit of its own.
+    /// The breaker state that applies to every POP without an entry in `pops`.
     pub fleet: Circuit,
-    /// The circuits that apply to single POPs.
+    /// The breaker states of individual POPs, which replace `fleet` for those POPs.
     pub pops: BTreeMap<PopId, Circuit>,
-    /// The length of the ramp that will follow a recovery.
+    /// The time over which traffic is gradually increased after the backend recovers.
     pub ramp_duration: Duration,
-    /// The override that set `mode`, with the time of receipt as its creation time. `None` if there
-    /// is no override, or if an older control plane did not send it.
+    /// The operator's override that set `mode`. Its creation time is the time at which the decision
+    /// was received. `None` if there is no override, or if an older control plane did not send it.
     pub over: Option<Override>,
     /// The share of requests to admit while the backend is overloaded, from 0 to 1.
     pub throttle: Option<f64>,
-    /// The demand's mix of priorities.
+    /// The share of the backend's requests that each priority accounts for.
     pub mix: Mix,
 }
 
 impl Decision {
-    /// Returns the mode that applies at `now`. Once an override has expired this is `configured`,
-    /// even if the control plane has not said so.
+    /// Returns the breaker mode that applies at `now`. Once an override has expired, this is
+    /// `configured`, the mode from the fleet file, even if no newer decision has arrived.
     pub fn mode(&self, configured: Mode, now: Timestamp) -> Mode {
         match &self.over {
             Some(over) if over.expires <= now => configured,

@@ -1,4 +1,4 @@
-//! Converts the results of a breaker step to `Event` messages.
+//! Converts the results of one step of a breaker's state machine to `Event` messages.
 
 pub mod steering;
 
@@ -12,7 +12,7 @@ use breaker_core::{
 use super::timestamp;
 use crate::v1::{self, EventKind};
 
-/// The fields that all events from one breaker step share.
+/// The fields that are shared by all events from one step of a breaker's state machine.
 #[derive(Debug, Clone)]
 pub struct Stamp<'a> {
     /// The event's ID. IDs are unique in the fleet and sort by time.
@@ -52,7 +52,7 @@ impl Stamp<'_> {
     }
 }
 
-/// Converts a breaker's `Happening` to an `Event` message.
+/// Converts a `Happening`, which is something that a breaker did, to an `Event` message.
 pub fn event(happening: &Happening, stamp: Stamp<'_>) -> v1::Event {
     let text = explain::happening(stamp.name(), happening, stamp.at);
     match happening {

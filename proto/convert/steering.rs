@@ -13,8 +13,8 @@ use breaker_core::{
 use super::{WireError, decision::MAX_AHEAD, duration, duration_up_to, from_timestamp, timestamp};
 use crate::v1;
 
-/// The maximum number of regions in a region order, and of region orders in a decision. Further
-/// entries are ignored.
+/// The maximum number of regions in one POP's order of preference. It also limits the number of
+/// such orders in a decision. Further entries are ignored.
 const MAX_REGIONS: usize = 1000;
 
 impl From<ByPriority> for v1::ByPriority {

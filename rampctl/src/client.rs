@@ -39,8 +39,8 @@ const MAX_MESSAGE_BYTES: usize = 16 << 20;
 /// disappeared.
 const KEEPALIVE: Duration = Duration::from_secs(15);
 
-/// The minimum age of a connection for rampctl to reconnect to the same address after a stream
-/// breaks.
+/// The minimum time for which a connection must have lasted before rampctl reconnects to the same
+/// address when a stream breaks. It prevents a tight loop against a server that fails immediately.
 const HAS_WORKED: Duration = Duration::from_secs(1);
 
 /// The maximum size of the response headers. The limit is high because gRPC sends error details in
@@ -126,8 +126,8 @@ impl Client {
     }
 
     /// Reconnects after a stream broke, since a load balancer may simply have closed it. Returns
-    /// `failure` instead if it is not a connection failure, or if the only address failed right
-    /// after connecting.
+    /// `failure` without reconnecting in two cases: it is not a connection failure, or only one
+    /// address is listed and its connection broke right after opening.
     pub(crate) async fn instead(&self, failure: Failure) -> Result<Self, Failure> {
         match failure {
             Failure::Unreachable { .. }
@@ -231,8 +231,8 @@ impl Client {
         answer.map_err(|status| self.failure(&status))
     }
 
-    /// Works like [`Self::answer`], but for a call that older control planes do not implement.
-    /// Their error is reported as the control plane being too old.
+    /// Works like [`Self::answer`], but for a call that older control planes do not implement. If
+    /// the call is unimplemented, the failure says that the control plane is too old.
     pub(crate) fn newer<T>(&self, result: Result<Response<T>, Status>) -> Result<T, Failure> {
         match result {
             Err(status) if status.code() == Code::Unimplemented => Err(Failure::Refused(format!(

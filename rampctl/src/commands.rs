@@ -49,8 +49,8 @@ pub struct Io<'a> {
 
 impl Io<'_> {
     pub(crate) fn eye(&self) -> Eye {
-        // Colours are enabled only on a terminal, so without them the width is treated as
-        // unlimited.
+        // Use the terminal's width only if colours are on, which is the sign that output goes to a
+        // terminal. Otherwise lines may have any length.
         let size = rustix::termios::tcgetwinsize(std::io::stdout()).ok();
         let size = size.filter(|size| self.colour && size.ws_col > 0);
         Eye {

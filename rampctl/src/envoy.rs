@@ -8,8 +8,9 @@ use identity::{Claims, JoinToken};
 
 use crate::{Failure, Io, cli::Envoy};
 
-/// The remaining lifetime, in days, below which a join token causes a warning. Such a token was
-/// probably meant for gateway agents, which need it only once, whereas an Envoy keeps using it.
+/// A join token that expires in fewer than this many days causes a warning, because an Envoy keeps
+/// using its token. A short-lived token was probably meant for gateway agents, which need it only
+/// once.
 const SHORT_LIVED_DAYS: u64 = 30;
 
 /// A parsed `--join` value: the join token, and the control plane addresses after the `@`.

@@ -12,7 +12,8 @@ use crate::{
 /// may discard many of them.
 const PAGE_SIZE: u32 = 1000;
 
-/// The maximum number of events to fetch when repeated events are combined into one line.
+/// The maximum number of events to fetch in the mode that combines repeated events, where many
+/// events may produce only a few lines.
 pub(crate) const FOLDED: u32 = 5000;
 
 /// The number of printed event IDs to remember, so that events are not printed twice after a

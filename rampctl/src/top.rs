@@ -2,7 +2,8 @@
 //!
 //! Only two modules do I/O: [`feed`] reads from the control plane, and [`terminal`] reads the
 //! keyboard. Their updates and key presses change the state in [`fleet`] and [`screen`], which
-//! [`draw`] renders. The rest can therefore be tested without a terminal or a control plane.
+//! [`draw`] renders. All other modules can therefore be tested without a terminal or a control
+//! plane.
 
 mod condition;
 mod draw;

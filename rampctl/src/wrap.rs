@@ -31,8 +31,8 @@ pub(crate) fn cut(line: &[Word], width: usize, most: usize) -> Vec<Vec<Word>> {
     lines
 }
 
-/// Wraps a line at spaces. Continuation lines are indented to the line's second column, or else to
-/// its first, so that tables stay readable.
+/// Wraps a line at spaces. If the line is a table row, continuation lines are indented to its
+/// second column, so that the table stays readable. Otherwise they keep the line's own indent.
 pub(crate) fn wrap(line: &[Word], width: usize) -> Vec<Vec<Word>> {
     let chars = line
         .iter()
@@ -60,8 +60,8 @@ pub(crate) fn wrap(line: &[Word], width: usize) -> Vec<Vec<Word>> {
     }
 }
 
-/// Returns the indent for continuation lines: the start of the second column, which follows the
-/// first gap of two spaces, or else the start of the text.
+/// Returns the indent for continuation lines. That is the start of the second table column, which
+/// follows the first gap of two spaces. If there is no such gap, it is the start of the text.
 fn hanging(line: &[(char, Tone)]) -> Option<usize> {
     let is_space = |at: usize| line.get(at).is_some_and(|(char, _)| *char == ' ');
     let text = (0..line.len()).find(|at| !is_space(*at))?;

@@ -52,11 +52,12 @@ pub(super) fn breaker(policy: &BreakerPolicy) -> Shown {
         when_alone,
         // Not shown, because it is derived from `timeouts.total`.
         trial_timeout: _,
-        // Not shown, because it depends on the state of the other regions.
+        // Not shown, because it is run-time state rather than a setting: whether no other region
+        // can serve.
         is_alone: _,
     } = policy;
-    // Unless the file sets them, some settings have a different default while no other region can
-    // serve. Show both values.
+    // Some breaker settings have a second default, which applies while no other region can take the
+    // backend's traffic. Show both values if they differ.
     let either = |always: String, alone: String| match always == alone {
         true => leaf(always),
         false => leaf(format!(

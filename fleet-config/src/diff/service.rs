@@ -170,7 +170,8 @@ impl Route {
     }
 }
 
-/// Formats what a route does with requests, leaving out filters that equal the `inherited` ones.
+/// Formats what a route does with requests. Filters that the route inherits unchanged from
+/// `inherited` are left out.
 fn actions(route: &Route, inherited: &Filters) -> Shown {
     let timeouts = route.timeouts.map(|timeouts| {
         let limit = |time| {

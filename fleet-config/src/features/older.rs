@@ -1,5 +1,5 @@
-//! Rewrites the fleet file for older agents, so that they can parse it and do not serve any service
-//! whose settings they would ignore.
+//! Rewrites the fleet file for older agents, so that they can parse it. A service with settings
+//! that those agents would ignore is disabled for them.
 
 use std::collections::BTreeSet;
 
@@ -15,8 +15,9 @@ const NOWHERE: &str = "needs-newer-agent";
 /// The placeholder backend for services that older agents must not serve.
 const NO_BACKEND: &str = "{endpoints: ['http://127.0.0.1:1']}";
 
-/// Substrings that suggest a newer feature. A file without any of them needs no rewriting, and is
-/// not parsed again. The backslash is included because a key may be written with escapes.
+/// Substrings that suggest that a fleet file uses a feature that older agents lack. A file without
+/// any of them needs no rewriting, so it is not parsed again. The backslash is included because
+/// YAML escapes could hide a key from this search.
 const SIGNS: [&str; 15] = [
     "requires",
     "client_address",
@@ -100,8 +101,8 @@ fn reduced(level: usize, whole: &Value) -> Option<String> {
         .get_mut("defaults")
         .and_then(|all| all.get_mut("access")?.get_mut("jwt"));
     if let Some(jwt) = jwt.filter(|jwt| lacks(level, JWT_LISTS) && has_jwt_lists(jwt)) {
-        // Services that inherit this `jwt` setting are already disabled for these agents, so
-        // replacing it is safe.
+        // Older agents cannot parse this default `jwt` setting. Turning it off is safe, because
+        // every service that inherits it is already disabled for those agents.
         *jwt = Value::Text("none".to_owned());
     }
     if closed > 0 {
@@ -110,9 +111,9 @@ fn reduced(level: usize, whole: &Value) -> Option<String> {
     (file != *whole).then(|| rewrite::write(&file))?
 }
 
-/// Returns a service's routes, reduced to their match conditions. A route with a condition that the
-/// agents cannot evaluate is omitted, because without that condition it would capture other
-/// services' requests.
+/// Returns a service's routes with only their match conditions kept. A route is omitted if agents
+/// at `level` do not support one of its conditions. They would ignore that condition, and the route
+/// would then capture other services' requests.
 fn readable_routes(service: &Value, level: usize, nth: usize) -> Option<Value> {
     let mut routes = service.get("routes").map_or(&[][..], Value::items).to_vec();
     let is_newer = |route: &Value| CONDITIONS[5..].iter().any(|key| route.get(key).is_some());
@@ -159,8 +160,9 @@ fn unserved(routes: Value, regions: BTreeSet<&str>) -> Option<Value> {
     Some(service)
 }
 
-/// Adds a placeholder POP and service, because agents reject a file unless every region is listed
-/// by a POP and every POP has a backend.
+/// Adds a placeholder POP and service that keep the rewritten file valid. Agents reject a file
+/// unless every backend's region is listed by a POP, and every POP lists a region that has a
+/// backend.
 fn add_references(file: &mut Value) -> Option<()> {
     let pops = file.get("pops")?.entries().iter();
     let regions = pops.filter_map(|pop| pop.node.value.get("region_order")?.texts().next());

@@ -1,7 +1,8 @@
-//! The host names under which a route's requests reach its backends.
+//! Works out which `Host` names a route's backends receive.
 //!
-//! `host_header` replaces the client's host. Routes for different `hosts` can therefore reach the same virtual host, and
-//! an access rule of one of them must also cover the other.
+//! The `host_header` setting replaces the `Host` that the client sent. Two routes for different
+//! `hosts` can therefore reach the same virtual host, so an access rule on one route must also
+//! apply to requests through the other.
 
 use super::servers::without_final_dot;
 use crate::{
@@ -11,9 +12,10 @@ use crate::{
 
 #[derive(Debug)]
 pub(crate) struct BackendHosts {
-    /// The names that replace the client's host, without ports.
+    /// The host names, without ports, that `host_header` sends to backends in place of the client's
+    /// `Host`.
     fixed: Vec<String>,
-    /// Whether any backend receives the client's host.
+    /// Whether any of the route's backends receives the client's `Host` unchanged.
     keeps_client_host: bool,
     /// The route's `hosts`.
     patterns: Vec<HostPattern>,
@@ -50,8 +52,8 @@ impl BackendHosts {
         }
     }
 
-    /// Returns whether `host_header` makes this route's request for `client_host` arrive under a
-    /// name of `other`.
+    /// Returns whether `host_header` can make this route and the route `other` send the same `Host`
+    /// to their backends. `client_host` is the host that the client requested through this route.
     pub(crate) fn meets(&self, client_host: &str, other: &Self) -> bool {
         let is_fixed = |name: &str| other.fixed.iter().any(|fixed| fixed == name);
         let is_matched = |name: &str| {

@@ -13,17 +13,20 @@ use crate::{
     paths,
 };
 
-/// A server and the base path under which a backend's requests arrive there.
+/// A server that a backend sends requests to, and the base path that is prepended to those
+/// requests.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Root {
     /// An ID for the server. Backends that [may be one server](super::servers) have the same ID.
     pub(crate) server: usize,
-    /// The backend's `path` setting in folded form, or empty if it has none.
+    /// The backend's `path` setting in the canonical form of `paths::fold`, or empty if it has
+    /// none.
     pub(crate) base: String,
 }
 
 impl Root {
-    /// Removes the base path from a folded path. Returns `None` if the path is not below the base.
+    /// Removes the base path from `path`, which must be in the canonical form of `paths::fold`.
+    /// Returns `None` if the path is not below the base.
     pub(crate) fn strip<'p>(&self, path: &'p str) -> Option<&'p str> {
         match path.strip_prefix(&self.base)? {
             "" => Some("/"),
@@ -76,8 +79,8 @@ impl<'f> Roots<'f> {
     }
 }
 
-/// The servers and paths that one route's requests can reach. Paths are relative to each root's
-/// base path.
+/// The servers and paths that one route's requests can reach. The paths exclude the backend's base
+/// path, which is in `roots`.
 #[derive(Debug)]
 pub(crate) struct Reach {
     pub(crate) roots: Vec<Root>,
@@ -142,8 +145,8 @@ impl Reach {
         }
     }
 
-    /// Returns the literal prefix of all rewritten paths, in folded form, or `None` if the route
-    /// does not rewrite.
+    /// Returns the fixed text that every rewritten path starts with, in the canonical form of
+    /// `paths::fold`. Returns `None` if the route does not rewrite paths.
     pub(crate) fn fixed_start(&self) -> Option<String> {
         let (Rewrite::Prefix(to) | Rewrite::Whole(to)) = self.rewrite.as_ref()?;
         to.split('$').next().map(paths::fold)
@@ -163,20 +166,22 @@ pub(crate) struct Area<'r> {
 }
 
 impl Area<'_> {
-    /// Returns whether the route can reach this folded path on the server.
+    /// Returns whether the route can reach `path` on the server. The path must be in the canonical
+    /// form of `paths::fold`.
     pub(crate) fn has(self, path: &str) -> bool {
         self.root
             .strip(path)
             .is_some_and(|path| self.reach.paths.matches_loosely(path))
     }
 
-    /// Returns the folded path that the server receives when a client requests `path`.
+    /// Returns the path that the server receives when a client requests `path`, in the canonical
+    /// form of `paths::fold`.
     pub(crate) fn path_for(self, path: &str) -> String {
         paths::fold(&self.root.join(&self.reach.rewritten(path)))
     }
 
-    /// Returns whether all paths of this area lie within `other`, judging by the route's example
-    /// paths.
+    /// Returns whether `other` can reach every server path that this route can reach. Only this
+    /// route's example paths are tested.
     pub(crate) fn is_inside(self, other: Area<'_>) -> bool {
         self.reach
             .examples
@@ -184,10 +189,13 @@ impl Area<'_> {
             .all(|path| other.has(&self.path_for(path)))
     }
 
-    /// Returns whether the configuration deliberately sends this route's requests to `path` in the
-    /// `guarded` area, rather than a client steering them there. That is the case if the route
-    /// forwards the path unchanged, rewrites to exactly that path, or rewrites only to guarded
-    /// paths.
+    /// Returns whether the fleet file deliberately lets this route reach `path`, one of the
+    /// protected paths in `guarded`. If not, a request for it is a bypass of the access rule. It
+    /// counts as deliberate in three cases:
+    ///
+    /// * The route forwards the path unchanged.
+    /// * The route's rewrite names exactly that path.
+    /// * All of the route's requests end up at protected paths.
     pub(crate) fn is_meant_to_reach(self, path: &str, guarded: Area<'_>) -> bool {
         let Self { reach, root } = self;
         let Some(path) = root

@@ -10,13 +10,13 @@ use std::{
 
 use crate::model::{Backend, Endpoint, Fleet, Service};
 
-/// The maximum number of listeners of one address that a backend without a fixed host name is
-/// compared with. Above this number they all count as one server, which bounds the work for each
-/// request.
+/// The maximum number of listeners (virtual host and port) at one address that are told apart. If
+/// an address has more, and a backend without a fixed `Host` could reach any of them, they all
+/// count as one server. This bounds the work for each request.
 const MAX_LISTENERS: usize = 64;
 
-/// An address of a backend, without details that may not distinguish two servers, such as the
-/// scheme.
+/// An address that identifies a backend's server. It omits details such as the scheme, because
+/// backends that differ only in those may still be the same server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum Address<'f> {
     Endpoint { host: &'f str, port: u16 },
@@ -37,7 +37,9 @@ impl fmt::Display for Address<'_> {
     }
 }
 
-/// How the file names a port of a Kubernetes Service. Only the cluster knows whether two ways name the same port.
+/// A port of a Kubernetes Service, as the fleet file refers to it: by name, by the pods' port
+/// number or by the Service's port number. References of different kinds may mean the same port,
+/// which only the cluster knows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Port<'f> {
     Any,
@@ -49,8 +51,8 @@ enum Port<'f> {
 /// One virtual host and port at an address. Less specific listeners sort first.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Listener<'f> {
-    /// The virtual host's name. `None` may be any virtual host: the client chooses the name, or the
-    /// server's default host responds.
+    /// The virtual host's name, or `None` if the backend has no fixed `Host`. `None` can reach any
+    /// virtual host, because the client chooses the name or the server's default host responds.
     host: Option<String>,
     port: Port<'f>,
 }
@@ -65,8 +67,8 @@ impl Listener<'_> {
     }
 }
 
-/// The servers of a fleet. Each server is identified by the number of the first service that uses
-/// it.
+/// The ID of each server in a fleet, by address and listener. A server's ID is the index, in name
+/// order, of the first service that uses it.
 pub(crate) struct Servers<'f>(HashMap<Address<'f>, BTreeMap<Listener<'f>, usize>>);
 
 impl<'f> Servers<'f> {
@@ -90,10 +92,11 @@ impl<'f> Servers<'f> {
         Self(all)
     }
 
-    /// Returns the servers that a backend's requests can reach.
+    /// Returns the IDs of the servers that a backend's requests can reach.
     ///
-    /// A backend takes the numbers of the more specific listeners that it may be, and not the
-    /// reverse. Two named hosts therefore stay separate when a third service can reach both.
+    /// A backend without a fixed `Host` or port gets the ID of every more specific listener that it
+    /// could reach, but those listeners do not get its ID. For example, backends with the hosts
+    /// `a.example` and `b.example` stay separate servers even if a third backend can reach both.
     pub(crate) fn of(&self, service: &'f Service, backend: &'f Backend) -> Vec<usize> {
         let mut servers = Vec::new();
         for (address, own) in listeners(service, backend) {
@@ -127,8 +130,8 @@ fn listeners<'f>(
     })
 }
 
-/// Returns every address under which a backend may share a server with another backend. The checks
-/// of an owner's change use this list too, so that they see the same addresses as the access rules.
+/// Returns the addresses that are compared to decide whether two backends share a server. Access
+/// rules and the permission checks on a team's change both use this list, so that they agree.
 pub(crate) fn addresses(backend: &Backend) -> impl Iterator<Item = Address<'_>> {
     addresses_with_ports(backend).map(|(address, _)| address)
 }

@@ -17,8 +17,8 @@ use crate::{
     router::Router,
 };
 
-/// The maximum number of comparisons between a route and an access rule that it lacks. The limit
-/// keeps validation of large files fast.
+/// The maximum number of (route, access rule) pairs that are checked for a bypass. Only pairs in
+/// which the route lacks the rule's checks count. The limit keeps validation of large files fast.
 const MAX_COMPARED: usize = 10_000;
 
 /// A route, with its location in the file, its access rule and the paths that it can reach.
@@ -81,7 +81,9 @@ pub(crate) fn check(fleet: &Fleet, places: &BTreeMap<ServiceName, Vec<At<'_>>>) 
     }
 }
 
-/// Warns about routes that match on an identity header which only other routes verify.
+/// Warns about a route that matches on a header which another route's `access` sets, such as a user
+/// ID from a JWT, but which its own `access` does not set. The route would be matching on an
+/// unverified value.
 fn check_conditions(routes: &[Placed<'_>]) {
     let mut set_at = HashMap::new();
     for route in routes.iter().rev() {
@@ -185,8 +187,9 @@ fn warning(
     )
 }
 
-/// Returns request paths that might lead through the route `open` into the `guarded` area. They are
-/// the example paths of both routes, alone and combined.
+/// Returns request paths to try when looking for a bypass, in which a request through the route
+/// `open` reaches one of the protected paths in `guarded`. They are the example paths of both
+/// routes, alone and combined.
 fn candidates(open: Area<'_>, guarded: Area<'_>) -> Vec<String> {
     let (own, start) = (
         &open.reach.examples,
@@ -216,8 +219,8 @@ fn candidates(open: Area<'_>, guarded: Area<'_>) -> Vec<String> {
         .collect()
 }
 
-/// Returns a host that the route `open` matches, and that backends may not distinguish from the
-/// hosts of the `guarded` route.
+/// Returns a host for an example request that bypasses an access rule. The route `open` matches the
+/// host, and the backend may treat the request like one for the protected route `guarded`.
 fn host(open: &Placed<'_>, guarded: &Placed<'_>) -> Option<String> {
     let is_renamed_alike = |host: &str| open.reach.hosts.meets(host, &guarded.reach.hosts);
     let open = open.entry;

@@ -16,13 +16,14 @@ pub struct HostLimits {
     pub max_connections: u32,
     /// The maximum number of connections from one client address, from 1 to 1,000,000.
     pub max_connections_per_address: u32,
-    /// The time allowed for receiving a request's headers, and between accepting a connection and
-    /// its first request. From 100 ms to 10 min.
+    /// The timeout for receiving a request's headers. It also limits the time between accepting a
+    /// connection and its first request. From 100 ms to 10 min.
     pub header_read_timeout: Duration,
-    /// The time for which a request or response body may make no progress, from 100 ms to 1 h.
+    /// The maximum time for which a request or response body may stall, from 100 ms to 1 h.
     pub body_idle_timeout: Duration,
-    /// Whether `body_idle_timeout` also applies to responses without a known length. True if the
-    /// host file sets that timeout explicitly; otherwise `stream_idle_timeout` applies to them.
+    /// Whether `body_idle_timeout` also applies to responses without a known length. This is true
+    /// if the host file sets `body_idle_timeout` explicitly. Otherwise those responses use
+    /// `stream_idle_timeout`.
     pub body_idle_ends_streams: bool,
     /// The idle timeout for streams that pause by design: gRPC, server-sent events, WebSocket and
     /// responses without a known length. From 1 s to 24 h.

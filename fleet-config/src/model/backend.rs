@@ -33,7 +33,8 @@ pub struct Backend {
     pub capacity_rps_per_endpoint: Option<f64>,
     /// The Envoy cluster names that map to this backend, in addition to `SERVICE-REGION`.
     pub envoy_clusters: Vec<String>,
-    /// The relative weights of this backend's clusters within one Envoy.
+    /// The relative weights by which an Envoy divides this backend's traffic, if it has several
+    /// clusters for the backend. The keys are cluster names.
     pub envoy_weights: BTreeMap<String, u32>,
 }
 

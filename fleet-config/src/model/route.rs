@@ -19,7 +19,8 @@ use crate::{
 #[derive(Debug, Clone, Default, PartialEq)]
 #[non_exhaustive]
 pub struct Route {
-    /// The hosts to match, of which a request needs one. Empty matches every host.
+    /// The host patterns, of which the request's host must match at least one. An empty list
+    /// matches every host.
     pub hosts: Vec<HostPattern>,
     /// The condition on the request's normalised path.
     pub path: PathMatch,
@@ -79,8 +80,8 @@ impl Route {
             .max(1)
     }
 
-    /// Calls `with` on a synthetic request that has exactly the headers and query parameters that
-    /// this route requires.
+    /// Builds a synthetic request that has exactly the headers and query parameters that this route
+    /// requires, and passes it to the closure `with`.
     pub fn with_request<T>(
         &self,
         host: &str,

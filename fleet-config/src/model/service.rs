@@ -27,8 +27,8 @@ use crate::{
 pub struct Service {
     /// The team that owns the service.
     pub owner: Option<String>,
-    /// The routes that direct requests to the service, of which the most specific wins. Empty if
-    /// the service is only a split or mirror target.
+    /// The routes that direct requests to the service. If several match a request, the most
+    /// specific one wins. Empty if the service only receives split or mirrored traffic.
     pub routes: Vec<Route>,
     /// The service's backends, by region. There is at least one.
     pub backends: BTreeMap<RegionName, Backend>,
@@ -36,8 +36,8 @@ pub struct Service {
     pub timeouts: Timeouts,
     /// Whether the file sets `timeouts.connect` explicitly.
     pub fixed_connect: bool,
-    /// The time that a request may wait while no endpoint accepts connections, at most
-    /// `timeouts.total`. If `None`, requests do not wait.
+    /// The maximum time that a request waits for an endpoint while none accepts connections. It is
+    /// at most `timeouts.total`. If `None`, requests do not wait.
     pub wait_for_endpoint: Option<Duration>,
     /// The value of `timeouts.drain`. If `None`, [`drain_time`](Self::drain_time) returns its
     /// default.
@@ -48,11 +48,11 @@ pub struct Service {
     pub tuning: Tuning,
     /// The limits on what one agent may send to each of the service's backends.
     pub limits: Limits,
-    /// Whether the file sets `limits.max_queue` explicitly. If so, it also applies to the queue at
-    /// a learned concurrency limit.
+    /// Whether the file sets `limits.max_queue` explicitly. If so, that value also caps the queue
+    /// of requests that wait because a backend is at its learned concurrency limit.
     pub fixed_max_queue: bool,
-    /// Whether the file sets `limits.queue_timeout` explicitly. If so, it also applies to the queue
-    /// at a learned concurrency limit.
+    /// Whether the file sets `limits.queue_timeout` explicitly. If so, that timeout also applies to
+    /// requests that wait because a backend is at its learned concurrency limit.
     pub fixed_queue_timeout: bool,
     /// The maximum number of requests in flight to each backend, from all agents together.
     pub fleet_concurrency: Option<u32>,
@@ -80,7 +80,8 @@ pub struct Service {
     pub priority: PriorityRule,
     /// The settings for retrying failed requests.
     pub retry: Option<Retry>,
-    /// The HTTP statuses that are retried. If empty, the default statuses are.
+    /// The HTTP statuses after which a request is retried. If empty, the default list of statuses
+    /// applies.
     pub retry_statuses: Vec<u16>,
     /// The service's fleet-wide rate limit.
     pub quota: Option<Quota>,
@@ -88,7 +89,8 @@ pub struct Service {
     pub fallback: Option<Fallback>,
     /// Additional headers that the cache treats as credentials, because they identify a client.
     pub credential_headers: Vec<String>,
-    /// The request headers that identify no user, in addition to the cache's built-in list.
+    /// Request headers that the response cache may ignore because they do not identify a user. They
+    /// extend the cache's built-in list.
     pub harmless_headers: Vec<String>,
     /// The web origins that may read responses which the gateway generates itself.
     pub cors: Option<Cors>,
@@ -150,8 +152,8 @@ impl Service {
         chosen.cloned().unwrap_or_default()
     }
 
-    /// Returns the time within which long-lived connections to a drained region are closed. Zero
-    /// means that they stay open.
+    /// Returns the grace period after a region is drained, within which long-lived connections to
+    /// it are closed. Zero means that they stay open.
     pub fn drain_time(&self) -> Duration {
         self.drain.unwrap_or(Duration::from_secs(30))
     }
@@ -194,8 +196,8 @@ pub enum SameSite {
     None,
 }
 
-/// The settings that select a backend's load from the metrics in its ORCA `endpoint-load-metrics`
-/// header.
+/// The settings for reading a backend's load from its `endpoint-load-metrics` response header
+/// (ORCA): which metric to use, and which value means full.
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub struct LoadReport {

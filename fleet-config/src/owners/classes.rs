@@ -1,16 +1,17 @@
-//! Assigns a class to every key of the fleet file, and runs the checks that each class requires.
+//! Classifies every key of the fleet file by whether a team may set it: freely ("confined"), only
+//! with an admin's grant, or not at all. Also runs the checks that each class requires.
 //!
 //! [`TABLE`] is the only place that decides which checks a team's change must pass. A test compares
 //! it with docs/fleet.schema.json, so a new key fails that test until it is listed here. Before
-//! listing a key as confined, consider what agents, Envoys and the control plane do with it across
-//! services.
+//! listing a key as confined, make sure that it cannot affect other services through agents, Envoys
+//! or the control plane.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Change, files};
 use crate::model::Fleet;
 
-/// What a token that is limited to owners may do with a key.
+/// Whether a team may change a fleet file key with a token that is limited to its own services.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum KeyClass {
@@ -32,9 +33,10 @@ enum Rule {
     AdminOnly(fn(&Fleet, &Fleet) -> bool),
 }
 
-/// Pairs of a section and its keys, which are separated by spaces. Sections of a service are named
-/// without `services.NAME`, and the top level of the file is `file`. A section that a route or
-/// backend shares with its service, such as `access`, is listed once.
+/// A list of fleet file keys, as pairs of a section name and that section's keys, separated by
+/// spaces. The top level of the file is called `file`, and a service's sections omit the prefix
+/// `services.NAME`. A section such as `access` is listed only once, even if it can appear at
+/// several levels (service, route or backend).
 type Keys = &'static [(&'static str, &'static str)];
 
 /// The rule for every key of the fleet file. A key is in several rows if it can affect other

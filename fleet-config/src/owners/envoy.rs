@@ -1,8 +1,8 @@
-//! Checks the Envoy clusters that an owner's backends would be mapped to.
+//! Checks which Envoy clusters an owner's change would map to its backends.
 //!
-//! The owner of the backend that a cluster is mapped to can make Envoys reject the cluster's
-//! requests. The fleet file does not list all clusters, so a name that no other service has in the
-//! file may still be the cluster of another service.
+//! Whoever owns a backend can make Envoys reject the requests of the clusters mapped to it, so an
+//! owner must not claim another owner's cluster. The fleet file does not list all clusters, so even
+//! a name that appears nowhere in the file may belong to another service.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -23,7 +23,8 @@ fn clusters(service: &Service) -> impl Iterator<Item = String> {
     })
 }
 
-/// Returns the addresses by which clusters are mapped to a service's backends.
+/// Returns the IP addresses and ports of a service's endpoints. An Envoy cluster with one of these
+/// addresses can be mapped to the service automatically.
 fn addresses(service: &Service) -> impl Iterator<Item = SocketAddr> {
     let endpoints = service.backends.values().flat_map(|one| &one.endpoints);
     endpoints.filter_map(|one| Some((one.host.parse::<IpAddr>().ok()?, one.port).into()))
@@ -38,8 +39,8 @@ impl Change<'_> {
         })
     }
 
-    /// Rejects a new cluster name that another owner's service uses, and a new explicit cluster
-    /// name that is not granted.
+    /// Rejects a change that claims an Envoy cluster name which another owner's service uses. Also
+    /// rejects a newly listed cluster name unless an admin has granted it.
     pub(super) fn foreign_clusters(&self) -> Vec<String> {
         let in_use = BTreeSet::from_iter(self.own_live().flat_map(clusters));
         let mut of_others = HashMap::new();
@@ -71,9 +72,10 @@ impl Change<'_> {
         found.collect()
     }
 
-    /// Rejects changes that would alter the implicit mapping of Envoy clusters to backends. A new
-    /// service claims the clusters named `SERVICE-REGION`, and an address that two backends share
-    /// is mapped to neither.
+    /// Rejects changes that would alter how Envoy clusters are mapped to backends automatically.
+    /// That can happen in two ways. A new service would control any cluster named `SERVICE-REGION`.
+    /// Adding another owner's endpoint address would break the mapping by that address, because a
+    /// shared address is mapped to neither backend.
     pub(super) fn implicit_clusters(&self) -> Vec<String> {
         let in_use = BTreeSet::from_iter(self.own_live().flat_map(addresses));
         let mut of_others = HashMap::new();

@@ -8,7 +8,8 @@ use std::{
 use super::{Change, grant_key};
 use crate::model::Service;
 
-/// Returns the files whose contents a service sends or uses to authenticate itself.
+/// Returns the secret files of a service: those whose contents it sends as header values, and its
+/// TLS client key.
 pub(super) fn secret(service: &Service) -> Vec<&PathBuf> {
     let key = service.tls.client.iter().map(|pair| &pair.key_file);
     service.value_files().chain(key).collect()
@@ -29,10 +30,12 @@ pub(super) fn all(service: &Service) -> Vec<&PathBuf> {
 }
 
 impl Change<'_> {
-    /// Rejects a file that is neither granted nor already used by the owners' services or the
-    /// defaults. `files_of` selects the files of a service to compare. Secrets are checked
-    /// separately, so that a file which is only used as a certificate cannot become the value of a
-    /// header.
+    /// Rejects a change that makes agents read a file which the owners may not use. A file is
+    /// allowed if an admin has granted it, or if the owners' services or `defaults` already use it.
+    ///
+    /// `files_of` selects which of a service's files are compared. The check runs separately for
+    /// secret files, so that using a file as a certificate does not entitle an owner to send its
+    /// contents in a header.
     pub(super) fn foreign_files(&self, files_of: fn(&Service) -> Vec<&PathBuf>) -> Vec<String> {
         let known = self.own_live().chain([&self.live.defaults]);
         let in_use = BTreeSet::from_iter(known.flat_map(files_of));

@@ -1,8 +1,10 @@
-//! Checks the headers that an owner's `access` sets.
+//! Checks the identity headers that an owner's `access` sets, such as a user ID taken from a JWT.
 //!
-//! Once any service's `access` sets a header, agents no longer trust a client's value of that header for routing. A
-//! route that matches the header without verifying it then gets its requests through the route that they would match
-//! without the header. The service of that second route sees the requests, and decides where they go.
+//! Once any service's `access` sets a header, agents no longer trust the value that a client sends
+//! in it for routing. Suppose that route A matches on the header but does not verify it. A request
+//! then first goes to route B, the one that it matches without the header, and reaches A only if
+//! B's `access` sets the right value. B's owner can therefore see the requests meant for A, and
+//! decide where they go.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -38,8 +40,9 @@ fn setters(fleet: &Fleet) -> Setters<'_> {
 }
 
 impl Change<'_> {
-    /// Rejects a change to whether, or through which of the owners' routes, another owner's route gets a verified
-    /// header. Ending the verification counts too, because clients could then send the header themselves.
+    /// Rejects a change in how the owners' services verify a header that another owner's route
+    /// matches on. Starting to verify it, or verifying it on an additional route, would expose that
+    /// route's requests to these owners. Ceasing to verify it would let clients forge the header.
     pub(super) fn foreign_identity_headers(&self) -> Vec<String> {
         let setters = [self.live, self.next].map(setters);
         let granted = BTreeSet::from_iter(self.grants().flat_map(|owner| &owner.identity_headers));

@@ -1,10 +1,12 @@
 //! Checks the servers that an owner's services share with other services.
 //!
-//! An access rule protects paths of a server, whichever route leads there. At a shared server, a
-//! team's access rule can therefore reject the clients of another service, and a team's route can
-//! bypass the access rule of another service. Conflicts are computed for the old and the new fleet
-//! file, and only new ones are rejected. The result therefore does not depend on the order of the
-//! changes, and an arrangement that an admin has applied stays usable.
+//! An access rule protects paths on a server, whichever route leads there. On a shared server, one
+//! team's access rule can therefore block another service's clients, and one team's route can
+//! bypass another service's access rule.
+//!
+//! Such conflicts are computed for both the old and the new fleet file, and a change is rejected
+//! only if it adds one. The result therefore does not depend on the order of the changes, and a
+//! conflict that an admin has accepted does not block the team's later changes.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -25,7 +27,8 @@ use crate::{
 struct Inbound<'f> {
     entry: RouteEntry<'f>,
     guard: Option<Guard>,
-    /// The prefix, in folded form, of all paths that the backend receives through this route.
+    /// The prefix of all paths that the backend receives through this route, in the canonical form
+    /// of `paths::fold`.
     start: String,
 }
 
@@ -48,8 +51,8 @@ impl<'f> Inbound<'f> {
         }
     }
 
-    /// Returns whether this route's access rule may protect paths that `other` reaches without
-    /// passing the same checks.
+    /// Returns whether the route `other` may reach paths that this route's access rule protects,
+    /// without having the same checks.
     fn guards_against(&self, other: &Self) -> bool {
         (self.start.starts_with(&other.start) || other.start.starts_with(&self.start))
             && self
@@ -59,7 +62,8 @@ impl<'f> Inbound<'f> {
     }
 }
 
-/// A way in which the owners' services and another owner's backend interfere with each other.
+/// A way in which a service of the owners who make a change interferes with another owner's
+/// backend.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Conflict {
     /// The two backends share a server, and a route to one of them has an access rule.
@@ -72,8 +76,9 @@ enum Conflict {
     Bypasses(String),
 }
 
-/// Returns a text with every setting that determines which requests a route sends to which paths of
-/// a backend.
+/// Returns a string that identifies a route when the old and the new fleet file are compared. It
+/// contains every setting that determines which requests the route sends to which paths of
+/// `backend`.
 fn fingerprint(fleet: &Fleet, route: &Route, backend: &Backend) -> String {
     let host = fleet
         .service(backend.name.service())
@@ -82,8 +87,8 @@ fn fingerprint(fleet: &Fleet, route: &Route, backend: &Backend) -> String {
     format!("{} {rewrites:?} {host}", route.key())
 }
 
-/// A map from each conflict with another owner's backend to the owners' service and one of the
-/// shared addresses.
+/// The conflicts with other owners' backends. Each key is the other owner's backend and the kind of
+/// conflict. Each value is the service that causes the conflict, and an address that the two share.
 type Conflicts<'f> = BTreeMap<(&'f BackendName, Conflict), (&'f str, Address<'f>)>;
 
 impl Change<'_> {
@@ -118,8 +123,9 @@ impl Change<'_> {
             .backends()
             .partition(|backend| is_own(backend.name.service()));
         let mut others_at = HashMap::<_, Vec<_>>::new();
-        // Access rules treat all addresses of one service as one server, so a third service can
-        // connect two backends that have no address in common.
+        // Access rules treat all addresses of one service as one server. Two backends with no
+        // address in common therefore still count as the same server if a third service uses an
+        // address of each.
         let servers = Servers::new(fleet);
         let numbers =
             |backend: &'f Backend| servers.of(fleet.service(backend.name.service()), backend);
@@ -132,7 +138,8 @@ impl Change<'_> {
                 others_by_number.entry(number).or_default().push(backend);
             }
         }
-        // A split or mirror between different owners was applied by an admin, and is not checked here.
+        // Ignore splits and mirrors from one owner's route to another owner's service, because only
+        // an admin can have set them up.
         let mut routes_to = HashMap::<_, Vec<_>>::new();
         for entry in fleet.routes() {
             let targets = entry.services().map(ServiceName::as_str);

@@ -15,14 +15,16 @@ use crate::{
     ties::contradict,
 };
 
-/// A route, restricted to one of its hosts.
+/// A route paired with one of its host patterns. A route with several hosts has one `Claim` for
+/// each.
 struct Claim<'f> {
     route: &'f Route,
     host: Option<&'f HostPattern>,
-    /// The route's position in the fleet file, which breaks ties.
+    /// The route's position in the fleet file. The earlier route wins if two match a request
+    /// equally well.
     number: usize,
-    /// A path matcher that ignores spelling differences, because access rules also apply to other
-    /// spellings of their paths.
+    /// A path matcher that ignores differences such as case and trailing slashes, because an access
+    /// rule also applies to those variants of its paths.
     loose: PathMatcher,
 }
 

@@ -97,11 +97,11 @@ pub enum PathMatch {
     Exact(String),
 }
 
-/// Prefixes that encode newer conditions in the released `Route` and `PathMatch` types, which
-/// cannot gain fields or variants. A regular expression is stored as an exact path starting with
-/// [`REGEX_MARK`], and a query parameter as a header whose name starts with [`QUERY_MARK`]. No real
-/// request has such a path or header, so code that is unaware of the prefixes never matches the
-/// route.
+/// Marker characters with which newer route conditions are stored in the released `Route` and
+/// `PathMatch` types, which cannot gain fields or variants. A regular expression is stored as an
+/// exact path that starts with [`REGEX_MARK`]. A query parameter is stored as a header whose name
+/// starts with [`QUERY_MARK`]. No real request has such a path or header, so code that is unaware
+/// of the markers never matches the route.
 pub(super) const REGEX_MARK: char = '~';
 pub(super) const QUERY_MARK: char = '?';
 

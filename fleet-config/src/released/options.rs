@@ -1,5 +1,6 @@
-//! The settings that were added after the first release, whose types cannot gain fields. The fields
-//! are documented in the [model](crate::model).
+//! The settings that were added after the first release. They need separate structs, because adding
+//! fields to the released ones would break their users. The fields are documented in the
+//! [model](crate::model).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -72,7 +73,8 @@ impl FleetOptions {
         })
     }
 
-    /// Returns the services whose routes can tie, in file order. The earliest service wins a tie.
+    /// Returns the services, in file order, that have routes which could match a request equally
+    /// well as another route. In such a tie, the earliest service wins.
     pub fn route_order(&self) -> &[ServiceName] {
         &self.fleet.route_order
     }
@@ -96,7 +98,7 @@ impl FleetOptions {
         })
     }
 
-    /// Returns the files with header values, which must exist on each agent's host.
+    /// Returns the files from which header values are read. They must exist on each agent's host.
     pub fn value_files(&self) -> BTreeSet<&PathBuf> {
         self.fleet.value_files()
     }
@@ -107,7 +109,8 @@ impl FleetOptions {
     }
 }
 
-/// The settings of a service that [`Service`](crate::Service) has no fields for.
+/// The newer settings of a service, which could not be added to the released
+/// [`Service`](crate::Service) struct.
 #[derive(Debug, Clone, Default, PartialEq)]
 #[non_exhaustive]
 pub struct ServiceOptions {
@@ -149,14 +152,15 @@ impl ServiceOptions {
             .collect()
     }
 
-    /// Returns the time within which long-lived connections to a drained region are closed. Zero
-    /// means that they stay open.
+    /// Returns the grace period after a region is drained, within which long-lived connections to
+    /// it are closed. Zero means that they stay open.
     pub fn drain_time(&self) -> Duration {
         self.drain.unwrap_or(Duration::from_secs(30))
     }
 }
 
-/// The settings of a route that [`Route`](crate::Route) has no fields for.
+/// The newer settings of a route, which could not be added to the released [`Route`](crate::Route)
+/// struct.
 #[derive(Debug, Clone, Default, PartialEq)]
 #[non_exhaustive]
 pub struct RouteOptions {
@@ -170,7 +174,8 @@ pub struct RouteOptions {
     pub repeatable: Repeatable,
 }
 
-/// The settings of a backend that [`Backend`](crate::Backend) has no fields for.
+/// The newer settings of a backend, which could not be added to the released
+/// [`Backend`](crate::Backend) struct.
 #[derive(Debug, Clone, Default, PartialEq)]
 #[non_exhaustive]
 pub struct BackendOptions {
@@ -183,7 +188,8 @@ pub struct BackendOptions {
 }
 
 impl BackendOptions {
-    /// Returns the relative weights of this backend's clusters within one Envoy.
+    /// Returns the relative weights by which an Envoy divides this backend's traffic, if it has
+    /// several clusters for the backend.
     pub const fn envoy_weights(&self) -> &BTreeMap<String, u32> {
         &self.envoy_weights
     }

@@ -10,7 +10,7 @@ pub(super) struct Index(Vec<Start>);
 #[derive(Debug)]
 struct Start {
     text: Box<str>,
-    /// The position of the longest other indexed prefix that `text` starts with.
+    /// The position in the index of the longest other entry that is a prefix of `text`.
     parent: Option<usize>,
     /// The numbers of the routes with this prefix, in ascending order.
     routes: Vec<usize>,
@@ -31,9 +31,10 @@ impl Index {
         index
     }
 
-    /// Returns the positions of the indexed prefixes of `path`, longest first. Each of them is also
-    /// a prefix of the last entry that sorts at or before `path`, so following that entry's parents
-    /// finds them all.
+    /// Returns the positions of the entries that are prefixes of `path`, longest first.
+    ///
+    /// A binary search finds the last entry that sorts at or before `path`. Every indexed prefix of
+    /// `path` is also a prefix of that entry, so following its `parent` links finds them all.
     #[inline]
     fn starts_of(&self, path: &str) -> impl Iterator<Item = usize> {
         let nearest = self
@@ -44,7 +45,8 @@ impl Index {
             .skip_while(move |at| !path.starts_with(&*self.0[*at].text))
     }
 
-    /// Returns the lowest route number whose prefix starts `path` and for which `matches` is true.
+    /// Returns the lowest-numbered route for which `path` starts with the route's prefix and
+    /// `matches` returns true.
     #[inline]
     pub(super) fn first(&self, path: &str, matches: impl Fn(usize) -> bool) -> Option<usize> {
         self.starts_of(path).fold(None, |best, at| {

@@ -1,7 +1,9 @@
-//! Routes a CORS preflight like the request that it asks about, so that a route with `methods` gets its own preflights.
+//! Routes a CORS preflight by the method that it announces rather than by OPTIONS. For example, a
+//! route with `methods: [PUT]` receives the preflights for its PUT requests.
 //!
-//! Any client can send a request that looks like a preflight, and the backend then receives OPTIONS. A preflight
-//! therefore never leaves the route that OPTIONS matches for a route that would forward it with fewer checks.
+//! Any client can make an OPTIONS request look like a preflight, which must not let it avoid access
+//! checks. A preflight therefore stays with the route that matches OPTIONS if the route for the
+//! announced method would forward it with fewer checks.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +23,8 @@ const OPTIONS: &str = "OPTIONS";
 pub(super) enum OwnPreflights {
     /// The service has no `cors`.
     None,
-    /// The agent responds to the preflights that it would otherwise reject.
+    /// The agent responds itself only to a preflight that it would otherwise reject, and forwards
+    /// the others.
     Rejected,
     /// With `answers: all`, no preflight reaches a backend.
     All,
@@ -55,8 +58,8 @@ impl<'a> RouteRequest<'a> {
 }
 
 impl<T> Router<T> {
-    /// Returns the rule for a preflight that asks about `method`. `by_options` is the rule that
-    /// OPTIONS matches.
+    /// Returns the route for a CORS preflight that announces `method`. `by_options` is the route
+    /// that the request would take as an ordinary OPTIONS request.
     #[cold]
     pub(super) fn find_for_preflight<'r>(
         &'r self,
@@ -85,7 +88,8 @@ impl<T> Rule<T> {
         match self.own_preflights {
             OwnPreflights::All => true,
             OwnPreflights::Rejected => !skips_checks,
-            // A preflight has no credentials, so further checks would only reject it.
+            // Do not move the preflight to a route with additional access checks either. A
+            // preflight has no credentials, so those checks would reject it.
             OwnPreflights::None => !skips_checks && !self.asks_more_than(other.guard.as_ref()),
         }
     }
@@ -115,8 +119,8 @@ pub(crate) fn warn_of_lost(fleet: &Fleet, places: &BTreeMap<ServiceName, Vec<At<
     }
 }
 
-/// Describes what happens to the preflight for one example of the route's requests, if nothing
-/// handles it.
+/// Routes an example CORS preflight for `route`. Returns a description of the problem, such as
+/// "gets 404", or `None` if the preflight would be handled.
 fn lost_preflight(router: &Router<RouteEntry<'_>>, route: &Route) -> Option<String> {
     let host = HostPattern::example(route.hosts.first());
     let path = match route.regex() {

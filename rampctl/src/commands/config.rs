@@ -67,8 +67,8 @@ pub(super) fn as_one(files: &[File]) -> Result<String, Failure> {
 /// Converts the control plane's rejection of `files` into a failure.
 ///
 /// The control plane decides whether a file is valid, because it may support newer keys than this
-/// rampctl. If the local check also fails, its errors are reported instead, because only they are
-/// complete.
+/// rampctl. After a rejection, rampctl also validates the files locally. If that finds errors, they
+/// are reported instead, because the control plane's list of errors may be incomplete.
 pub(super) fn refusal(client: &Client, files: &[File], status: &tonic::Status) -> Failure {
     let checked = (status.code() == tonic::Code::InvalidArgument && !files.is_empty())
         .then(|| Files::parse(files)?.check());

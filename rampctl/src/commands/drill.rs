@@ -26,8 +26,8 @@ use crate::{
 const LOOK: Duration = Duration::from_millis(250);
 /// How long the control plane may be unreachable before rampctl stops following a drill.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// The maximum number of pages of a service's events to read. A control plane stores at most two
-/// pages.
+/// The maximum number of pages of a service's events to read. This leaves a margin, because the
+/// events that a control plane stores fill at most two pages.
 const EVENT_PAGES: usize = 5;
 const BY_CTRL_C: &str = "ended with Ctrl-C";
 
@@ -140,8 +140,8 @@ impl Following<'_> {
         std::future::pending().await
     }
 
-    /// Fetches the drill's current state. If the call fails, returns the last known state, until
-    /// the control plane has not responded for `PATIENCE`.
+    /// Fetches the drill's current state. If the call fails, returns the last known state instead.
+    /// Fails only once the control plane has been unresponsive for the duration `PATIENCE`.
     async fn look(&mut self, drill: Drill) -> Result<Drill, Failure> {
         let request = self.client.request(GetDrillRequest {
             id: drill.id.clone(),
@@ -222,8 +222,8 @@ pub(crate) async fn last_of_each(
     client.answer(client.fleet().list_drills(request).await)
 }
 
-/// Returns the services that the drills in `last` belong to. No other service can have earlier
-/// drills, because the control plane always keeps each service's latest drill.
+/// Returns the services that have ever had a drill, given each service's latest drill in `last`.
+/// The set is complete, because the control plane always keeps a service's latest drill.
 fn drilled(last: &[Drill]) -> BTreeSet<String> {
     let services = last
         .iter()

@@ -1,6 +1,5 @@
-//! Implements `rampctl outages` and `rampctl outage`, and fetches outages and graphs for other
-//! commands. Older control planes provide neither, so those commands treat an error as an empty
-//! result.
+//! Implements `rampctl outages` and `rampctl outage`. Also fetches outages and graphs for other
+//! commands, which treat an error as an empty result, because older control planes provide neither.
 
 use std::time::Duration;
 

@@ -26,9 +26,10 @@ use crate::{
     words,
 };
 
-/// The `--state-dir` in the printed join command, where an agent stores its persistent state. It is
-/// a subdirectory because an agent keeps its certificate in `pki` below it, and a control plane on
-/// the same machine usually uses `/var/lib/rampmeter/pki`.
+/// The `--state-dir` in the printed join command, where an agent stores its persistent state. An
+/// agent keeps its certificate in `pki` below that directory. Plain `/var/lib/rampmeter` would
+/// therefore collide with `/var/lib/rampmeter/pki`, which a control plane on the same machine
+/// usually uses.
 const STATE_DIR: &str = "/var/lib/rampmeter/agent";
 
 /// The lifetime of the in-memory token that `--local-pki` creates. It is long enough to keep
@@ -287,7 +288,7 @@ pub(super) async fn whoami(
     io.answer(output, &who, |who, eye| access::caller(who, eye) + &roles)
 }
 
-/// Returns one line for each owner whose services the user has a role for. The result is empty with
+/// Returns one line for each team (owner) in which the user has a role. The result is empty with
 /// older control planes, which do not support owners.
 async fn owner_roles(client: &Client) -> String {
     let answer = client

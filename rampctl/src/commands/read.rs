@@ -50,9 +50,11 @@ pub(super) async fn show_status(
 }
 
 /// Fetches the latest outage of each region. Returns an empty list on error, for example from an
-/// older control plane, since the problems of `fleet` also report the outages.
+/// older control plane. That is acceptable because `fleet.problems` also mentions the ongoing
+/// outages.
 pub(crate) async fn region_outages(client: &Client, fleet: &GetFleetResponse) -> Vec<RegionOutage> {
-    // Every ongoing outage is also a problem, so a healthy fleet needs no request.
+    // Every ongoing outage also appears in `fleet.problems`, so skip the call if that list is
+    // empty.
     if fleet.problems.is_empty() {
         return Vec::new();
     }
@@ -62,8 +64,8 @@ pub(crate) async fn region_outages(client: &Client, fleet: &GetFleetResponse) ->
     regions.into_iter().filter_map(|one| one.outage).collect()
 }
 
-/// Fetches the first few open backends, for `rampctl status` to name. Returns an empty list on
-/// error, since the status still shows how many are open.
+/// Fetches the first few backends whose breaker is open, so that `rampctl status` can list them by
+/// name. Returns an empty list on error, since the status still shows how many are open.
 async fn some_open(client: &Client) -> Vec<Backend> {
     let request = client.request(ListBackendsRequest {
         states: vec![BreakerState::Open.into()],
@@ -88,8 +90,9 @@ pub(crate) async fn fleet(client: &Client) -> Result<GetFleetResponse, Failure> 
     Ok(fleet)
 }
 
-/// Verifies that the server is a control plane if a list was empty (`of_nothing`). Any gRPC server
-/// could send an empty response, which would look like an empty fleet.
+/// Verifies that the server really is a control plane, after a call has returned an empty list.
+/// Does nothing unless `of_nothing` is true. Any gRPC server could send an empty response, which
+/// would look like an empty fleet.
 async fn be_sure(client: &Client, of_nothing: bool) -> Result<(), Failure> {
     if of_nothing {
         fleet(client).await?;
@@ -210,8 +213,8 @@ pub(crate) async fn show_explanation(
     let service = client.fleet().get_service(request).await;
     let plan = service.ok().and_then(|answer| answer.into_inner().plan);
     let graph = history::graphs(client, &name, graph::HOUR).await.pop();
-    // If the history is full, it may consist only of repeated trial events. Fetch more, so that
-    // older events remain after the repeats are combined.
+    // If the event history was cut off at its limit, it may consist only of repeated trial events.
+    // Fetch more, so that older events are still shown once the repeats are combined.
     let shown = answer.history.len();
     if shown >= HISTORY {
         let request = ListEventsRequest {

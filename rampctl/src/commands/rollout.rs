@@ -15,8 +15,8 @@ use crate::{
     view::rollouts,
 };
 
-/// How long rampctl keeps following a rollout without any news of it, for example while the control
-/// plane restarts.
+/// How long rampctl keeps trying to follow a rollout while it gets no updates, for example because
+/// the control plane is restarting.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 pub(super) async fn run(

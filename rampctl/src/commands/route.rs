@@ -221,8 +221,9 @@ fn filters(entry: &RouteEntry<'_>) -> Vec<(String, String)> {
     all
 }
 
-/// Returns the response of the first filter that would handle the request at the gateway. Filters
-/// are checked in the same order as in the agents.
+/// Returns the response that the gateway would send itself instead of forwarding the request, if
+/// there is one. The route's filters are checked in the same order as in the agents, and the first
+/// one that responds wins.
 fn own_answer(
     entry: &RouteEntry<'_>,
     request: &Request,

@@ -148,8 +148,8 @@ pub(super) async fn approve(
     approve: Approve,
 ) -> Result<(), Failure> {
     let service = approve.service;
-    // Always send a version, so that a plan that replaces this one in the meantime is not approved
-    // by accident.
+    // Always name the version of the plan to approve. Otherwise, a newer plan that became pending
+    // in the meantime could be approved by accident.
     let version = match approve.version {
         Some(version) => version,
         None => {

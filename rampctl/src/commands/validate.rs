@@ -109,8 +109,8 @@ fn check(files: &[File]) -> Checked {
             "host",
             [invalid_certificates(&config), config.warnings].concat(),
         )),
-        // The file is valid as neither kind. If it has a key that only fleet files have, report the
-        // fleet file errors.
+        // The file is neither a valid fleet file nor a valid host file. Report the fleet file
+        // errors if it has a key that only fleet files have, and the host file errors otherwise.
         Err(of_host) => match of_host.errors().iter().any(|e| is_of_fleet(&e.key)) {
             true => Err(of_fleet),
             false => Err(of_host),

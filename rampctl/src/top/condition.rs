@@ -219,8 +219,8 @@ pub(super) fn trouble(agent: &Agent) -> Option<String> {
     ))
 }
 
-/// Returns how long a backend has been in its current condition, counted from its override, drain,
-/// outage or last state change.
+/// Returns how long a backend has been in its current condition. The time is counted from the first
+/// of these that it has: an override, a drain, an ongoing outage, or its last breaker state change.
 pub(super) fn since(backend: &Backend, outages: &Ongoing, now: SystemTime) -> String {
     let by_hand = backend.r#override.as_ref().and_then(|one| one.create_time);
     let by_hand = by_hand.or_else(|| backend.drain.as_ref().and_then(|one| one.create_time));

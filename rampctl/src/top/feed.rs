@@ -1,7 +1,7 @@
 //! Fetches the data for `rampctl top` from the control plane, and reconnects after errors.
 //!
-//! State changes and events arrive on streams. Statistics are polled in rotation, at about one
-//! request per second, or more in a large fleet.
+//! State changes and events arrive on streams. The different kinds of statistics are polled in
+//! turn, at about one request per second. A large fleet needs more requests than that.
 
 use std::{convert::Infallible, time::Duration};
 
@@ -30,8 +30,8 @@ use crate::{
     view::{drills, outages::Ongoing},
 };
 
-/// The initial delay before reconnecting. The delay doubles up to `LONGEST_PAUSE`, and is reset
-/// after a connection has lasted longer than that.
+/// The initial delay before reconnecting. It doubles after each failure, up to `LONGEST_PAUSE`. It
+/// is reset once a connection has lasted longer than `LONGEST_PAUSE`.
 const FIRST_PAUSE: Duration = Duration::from_millis(250);
 const LONGEST_PAUSE: Duration = Duration::from_secs(5);
 
@@ -151,8 +151,8 @@ impl Feed {
         }
     }
 
-    /// Fetches one group of data, and returns the number of requests used, which sets the polling
-    /// delay.
+    /// Fetches one group of data. Returns the number of requests that this took, because the pause
+    /// before the next poll grows with that number.
     async fn ask(&self, client: &Client, part: Part) -> Result<usize, Failure> {
         let pages = |items: usize| items / PAGE_SIZE as usize + 1;
         Ok(match part {
@@ -228,8 +228,8 @@ impl Feed {
 /// become stale.
 const LONGEST_REST: usize = 3;
 
-/// Sleeps one second for each request just made, to limit the load on the control plane. Returns
-/// early if the user opens another page.
+/// Sleeps one second for each request just made, up to `LONGEST_REST` seconds, to limit the load on
+/// the control plane. Returns early if the user opens another page.
 async fn rest(requests: usize, topic: &mut watch::Receiver<Option<Topic>>) {
     let pause = Duration::from_secs(requests.min(LONGEST_REST) as u64);
     if let Ok(Ok(())) = timeout(pause, topic.changed()).await {

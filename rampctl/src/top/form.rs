@@ -301,8 +301,9 @@ impl Form {
         Done::Nothing
     }
 
-    /// Shows the error `why` and returns to editing. If the change would remove a service's last
-    /// region, adds a field that asks for a break-glass confirmation.
+    /// Shows the error `why` and returns to editing. If the change was rejected because it would
+    /// leave a service without a usable region, adds a field in which the user can force it (break
+    /// glass).
     pub(super) fn refuse(&mut self, why: String) {
         self.step = Step::Asking;
         let (problem, hint) = why.rsplit_once(". ").unwrap_or((&why, ""));

@@ -57,8 +57,8 @@ impl Screen {
         }
     }
 
-    /// Returns the pages that the Tab key cycles through. The service page is for the service being
-    /// shown, or else for the selected backend's service.
+    /// Returns the pages that the Tab key cycles through. One of them is about a single service:
+    /// the one currently shown, or else that of the selected backend.
     pub(super) fn tabs(&self, fleet: &Fleet) -> Vec<Option<Topic>> {
         if let Some(Topic::Backend(name) | Topic::Service(name)) = self.topic() {
             return Topic::tabs(Some(service_of(name)));
@@ -78,8 +78,8 @@ impl Screen {
         match answer {
             Ok(said) => {
                 self.form = None;
-                // Only one line is available and commands print warnings last, so reverse the lines
-                // to keep warnings visible.
+                // The result must fit on one line, and commands print their warnings last. Reverse
+                // the order of the lines so that the warnings are not cut off.
                 let lines: Vec<&str> = said.trim().lines().rev().collect();
                 self.said = lines.join("; ");
             }
@@ -188,8 +188,8 @@ impl Screen {
         let lines = report.lines(fleet, self.size.width.into(), eye).len();
         let shown = usize::from(self.size.height.saturating_sub(FRAME)).max(1);
         if let Some(step) = step(key.code, shown, lines) {
-            // The connection warning covers some lines, so allow scrolling further while it is
-            // shown.
+            // While the control plane is unreachable, a warning covers part of the page. Allow
+            // scrolling further, so that the last lines can still be read.
             let shown = if fleet.silent.is_some() { 1 } else { shown };
             let last = lines.saturating_sub(shown);
             report.top = report.top.saturating_add_signed(step).min(last);

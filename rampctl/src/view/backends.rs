@@ -12,8 +12,8 @@ use crate::{
     words,
 };
 
-/// The minimum rate of retries or abandoned requests, as a share of demand, that is mentioned in a
-/// backend's note.
+/// The threshold for mentioning retries or abandoned requests in a backend's NOTE column, as a
+/// share of the backend's requests.
 const NOTABLE: f64 = 0.05;
 
 pub(crate) fn render(backends: &[Backend], outages: &Ongoing, eye: Eye) -> String {

@@ -26,8 +26,9 @@ pub(crate) fn list(outages: &[Outage], eye: Eye) -> String {
     table.render(eye.colour)
 }
 
-/// Returns when a backend entered its current condition. During an outage this is the start of the
-/// outage, because every trial request changes the breaker's state.
+/// Returns when a backend entered its current condition. During an outage, this is the start of the
+/// outage. The time of the last breaker state change would be misleading, because every trial
+/// request resets it.
 pub(crate) fn since(backend: &Backend, outages: &Ongoing) -> Option<prost_types::Timestamp> {
     let outage = outages.get(&backend.name);
     outage.map_or(backend.state_time, |outage| outage.start_time)

@@ -14,11 +14,12 @@ use crate::{
     words,
 };
 
-/// The minimum number of requests for a failed drill to count. With fewer, the fleet cannot be
-/// expected to detect the fault.
+/// The minimum number of requests that a drill must have seen for its failure to be meaningful.
+/// With fewer, the fleet cannot be expected to detect the fault.
 const ENOUGH_REQUESTS: u64 = 10;
 
-/// The ending of a problem that reports a region outage. It names the command that shows more.
+/// The suffix of every entry in the fleet's problem list that reports a region outage. It names the
+/// command that shows the details.
 const SEE_REGIONS: &str = ": `rampctl regions`";
 
 /// The description of a region that is down.
@@ -45,8 +46,9 @@ impl<'a> Down<'a> {
 
 /// Returns the regions that are down, and the fleet's remaining problems.
 ///
-/// The regions come from the ongoing `outages`. If those have no headlines, because the control
-/// plane is older or they could not be fetched, the regions are parsed from `problems` instead.
+/// The regions normally come from the headlines of the ongoing `outages`. Headlines are missing if
+/// the control plane is older or the outages could not be fetched. The regions are then parsed from
+/// the text of `problems` instead.
 pub(crate) fn separate<'a>(
     problems: &'a [String],
     outages: &'a [RegionOutage],
@@ -62,7 +64,8 @@ pub(crate) fn separate<'a>(
     if down.is_empty() {
         down.extend(problems.iter().filter_map(|problem| Down::parse(problem)));
     }
-    // The control plane also lists each outage as a problem, for older versions of rampctl.
+    // Drop the problems that repeat a region outage. The control plane lists each outage there too,
+    // for older versions of rampctl.
     let others = problems
         .iter()
         .filter(|problem| !down.iter().any(|one| problem.starts_with(one.headline)))

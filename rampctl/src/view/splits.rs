@@ -9,7 +9,8 @@ pub(crate) fn list(splits: &[Split], eye: Eye) -> String {
         "SERVICE", "TARGET", "SHARE", "STATE", "FAILED", "SLOW", "NOTE",
     ]);
     for split in splits {
-        // Formats the target's rate of an outcome, followed by the service's rate for comparison.
+        // Formats how often an outcome, such as failure, occurs at the split's target, followed by
+        // the same rate at the original service for comparison.
         let compared = |count: fn(&SplitOutcomes) -> f64| {
             let [target, own] = [split.target_outcomes, split.service_outcomes].map(|outcomes| {
                 let outcomes = outcomes.filter(|outcomes| outcomes.requests > 0.0);

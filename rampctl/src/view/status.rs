@@ -73,7 +73,8 @@ fn store(fleet: &GetFleetResponse) -> Word {
     }
 }
 
-/// Returns the tone for a healthy value, which is green only if the fleet has no problems at all.
+/// Returns the colour for a value that is itself healthy: green if the whole fleet has no problems,
+/// and plain otherwise.
 fn well(fleet: &GetFleetResponse) -> Tone {
     match fleet.problems.is_empty() {
         true => Tone::Good,
@@ -99,8 +100,8 @@ fn backends(fleet: &GetFleetResponse) -> Word {
     Word::new(text, tone)
 }
 
-/// Lists the names in `some` and counts the rest of `all`, as in
-/// `payments/us-east, search/eu-west and 3 more`.
+/// Lists the names of the backends in `some`, and says how many more there are out of the total
+/// `all`, as in `payments/us-east, search/eu-west and 3 more`.
 fn names(some: &[Backend], all: u32) -> Word {
     let names: Vec<_> = some.iter().map(|backend| backend.name.as_str()).collect();
     let more = match (all as usize).saturating_sub(names.len()) {

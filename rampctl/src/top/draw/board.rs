@@ -95,8 +95,8 @@ fn headline(fleet: &Fleet) -> Word {
         .values()
         .map(|one| (one, fleet.condition(one)));
     let worst: Vec<_> = conditions.filter(|(_, is)| !is.is_well()).collect();
-    // A backend with an ongoing outage counts as down even while HALF_OPEN, because each trial
-    // request briefly puts it in that state.
+    // A backend with an ongoing outage counts as down even while its breaker is HALF_OPEN, because
+    // the breaker briefly enters that state for every trial request.
     let is_down = |(one, is): &&(&Backend, Condition)| {
         is.rank == 0 || (is.rank == 1 && fleet.outages.contains_key(&one.name))
     };
@@ -177,7 +177,8 @@ fn problems(fleet: &Fleet, room: usize) -> Vec<Vec<Word>> {
         ))
     };
     let (down, others) = regions::separate(&fleet.all.problems, &fleet.region_outages);
-    // The page's top line already shows the first region's headline.
+    // For the first region that is down, show only the details, because its headline is already the
+    // page's top line.
     let down = down.into_iter().enumerate().map(|(at, region)| match at {
         0 => region.details.to_owned(),
         _ => region.line(),
