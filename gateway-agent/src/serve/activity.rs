@@ -43,7 +43,8 @@ pub(crate) const REST_AFTER: Duration = Duration::from_secs(2);
 // buffers, because after that this module no longer checks its timeouts.
 const _: () = assert!(LAST_REQUEST.as_millis() <= REST_AFTER.as_millis());
 
-/// The longest interval between two timeout checks.
+/// The lower bound on the interval between routine timeout checks, so that a very short configured
+/// timeout does not make every connection wake up constantly.
 const LOOK_AT_LEAST_EVERY: Duration = Duration::from_secs(1);
 
 /// The current state of a client connection, and the time when that state began.
