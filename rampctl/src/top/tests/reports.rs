@@ -90,6 +90,6 @@ fn a_search_in_events_hides_no_backend() {
 #[test]
 fn changes_by_hand_say_who_why_and_until_when() {
     let shown = after(&fleet(), "\t\t\t\t");
-    let row = "search/eu-west  FORCED_CLOSED  ana  in 9m  drill";
+    let row = "search/eu-west  FORCED_CLOSED  ana  in 9m    drill";
     assert!(shown.contains(row), "{shown}");
 }

@@ -56,7 +56,7 @@ fn ready_pods_of_all_slices_are_used_once_each_with_the_port_of_their_slice() {
     assert_eq!(found(&slices, "http"), "10.0.0.1:81 10.0.0.3:82");
     assert_eq!(found(&slices, "null"), "10.0.0.1:81 10.0.0.3:82");
     assert_eq!(found(&slices, "82"), "10.0.0.3:82");
-    assert!(found(&slices, "web").ends_with("ports: http 81, http 82"));
+    assert!(found(&slices, "web").ends_with("pods: http 81, http 82"));
     assert_eq!(
         found(&list(&[slice("empty", 81, &[]), ipv6]), "http"),
         "[fd00::1]:81"
