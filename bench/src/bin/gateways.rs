@@ -126,7 +126,10 @@ async fn run(args: &Args) -> anyhow::Result<()> {
         .map(|kind| Ok(format!("{kind} {}", kind.version()?)))
         .collect();
     println!("{}", versions?.join(", "));
-    if cfg!(debug_assertions) {
+    if std::env::current_exe()?
+        .parent()
+        .is_some_and(|folder| folder.ends_with("debug"))
+    {
         println!("This is a debug build, whose backend is slow: of no use but for trying.");
     }
     let lab = Lab::new(kinds, args.rounds, args.seconds).await?;
