@@ -1,8 +1,8 @@
 //! Determines the commit that `--version` shows.
 //!
-//! If `RAMPMETER_COMMIT` is set, as for a package built without `.git`, any build uses it.
-//! Otherwise only the `dist` profile uses the checked-out commit. Other builds show none, because
-//! every commit would then rebuild every program.
+//! The commit comes from `RAMPMETER_COMMIT` if that is set, for example for a package built without
+//! `.git`. Without the variable, only builds with the `dist` profile show the checked-out commit.
+//! Other builds show no commit, because each new commit would force a rebuild of every program.
 
 use std::{env, path::Path, process::Command};
 
@@ -34,7 +34,8 @@ fn is_dist() -> bool {
 /// Returns the checked-out commit of this repository, ignoring any enclosing repository.
 fn checked_out() -> Option<String> {
     let log = git(&["rev-parse", "--git-path", "logs/HEAD"])?;
-    // Watch the file only if it exists, because cargo would otherwise rerun this script on every
+    // Rerun this build script when git's log of HEAD changes, so that the commit stays current.
+    // Watch the log only if it exists, because a missing file makes cargo rerun the script on every
     // build.
     if Path::new(&log).exists() {
         println!("cargo:rerun-if-changed={log}");

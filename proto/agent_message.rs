@@ -1,5 +1,6 @@
-//! Complete versions of `ConnectRequest` and `ConnectResponse`. The generated structs are released
-//! and cannot gain fields without breaking users, so these types add the newer fields.
+//! Complete versions of the messages `ConnectRequest` and `ConnectResponse`, which agents and the
+//! control plane exchange. The generated structs are part of the released API, where a new field
+//! would break users' code, so the newer fields exist only in these types.
 
 use tonic::{
     Request, Status, Streaming,
@@ -11,40 +12,43 @@ use tonic_prost::ProstCodec;
 
 use crate::v1;
 
-/// A message from an agent to the control plane, encoded as a `ConnectRequest`. It includes the
-/// fields that the released struct [`v1::ConnectRequest`] cannot gain.
+/// A message from an agent to the control plane, encoded as a `ConnectRequest`. It adds newer
+/// fields that the released struct [`v1::ConnectRequest`] cannot gain without breaking its users.
 #[derive(Clone, PartialEq, prost::Message)]
 #[non_exhaustive]
 pub struct AgentMessage {
-    /// The main content, as in [`v1::ConnectRequest`].
+    /// The main content of the agent's message, such as a `Hello` or a traffic report. The released
+    /// [`v1::ConnectRequest`] has only this field.
     #[prost(oneof = "v1::connect_request::Message", tags = "1, 2, 3, 4, 5, 6")]
     pub message: Option<v1::connect_request::Message>,
-    /// The counts of requests that the agent sent to another region or rejected, although the
-    /// failover plan did not prescribe that.
+    /// The counts of requests that the agent diverted to another region or rejected on its own,
+    /// rather than because the control plane's failover plan said so.
     #[prost(message, optional, tag = "7")]
     pub diversions: Option<v1::DiversionsReport>,
     /// Histograms of how long requests waited for response headers. There is one entry for each
     /// backend of the report in `message`, in the same order.
     #[prost(message, repeated, tag = "8")]
     pub waits: Vec<v1::WaitsReport>,
-    /// The agent's use of limits and other resources that the fleet shares.
+    /// The agent's use of resources that the whole fleet shares, such as fleet-wide limits.
     #[prost(message, optional, tag = "9")]
     pub usage: Option<v1::UsageReport>,
     /// Information about the agent's machine.
     #[prost(message, optional, tag = "10")]
     pub host: Option<v1::HostReport>,
-    /// The copy of the control plane's decisions and configuration that this agent stores. Only its
-    /// digest is sent with `Hello`; the whole backup is sent on request.
+    /// The agent's backup of the control plane's decisions and configuration. A `Hello` message
+    /// carries only the backup's digest. The whole backup is sent when the control plane asks for
+    /// it.
     #[prost(message, optional, boxed, tag = "11")]
     pub backup: Option<Box<v1::Backup>>,
 }
 
-/// A message from the control plane to an agent, encoded as a `ConnectResponse`. It includes the
-/// fields that the released struct cannot gain.
+/// A message from the control plane to an agent, encoded as a `ConnectResponse`. It adds newer
+/// fields that the released `ConnectResponse` struct cannot gain without breaking its users.
 #[derive(Clone, PartialEq, prost::Message)]
 #[non_exhaustive]
 pub struct PlaneMessage {
-    /// The main content, as in [`v1::ConnectResponse`].
+    /// The main content of the control plane's message, such as a breaker decision. The released
+    /// [`v1::ConnectResponse`] has only this field.
     #[prost(
         oneof = "v1::connect_response::Message",
         tags = "1, 2, 3, 4, 5, 6, 7, 8, 9"
@@ -53,20 +57,23 @@ pub struct PlaneMessage {
     /// The parts of the fleet-wide limits that are allocated to this agent.
     #[prost(message, optional, tag = "10")]
     pub allowances: Option<v1::Allowances>,
-    /// The endpoints that operators have drained.
+    /// The backend endpoints that operators have drained, to which the agent must send no new
+    /// requests.
     #[prost(message, optional, tag = "11")]
     pub drained_endpoints: Option<v1::DrainedEndpoints>,
-    /// The traffic splits that are rolled back, whose targets get no requests.
+    /// The traffic splits, such as canary releases, that have been rolled back. The agent sends no
+    /// requests to their targets.
     #[prost(message, optional, tag = "12")]
     pub rolled_back_splits: Option<v1::RolledBackSplits>,
     /// A copy of the decisions and the configuration for the agent to keep, in case the control
     /// plane's store loses its data.
     #[prost(message, optional, boxed, tag = "13")]
     pub backup: Option<Box<v1::Backup>>,
-    /// A request that the agent send its whole backup.
+    /// Asks the agent to send its whole backup of the decisions and the configuration to the
+    /// control plane.
     #[prost(message, optional, tag = "14")]
     pub backup_request: Option<v1::BackupRequest>,
-    /// The agent's role in a running rollout.
+    /// The part that the agent plays in the running staged rollout of a configuration change.
     #[prost(message, optional, boxed, tag = "15")]
     pub stage: Option<Box<v1::Stage>>,
 }

@@ -49,8 +49,8 @@ impl WireError {
     }
 }
 
-/// Returns whether this gRPC status code means that the server rejected the stream, in which case
-/// retrying will not help.
+/// Returns whether a gRPC status code means that the server deliberately rejected a streaming call,
+/// so that retrying will not help.
 pub fn is_refusal(code: tonic::Code) -> bool {
     use tonic::Code;
     matches!(
@@ -84,8 +84,8 @@ pub fn duration_up_to(
     parsed.ok_or_else(|| WireError::range(field, value, format!("0 s to {} s", max.as_secs_f64())))
 }
 
-/// Converts a timestamp to its protobuf form. A `Timestamp` on the store's clock counts
-/// milliseconds since the Unix epoch, so no offset is needed.
+/// Converts a timestamp to its protobuf form. `value` must come from the clock of the control
+/// plane's store, which counts milliseconds from the Unix epoch, because no offset is applied.
 pub fn timestamp(value: Timestamp) -> prost_types::Timestamp {
     prost_types::Timestamp {
         seconds: (value.as_millis() / 1000) as i64,

@@ -1,6 +1,7 @@
-//! The few fields of Envoy's v3 API that load reports and runtime layers need. They are defined by
-//! hand because the generated crates build the whole API, and would decode the 61 KB `node` field
-//! of every report. Decoding skips all other fields.
+//! The few fields of Envoy's v3 API that are needed to receive load reports and send runtime
+//! settings. They are defined by hand because the generated crates compile the whole API, and would
+//! decode the 61 KB `node` field of every report. Fields that are not defined here are skipped when
+//! decoding.
 
 #![allow(
     missing_docs,
@@ -152,7 +153,8 @@ pub struct SocketAddress {
 #[derive(Clone, PartialEq, Message)]
 #[non_exhaustive]
 pub struct DiscoveryRequest {
-    /// An encoded [`Node`], which is decoded only when needed.
+    /// The Envoy's identity, as an encoded [`Node`]. It is kept as bytes because it is large, and
+    /// is decoded only when needed.
     #[prost(bytes = "bytes", tag = "2")]
     pub node: Bytes,
     #[prost(string, repeated, tag = "3")]
@@ -161,7 +163,8 @@ pub struct DiscoveryRequest {
     pub error_detail: Option<ErrorDetail>,
 }
 
-/// The `message` field of a `google.rpc.Status`.
+/// The error with which Envoy rejects an update. This is a `google.rpc.Status`, reduced to its
+/// `message` field.
 #[derive(Clone, PartialEq, Message)]
 #[non_exhaustive]
 pub struct ErrorDetail {

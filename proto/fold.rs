@@ -5,8 +5,8 @@ use std::collections::HashMap;
 use crate::v1::{Event, EventKind, FoldedEvent};
 
 /// The maximum gap, in seconds, between two similar events for the later one to count as a repeat.
-/// It is longer than a breaker stays open by default, so that successive recovery attempts are
-/// collapsed.
+/// The gap is longer than a breaker stays open by default, so that a backend's successive recovery
+/// attempts collapse into one entry.
 const REPEATS_WITHIN: i64 = 360;
 
 /// Collapses repeated events into one entry each. `events` must be sorted oldest first. Each entry
@@ -47,7 +47,8 @@ fn key(event: &Event) -> Option<String> {
             format!("{} {} {}", event.from_state, event.to_state, event.subject)
         }
         Kind::RampFinished => event.subject.clone(),
-        // The first word of these events' summaries is the endpoint.
+        // Tell endpoint health events apart by their endpoint, which is the first word of the
+        // event's summary.
         Kind::EndpointHealthy | Kind::EndpointUnhealthy => {
             event.summary.split(' ').next()?.to_owned()
         }

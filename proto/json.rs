@@ -26,8 +26,8 @@ pub fn decode(name: &str, bytes: &[u8]) -> Result<DynamicMessage, String> {
     DynamicMessage::decode(descriptor, bytes).map_err(|error| error.to_string())
 }
 
-/// Serialises a message including fields with default values, so that scripts find `admission` even
-/// when it is 0.
+/// Serialises a protobuf message as JSON. Fields with default values are included, so that scripts
+/// find a field such as `admission` even when it is 0.
 ///
 /// # Errors
 ///

@@ -7,7 +7,8 @@ pub mod v1 {
     tonic::include_proto!("rampmeter.v1");
 }
 
-/// The package `rampmeter.store.v1`, which defines the records that replicas keep in their store.
+/// The protobuf package `rampmeter.store.v1`, which defines the records that control plane replicas
+/// keep in their shared store.
 #[allow(clippy::all, missing_docs, unreachable_pub)]
 pub mod store {
     tonic::include_proto!("rampmeter.store.v1");

@@ -31,12 +31,14 @@ pub struct Accused {
     pub kind: AccusedKind,
     /// The hash that identifies the URL or client. Every agent computes the same value.
     pub hash: u64,
-    /// The outcomes of this URL's or client's requests since the first failure.
+    /// The outcomes of this URL's or client's requests, counted from its first failure. They are
+    /// subtracted from the backend's totals to check whether the remaining traffic is healthy.
     pub window: Window,
     /// The share of the backend's requests that belonged to this URL or client before its first
     /// failure, from 0 to 1.
     pub share: f64,
-    /// The number of requests that `share` was measured over, summed over all agents.
+    /// The size of the sample behind `share` (this URL's or client's share of the traffic), in
+    /// requests summed over all agents.
     pub share_of: u64,
 }
 
@@ -57,9 +59,10 @@ pub const LEAST_SHARED: u64 = 20;
 pub struct Blamed {
     /// Whether a URL or a client causes the failures.
     pub kind: AccusedKind,
-    /// The number of requests of this URL or client since the first one failed.
+    /// The number of requests that the blamed URL or client has had, counted from its first
+    /// failure.
     pub requests: u64,
-    /// The number of `requests` that failed or were slow.
+    /// The number of the blamed URL's or client's requests that failed or were slow.
     pub bad: u64,
 }
 
@@ -82,14 +85,16 @@ pub fn merge(all: &mut Vec<Accused>, others: &[Accused]) {
 }
 
 impl Accused {
-    /// Returns the total number of failures, overload responses and slow calls.
+    /// Returns how many of this URL's or client's requests failed, got an overload response or were
+    /// slow.
     fn bad(&self) -> u64 {
         let all = self.window.total_since(Timestamp::default());
         all.failures + all.overloads + all.slow
     }
 
-    /// Returns this URL's or client's share of the requests before the failures began. If too few
-    /// requests were counted then, returns the share after `since` instead.
+    /// Returns the share of the backend's requests that belonged to this URL or client before its
+    /// failures began. If too few requests were counted before the failures, measures the share
+    /// from the time `since` instead.
     fn known_share(&self, seen: &Window, since: Timestamp) -> f64 {
         if self.share_of >= LEAST_SHARED {
             return self.share;
@@ -98,7 +103,8 @@ impl Accused {
         requests(&self.window) / requests(seen).max(1.0)
     }
 
-    /// Sets `share` to the mean of both entries' shares, weighted by their request counts.
+    /// Merges the traffic share that `other` measured for the same URL or client into this entry.
+    /// The two shares are averaged, each weighted by the number of requests it was measured over.
     fn add_share(&mut self, other: &Self) {
         let of = self.share_of.saturating_add(other.share_of);
         if of > 0 {

@@ -1,6 +1,6 @@
-//! Computes which requests a gateway lets through to one backend. The strictest of these applies:
-//! an operator's override, the fleet's decision, the POP's decision, the throttle, and the
-//! gateway's local breaker.
+//! Computes which requests an agent lets through to one backend. The strictest of these applies: an
+//! operator's override, the fleet-wide breaker, the breaker of the agent's point of presence (POP),
+//! the overload throttle, and the agent's local breaker.
 //!
 //! Agents, the control plane ([`Breaker::admission`](crate::Breaker::admission)) and the simulators
 //! all call [`Limits::of`], so they cannot disagree.
@@ -25,7 +25,8 @@ const OVERRIDE_WAIT: Duration = Duration::from_secs(10);
 /// A timestamp in the past, meaning that the next trial request is due at any moment.
 const AT_ONCE: Timestamp = Timestamp::from_millis(0);
 
-/// The part of the fleet's decision about a backend that concerns one POP.
+/// The control plane's decision about a backend, reduced to the breaker states and throttle that
+/// apply at one point of presence (POP).
 #[derive(Debug, Clone, Copy)]
 pub struct PopDecision<'a> {
     fleet: &'a Circuit,
@@ -36,9 +37,10 @@ pub struct PopDecision<'a> {
 }
 
 impl<'a> PopDecision<'a> {
-    /// Creates an up-to-date view of the control plane's decision for one POP. `pop` is the POP's
-    /// own circuit, if there is one. `throttle` is the share of requests that the throttle admits.
-    /// `ramp_duration` is how long traffic ramps up after the breaker closes.
+    /// Creates an up-to-date view of the control plane's decision for one point of presence (POP).
+    /// `pop` is the state of the POP's own breaker, if it has one. `throttle` is the share of
+    /// requests that the overload throttle admits. `ramp_duration` is how long traffic ramps up
+    /// after the breaker closes.
     pub const fn new(
         fleet: &'a Circuit,
         pop: Option<&'a Circuit>,
@@ -55,15 +57,15 @@ impl<'a> PopDecision<'a> {
     }
 
     /// Sets whether the control plane confirmed this decision recently. An unconfirmed (stale)
-    /// decision is ignored, so that it cannot restrict traffic forever. Only its recovery ramps
-    /// still apply, because they finish by themselves.
+    /// decision is ignored, so that it cannot restrict traffic forever. A gradual increase of
+    /// traffic after a recovery (a ramp) still applies when stale, because it finishes by itself.
     #[must_use]
     pub const fn with_fresh(self, fresh: bool) -> Self {
         Self { fresh, ..self }
     }
 
-    /// Returns the circuit that applies to the POP: the stricter of the fleet-wide circuit and the
-    /// POP's own.
+    /// Returns the breaker state that applies at this point of presence (POP). This is the
+    /// fleet-wide state or the POP's own state, whichever admits fewer requests.
     pub fn circuit(&self, now: Timestamp) -> &'a Circuit {
         let Some(own) = self.pop else {
             return self.fleet;
@@ -91,7 +93,8 @@ impl<'a> PopDecision<'a> {
     }
 }
 
-/// A gateway's own breaker for a backend.
+/// A view of the breaker that an agent runs by itself for one backend, used to compute which
+/// requests the agent admits.
 #[derive(Debug, Clone, Copy)]
 pub struct LocalCircuit<'a> {
     circuit: &'a Circuit,
@@ -121,28 +124,32 @@ impl<'a> LocalCircuit<'a> {
     }
 }
 
-/// The limits on one gateway's requests to one backend. The default limits nothing.
+/// The restrictions on which requests one agent may forward to one backend. The default value
+/// admits every request.
 #[derive(Debug, Clone, Default, PartialEq)]
 #[non_exhaustive]
 pub struct Limits {
-    /// Set while the backend is blocked for everything except trial requests.
+    /// Why and for how long the backend is blocked for everything except trial requests. `None` if
+    /// the backend is not blocked.
     pub shut: Option<Shut>,
     /// The shares of requests that are admitted while the backend is not blocked.
     pub shares: Shares,
-    /// Whether the mode is SHADOW, in which requests over these limits are counted but still
-    /// forwarded.
+    /// Whether the breaker is in SHADOW mode, a dry run in which requests that would be rejected
+    /// are counted but still forwarded.
     pub shadow: bool,
 }
 
-/// The reason why a backend accepts only trial requests, and for how long.
+/// Describes why and for how long a backend is blocked. A blocked backend gets only trial requests,
+/// which test whether it has recovered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Shut {
     /// The reason given for rejected requests.
     pub reason: RefusalReason,
-    /// The approximate time at which the next trial request may be sent.
+    /// The approximate time at which the next trial request may be sent to test whether the backend
+    /// has recovered.
     pub until: Timestamp,
-    /// The length of the traffic ramp that follows once the breaker closes.
+    /// The period over which traffic is gradually restored once the breaker closes.
     pub ramp: Duration,
 }
 
@@ -186,7 +193,8 @@ impl Limits {
 
     /// Returns the share of requests admitted at `now` and the reason for rejecting the rest, or
     /// `None` if all are admitted. `planned` is true if an up-to-date failover plan routes the
-    /// requests to this backend.
+    /// requests to this backend. Such a plan already restores traffic gradually, so the fleet-wide
+    /// recovery ramp is then skipped.
     pub fn binding(&self, now: Timestamp, planned: bool) -> Option<(f64, RefusalReason)> {
         match self.shut {
             _ if self.shadow => None,
@@ -207,19 +215,21 @@ impl Limits {
 /// applies.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Shares {
-    /// The recovery ramp of the fleet-wide breaker. An up-to-date failover plan already accounts
-    /// for this ramp.
+    /// The gradual increase of traffic (ramp) after the fleet-wide breaker closes. An up-to-date
+    /// failover plan already accounts for this ramp.
     pub fleet: Option<Ramp>,
-    /// The recovery ramp of the POP's own breaker. Failover plans do not account for this ramp.
+    /// The gradual increase of traffic (ramp) after the breaker for this point of presence (POP)
+    /// closes. Failover plans do not account for this ramp.
     pub pop: Option<Ramp>,
-    /// The recovery ramp of the agent's local breaker.
+    /// The gradual increase of traffic (ramp) after the agent's local breaker closes.
     pub local: Option<Ramp>,
     /// The share of requests that the fleet's throttle admits, from 0 to 1.
     pub throttle: Option<f64>,
 }
 
 impl Shares {
-    /// Collects the ramps and the throttle that admit less than all requests at `now`.
+    /// Collects the limits that reject part of the traffic at `now`: unfinished recovery ramps and
+    /// the overload throttle.
     fn of(
         decision: Option<PopDecision<'_>>,
         local: Option<LocalCircuit<'_>>,
@@ -229,7 +239,8 @@ impl Shares {
             Some(Circuit::Closed { ramp, .. }) => ramp.filter(|ramp| ramp.admission(now) < 1.0),
             Some(Circuit::Open { .. } | Circuit::HalfOpen { .. }) | None => None,
         };
-        // Ignore the throttle once the control plane stops confirming it, or it would never end.
+        // Ignore the throttle once the control plane stops confirming its decision, because a stale
+        // throttle would restrict traffic forever.
         let throttle = decision.filter(|d| d.fresh).and_then(|d| d.throttle);
         Self {
             fleet: ramp(decision.map(|decision| decision.fleet)),
@@ -239,8 +250,10 @@ impl Shares {
         }
     }
 
-    /// Returns the lowest admitted share below 1, and the reason for it. If `planned` is true, the
-    /// fleet's ramp is skipped because the failover plan has already applied it.
+    /// Returns the share of requests that the strictest recovery ramp or throttle admits, and the
+    /// reason for rejecting the rest. Returns `None` if all requests are admitted. If `planned` is
+    /// true, the fleet-wide ramp is skipped because the failover plan has already applied that
+    /// ramp.
     #[inline]
     pub fn smallest(&self, now: Timestamp, planned: bool) -> Option<(f64, RefusalReason)> {
         let ramp = |ramp: &Option<Ramp>, reason| ramp.map(|ramp| (ramp.admission(now), reason));

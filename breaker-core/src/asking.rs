@@ -17,8 +17,8 @@ const REFUSALS: u32 = 3;
 const REFUSING_FOR: Duration = Duration::from_millis(500);
 
 /// The minimum interval between asking agents for the immediate reports that the overload throttle
-/// needs. Asking sooner is unnecessary, because agents are still reporting at a faster rate from
-/// the last time.
+/// needs. Asking sooner is unnecessary, because agents keep reporting at a faster rate for a while
+/// after being asked.
 const AGAIN_AFTER: Duration = Duration::from_secs(5);
 
 /// The minimum interval between asking agents for immediate reports when those reports could open a
@@ -41,7 +41,8 @@ const FIRST_ONE_IN: usize = 3;
 /// skipped if the breaker has opened.
 pub const OTHERS_AFTER: Duration = Duration::from_millis(150);
 
-/// Counts a backend's recent overload responses, such as 503 and 429.
+/// Counts a backend's recent overload responses, such as 503 and 429, to decide when to ask agents
+/// for immediate reports.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Refusals {
     since: Timestamp,
@@ -68,9 +69,10 @@ impl Refusals {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Turns<Agent> {
-    /// The agents to ask immediately.
+    /// The agents to ask for a report in the first round, which starts immediately.
     pub first: Vec<Agent>,
-    /// Pass this to [`Asking::second_turn`] after [`OTHERS_AFTER`].
+    /// The second round of agents to ask for a report, if one is needed. Pass this value to
+    /// [`Asking::second_turn`] after waiting for [`OTHERS_AFTER`].
     pub second: Option<SecondTurn<Agent>>,
 }
 
@@ -79,10 +81,12 @@ pub struct Turns<Agent> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SecondTurn<Agent>(Option<Vec<Agent>>);
 
-/// Tracks when a replica last asked its agents for reports about one backend.
+/// Tracks when a control-plane replica last asked its agents for reports about one backend, so that
+/// it does not ask too often.
 ///
-/// In the methods, `users` are the replica's agents that recently used the backend, with their
-/// POPs. The list is built only when a request is due, because there may be thousands of agents.
+/// In the methods, `users` lists the replica's agents that recently used the backend, each with its
+/// point of presence (POP). The list is built only when it is time to ask, because there may be
+/// thousands of agents.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Asking {
     for_throttle: Option<Timestamp>,
@@ -90,8 +94,9 @@ pub struct Asking {
 }
 
 impl Asking {
-    /// Returns whether enough time has passed to call [`for_throttle`](Self::for_throttle) again
-    /// for a backend with many [`Refusals`]. If so, restarts the waiting period.
+    /// Returns whether enough time has passed to ask agents again for reports about a backend with
+    /// many overload responses ([`Refusals`]). If so, restarts the waiting period, and the caller
+    /// may call [`for_throttle`](Self::for_throttle).
     pub fn is_due_for_throttle(&mut self, now: Timestamp) -> bool {
         take_if_due(&mut self.for_throttle, AGAIN_AFTER, now)
     }
@@ -116,8 +121,8 @@ impl Asking {
         }
     }
 
-    /// Selects the agents to ask when the controller [wants
-    /// reports](crate::controller::Decision::wants_reports).
+    /// Selects the agents to ask for immediate reports when the controller [wants
+    /// reports](crate::controller::Decision::wants_reports) to decide whether to open a breaker.
     pub fn for_verdict<Agent>(
         &mut self,
         users: impl FnOnce() -> Vec<(Agent, PopId)>,
@@ -128,8 +133,8 @@ impl Asking {
         Turns { first, second }
     }
 
-    /// Returns the agents to ask in the second round, or none if the fleet-wide circuit is not
-    /// CLOSED.
+    /// Returns the agents to ask for immediate reports in the second round. Returns an empty list
+    /// if the fleet-wide breaker is no longer CLOSED, because the reports are then not needed.
     pub fn second_turn<Agent>(
         &mut self,
         turn: SecondTurn<Agent>,
@@ -146,8 +151,8 @@ impl Asking {
         })
     }
 
-    /// Returns whether agents were last asked for reports so long ago that they may be asked again
-    /// for any reason. This record is then no longer needed.
+    /// Returns whether this record of when agents were last asked for reports can be discarded.
+    /// That is the case once all minimum intervals before asking again have passed.
     pub fn has_expired(&self, now: Timestamp) -> bool {
         is_due(self.for_throttle, AGAIN_AFTER, now) && is_due(self.at_all, AGAIN_SOON, now)
     }

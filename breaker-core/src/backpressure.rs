@@ -34,7 +34,8 @@ pub use self::{
 /// A backend with at most this many requests in flight is never considered to have a queue.
 const NO_QUEUE_IN_FLIGHT: f64 = 2.5;
 
-/// Moves a running mean towards `value`.
+/// Updates an exponential moving average: moves `mean` towards `value` by the fraction `weight` of
+/// their difference.
 fn blend(mean: &mut f64, value: f64, weight: f64) {
     *mean += (value - *mean) * weight.min(1.0);
 }

@@ -6,24 +6,25 @@ use crate::{evidence::TripReason, window::Counts};
 /// replicas.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Baseline {
-    /// The number of requests that the baseline was learned from.
+    /// The number of requests from which the backend's normal failure rates were learned.
     pub requests: u64,
-    /// The number of `requests` that failed.
+    /// The number of requests that failed while the backend was healthy.
     pub failures: u64,
-    /// The number of `requests` that got an overload response.
+    /// The number of requests that got an overload response while the backend was healthy.
     pub overloads: u64,
 }
 
-/// The number of requests needed before a baseline is trusted. If none of 200 requests fails, the
-/// true rate is below 1.5 % (the statistical rule of three).
+/// The number of requests needed before a backend's learned normal failure rate is trusted. If none
+/// of 200 requests fails, the true rate is below 1.5 % (the statistical rule of three).
 pub const LEARNED: u64 = 200;
 
 /// The request count above which all counts are halved, so that old data fades.
 const FADING: u64 = 20_000;
 
 impl Baseline {
-    /// Adds counts from a healthy period: the circuit was closed, no ramp was active, and there was
-    /// no evidence of failure.
+    /// Updates the backend's normal failure rates with the counts in `calm`. The counts must come
+    /// from a healthy period: the breaker was closed, traffic was not ramping up, and there was no
+    /// evidence of failure.
     pub fn learn(&mut self, calm: Counts) {
         self.add(Self {
             requests: calm.requests,
@@ -37,7 +38,8 @@ impl Baseline {
         }
     }
 
-    /// Adds what another replica learned.
+    /// Adds the request and failure counts that another control-plane replica collected while the
+    /// backend was healthy.
     pub fn add(&mut self, other: Self) {
         self.requests = self.requests.saturating_add(other.requests);
         self.failures = self.failures.saturating_add(other.failures);
@@ -59,5 +61,6 @@ impl Baseline {
     }
 }
 
-/// The failure rate treated as normal until a baseline has been learned.
+/// The share of requests that may fail without indicating a fault, used until the backend's own
+/// normal failure rate has been learned.
 const UNLEARNED: f64 = 0.05;

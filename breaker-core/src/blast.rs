@@ -13,19 +13,20 @@ use crate::{
 /// The maximum share of all backends whose breakers may open within [`SPAN`].
 const MAX_OPEN_SHARE: f64 = 0.5;
 
-/// The time over which trips are counted.
+/// The period over which newly opened breakers are counted, to cap how many may open at once.
 const SPAN: Duration = Duration::from_mins(1);
 
-/// After a breaker closes, it still counts against the limit on open breakers for this long.
-/// Otherwise its place could go to a backend that failed at the same time and has also recovered,
-/// but is not yet reported as healthy.
+/// After a breaker closes, it still counts against the cap on open breakers for this long.
+/// Otherwise a second backend that failed and recovered at the same time could have its breaker
+/// opened needlessly, before its recovery is reported.
 const AFTER_CLOSING: Duration = Duration::from_secs(2);
 
 /// This many breakers may always open, even if that is more than half of all backends. Otherwise a
 /// small fleet could not handle two regions of one service failing together.
 const ALWAYS: usize = 2;
 
-/// Whether one more backend may open for the whole fleet, given the state of all `others`.
+/// Returns whether one more backend's breaker may open fleet-wide without exceeding the cap on
+/// recently opened breakers. `others` are the breakers of all other backends.
 pub fn may_open<'a>(others: impl Iterator<Item = &'a Breaker>, now: Timestamp) -> bool {
     let (all, opened) = count(others, now);
     let share = ((all + 1) as f64 * MAX_OPEN_SHARE) as usize;
@@ -50,9 +51,9 @@ fn count<'a>(breakers: impl Iterator<Item = &'a Breaker>, now: Timestamp) -> (us
     })
 }
 
-/// Returns whether the circuit recently opened at the start of a new outage. Reopening after a
-/// failed trial request does not count. Otherwise a long-dead backend would permanently use up the
-/// cap on how many breakers may open.
+/// Returns whether this breaker recently opened at the start of a new outage. Reopening after a
+/// failed trial request does not count, because a long-dead backend would then permanently use up
+/// the cap on how many breakers may open.
 fn opened_lately(circuit: &Circuit, now: Timestamp) -> bool {
     let opened = match circuit {
         Circuit::Open { since, .. } => *since,

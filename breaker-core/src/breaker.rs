@@ -16,7 +16,9 @@ use crate::{
     time::Timestamp,
 };
 
-/// The version of a decision about one backend. Versions are ordered by epoch, then by revision.
+/// The version of a decision about one backend, used to tell which of two decisions is newer.
+/// Versions are compared by `epoch`, which increases after events such as data loss in the store,
+/// and then by `revision`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Version {
     /// A counter that increases when the store's history changes, for example after data loss.
@@ -26,8 +28,8 @@ pub struct Version {
 }
 
 impl Version {
-    /// Returns whether this version is known to contain every change in `other`. Versions from
-    /// different epochs never qualify, because a new epoch may mean that the store lost its newest
+    /// Returns whether this version is known to contain every change in `other`. Returns false if
+    /// the two `epoch` counters differ, because a new epoch may mean that the store lost its newest
     /// decisions.
     pub const fn includes(self, other: Self) -> bool {
         self.epoch == other.epoch && self.revision >= other.revision
@@ -37,44 +39,49 @@ impl Version {
 /// The committed state of one backend's circuit breaker.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Breaker {
-    /// The epoch and revision of this state.
+    /// The version of this breaker state, used to tell which of two states is newer.
     pub version: Version,
-    /// The circuit that applies to the whole fleet.
+    /// The state of the breaker for the whole fleet: closed, open or half-open.
     pub fleet: Circuit,
-    /// The circuits that apply to single POPs. A POP without an entry follows the fleet-wide
-    /// circuit.
+    /// Separate breaker states for individual points of presence (POPs). A POP without an entry
+    /// follows the fleet-wide state.
     pub pops: BTreeMap<PopId, Circuit>,
     /// The operator's override, if one is set.
     pub over: Option<Override>,
     /// The throttle, set while traffic to an overloaded backend is being limited.
     pub throttle: Option<Throttle>,
-    /// The demand's mix of priorities, which determines the requests to reject when only a share is
-    /// admitted.
+    /// How the backend's traffic is split among priorities. This determines which requests are
+    /// rejected when only a share of traffic is admitted.
     pub mix: Mix,
     /// The agents whose trial requests failed since the breaker last closed, oldest first. Other
     /// agents are tried first, so that one agent's broken network path does not keep the breaker
     /// open for everyone.
     pub failed_trials: Vec<AgentId>,
-    /// Whether the backend was opened or throttled because of latency. If so, a slow trial request
-    /// counts as a failure, and the absence of overload responses does not imply spare capacity.
+    /// Whether the breaker opened, or the backend was throttled, because of high latency. If so, a
+    /// slow trial request counts as a failure, and the absence of overload responses does not imply
+    /// spare capacity.
     pub slow: bool,
 }
 
-/// The state of one circuit, which covers either the whole fleet or one POP.
+/// The state of a breaker (closed, open or half-open), for either the whole fleet or one point of
+/// presence (POP).
 #[derive(Debug, Clone, PartialEq)]
 pub enum Circuit {
-    /// Requests are forwarded, limited only by the recovery ramp.
+    /// The breaker is closed and requests are forwarded. After a recovery, traffic may still be
+    /// ramping up.
     Closed {
-        /// The time at which the circuit closed.
+        /// The time at which the breaker closed.
         since: Timestamp,
         /// The ramp that gradually restores traffic after a recovery.
         ramp: Option<Ramp>,
-        /// The number of recent consecutive trips, which lengthens the next open period.
+        /// The number of times in a row that the breaker recently opened. A higher count lengthens
+        /// the next open period.
         trips: u32,
-        /// The length of the last open period. After closing, requests must succeed for the same
-        /// length of time before `trips` is reset.
+        /// How long the breaker was last open. After the breaker closes, requests must succeed for
+        /// that long before `trips`, the count of consecutive openings, is reset.
         last_open: Duration,
-        /// The time for which real traffic has succeeded since the circuit closed.
+        /// How long client requests have succeeded since the breaker closed. Once this is long
+        /// enough, the count of consecutive openings is reset.
         served: Duration,
         /// The time at which `served`, the accumulated time of successful traffic, was last
         /// updated.
@@ -82,27 +89,29 @@ pub enum Circuit {
     },
     /// No requests are forwarded.
     Open {
-        /// The time at which the circuit opened.
+        /// The time at which the breaker opened.
         since: Timestamp,
-        /// The earliest time at which a trial request may be sent.
+        /// The earliest time at which a trial request may be sent to test whether the backend has
+        /// recovered.
         until: Timestamp,
-        /// The number of consecutive trips, including this one.
+        /// The number of times in a row that the breaker has opened, including this time.
         trips: u32,
     },
-    /// Only trial requests with a lease are forwarded.
+    /// The backend is being tested for recovery. Only trial requests are forwarded, by agents that
+    /// hold a permission (lease) to send one.
     HalfOpen {
-        /// The time at which the circuit became half-open.
+        /// The time at which the breaker became half-open.
         since: Timestamp,
-        /// The number of consecutive trips.
+        /// The number of times in a row that the breaker has opened.
         trips: u32,
-        /// The length of the preceding open period.
+        /// How long the breaker was open before it became half-open.
         last_open: Duration,
         /// The number of trial requests that have succeeded so far.
         successes: u32,
         /// The outstanding permissions to send a trial request.
         leases: Vec<TrialLease>,
-        /// The agents that have held a trial lease since the circuit became half-open, oldest
-        /// first.
+        /// The agents that have been permitted to send a trial request during this half-open
+        /// period, oldest first.
         tried: Vec<AgentId>,
     },
 }
@@ -137,23 +146,23 @@ impl Ramp {
     }
 }
 
-/// Permission for one agent to send one trial request.
+/// Permission for one agent to send one trial request, which tests whether a backend has recovered.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TrialLease {
-    /// The unique identifier of the lease.
+    /// The unique identifier of this permission to send a trial request.
     pub id: String,
     /// The agent that may send the trial request.
     pub agent: AgentId,
-    /// The POP that the agent belongs to.
+    /// The point of presence (POP) of the agent that may send the trial request.
     pub pop: PopId,
-    /// The time at which the lease expires if no result has arrived.
+    /// The time at which this permission expires if the trial request's result has not arrived.
     pub expires: Timestamp,
 }
 
 /// An operator's manual override of a breaker's mode.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Override {
-    /// The mode that the override sets. Never `Enforce`.
+    /// The mode that the operator has put the breaker in. Never `Enforce`.
     pub mode: Mode,
     /// The operator who set the override.
     pub actor: String,
@@ -165,14 +174,16 @@ pub struct Override {
     pub expires: Timestamp,
 }
 
-/// A circuit's state without its data.
+/// Whether a breaker is closed, open or half-open, without the timestamps and counters that belong
+/// to the state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum StateName {
     /// Requests are forwarded.
     Closed,
     /// No requests are forwarded.
     Open,
-    /// Only trial requests with a lease are forwarded.
+    /// The backend is being tested for recovery. Only trial requests are forwarded, by agents that
+    /// hold a permission (lease) to send one.
     HalfOpen,
 }
 
@@ -214,8 +225,9 @@ impl Breaker {
         self.over.as_ref().map_or(policy.mode, |over| over.mode)
     }
 
-    /// Returns the time from which request outcomes count as evidence, which is when a circuit last
-    /// closed. Earlier outcomes say nothing about the backend's current health.
+    /// Returns the time from which request outcomes count as evidence of a fault. This is the
+    /// latest time at which the breaker closed, fleet-wide or for any point of presence. Earlier
+    /// outcomes say nothing about the backend's current health.
     pub fn evidence_since(&self) -> Timestamp {
         self.circuits()
             .filter_map(|(_, circuit)| match circuit {
@@ -226,8 +238,9 @@ impl Breaker {
             .unwrap_or_default()
     }
 
-    /// Returns the breaker state that applies to clients at `pop`, or at POPs without their own
-    /// circuit if `pop` is `None`. In SHADOW mode, returns the state that would be enforced.
+    /// Returns the breaker state that applies to clients at the point of presence `pop`. If `pop`
+    /// is `None`, returns the fleet-wide state. In SHADOW mode (a dry run), returns the state that
+    /// would be enforced.
     pub fn state(&self, policy: &BreakerPolicy, pop: Option<&PopId>) -> StateName {
         match self.mode(policy) {
             Mode::ForcedOpen => StateName::Open,
@@ -239,9 +252,9 @@ impl Breaker {
         }
     }
 
-    /// Returns the share of requests admitted at `pop`, or at POPs without their own circuit if
-    /// `pop` is `None`. This is the lowest share of the fleet's circuit, the POP's circuit and the
-    /// throttle, unless the mode overrides them.
+    /// Returns the share of requests admitted at the point of presence (POP) `pop`. Pass `None` for
+    /// a POP without a breaker of its own. The strictest of the fleet-wide breaker, the POP's
+    /// breaker and the throttle applies, unless the breaker's mode overrides these limits.
     pub fn admission(&self, policy: &BreakerPolicy, pop: Option<&PopId>, now: Timestamp) -> f64 {
         let own = pop.and_then(|pop| self.pops.get(pop));
         let throttle = self.throttle.map(|throttle| throttle.admission);
@@ -249,7 +262,8 @@ impl Breaker {
         Limits::of(self.mode(policy), Some(decision), None, now).admission(now)
     }
 
-    /// Returns the circuit of `pop`, or the fleet-wide circuit if `pop` is `None`.
+    /// Returns the breaker state kept for the point of presence `pop`, if there is one. If `pop` is
+    /// `None`, returns the fleet-wide state.
     pub fn circuit(&self, pop: Option<&PopId>) -> Option<&Circuit> {
         match pop {
             None => Some(&self.fleet),
@@ -257,7 +271,8 @@ impl Breaker {
         }
     }
 
-    /// Returns all circuits, starting with the fleet-wide one.
+    /// Returns the fleet-wide breaker state, followed by the state of each point of presence (POP)
+    /// that has its own.
     pub fn circuits(&self) -> impl Iterator<Item = (Option<&PopId>, &Circuit)> {
         let pops = self.pops.iter().map(|(pop, circuit)| (Some(pop), circuit));
         std::iter::once((None, &self.fleet)).chain(pops)
@@ -301,7 +316,7 @@ impl Breaker {
 }
 
 impl Circuit {
-    /// Returns the circuit's state without its data.
+    /// Returns whether the breaker is closed, open or half-open.
     pub const fn state(&self) -> StateName {
         match self {
             Self::Closed { .. } => StateName::Closed,
@@ -310,7 +325,8 @@ impl Circuit {
         }
     }
 
-    /// Returns the share of requests that the circuit admits, not counting trial requests.
+    /// Returns the share of requests that the breaker admits in this state, from 0 to 1, not
+    /// counting trial requests.
     pub fn admission(&self, now: Timestamp) -> f64 {
         match self {
             Self::Closed { ramp, .. } => ramp.map_or(1.0, |ramp| ramp.admission(now)),
@@ -318,7 +334,7 @@ impl Circuit {
         }
     }
 
-    /// Returns the number of recent consecutive trips.
+    /// Returns how many times in a row the breaker has recently opened.
     pub const fn trips(&self) -> u32 {
         match self {
             Self::Closed { trips, .. }
@@ -327,7 +343,8 @@ impl Circuit {
         }
     }
 
-    /// Returns the outstanding trial leases.
+    /// Returns the outstanding permissions (leases) for agents to send a trial request. The list is
+    /// empty unless the breaker is half-open.
     pub fn leases(&self) -> &[TrialLease] {
         match self {
             Self::HalfOpen { leases, .. } => leases,
@@ -335,8 +352,11 @@ impl Circuit {
         }
     }
 
-    /// Returns the circuit's next deadline: the end of the ramp, the end of the open period, or the
-    /// first lease expiry.
+    /// Returns the next time at which this breaker state needs updating:
+    ///
+    /// - If closed, when traffic finishes ramping up.
+    /// - If open, when the open period ends.
+    /// - If half-open, when the first permission to send a trial request expires.
     pub fn changes_at(&self) -> Option<Timestamp> {
         match self {
             Self::Closed { ramp, .. } => ramp.map(|ramp| ramp.ends()),
@@ -345,8 +365,9 @@ impl Circuit {
         }
     }
 
-    /// Returns an earlier time for the next trial request, for use when no other region can serve.
-    /// The circuit may have been given a long open period while clients still had an alternative.
+    /// Returns the time at which to cut the open period short and send a trial request, if no other
+    /// region can serve the clients. The breaker may have been given a long open period while
+    /// another region was still available.
     ///
     /// Returns `None` if the policy allows a fixed number of concurrent trials greater than one,
     /// because earlier trials may still be in flight.
@@ -362,8 +383,9 @@ impl Circuit {
         }
     }
 
-    /// Returns the next time at which `served` may be increased. That field accumulates how long
-    /// requests have succeeded since the circuit closed.
+    /// Returns the next time to update `served`, which accumulates how long requests have succeeded
+    /// since the breaker closed. Returns `None` unless the breaker is closed after a recent
+    /// opening.
     fn counts_at(&self) -> Option<Timestamp> {
         match self {
             Self::Closed {

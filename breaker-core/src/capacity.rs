@@ -12,7 +12,8 @@ const KNOWN_FROM: u64 = 60;
 /// quantile of the loads that it has served).
 const MORE: f64 = 1.3;
 
-/// The quantile of the measured loads on which the capacity estimate is based.
+/// A backend's capacity is estimated from this quantile of the request rates that it has served, so
+/// that rare peaks are ignored.
 const OFTEN: f64 = 0.95;
 
 /// Once this many seconds of load measurements have accumulated, all counts are halved so that old
@@ -24,19 +25,22 @@ const FADING: u64 = 7 * 24 * 3600;
 /// weight, it takes about a day of lower loads to replace the inherited value.
 const RESUMED: u64 = 3600;
 
-/// Loads are recorded in thousandths of a request per second.
+/// The scale factor for storing request rates as integers: rates are recorded in thousandths of a
+/// request per second.
 const MILLI: f64 = 1000.0;
 
 /// The minimum interval between two load samples.
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Loads that one backend has served, as a log-linear histogram of at most
-/// [`histogram::BUCKETS`] buckets with an error of at most 1.6 %.
+/// Estimates a backend's capacity from the request rates that it has served. The rates are kept in
+/// a log-linear histogram of at most [`histogram::BUCKETS`] buckets, with an error of at most 1.6
+/// %.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LearnedCapacity {
-    /// The number of seconds spent at each load, by histogram bucket.
+    /// A histogram of the backend's load. Each key is the index of a range of request rates, and
+    /// its value is the number of seconds spent in that range.
     seconds: BTreeMap<usize, u64>,
-    /// The total number of seconds in all buckets.
+    /// The total number of seconds of load measurements in the histogram.
     total: u64,
     /// The time of the last load sample.
     counted: Option<Timestamp>,
@@ -51,8 +55,9 @@ impl LearnedCapacity {
         learned
     }
 
-    /// Records a load in requests per second, at most once per second. Call this only while the
-    /// backend is healthy: closed, without a ramp or throttle, and without signs of failure.
+    /// Records that the backend is serving `served` requests per second. At most one sample per
+    /// second is kept. Call this only while the backend is healthy: its breaker is closed, its
+    /// traffic is neither ramping up nor throttled, and it shows no signs of failure.
     pub fn observe(&mut self, served: f64, now: Timestamp) {
         if self.counted.is_some_and(|last| now.since(last) < SECOND) {
             return;
@@ -83,7 +88,8 @@ impl LearnedCapacity {
         }
     }
 
-    /// Halves all counts. Rare loads round down to zero, which frees their buckets.
+    /// Halves all counts in the load histogram, so that old measurements lose weight. Entries that
+    /// reach zero are removed.
     fn fade(&mut self) {
         self.seconds.values_mut().for_each(|n| *n /= 2);
         self.seconds.retain(|_, n| *n > 0);

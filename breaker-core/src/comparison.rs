@@ -3,19 +3,21 @@
 
 use std::time::Duration;
 
-/// The log-likelihood ratio at which a difference is considered significant: odds of one in 65
-/// million. The threshold is high because the test is repeated continuously.
+/// The log-likelihood ratio at which a difference between two groups' rates of failed or slow
+/// requests is significant: odds of one in 65 million. The threshold is high because the test is
+/// repeated continuously.
 pub(crate) const CERTAIN: f64 = 18.0;
 
-/// The lower log-likelihood ratio required of a second, supporting comparison, once the main
-/// comparison has found a significant difference.
+/// The log-likelihood ratio at which a second comparison of failure rates confirms a difference
+/// that the main comparison has already found. It is lower than the main comparison's threshold.
 pub(crate) const CONFIRMING: f64 = CERTAIN / 3.0;
 
 /// A group counts as clearly worse only if its rate of failed or slow requests is at least this
 /// multiple of the other group's.
 const WORSE_BY_FACTOR: f64 = 2.0;
-/// The minimum absolute difference in failure rate (`MORE_FAILED`) or slow-request rate
-/// (`MORE_SLOW`) for a group to count as clearly worse.
+/// The minimum amount by which one group of requests must exceed another in failure rate
+/// (`MORE_FAILED`) or slow-request rate (`MORE_SLOW`) to count as clearly worse. For example, 0.02
+/// means 2 percentage points.
 pub(crate) const MORE_FAILED: f64 = 0.02;
 pub(crate) const MORE_SLOW: f64 = 0.25;
 

@@ -47,12 +47,12 @@ use crate::{
     window::Counts,
 };
 
-/// The age, in seconds, at which outcomes are added to the baseline. The delay keeps failures that
-/// are not yet confirmed from being learned as normal.
+/// Request outcomes are used to learn a backend's normal failure rate only once they are this many
+/// seconds old. The delay keeps the first failures of a fault from being learned as normal.
 const LEARN_AFTER_S: u64 = 5;
 
-/// The maximum number of trial results buffered while the store is unreachable. Dropping further
-/// results is safe, because their trial leases simply expire.
+/// The maximum number of trial request results that are buffered while the store is unreachable.
+/// Dropping further results is safe, because a trial without a result simply expires.
 const TRIALS_KEPT: usize = 64;
 
 /// The controller's state for one backend between evaluations. The state is not persisted, because
@@ -60,15 +60,16 @@ const TRIALS_KEPT: usize = 64;
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Controller {
     baseline: Baseline,
-    /// The most recent second whose outcomes were considered for the baseline.
+    /// The last one-second interval whose request outcomes were considered for learning the
+    /// backend's normal failure rate, as a timestamp in seconds.
     learned_s: u64,
-    /// The monitor of the backend's queue, created on the first request.
+    /// Measures how requests queue at the backend. `None` until the first request.
     queue: Option<Box<QueueMonitor>>,
     limiter: Limiter,
     refusals: refusals::Refusals,
     in_flight: in_flight::InFlight,
-    /// The time at which the current outage began, which is when the first circuit opened. `None`
-    /// while every circuit is CLOSED.
+    /// The time at which the current outage began, which is when the breaker first opened,
+    /// fleet-wide or at any point of presence. `None` while the breaker is CLOSED everywhere.
     down_since: Option<Timestamp>,
     unwanted: unwanted::Unwanted,
     /// The results of trial requests that have ended but are not committed yet.
@@ -90,8 +91,8 @@ impl Controller {
             .unwrap_or_default()
     }
 
-    /// Buffers a trial request's result for the next evaluation. A result without a matching lease
-    /// has no effect.
+    /// Buffers a trial request's result until the next evaluation applies it to the breaker. The
+    /// result has no effect unless the breaker still holds the permission (lease) for that trial.
     pub fn trial_ended(&mut self, result: TrialResult) {
         if self.trials.len() < TRIALS_KEPT {
             self.trials.push(result);
@@ -107,7 +108,8 @@ impl Controller {
         Look::new(self, observed, policy)
     }
 
-    /// Adds one second of outcomes to the baseline, if the backend is healthy.
+    /// Updates the backend's normal failure rates from the request outcomes of one second. Does
+    /// nothing unless the backend is healthy.
     fn learn(&mut self, own: &FleetView, breaker: &Breaker, evidence: &Evidence, second: u64) {
         if !breaker.is_at_rest() || !evidence.is_clean() {
             return;
@@ -120,8 +122,8 @@ impl Controller {
         self.baseline.learn(counts);
     }
 
-    /// Returns the timestamp, in whole seconds, of the next one-second interval whose outcomes
-    /// should be added to the baseline. Each interval is returned at most once. Intervals that
+    /// Returns the timestamp, in whole seconds, of the next one-second interval from which to learn
+    /// the backend's normal failure rates. Each interval is returned at most once. Intervals that
     /// passed between calls are skipped.
     fn second_to_learn(&mut self, now: Timestamp) -> Option<u64> {
         let second = (now.as_millis() / 1000).saturating_sub(LEARN_AFTER_S);

@@ -30,7 +30,8 @@ pub enum Ending {
     Served(std::time::Duration),
     /// An error caused by the request or its client, such as 404.
     ClientError,
-    /// No connection, a reset, a time-out, or a 5xx other than 503.
+    /// The endpoint failed the request: no connection could be made, the connection was reset, a
+    /// timeout expired, or the status was a 5xx other than 503.
     Failed,
     /// An overload response: 503, 429, or a gRPC equivalent.
     Refused,
@@ -63,7 +64,8 @@ pub fn key_of(address: SocketAddr) -> ShedKey {
     ShedKey::of(&bytes)
 }
 
-/// Whether at least half of a backend's endpoints are new, so that evidence about the old ones says little.
+/// Returns whether at least half of the endpoints in `new` are not in `old`. The backend then
+/// counts as replaced, because failures of the old endpoints say little about the new ones.
 pub fn are_replaced<T: PartialEq>(old: &[T], new: &[T]) -> bool {
     old != new
         && 2 * new

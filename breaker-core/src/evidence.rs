@@ -31,7 +31,9 @@ pub const CONVICT_SCORE: f64 = 16.0;
 /// no safety, because failures seen by only one agent are excluded either way.
 const CONFIRM_SHARE: f64 = 2.0 / 3.0;
 
-/// The score that must remain after excluding the agent or POP with the most failures.
+/// The evidence of failure, in nats, that must remain after excluding the agent or point of
+/// presence (POP) with the most failures. This confirms that a fault is not just one broken network
+/// path.
 pub const CONFIRM_SCORE: f64 = CONVICT_SCORE * CONFIRM_SHARE;
 
 /// Why a breaker opened.
@@ -62,25 +64,26 @@ pub struct Score {
     pub nats: f64,
     /// The most likely time at which the fault began.
     pub onset: Timestamp,
-    /// The number of requests since `onset`.
+    /// The number of requests after the estimated start of the fault.
     pub requests: u64,
-    /// The number of requests since `onset` that the rule counts as failed or slow.
+    /// The number of failed or slow requests after the estimated start of the fault.
     pub bad: u64,
-    /// Whether the score, the failure rate and the request volume all reached their thresholds.
+    /// Whether the backend counts as failing, because the evidence score, the failure rate and the
+    /// number of requests have all reached their thresholds.
     pub failing: bool,
 }
 
 impl Score {
-    /// Orders scores by strength: a failing score beats one that is not failing, and otherwise the
-    /// higher value wins.
+    /// Compares two scores by how strongly they indicate a fault. A score marked as `failing` beats
+    /// one that is not. If both are marked alike, the higher log-likelihood ratio wins.
     pub fn cmp_strength(&self, other: &Self) -> Ordering {
         let failing = self.failing.cmp(&other.failing);
         failing.then(self.nats.total_cmp(&other.nats))
     }
 }
 
-/// The score at which a backend is first suspected of failing. One failed request with no success
-/// after it scores about this much.
+/// The evidence score, in nats, at which a backend is first suspected of failing. One failed
+/// request with no success after it scores about this much.
 pub const LEAN_SCORE: f64 = 3.0;
 
 /// The minimum number of requests needed for overload responses to open a breaker while the
@@ -96,31 +99,36 @@ const SILENCE: Duration = Duration::from_secs(1);
 /// from the policy and the baseline.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Rule {
-    /// The rate that this rule checks.
+    /// Which rate this rule checks: failures, overload responses or slow calls.
     pub reason: TripReason,
     /// The rate of failed or slow requests that is considered normal (p0).
     pub tolerated: f64,
     /// The rate of failed or slow requests at which the breaker opens (p1).
     pub intolerable: f64,
-    /// The positive score added for each failed or slow request, in nats.
+    /// The amount, in nats, by which each failed or slow request raises the evidence that the
+    /// backend is failing.
     bad: f64,
-    /// The negative score added for each successful request, in nats.
+    /// The amount, in nats, that each successful request adds to the evidence that the backend is
+    /// failing. The amount is negative.
     good: f64,
     /// The minimum number of requests needed to open the breaker.
     volume: u64,
-    /// Whether a backend that rejects only some requests is throttled instead. If so, a series of
-    /// rejections does not open the breaker as long as other requests are being served.
+    /// Whether a backend that rejects only some requests is throttled instead of having its breaker
+    /// opened. If so, a series of rejections does not open the breaker as long as other requests
+    /// are being served.
     metered: bool,
     /// The time up to which all agents have reported their outcomes. With the throttle enabled,
     /// rejections that began after this time cannot open the breaker yet. Agents report successes
     /// up to a second later than failures, so the backend may look worse than it is.
     known: Timestamp,
-    /// The time up to which at least one in [`HEARD_SHARE`](crate::vantage::HEARD_SHARE) agents has
-    /// reported.
+    /// The time up to which a sample of the agents, at least one in
+    /// [`HEARD_SHARE`](crate::vantage::HEARD_SHARE), has reported its request outcomes. With enough
+    /// rejections, this sample can open the breaker before all agents have reported.
     partly_known: Timestamp,
-    /// Whether to ignore isolated rejections that happened long before the current series: see
-    /// [`Late`]. This is set only for fleet-wide outcomes. A single POP has too few requests to
-    /// tell such noise from a nearly overloaded backend.
+    /// Whether to ignore isolated overload responses from long before the current fault when
+    /// deciding if the backend is down (see [`Late`]). This is set only when scoring the whole
+    /// fleet, because a single point of presence has too few requests to tell such noise from a
+    /// nearly overloaded backend.
     forgives: bool,
 }
 
@@ -186,7 +194,8 @@ impl Rule {
         }
     }
 
-    /// Returns whether the throttle handles the overload responses that this rule counts.
+    /// Returns whether this rule counts overload responses while throttling is enabled. A backend
+    /// that still serves some requests is then throttled instead of having its breaker opened.
     pub(crate) const fn is_metered(&self) -> bool {
         self.metered
     }
@@ -210,8 +219,8 @@ impl Rule {
         bad.min(counts.requests)
     }
 
-    /// Returns the outcome counts that this rule uses. The slow-call rule also counts overdue
-    /// requests.
+    /// Returns the request counts in `seen` as this rule uses them. The slow-call rule also counts
+    /// pending requests that are overdue.
     pub(crate) fn of(&self, seen: Seen) -> Counts {
         match self.reason {
             TripReason::SlowCallRate => seen.as_slow(),
@@ -239,14 +248,16 @@ impl Rule {
         bad as f64 * self.bad + requests.saturating_sub(bad) as f64 * self.good
     }
 
-    /// Returns the score at which a POP votes that the backend is failing. This is [`LEAN_SCORE`],
-    /// or the score of a single failure if that is lower, as it is before a baseline is learned.
-    /// One failure with no success after it is therefore always enough.
+    /// Returns the evidence score at which a point of presence (POP) votes that the backend is
+    /// failing. This is the lower of [`LEAN_SCORE`] and the score of a single failure, so one
+    /// failure with no success after it is always enough. A single failure has the lower score
+    /// until the backend's normal failure rate has been learned.
     pub fn lean(&self) -> f64 {
         self.bad.min(LEAN_SCORE)
     }
 
-    /// Scores the outcomes in `window` since `since`.
+    /// Returns the strength of the evidence that the backend is failing, based on the request
+    /// outcomes in `window` after the time `since`.
     pub fn score(&self, window: &Window, since: Timestamp) -> Score {
         let bar = (CONVICT_SCORE, self.volume);
         self.scan(window, None, since, bar)
@@ -289,7 +300,8 @@ impl Rule {
         let (mut requests, mut bad) = (0_u64, 0_u64);
         let mut late = Late::new(self.forgives);
         for (index, counts) in slots.clone() {
-            // Stop here: an earlier start of the fault would only add successful requests.
+            // Stop looking further back in time, because there are no older failures. An earlier
+            // start of the fault would only add successful requests.
             if index < first_bad && requests >= bar.1 {
                 break;
             }
@@ -318,8 +330,9 @@ impl Rule {
         best
     }
 
-    /// Returns the score for a fault that began in time slot `index`. `bar` holds the score and
-    /// request volume needed to count as failing.
+    /// Returns the evidence score under the assumption that the fault began in time slot `index`.
+    /// `bar` holds two thresholds for counting as failing: first the minimum score, then the
+    /// minimum number of requests.
     fn since_onset(&self, index: u64, (requests, bad): (u64, u64), bar: (f64, u64)) -> Score {
         let nats = self.nats(requests, bad);
         Score {
@@ -334,7 +347,8 @@ impl Rule {
     }
 }
 
-/// Scores `window` by one rule. Returns a zero score if the policy disables the rule.
+/// Returns how strongly the request outcomes in `window` indicate a fault under one rule, such as
+/// the failure rate. Returns a zero score if the policy disables the rule.
 pub fn score(
     window: &Window,
     rule: TripReason,
@@ -349,19 +363,21 @@ pub fn score(
 /// The evidence that explains why a backend is, or is not, considered to be failing.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Evidence {
-    /// The rule with the strongest evidence.
+    /// The rule (failure rate, overload rate or slow-call rate) that gives the strongest evidence
+    /// of a fault.
     pub rule: TripReason,
-    /// The score after excluding the POP with the most failures. If only one POP has traffic, its
-    /// agent with the most failures is excluded instead. The score's `failing` flag shows whether
-    /// the remaining outcomes confirm the fault.
+    /// The evidence of a fault that remains after excluding the point of presence (POP) with the
+    /// most failures. If only one POP has traffic, its agent with the most failures is excluded
+    /// instead. The `failing` flag shows whether the remaining outcomes confirm the fault.
     pub score: Score,
-    /// The score over all agents, including those whose failures nobody else confirms.
+    /// The evidence of a fault from all agents together, including agents whose failures no other
+    /// agent confirms.
     pub overall: Score,
     /// The rate of failed or slow requests that is considered normal (p0).
     pub tolerated: f64,
     /// The rate of failed or slow requests at which the breaker opens (p1).
     pub intolerable: f64,
-    /// The number of POPs with traffic in the window.
+    /// The number of points of presence (POPs) that recently sent requests to the backend.
     pub pops_active: u32,
     /// The number of POPs that vote that the backend is failing.
     pub pops_failing: u32,
@@ -381,9 +397,9 @@ pub struct Evidence {
 }
 
 impl Evidence {
-    /// Returns the threshold, in nats, that [`Evidence::score`] must reach to open the breaker. If
-    /// that score excludes an agent or POP, the threshold is lower. The score then only confirms
-    /// [`Evidence::overall`], which must reach the full threshold.
+    /// Returns the threshold, in nats, that [`Evidence::score`] must reach to open the breaker. The
+    /// threshold is lower if that score excludes the worst agent or point of presence. Such a score
+    /// only confirms [`Evidence::overall`], which must reach the full threshold.
     pub fn score_needed(&self) -> f64 {
         match &self.pops[..] {
             [only] if only.left_out.is_none() => CONVICT_SCORE,
@@ -397,26 +413,29 @@ impl Evidence {
 pub struct PopEvidence {
     /// The POP that reported the evidence.
     pub pop: PopId,
-    /// The score of the POP's outcomes, excluding the agent with the most failures. If only one
-    /// agent has traffic, nothing is excluded.
+    /// The evidence of a fault at this point of presence (POP), excluding the agent with the most
+    /// failures. If only one agent has traffic, no agent is excluded.
     pub score: Score,
     /// The number of agents in the POP that have traffic.
     pub agents: u32,
     /// Whether the POP votes that the backend is failing.
     pub votes_failing: bool,
-    /// Whether the POP's own evidence is strong enough to open a circuit for this POP.
+    /// Whether the evidence from this point of presence (POP) is strong enough to open a breaker
+    /// for this POP alone.
     pub failing: bool,
-    /// The agent with the worst results, which was excluded from `score`.
+    /// The agent with the worst results, which is excluded from `score` so that one broken network
+    /// path cannot open the breaker.
     pub left_out: Option<AgentId>,
 }
 
-/// An agent whose evidence no other agent confirms.
+/// An agent that sees a backend fail although no other agent does, which suggests a problem with
+/// that agent's network path.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Suspect {
     /// The agent that sees the unconfirmed failures.
     pub agent: AgentId,
     /// The POP that the agent belongs to.
     pub pop: PopId,
-    /// The score of the agent's own outcomes.
+    /// How strongly this agent's own request outcomes indicate that the backend is failing.
     pub score: Score,
 }

@@ -146,8 +146,8 @@ fn seconds(seconds: f64) -> String {
     }
 }
 
-/// Describes how much of each priority is shed at the given admitted share. Returns an empty string
-/// if everything or nothing is admitted.
+/// Describes what share of each priority's requests is rejected when only the share `admission` of
+/// all requests is admitted. Returns an empty string if everything or nothing is admitted.
 pub fn shedding(mix: Mix, admission: f64) -> String {
     if admission <= 0.0 {
         return String::new();
@@ -220,14 +220,15 @@ fn fleet(evidence: &Evidence) -> String {
         return text
             + match overall.nats < CONVICT_SCORE {
                 true => {
-                    "; no request has succeeded since, and the backend was recently down or its \
-                     region is down"
+                    "; no request has succeeded since, and either the backend was recently down \
+                     or its whole region is down"
                 }
                 false => "; no request has succeeded since",
             };
     }
-    // The backend counts as failing although its score or rate is below the threshold. Consecutive
-    // failures were handled above, so the cause must be that the agents' local breakers are open.
+    // The backend counts as failing although its evidence score or failure rate is below the
+    // threshold. A series of consecutive failures would have returned earlier, so the only
+    // remaining cause is that the agents' local breakers are open.
     if overall.failing && (is_rare || overall.nats < CONVICT_SCORE) {
         return text + "; the local breakers of all agents are open";
     } else if is_rare {

@@ -28,7 +28,8 @@ use crate::{
 /// score that opens its breaker.
 pub(crate) const TROUBLE_SCORE: f64 = CONVICT_SCORE / 2.0;
 
-/// Everything that can keep one region of a service from serving.
+/// The conditions that determine whether one region of a service can serve requests, such as its
+/// breaker, drains and health checks.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Availability {
     admission: f64,
@@ -36,7 +37,8 @@ pub struct Availability {
     unhealthy: bool,
     failing: bool,
     full: bool,
-    /// Whether a throttle or an override is active.
+    /// Whether the region's traffic is restricted or forced by an overload throttle or an
+    /// operator's override. Its throughput then says nothing about its capacity.
     managed: bool,
 }
 
@@ -95,20 +97,23 @@ impl Availability {
         }
     }
 
-    /// Sets whether an operator has drained the region: see [`Steering::is_drained`].
+    /// Sets whether an operator has drained the region, meaning that it should get no traffic (see
+    /// [`Steering::is_drained`]).
     #[must_use]
     pub const fn drained(self, drained: bool) -> Self {
         Self { drained, ..self }
     }
 
-    /// Sets whether health checks find every endpoint unhealthy, or an agent avoids the region for
-    /// a reason of its own.
+    /// Marks the region as unhealthy, so that it does not count as able to serve. Pass true if
+    /// health checks find every endpoint unhealthy, or if the agent avoids the region for a reason
+    /// of its own.
     #[must_use]
     pub const fn unhealthy(self, unhealthy: bool) -> Self {
         Self { unhealthy, ..self }
     }
 
-    /// Sets whether an agent's own request outcomes show signs of failure.
+    /// Sets whether an agent's own requests to the region show signs of failure. A failing region
+    /// does not count as able to serve.
     #[must_use]
     pub const fn failing(self, failing: bool) -> Self {
         Self { failing, ..self }
@@ -191,9 +196,9 @@ impl Standby {
     /// Returns the requests per second that this region can take over from `from`, or 0 if it
     /// cannot take any.
     pub fn room(&self, from: &Leaving) -> f64 {
-        // Check whether more clients give up in this region than in the original one, but only once
-        // traffic has moved here. That is a reason to fail back soon, but it must not keep traffic
-        // from leaving a failing region.
+        // If traffic has already failed over to this region, check whether more clients give up
+        // here than in the original region, which is a reason to move back soon. Skip the check
+        // before a failover, so that it cannot keep traffic in a failing region.
         let is_worse = from.has_moved && self.queue.loses_callers_of(&from.queue);
         let is_full =
             self.is_metered || is_worse || !self.queue.can_replace(&from.queue, from.is_slow);
@@ -205,8 +210,9 @@ impl Standby {
 }
 
 impl BreakerPolicy {
-    /// Returns the active policy: [`alone`](Self::alone) if no other region can serve (see
-    /// [`is_alone`]), and this policy otherwise.
+    /// Returns the breaker policy that applies now. If no other region can serve (see
+    /// [`is_alone`]), returns the [`alone`](Self::alone) variant, under which the breaker opens
+    /// less readily. Otherwise returns this policy unchanged.
     pub fn in_force(&self, is_alone: bool) -> Cow<'_, Self> {
         match is_alone {
             true => Cow::Owned(self.alone()),
@@ -216,9 +222,10 @@ impl BreakerPolicy {
 }
 
 impl Steering {
-    /// Returns whether the active plan lets traffic move from region `from` to region `to`. It does
-    /// if a group of POPs that prefers or uses `from` also has a share in `to`. In failover mode
-    /// `manual`, no other moves are allowed.
+    /// Returns whether the active failover plan lets traffic move from region `from` to region
+    /// `to`. This is so if some group of points of presence prefers or uses `from`, and the plan
+    /// also sends part of that group's traffic to `to`. In failover mode `manual`, no other moves
+    /// are allowed.
     pub fn has_approved(&self, from: &str, to: &str) -> bool {
         self.plan
             .iter()
@@ -244,25 +251,27 @@ impl Steering {
 }
 
 impl Circuit {
-    /// Returns whether the circuit is CLOSED and not ramping up.
+    /// Returns whether the breaker is CLOSED and traffic is not still ramping up after a recovery.
     pub const fn is_steady(&self) -> bool {
         matches!(self, Self::Closed { ramp: None, .. })
     }
 }
 
 impl Breaker {
-    /// Returns whether every circuit is CLOSED and not ramping up.
+    /// Returns whether the breaker is CLOSED and not ramping up traffic, both fleet-wide and at
+    /// every point of presence.
     pub fn is_steady(&self) -> bool {
         self.circuits().all(|(_, circuit)| circuit.is_steady())
     }
 
-    /// Returns whether every circuit is CLOSED, with no ramp and no throttle.
+    /// Returns whether all requests are admitted: the breaker is CLOSED everywhere, traffic is not
+    /// ramping up, and there is no throttle.
     pub fn is_unrestricted(&self) -> bool {
         self.is_steady() && self.throttle.is_none()
     }
 
-    /// Returns whether the breaker restricts nothing, and no POP still has its own circuit from an
-    /// earlier trip.
+    /// Returns whether the breaker admits all requests and no point of presence (POP) still has a
+    /// separate breaker state left from an earlier outage.
     pub fn is_at_rest(&self) -> bool {
         self.is_unrestricted() && self.pops.is_empty()
     }

@@ -8,25 +8,27 @@
 
 use crate::shed::{Priority, ShedKey};
 
-/// The share of a priority's demand at which a client counts as heavy.
+/// A client counts as heavy, and has its requests shed first, once it sends this share of the
+/// requests of one priority.
 const HEAVY: f64 = 0.05;
 
-/// The number of standard deviations by which a client's request count must exceed the `HEAVY`
-/// share, to rule out chance.
+/// A client counts as heavy only if its request count exceeds the threshold share (`HEAVY`) by this
+/// many standard deviations, to rule out chance.
 const BY_CHANCE: f64 = 3.0;
 
-/// Returns whether a client that sent `requests` out of `all` recent requests counts as heavy.
+/// Returns whether a client that sent `requests` out of `all` recent requests counts as heavy. A
+/// heavy client's requests are rejected first when load is shed.
 pub fn is_heavy(requests: f64, all: f64) -> bool {
     let least = HEAVY * all;
     requests >= least + BY_CHANCE * least.max(1.0).sqrt()
 }
 
-/// The cap on the value given to `with_unplanned`, which is the share of the demand that the
-/// failover plan does not account for.
+/// The largest share of the demand that may be treated as missing from the failover plan. Heavy
+/// clients are shed further to compensate for that share (see `with_unplanned`).
 const MOST_UNPLANNED: f64 = 0.9;
 
-/// The clients that send a large share of the demand, within one group of POPs with the same region
-/// order.
+/// The clients that send a large share of the demand, and whose requests are therefore shed first.
+/// Covers one group of points of presence that have the same order of preferred regions.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct HeavyCallers {
     /// For each priority, the hash of each heavy client's key and its share of that priority's
@@ -36,8 +38,9 @@ pub struct HeavyCallers {
 }
 
 impl HeavyCallers {
-    /// Creates the set from (priority, key hash, share) entries. Shares are capped so that they add
-    /// up to at most 1 per priority.
+    /// Creates the set of heavy clients. Each entry holds a priority, the hash of a client's key,
+    /// and that client's share of the priority's requests. Shares are capped so that they add up to
+    /// at most 1 per priority.
     pub fn new(callers: impl IntoIterator<Item = (Priority, u64, f64)>) -> Self {
         let mut all = Self::default();
         for (priority, hash, share) in callers {
@@ -62,9 +65,10 @@ impl HeavyCallers {
         Self { unplanned, ..self }
     }
 
-    /// Returns a request's position in the shedding order of its priority, in [0, 1). `usual` is
-    /// the position it would have without heavy clients. `next` returns values that spread a heavy
-    /// client's requests evenly over [0, 1).
+    /// Returns a request's position, in [0, 1), among the requests of its priority. Higher
+    /// positions are rejected first when load is shed, and heavy clients' requests are given the
+    /// highest. `usual` is the position that the request would have without heavy clients. `next`
+    /// returns values that spread a heavy client's requests evenly over [0, 1).
     pub fn place(
         &self,
         (priority, key): (Priority, Option<ShedKey>),

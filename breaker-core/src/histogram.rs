@@ -1,10 +1,10 @@
 //! Bucket arithmetic for a log-linear latency histogram. Each power of two of microseconds has 32
 //! buckets, which keeps the error within 1.6 %. Histograms are merged by adding their counts.
 
-/// The number of buckets per power of two.
+/// The number of histogram buckets into which each doubling of latency is divided.
 const PER_OCTAVE: u64 = 32;
 
-/// Buckets needed for 1 µs to 2³⁶ µs (19 hours).
+/// The number of buckets in the latency histogram, enough to cover 1 µs to 2³⁶ µs (19 hours).
 pub const BUCKETS: usize = 32 * 32;
 
 /// Returns the bucket for a latency in microseconds. The first 64 buckets are exact, and values
@@ -13,14 +13,14 @@ pub const fn bucket(micros: u64) -> usize {
     if micros < PER_OCTAVE {
         return micros as usize;
     }
-    // The position of the highest bit is the octave, the five bits below it the
-    // sub-bucket.
+    // The highest set bit selects the power-of-two range of latencies, and the five bits below it
+    // select one of that range's 32 histogram buckets.
     let shift = micros.ilog2() - PER_OCTAVE.ilog2();
     let index = (shift as u64 * PER_OCTAVE + (micros >> shift)) as usize;
     if index < BUCKETS { index } else { BUCKETS - 1 }
 }
 
-/// Middle of a bucket, in microseconds.
+/// Returns the latency at the middle of a histogram bucket's range, in microseconds.
 pub const fn middle(bucket: usize) -> u64 {
     let bucket = if bucket < BUCKETS {
         bucket as u64

@@ -29,7 +29,7 @@ pub enum NameError {
         /// The first character that is not allowed.
         found: char,
     },
-    /// A backend's name without exactly one slash.
+    /// The backend name does not have the form `SERVICE/REGION`.
     #[error("backend {name:?} must be SERVICE/REGION, for example \"payments/us-east\"")]
     Shape {
         /// The invalid name, truncated to 80 characters.

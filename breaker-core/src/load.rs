@@ -15,7 +15,8 @@ use crate::time::Timestamp;
 /// The reported load, as a share of full load, at which a backend gets a rate limit.
 const NEARLY_FULL: f64 = 0.5;
 
-/// The rate limit is removed after the load has stayed below `NEARLY_FULL` for this long.
+/// A backend's rate limit is removed after its reported load has stayed below `NEARLY_FULL` (half
+/// of full load) for this long.
 const ENDS_AFTER: Duration = Duration::from_secs(10);
 
 /// The bounds of the rate limit, as multiples of the rate that the backend currently serves.
@@ -62,7 +63,8 @@ impl LoadLimiter {
         let factor = load.recip().sqrt().clamp(MIN_FACTOR, MAX_FACTOR);
         let (mut limit, before) = (served * factor, self.limit.unwrap_or_default());
         if load < NEARLY_FULL {
-            // Keep the previous limit, because lower demand does not imply lower capacity.
+            // The backend is lightly loaded, so do not lower its rate limit: serving fewer requests
+            // then reflects lower demand, not lower capacity.
             limit = limit.max(before);
         } else if load < 1.0 {
             let risen = before * factor.powf(step.min(RISES_IN).div_duration_f64(RISES_IN));

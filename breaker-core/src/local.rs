@@ -39,20 +39,24 @@ pub struct Situation<'a> {
     pub agent: &'a AgentId,
     /// The POP that the agent belongs to.
     pub pop: &'a PopId,
-    /// A function that returns a unique ID for a new trial lease.
+    /// A function that returns a unique ID for a new lease, which is a permission to send one trial
+    /// request.
     pub lease_id: fn() -> String,
-    /// A uniform random number in [0, 1), used to jitter the open period.
+    /// A uniform random number in [0, 1), used to vary how long the breaker stays open.
     pub jitter: f64,
-    /// The backend's own Retry-After.
+    /// The `Retry-After` delay that the backend itself sent, if any.
     pub retry_after: Option<Duration>,
     /// Whether the control plane's decisions are up to date, so that the fleet's throttle handles
     /// overload.
     pub metered: bool,
-    /// Whether no other region of the service can serve: see [`is_alone`](crate::health::is_alone).
+    /// Whether this backend is the service's only region that can serve, so that failover is
+    /// impossible (see [`is_alone`](crate::health::is_alone)).
     pub alone: bool,
-    /// The URLs and clients whose requests are failing.
+    /// The URLs and clients whose requests are failing. The breaker stays closed if a single one of
+    /// them causes the failures.
     pub accused: &'a [Accused],
-    /// The breaker settings that the fleet file sets explicitly.
+    /// Which breaker settings the fleet file sets explicitly. Those settings are never adjusted
+    /// automatically.
     pub tuning: Tuning,
     /// The state of the backend's queue, as measured from this agent's requests.
     pub queue: QueueState,
@@ -94,7 +98,8 @@ impl Surroundings for Situation<'_> {
     }
 }
 
-/// The local breaker of one backend.
+/// The breaker that one agent runs by itself for one backend, based only on that agent's own
+/// request outcomes.
 #[derive(Debug, Clone)]
 pub struct LocalBreaker {
     breaker: Breaker,
@@ -110,7 +115,8 @@ pub struct LocalBreaker {
     outdated: bool,
     /// The time of the next evaluation, if no traffic arrives before then.
     wake_at: Option<Timestamp>,
-    /// Whether anything has changed since the last evaluation.
+    /// Whether the breaker needs to be evaluated again, because new outcomes or settings have
+    /// arrived after the last evaluation.
     dirty: bool,
 }
 
@@ -130,23 +136,25 @@ impl LocalBreaker {
         }
     }
 
-    /// Returns the state of the local breaker's circuit.
+    /// Returns the local breaker's state: closed, open or half-open.
     pub const fn circuit(&self) -> &Circuit {
         &self.breaker.fleet
     }
 
-    /// Returns the lease for the next trial request. Any older leases belong to trials that are
-    /// still in flight.
+    /// Returns the permission (lease) to send the next trial request, if there is one. Any older
+    /// leases belong to trials that are still in flight.
     pub fn lease(&self) -> Option<&TrialLease> {
         self.circuit().leases().last()
     }
 
-    /// Returns whether the trial lease with this ID is still outstanding.
+    /// Returns whether the permission (lease) to send a trial request that has this ID is still
+    /// outstanding.
     pub fn holds(&self, lease: &str) -> bool {
         self.circuit().leases().iter().any(|held| held.id == lease)
     }
 
-    /// Returns whether the breaker has no pending changes, deadlines or trial leases.
+    /// Returns whether the breaker needs no evaluation, because it has no new outcomes, no
+    /// deadlines and no outstanding trial requests.
     pub fn is_quiet(&self) -> bool {
         !self.dirty && self.wake_at.is_none() && self.lease().is_none()
     }
@@ -183,18 +191,18 @@ impl LocalBreaker {
         self.dirty |= self.outdated;
     }
 
-    /// Resets the local breaker when a drain leaves this backend as the only one that can serve.
-    /// The breaker opened under the stricter rules that apply while clients have an alternative. If
-    /// it stayed open, a partly working backend could keep failing trial requests, and all clients
-    /// would be rejected for minutes.
+    /// Resets the local breaker when an operator drains the other regions and leaves this backend
+    /// as the only one that can serve. The breaker opened under the stricter rules that apply while
+    /// clients have an alternative. If the breaker stayed open, a partly working backend could keep
+    /// failing trial requests, and all clients would be rejected for minutes.
     pub fn left_alone_by_drain(&mut self, now: Timestamp) {
         if !self.was_alone && !self.circuit().is_steady() {
             self.reset(now);
         }
     }
 
-    /// Takes over the fleet's OPEN or HALF_OPEN circuit after losing the control plane, and
-    /// continues it locally.
+    /// Opens the local breaker if the fleet-wide breaker was OPEN or HALF_OPEN when the agent lost
+    /// the control plane. The local breaker then continues to handle the outage by itself.
     pub fn take_over(&mut self, fleet: &Circuit, now: Timestamp) {
         self.reset(now);
         let (until, trips) = match fleet {
@@ -235,8 +243,9 @@ impl LocalBreaker {
         let judged_by = BreakerPolicy {
             // Only the control plane throttles, so disable the throttle while it is unreachable.
             overload_throttle: self.policy.overload_throttle && situation.metered,
-            // Slowness relative to the baseline never opens a local breaker, because the agent
-            // itself may be slow. It only makes the agent prefer other regions (see `is_slow`).
+            // Do not open a local breaker just because responses are slower than normal, because
+            // the agent itself may be what is slow. Such slowness only makes the agent prefer other
+            // regions (see `is_slow`).
             slow_call_factor: 0.0,
             min_request_volume: self.volume(situation),
             failure_rate_threshold: self.threshold(situation),
@@ -261,7 +270,8 @@ impl LocalBreaker {
         reach([&self.window].into_iter(), self.policy.window, now)
     }
 
-    /// Whether calls have been much slower than usual for a while.
+    /// Returns whether the backend's responses have been much slower than normal for several
+    /// seconds, so that the agent should prefer other regions.
     pub fn is_slow(&self, now: Timestamp) -> bool {
         // Use only outcomes within the policy's `window`. Agents stop sending requests to a slow
         // region, so its old slow outcomes would otherwise never be replaced.
@@ -291,8 +301,8 @@ impl LocalBreaker {
 
     /// Returns the minimum number of requests needed to open the local breaker. The number is
     /// raised when no other region can serve and the control plane is reachable, so that the
-    /// control plane decides first. It has more evidence, whereas a single agent can see
-    /// consecutive failures by chance.
+    /// control plane decides first. The control plane has more evidence, whereas a single agent can
+    /// see consecutive failures by chance.
     fn volume(&self, situation: &Situation<'_>) -> u32 {
         let volume = self.policy.min_request_volume;
         match situation.alone && situation.metered && !situation.tuning.fixed_volume {

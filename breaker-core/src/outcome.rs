@@ -1,7 +1,7 @@
 //! Classifies the outcomes of requests. Every forwarded request has exactly one class.
 
-/// The class of a forwarded request's outcome. Requests that a gateway rejects itself have no
-/// class, because they say nothing about the backend.
+/// How a forwarded request ended, as the breaker counts it. Requests that an agent rejects itself
+/// are not classified, because they say nothing about the backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum OutcomeClass {
     /// The backend sent a response that is neither a failure nor an overload response.
@@ -20,14 +20,14 @@ pub enum OutcomeClass {
 pub enum FailureKind {
     /// No connection could be made.
     Connect,
-    /// One of the gateway's time-outs expired.
+    /// One of the agent's timeouts expired while it was waiting for the backend.
     Timeout,
     /// The connection ended, or sent invalid data, before the response was complete.
     Reset,
-    /// A 5xx other than 503.
+    /// The backend responded with a 5xx status other than 503, which counts as overload instead.
     Http5xx,
-    /// gRPC `UNKNOWN`, `DEADLINE_EXCEEDED`, `INTERNAL`, `UNAVAILABLE` or
-    /// `DATA_LOSS`.
+    /// The backend responded with the gRPC status `UNKNOWN`, `DEADLINE_EXCEEDED`, `INTERNAL`,
+    /// `UNAVAILABLE` or `DATA_LOSS`.
     Grpc,
 }
 
@@ -36,7 +36,7 @@ pub enum FailureKind {
 pub struct FailureCounts {
     /// The number of requests for which no connection could be made.
     pub connect: u64,
-    /// The number of requests for which one of the gateway's timeouts expired.
+    /// The number of requests for which one of the agent's timeouts expired.
     pub timeout: u64,
     /// The number of requests whose connection closed, or sent invalid data, before the response
     /// was complete.
@@ -66,7 +66,8 @@ impl std::ops::AddAssign for FailureCounts {
 }
 
 impl OutcomeClass {
-    /// Classifies an HTTP status code from the backend.
+    /// Classifies an HTTP status code from the backend as a success, a failure or an overload
+    /// response.
     pub const fn of_http_status(status: u16) -> Self {
         match status {
             429 | 503 => Self::Overload,
@@ -75,8 +76,8 @@ impl OutcomeClass {
         }
     }
 
-    /// Classifies a `grpc-status`. `pushback` is true if the response also had
-    /// `grpc-retry-pushback-ms`.
+    /// Classifies a `grpc-status` as a success, a failure or an overload response. `pushback` is
+    /// true if the response also had `grpc-retry-pushback-ms`.
     pub const fn of_grpc_status(status: u32, pushback: bool) -> Self {
         match status {
             8 => Self::Overload,

@@ -38,13 +38,14 @@ use crate::{
     time::Timestamp,
 };
 
-/// A plan is recomputed for the real demand once that exceeds the demand it assumed by this share.
-/// Until then, a failover region can get this much more traffic than planned, so the value is kept
-/// small.
+/// A failover plan is recomputed when the real demand exceeds the planned demand by this share.
+/// Below that threshold, a region can get up to this much more traffic than planned, so the value
+/// is kept small.
 pub(crate) const RISE: f64 = 0.03;
 
-/// The demand that a plan assumes is lowered immediately when real demand falls below this share of
-/// it. The value is chosen to ignore noise of ±10 %, whose low point is 82 % of its peak.
+/// The demand that a failover plan assumes is lowered immediately when the real demand falls below
+/// this share of the assumed demand. The value ignores noise of ±10 %, in which the lowest demand
+/// is 82 % of the highest.
 const FALL: f64 = 0.8;
 
 /// Once a plan is this old, the demand that it assumes is updated to the real demand, however small
@@ -64,8 +65,8 @@ const MIX_MOVES_SHEDDING: f64 = 0.02;
 /// estimate the sample size, so that random variation at low traffic is ignored.
 const MIX_SECONDS: f64 = 10.0;
 
-/// The minimum time between plans during a ramp or a failback, because each plan is committed and
-/// sent to every agent.
+/// The minimum time between failover plans while traffic is gradually returning to a recovered
+/// region. The updates are spaced out because each plan is committed and sent to every agent.
 pub const DWELL: Duration = Duration::from_millis(200);
 
 /// The minimum share of a POP group's traffic that returns to its preferred region in one step of a
@@ -89,8 +90,9 @@ pub struct Plan {
     pub created: Timestamp,
 }
 
-/// The traffic distribution for one origin (a group of POPs with the same region order). Each list
-/// has one entry per region in that order.
+/// How a failover plan distributes the traffic of one origin, which is a group of points of
+/// presence (POPs) with the same order of preferred regions. Each list has one entry per region, in
+/// that order.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct OriginPlan {
     /// The demand from this group of POPs, in requests per second.
@@ -152,7 +154,8 @@ pub struct RegionInput {
     pub calm: bool,
 }
 
-/// Shares smaller than this are treated as rounding errors.
+/// Traffic shares smaller than this are treated as zero, because they can only be floating-point
+/// rounding errors.
 const NOTHING: f64 = 1e-9;
 
 /// Computes a failover plan. The calling code commits the result if it [differs](Plan::differs)
@@ -182,8 +185,9 @@ fn held(planned: f64, demand: f64, age: Duration) -> f64 {
     }
 }
 
-/// Returns the priority mix to plan for. The previous mix is kept while the real mix stays close to
-/// it.
+/// Returns the split of traffic among priorities that the failover plan should assume. The previous
+/// split (`planned`) is kept while the split of the real `demand` stays close to it, so that plans
+/// do not follow noise.
 pub(crate) fn followed(planned: Mix, demand: ByPriority, sheds: bool) -> Mix {
     let total = demand.total();
     if !(total > 0.0 && total.is_finite()) {
@@ -206,7 +210,8 @@ pub(crate) fn back_interval(failback_per_second: f64) -> Duration {
     Duration::from_secs_f64(least).max(DWELL)
 }
 
-/// Returns the share of the demand that may fail back, given the `age` of the active plan.
+/// Returns the share of the demand that the next failover plan may move back to its preferred
+/// region. The share grows with the `age` of the active plan, up to one step of a gradual failback.
 pub(crate) fn back_part(failback_per_second: f64, age: Duration) -> f64 {
     let age = age.min(back_interval(failback_per_second));
     failback_per_second.clamp(0.0, 1.0) * age.as_secs_f64()
@@ -229,7 +234,8 @@ impl Plan {
         next.origins.iter().filter_map(moved).sum()
     }
 
-    /// Recalculates the load of each region and the shed demand.
+    /// Recalculates the plan's totals from its traffic shares: the requests per second sent to each
+    /// region, and the requests per second that are shed.
     pub(crate) fn recount(&mut self) {
         let Self {
             origins,
@@ -285,8 +291,9 @@ impl RegionFigures {
     }
 
     /// Returns two limits on the region's total load, in requests per second. Failover traffic is
-    /// accepted up to the first, which is the target utilization. The traffic that prefers this
-    /// region (`home`) is accepted up to the second, which may be as high as the full capacity.
+    /// accepted up to the first limit, which is the target utilization. Traffic that prefers this
+    /// region (`home`) is accepted up to the second limit, which may be as high as the full
+    /// capacity.
     fn limits(&self, target_utilization: f64, home: f64) -> (f64, f64) {
         match self.capacity.filter(|_| self.configured) {
             _ if !self.takes() => (0.0, 0.0),

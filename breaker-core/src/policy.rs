@@ -9,7 +9,8 @@ pub enum Mode {
     /// Decisions are made and enforced.
     #[default]
     Enforce,
-    /// Decisions are made, recorded and counted, but all requests are let through.
+    /// The breaker's decisions are made, recorded and counted, but not enforced: all requests are
+    /// let through.
     Shadow,
     /// An operator has forced the breaker open.
     ForcedOpen,
@@ -41,25 +42,28 @@ pub struct BreakerPolicy {
     pub failure_rate_threshold: f64,
     /// The combined rate of failures and overload responses at which the breaker opens, in (0, 1].
     pub overload_rate_threshold: f64,
-    /// Whether overload below `overload_rate_threshold` is throttled to the rate that the backend
-    /// can serve.
+    /// Whether to throttle traffic to the rate that an overloaded backend can serve, while the
+    /// overload is still below `overload_rate_threshold`.
     pub overload_throttle: bool,
     /// The rate of slow calls at which the breaker opens, in (0, 1].
     pub slow_call_rate_threshold: f64,
     /// The latency above which a call is slow. If `None`, [`Self::slow_call_factor`] applies
     /// instead.
     pub slow_call_duration: Option<Duration>,
-    /// The multiple of the baseline latency above which a call is slow. Must be greater than 1, or
-    /// 0 to disable the check.
+    /// A call counts as slow if it takes longer than the backend's baseline latency times this
+    /// factor. Must be greater than 1, or 0 to disable the check.
     pub slow_call_factor: f64,
-    /// The minimum number of requests since the start of a fault needed to open the breaker. At
-    /// least 1.
+    /// The breaker opens only after at least this many requests have been seen since the fault
+    /// began. At least 1.
     pub min_request_volume: u32,
-    /// The period for which request outcomes count as evidence, from 1 s to 60 s.
+    /// How long a request's outcome counts towards the decision to open the breaker, from 1 s to 60
+    /// s.
     pub window: Duration,
-    /// The length of the first open period. At least 100 ms.
+    /// How long the breaker stays open after its first trip, before trial requests are sent. At
+    /// least 100 ms.
     pub open_duration: Duration,
-    /// The upper bound on the open period, which doubles with each consecutive trip.
+    /// The longest time that the breaker stays open before trial requests are sent. The open period
+    /// doubles with each consecutive trip, up to this bound.
     pub max_open_duration: Duration,
     /// The maximum number of concurrent trial requests in the whole fleet. At least 1.
     pub half_open_max_trials: u32,
@@ -73,9 +77,11 @@ pub struct BreakerPolicy {
     pub quorum: f64,
     /// The share of the known agents that must be reporting for a fleet-wide decision, from 0 to 1.
     pub min_coverage: f64,
-    /// Lifetime of a trial lease: the route's total timeout + 1 s.
+    /// How long an agent's permission to send a trial request (its lease) stays valid: the route's
+    /// total timeout plus 1 s.
     pub trial_timeout: Duration,
-    /// Settings that replace these while no other region can serve: see [`Self::alone`].
+    /// The more lenient settings that apply while no other region can serve the backend's requests.
+    /// [`Self::alone`] returns the policy with these settings applied.
     pub when_alone: Alone,
     /// Whether this is the variant of the policy that applies while no other region can serve.
     pub is_alone: bool,
@@ -87,8 +93,8 @@ pub struct BreakerPolicy {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Tuning {
-    /// The latency beyond which requests are rejected, from 1 ms to 1 h. If `None`, the target is
-    /// learned from how long clients wait.
+    /// The latency to keep the backend within by rejecting excess requests, from 1 ms to 1 h. If
+    /// `None`, the target is learned from how long clients wait before giving up.
     pub latency_target: Option<Duration>,
     /// Whether the fleet file sets `open_duration` or `max_open_duration`.
     pub fixed_open_duration: bool,
@@ -105,12 +111,12 @@ pub struct Tuning {
 /// values: a value set in the fleet file applies whether or not another region can serve.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Alone {
-    /// Replaces [`BreakerPolicy::failure_rate_threshold`]. The default is high, so that the breaker
-    /// opens only if the backend is down.
+    /// Replaces [`BreakerPolicy::failure_rate_threshold`] while no other region can serve. The
+    /// default is high, so that the breaker opens only if the backend is down.
     pub failure_rate_threshold: f64,
-    /// Replaces [`BreakerPolicy::open_duration`]. The default is short, because clients are waiting
-    /// for the recovery. Early in an outage, trial requests are sent [even
-    /// sooner](BreakerPolicy::during_outage).
+    /// Replaces [`BreakerPolicy::open_duration`] while no other region can serve. The default is
+    /// short, because clients are waiting for the backend to recover. Early in an outage, trial
+    /// requests are sent [even sooner](BreakerPolicy::during_outage).
     pub open_duration: Duration,
     /// Replaces [`BreakerPolicy::max_open_duration`] while no other region can serve.
     pub max_open_duration: Duration,

@@ -55,7 +55,8 @@ pub fn assign<'a>(
     assigned
 }
 
-/// The `count` agents with the highest weight for `key`.
+/// Selects the agents that health-check one endpoint: the `count` agents with the highest
+/// rendezvous hash weight for the endpoint's `key`.
 fn heaviest<'a>(
     key: u64,
     agents: &[(u64, &'a AgentId)],
@@ -63,7 +64,7 @@ fn heaviest<'a>(
 ) -> impl Iterator<Item = &'a AgentId> {
     let weigh = |(hash, agent): &(u64, &'a AgentId)| (finish(key ^ finish(*hash)), *agent);
     let mut weighed: Vec<_> = agents.iter().map(weigh).collect();
-    // Agents with equal weights are ordered by name.
+    // Keep only the `count` agents with the highest hash weights. The agent's name breaks ties.
     if count < weighed.len() {
         weighed.select_nth_unstable_by(count, |a, b| b.cmp(a));
         weighed.truncate(count);
@@ -84,14 +85,15 @@ pub struct RiseFall {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Health {
     healthy: bool,
-    /// The number of consecutive health checks that contradict the current state.
+    /// The number of consecutive health check results that contradict `healthy`. Enough such
+    /// results flip the endpoint's state.
     against: u32,
 }
 
 impl Health {
-    /// Creates the state before the first health check. `healthy` should be the fleet's current
-    /// view, so that a newly assigned agent does not restore a dead endpoint without a successful
-    /// check.
+    /// Creates an endpoint's state before this agent's first health check. `healthy` should be the
+    /// fleet's current view of the endpoint, so that a newly assigned agent does not restore a dead
+    /// endpoint without a successful check.
     pub const fn new(healthy: bool) -> Self {
         Self {
             healthy,
@@ -104,7 +106,8 @@ impl Health {
         self.healthy
     }
 
-    /// Returns the state after one more health check result.
+    /// Returns the endpoint's health after one more health check. The health flips once the number
+    /// of consecutive contrary results reaches the threshold in `limits`.
     #[must_use]
     pub const fn after(self, succeeded: bool, limits: RiseFall) -> Self {
         if succeeded == self.healthy {
@@ -186,10 +189,12 @@ pub fn merge<'a>(findings: impl IntoIterator<Item = Finding<'a>>) -> BTreeMap<St
 /// resolves to some failing addresses.
 pub const SOME_ADDRESSES_FAIL: &str = "some addresses fail";
 
-/// Returns the entry that is added to a backend's list of unhealthy endpoints when only some of
-/// this endpoint's IP addresses fail. A hostname can resolve differently in each location, so the
-/// entry tells every agent to check the addresses that it resolves itself. Agents built from commit
-/// e8bd73a ignore the entry.
+/// Returns the marker that is added to a backend's list of unhealthy endpoints when only some of
+/// this endpoint's IP addresses fail.
+///
+/// The marker tells every agent to resolve the hostname and check the resulting addresses itself,
+/// because a hostname can resolve differently in each location. Agents built from commit e8bd73a
+/// ignore the marker.
 pub fn partly_unhealthy(endpoint: &str) -> String {
     format!("{endpoint} in part")
 }

@@ -1,10 +1,10 @@
-//! Infers a backend's internal queue from what gateways observe: latency, throughput, and how long
+//! Infers a backend's internal queue from what agents observe: latency, throughput, and how long
 //! clients wait before giving up.
 //!
-//! A backend does not report that it has a queue. But with a queue, none of its responses is fast,
-//! or none arrives at all. A backend with idle workers returns some fast responses however slow the
-//! others are. A new request waits for those ahead of it: requests in flight / responses per second
-//! (Little, 1961).
+//! A backend does not report that it has a queue. But a backend with a queue returns no fast
+//! responses, or no responses at all, whereas a backend with idle workers always returns some fast
+//! ones. The wait of a new request is the number of requests in flight divided by the responses per
+//! second (Little, 1961).
 //!
 //! [`QueueMonitor`] takes these measurements, both for the fleet and for a single agent.
 //! [`Limiter`] turns them into a share of the demand to admit, for agents that do not support the
@@ -27,9 +27,9 @@ pub use self::released::{Flow, Queue, SPAN, Slowness, failover::FailoverLimit};
 /// queue.
 const NOISE: f64 = 0.3;
 
-/// Caps the predicted wait of a new request at this multiple of the latency of the latest fast
-/// responses. If those responses were fast, new requests are evidently not waiting behind all
-/// pending ones.
+/// The predicted queue wait of a new request is at most this multiple of the latency of the
+/// backend's fastest recent responses. The cap exists because fast responses prove that new
+/// requests do not wait behind all pending requests.
 const OVERTAKES: f64 = 4.0;
 
 /// The share of clients giving up at which a backend counts as serving almost nobody.
@@ -41,7 +41,8 @@ const NEARLY_ALL: f64 = 0.75;
 const LOSES_SHARE: f64 = 0.03;
 const LOSES_SAMPLE: f64 = 128.0;
 
-/// Requests whose clients wait this many seconds without a response may be long polls.
+/// If clients wait at least this many seconds for a response before giving up, their requests may
+/// be long polls, which are slow by design.
 const LONG_POLL: f64 = 8.0;
 
 /// The time that a backend needs after a stall before its throughput can be measured again, as a
@@ -63,41 +64,43 @@ pub struct QueueState {
     pub served: f64,
     /// The number of requests in flight to the backend.
     pub waiting: f64,
-    /// The number of requests queued at agents for the backend.
+    /// The number of requests that are waiting in agents' queues to be sent to the backend.
     pub held: f64,
     /// The share of recent requests that ended without a response.
     pub leaving: f64,
     /// The mean latency of recent responses, or the time since the last response if that is longer
     /// and requests are pending.
     pub latency: f64,
-    /// The baseline: the mean latency while there is no queue.
+    /// The backend's baseline latency in seconds: its mean latency while it has no queue.
     pub usual: f64,
     /// The latency of the backend's fastest recent responses, or the time since its last response
     /// if that is longer.
     pub delay: f64,
-    /// The seconds by which the backend's fastest recent responses are slower than its normal
-    /// range.
+    /// How many seconds the backend's fastest recent responses lie above its normal latency range.
+    /// A clear excess marks the backend as slow.
     pub excess: f64,
-    /// The time after which two thirds of clients give up, or `None` if that has not been observed.
+    /// How many seconds clients wait for a response before two thirds of them have given up, or
+    /// `None` if that has not been observed.
     pub patience: Option<f64>,
-    /// Whether demand is above its baseline.
+    /// Whether more requests per second are destined for the backend than is normal for it.
     pub is_in_demand: bool,
     /// Whether demand is above its baseline while throughput has held up, so that any queue is
     /// caused by load.
     pub is_crowded: bool,
     /// Whether demand has been above its baseline at any time since the backend became slow.
     pub(crate) is_slow_by_demand: bool,
-    /// Whether requests are queueing at the backend or at agents, or more are in flight than is
-    /// normal at this rate.
+    /// Whether the backend has no spare capacity: requests are queueing at the backend or at
+    /// agents, or more requests are in flight than is normal at the current request rate.
     pub is_full: bool,
-    /// Whether `is_full` was true recently.
+    /// Whether the backend recently had no spare capacity (`is_full`). Such a backend does not take
+    /// over another region's traffic.
     pub was_full: bool,
     /// The mean time that a request stays in flight while there is no queue, whether or not it gets
     /// a response. Computed as requests in flight divided by the request rate, or 0 if unknown.
     pub stay: f64,
-    /// The age, in seconds, of the newest request that has been pending much longer than this
-    /// backend takes to return an error. Such a request shows that the backend is accepting work.
-    /// `None` if there is no such request.
+    /// The age, in seconds, of the newest request that has been pending for much longer than this
+    /// backend's errors take to arrive. Such a request shows that the backend is accepting work
+    /// instead of failing at once. `None` if there is no such request.
     pub(crate) outlasts_failures: Option<f64>,
     /// The requests per second that the backend serves while there is no queue.
     usual_rate: f64,
@@ -106,16 +109,18 @@ pub struct QueueState {
     /// The share of requests that ended without a response. Unlike `leaving`, this covers more
     /// requests and includes clients that gave up early.
     lost: f64,
-    /// The share of recently abandoned requests for which a request sent later got a response
-    /// first. A high share suggests that they were slow by themselves, and not stuck in a queue.
+    /// The share of recently abandoned requests that were overtaken, meaning that a later request
+    /// got its response first. A high share suggests that the abandoned requests were inherently
+    /// slow, and not stuck in a queue.
     overtaken: f64,
-    /// Whether a traffic spike slowed the backend before clients began to give up, so that the
-    /// extra demand is not just their retries.
+    /// Whether a traffic spike slowed the backend before clients began to give up. If so, the extra
+    /// demand is real and not just retries by those clients.
     began_with_crowd: bool,
-    /// The time since demand was last above twice its baseline.
+    /// The time since the last traffic spike, that is, since demand was last above twice its
+    /// baseline.
     since_surge: Option<Duration>,
-    /// Whether `delay` was measured from actual responses, as opposed to the time without any
-    /// response.
+    /// Whether the backend is returning responses. If true, `delay` is the latency of actual
+    /// responses. If false, `delay` is the time since the last response.
     is_answering: bool,
 }
 
@@ -142,8 +147,8 @@ impl QueueState {
             .is_some_and(|since| since.as_secs_f64() < self.latency)
     }
 
-    /// Returns the share of the current demand that the backend's normal request rate represents.
-    /// Returns `None` unless a traffic spike occurred during the last `within`.
+    /// Returns the backend's normal request rate divided by the current demand, capped at 1.
+    /// Returns `None` unless a traffic spike occurred less than `within` ago.
     pub(crate) fn usual_share(&self, within: Duration) -> Option<f64> {
         let has_surged = self.since_surge.is_some_and(|since| since < within);
         has_surged.then(|| (self.usual_rate / self.wanted).min(1.0))
@@ -174,14 +179,15 @@ impl QueueState {
         !self.was_full && !is_as_slow
     }
 
-    /// Returns whether more clients give up here than did at `other`, for example because this
-    /// region is too far away for clients with short timeouts.
+    /// Returns whether a clearly larger share of clients gives up at this backend than at the
+    /// backend `other`, for example because this backend's region is too far away for clients with
+    /// short timeouts.
     pub fn loses_callers_of(&self, other: &Self) -> bool {
         self.lost > other.lost + LOSES_SHARE
     }
 
-    /// Returns the state with all rates and counts multiplied by `factor`, to account for the
-    /// traffic that other replicas see.
+    /// Returns this queue state with all rates and counts multiplied by `factor`, to account for
+    /// the traffic that is reported to other control-plane replicas.
     #[must_use]
     pub fn times(self, factor: f64) -> Self {
         Self {
@@ -194,10 +200,11 @@ impl QueueState {
         }
     }
 
-    /// Returns whether clients are giving up on requests that are slow by themselves, as opposed to
-    /// stuck in a queue. The sign is that later requests complete first, which a queue would
-    /// prevent. Returns false during a traffic spike, because requests can then overtake each other
-    /// through endpoints with shorter queues.
+    /// Returns whether clients are giving up on requests that are inherently slow, and not stuck in
+    /// a queue. The evidence is that later requests complete first, which a queue would prevent.
+    ///
+    /// Returns false during a traffic spike, because a request can then overtake others by reaching
+    /// an endpoint with a shorter queue.
     fn is_slow_without_queue(&self) -> bool {
         self.overtaken > 0.5 && !self.began_with_crowd
     }
@@ -209,8 +216,9 @@ impl QueueState {
         self.served / (1.0 - self.leaving.min(0.5))
     }
 
-    /// Returns the number of requests that a new request must wait for. This is less than all
-    /// pending requests if fast responses overtake them.
+    /// Estimates how many requests are ahead of a new request in the backend's queue. The estimate
+    /// is below the number of pending requests if fast responses show that new requests overtake
+    /// pending ones.
     fn ahead(&self) -> f64 {
         match self.is_answering {
             true => self.waiting.min(OVERTAKES * self.delay * self.served),
@@ -238,10 +246,10 @@ pub struct Elsewhere {
     pub excess: f64,
     /// The time after which clients give up, in seconds, as measured in the other regions.
     pub patience: Option<f64>,
-    /// The mean time, in seconds, that a request is in flight in another region: see
-    /// [`stay`](QueueState::stay).
+    /// The mean time, in seconds, that a request is in flight in another region while that region
+    /// has no queue. This is that region's [`stay`](QueueState::stay).
     pub stay: f64,
-    /// Whether another region is being limited, so that this backend may be receiving its failover
-    /// traffic.
+    /// Whether another region's traffic is being limited, in which case this backend may be
+    /// receiving that region's excess requests.
     pub sends_callers: bool,
 }

@@ -1,16 +1,16 @@
-//! Splits a fleet-wide rate limit (a quota) into per-gateway shares that add up to it.
+//! Splits a fleet-wide rate limit (a quota) into per-agent shares that add up to the limit.
 //!
-//! A central counter would cost a network call per request, and equal shares would starve the
-//! gateway that has the clients. Shares therefore follow the demand that gateways report. They are
-//! leases: a gateway that loses the control plane falls back to a rate that all gateways can use at
-//! once without exceeding the quota.
+//! A central counter would cost a network call per request, and equal shares would starve the agent
+//! that has the clients. Shares therefore follow the demand that agents report. Shares also expire:
+//! an agent that loses the control plane falls back to a rate that all agents can use at once
+//! without exceeding the quota.
 //!
-//! The control plane splits a rate fairly, in its own `quota/fair.rs`. [`split`] follows demand
-//! alone, as older control planes do. A newer replica uses it to avoid exceeding its share while
-//! running beside an older one.
+//! The current control plane has its own fair split, in `quota/fair.rs`. [`split`] divides by
+//! demand alone, as older control planes do. A newer replica uses [`split`] while it runs beside an
+//! older one, to avoid exceeding its share.
 
-/// The share of a quota that is split evenly among gateways regardless of demand. An idle gateway
-/// can then serve its first requests before the control plane next adjusts its share.
+/// The share of a quota that is split evenly among agents regardless of demand. An idle agent can
+/// then serve its first requests before the control plane next adjusts that agent's share.
 pub const FLOOR: f64 = 0.05;
 
 /// The share of a quota that is divided equally among agents for use when they cannot reach the
@@ -21,8 +21,8 @@ pub const ALONE: f64 = 0.75;
 /// The demand for a quota from one agent, or from all agents of one replica.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Claim {
-    /// The number of agents behind this claim. Must be at least 1 to get any of the evenly split
-    /// share.
+    /// The number of agents whose demand this claim covers. Part of each quota is split evenly per
+    /// agent, and a claim with 0 agents gets none of that part.
     pub agents: u32,
     /// The demand in requests per second. Must not be negative.
     pub wanted: f64,

@@ -1,5 +1,5 @@
-//! Detects the outage of a whole region from several of its services being down. The region's other
-//! backends then need less evidence to open.
+//! Detects that a whole region is down, based on several of its services being down. The breakers
+//! of the region's other backends then need less evidence to open.
 
 use std::time::Duration;
 
@@ -15,11 +15,11 @@ use crate::{
 const SEVERAL: usize = 3;
 const SERVING_FOR_ONE: usize = 4;
 
-/// The number of consecutive failed or slow requests after which a closed backend counts as
-/// failing.
+/// A backend counts as failing after this many consecutive failed or slow requests, even though its
+/// breaker is still closed.
 const FAILS_FROM: u64 = 3;
 
-/// The time for which a backend counts as serving after a successful request.
+/// A backend counts as a sign that its region is healthy for this long after a successful request.
 const SERVES_FOR: Duration = Duration::from_secs(10);
 
 /// What one backend's state indicates about the health of its region.
@@ -38,7 +38,8 @@ pub enum Sign {
 }
 
 impl Sign {
-    /// Classifies a backend from its breaker and its recent request outcomes.
+    /// Returns whether a backend is down, failing or serving, judged by its breaker and its recent
+    /// request outcomes. The results for all backends of a region show whether the region is down.
     pub fn of(breaker: &Breaker, view: &FleetView, now: Timestamp) -> Self {
         if breaker.fleet.state() != StateName::Closed {
             return Self::Down;
@@ -62,7 +63,8 @@ impl Sign {
     }
 }
 
-/// Whether a region with these backends is down.
+/// Returns whether a region is down, given the health of each of its backends. Several backends
+/// must be down, and they must not be a small minority compared with those that still serve.
 pub fn is_down(signs: impl IntoIterator<Item = Sign>) -> bool {
     let (down, serving) = signs.into_iter().fold((0, 0), |(down, serving), sign| {
         (

@@ -21,15 +21,14 @@ pub const CALM: Duration = Duration::from_secs(1);
 /// The interval between reports during a fault, unless the control plane sets another.
 pub const HOT: Duration = Duration::from_millis(100);
 
-/// The age at which unreported counts are dropped, because the control plane's window does not
-/// reach further back.
+/// An agent drops request counts that it has not reported after this long, because the control
+/// plane does not evaluate older outcomes.
 pub const MAX_AGE: Duration = Duration::from_secs(10);
 
 /// How long an agent keeps reporting at the faster rate after a failure.
 const HOT_FOR: Duration = Duration::from_secs(10);
 
-/// How long an agent reports every 20 ms time slot after the control plane asks for immediate
-/// reports.
+/// After the control plane asks for immediate reports, an agent reports every 20 ms for this long.
 const PROMPT_FOR: Duration = Duration::from_secs(1);
 
 /// After the control plane asks for immediate reports, an agent with no traffic sends an empty
@@ -71,7 +70,7 @@ impl Rhythm {
         self.heat(now);
     }
 
-    /// Switches to the faster reporting rate for a while.
+    /// Switches to the faster reporting rate that is used during faults, for the next `HOT_FOR`.
     pub fn heat(&mut self, now: Timestamp) {
         self.hot_until = now + HOT_FOR;
     }
@@ -81,7 +80,8 @@ impl Rhythm {
         now < self.hot_until
     }
 
-    /// Requests an immediate report.
+    /// Marks the next report to the control plane as urgent, so that it is sent without waiting for
+    /// the regular interval.
     pub fn hurry(&mut self) {
         self.urgent = true;
     }
@@ -91,8 +91,8 @@ impl Rhythm {
         self.urgent
     }
 
-    /// Records that the control plane asked for reports, which are then sent at the highest rate
-    /// for a second.
+    /// Records that the control plane asked for immediate reports. For the next second, the agent
+    /// reports at its highest rate.
     pub fn asked(&mut self, now: Timestamp) {
         self.prompt_until = now + PROMPT_FOR;
         self.heat(now);
@@ -118,9 +118,9 @@ impl Rhythm {
         self.due_at(now, calm_at, intervals.1) <= now
     }
 
-    /// Returns the earliest time at or after `from` at which a regular report is due. `calm_at` is
-    /// the time of the next steady-state report. If it is `None`, there is a fault and the `hot`
-    /// interval applies.
+    /// Returns when the next regular report to the control plane is due, no earlier than `from`. In
+    /// steady state, `calm_at` is the time of the next steady-state report. During a fault,
+    /// `calm_at` is `None` and reports are `hot` apart.
     #[inline]
     pub fn due_at(&self, from: Timestamp, calm_at: Option<Timestamp>, hot: Duration) -> Timestamp {
         let prompt = from.max(self.sent + SLOT);
@@ -135,8 +135,8 @@ impl Rhythm {
         }
     }
 
-    /// Returns the earliest time at or after `from` at which a report is due even if there is
-    /// nothing to report.
+    /// Returns when a report must be sent even if it is empty, no earlier than `from`. Returns
+    /// `None` unless the control plane has recently asked for immediate reports.
     #[inline]
     pub fn empty_due_at(&self, from: Timestamp) -> Option<Timestamp> {
         let due = from.max(self.sent + EMPTY_EVERY);
@@ -155,7 +155,8 @@ impl Rhythm {
     }
 }
 
-/// The first millisecond at which a whole `interval` has passed since `start`.
+/// Returns `start + interval`, rounded up to a whole millisecond so that the full interval has
+/// passed by then.
 #[inline]
 fn after(start: Timestamp, interval: Duration) -> Timestamp {
     let seconds = interval.as_secs().saturating_mul(1000);
@@ -196,7 +197,8 @@ pub struct Urgency {
 }
 
 impl Urgency {
-    /// The time constant with which the counts of requests and slow calls decay.
+    /// How long a request counts when deciding whether slow calls are frequent enough to report
+    /// immediately. This is the time constant of an exponential decay.
     const LASTS: Duration = Duration::from_secs(5);
 
     /// Records new outcomes, and returns whether they should be reported immediately.

@@ -21,5 +21,6 @@ pub use self::{
     stages::{Candidate, Stages},
 };
 
-/// The interval at which agents report and replicas evaluate during a rollout.
+/// During the rollout of a new fleet file, agents report their request outcomes and the control
+/// plane evaluates them at this interval.
 pub const EVERY: std::time::Duration = std::time::Duration::from_millis(500);

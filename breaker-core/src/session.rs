@@ -11,7 +11,7 @@ pub const PATIENCE: Duration = Duration::from_secs(3);
 /// The interval between an agent's heartbeats.
 pub const HEARTBEAT: Duration = Duration::from_secs(1);
 
-/// The number of unanswered heartbeats after which an agent closes its stream.
+/// An agent closes its stream to the control plane after this many heartbeats without a response.
 pub const UNANSWERED: u32 = 3;
 
 /// An agent may skip a heartbeat if it has just sent a report and has heard from the control plane
@@ -55,8 +55,8 @@ pub fn wait_after_go_away(asked: Duration, dice: f64) -> Duration {
         .mul_f64(1.0 + dice / 10.0)
 }
 
-/// Returns the delay after a rejection that a quick retry will not fix. `asked` is the delay that
-/// the control plane requested, if any.
+/// Returns the delay before reconnecting after the control plane rejected the agent for a reason
+/// that a quick retry will not fix. `asked` is the delay that the control plane requested, if any.
 pub fn wait_after_refusal(asked: Option<Duration>, dice: f64) -> Duration {
     let wait = asked.unwrap_or(SLOWLY).clamp(FIRST_BACKOFF, MAX_WAIT);
     wait.mul_f64(0.5 + dice)
@@ -68,16 +68,18 @@ pub fn heard_within(named: Duration) -> Duration {
     named.max(HEARD_LATELY)
 }
 
-/// Returns how recently an agent must have sent a report to skip a heartbeat. This is normally two
-/// heartbeat intervals, because steady-state reports are slightly more than one interval apart.
-/// With a quota it is one interval, because the agent's share of the quota expires two seconds
-/// after the last message.
+/// Returns how recent an agent's last report must be for the agent to skip a heartbeat.
+///
+/// The result is normally two heartbeat intervals, because steady-state reports are slightly more
+/// than one interval apart. For an agent that enforces a quota it is one interval, because the
+/// agent's share of the quota expires two seconds after its last message.
 pub fn reported_within(has_quota: bool) -> Duration {
     if has_quota { HEARTBEAT } else { 2 * HEARTBEAT }
 }
 
-/// Returns a random delay before acknowledging decisions, in the second half of the period `within`
-/// that the control plane set.
+/// Returns how long an agent waits before acknowledging the control plane's decisions. The delay is
+/// random, between half and all of the deadline `within`, so that agents do not all acknowledge at
+/// once.
 pub fn acknowledge_after(within: Duration, dice: f64) -> Duration {
     within.mul_f64(0.5 + 0.5 * dice)
 }

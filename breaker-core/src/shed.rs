@@ -1,9 +1,9 @@
-//! Defines the order in which requests are shed.
+//! Defines the order in which requests are rejected when load is shed.
 //!
-//! Requests are ordered by priority, then by a position derived from their shed key and the current
-//! hour. Every gateway cuts this order at the same point, so a user is admitted everywhere or
-//! nowhere (DAGOR, Zhou et al., SoCC 2018, used by WeChat). The same users are rejected for at most
-//! an hour.
+//! Requests are ordered by priority, then by a hash of the current hour and their shed key (a value
+//! such as a user ID). Every agent cuts this order at the same point, so a user is admitted
+//! everywhere or nowhere (DAGOR, Zhou et al., SoCC 2018, used by WeChat). The same users are
+//! rejected for at most an hour.
 
 use std::ops::{Add, AddAssign, Index, IndexMut};
 
@@ -12,7 +12,7 @@ use std::ops::{Add, AddAssign, Index, IndexMut};
 pub enum Priority {
     /// The highest priority, shed last. For example, payments.
     Critical,
-    /// Shed only after all NORMAL and LOW requests.
+    /// The second-highest priority. These requests are shed only after all NORMAL and LOW requests.
     High,
     /// The default priority.
     #[default]
@@ -94,14 +94,15 @@ impl Default for Mix {
 }
 
 impl Mix {
-    /// Computes the mix of a demand. Returns the default mix if there is no demand.
+    /// Computes each priority's share of the requests from the per-priority rates in `demand`. If
+    /// there is no demand, returns the default, in which all requests are NORMAL.
     pub fn of(demand: ByPriority) -> Self {
         let total = demand.total();
         if !(total > 0.0 && total.is_finite()) {
             return Self::default();
         }
-        // Leave shares that already add up to 1 unchanged, so that a mix survives serialisation
-        // exactly.
+        // Do not rescale shares that already add up to 1, so that rounding does not alter a
+        // priority mix that is serialised and read back.
         let total = match (total - 1.0).abs() < 1e-9 {
             true => 1.0,
             false => total,
@@ -116,10 +117,11 @@ impl Mix {
         self.0
     }
 
-    /// Returns a request's position in the shedding order of the whole demand, in [0, 1), where 0
-    /// is shed last. `place` is its position within its priority, also in [0, 1).
+    /// Returns a request's position among all requests, in [0, 1). Requests with a higher position
+    /// are shed first: if the share `a` of the demand is admitted, those with a position below `a`
+    /// pass.
     ///
-    /// When the share `a` of the demand is admitted, requests with a position below `a` pass.
+    /// `place` is the request's position among the requests of its own priority, also in [0, 1).
     pub fn position(&self, priority: Priority, place: f64) -> f64 {
         let before: f64 = self.0.0[..priority as usize].iter().sum();
         before + self.0[priority] * place
@@ -135,8 +137,8 @@ impl Mix {
         let share = self.0[priority];
         match share > 0.0 {
             true => ((admission - before) / share).clamp(0.0, 1.0),
-            // This priority has had no requests so far, so either all of its requests fit or none
-            // do.
+            // This priority has had no requests so far, so admit all of its requests if the higher
+            // priorities leave any room, and none if they do not.
             false => f64::from(u8::from(before < admission)),
         }
     }
@@ -148,7 +150,8 @@ impl Mix {
 pub struct ShedKey(u64);
 
 impl ShedKey {
-    /// Hashes a key's value.
+    /// Hashes the value of a shed key, such as a user ID. Requests with the same value are admitted
+    /// or shed together.
     pub fn of(value: &[u8]) -> Self {
         Self(fnv1a(value))
     }
@@ -158,10 +161,12 @@ impl ShedKey {
         self.0
     }
 
-    /// Returns the key's pseudo-random position in the shedding order, in [0, 1). The position
-    /// depends on `salt` and on `hour` (Unix time / 3600). Failover plans salt with the service
-    /// name and throttles with the backend name, so that a request's region does not affect whether
-    /// it is throttled.
+    /// Returns this shed key's pseudo-random position in [0, 1). Within a priority, requests with a
+    /// higher position are shed first.
+    ///
+    /// The position depends on `salt` and on `hour` (Unix time / 3600). Failover plans use the
+    /// service name as the salt and throttles use the backend name, so that the region chosen for a
+    /// request does not affect whether the request is throttled.
     pub fn place(self, salt: Self, hour: u64) -> f64 {
         let mixed = finish(self.0 ^ finish(salt.0 ^ finish(hour)));
         // Use the top 53 bits, which is the precision of an `f64`.
@@ -169,7 +174,8 @@ impl ShedKey {
     }
 }
 
-/// FNV-1a (Fowler, Noll, Vo), 64 bits.
+/// Returns the 64-bit FNV-1a hash (Fowler, Noll, Vo) of `bytes`, which is the same on every host
+/// and in every version.
 pub(crate) fn fnv1a(bytes: &[u8]) -> u64 {
     let step = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3);
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, step)

@@ -23,8 +23,9 @@ pub fn divide(total: u32, wanted: &[u32]) -> Vec<u32> {
     parts
 }
 
-/// Returns the max-min fair share: the per-agent cap at which all of `rest` is given out. `needs`
-/// holds (demand, number of agents) pairs, whose total demand must exceed `rest`.
+/// Returns the per-agent cap that divides the amount `rest` by max-min fairness: each agent gets
+/// its demand up to the cap, and nothing is left over. `needs` holds one (demand, number of agents)
+/// pair per group of agents. The total demand must exceed `rest`.
 pub fn fair_level(rest: f64, mut needs: Vec<(f64, f64)>) -> f64 {
     needs.retain(|(_, agents)| *agents > 0.0);
     needs.sort_by(|(a, of_a), (b, of_b)| (a / of_a).total_cmp(&(b / of_b)));

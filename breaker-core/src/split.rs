@@ -13,21 +13,24 @@ use crate::{
     comparison::{CERTAIN, CONFIRMING, MORE_FAILED, MORE_SLOW, Share, sane, slow_from},
 };
 
-/// The time constants with which the outcome counts decay, in seconds.
+/// The four time scales, in seconds, over which the two versions of a traffic split are compared.
+/// Each is the time constant of a set of exponentially decaying counts.
 const SCALES: [f64; 4] = [1.0, 10.0, 100.0, 1000.0];
 
 /// An agent that handles at least this share of a split target's requests can trigger a rollback
 /// without confirmation from other agents.
 const ONLY_WITNESS: f64 = 0.75;
 
-/// The number of groups into which a split target's users are hashed. The worst group is excluded
-/// from the evidence, so that one user cannot cause a rollback.
+/// The users of a traffic split's new version are hashed into this many groups. The group with the
+/// most failed or slow requests is left out of the evidence, so that one user cannot cause a
+/// rollback.
 pub const USER_GROUPS: usize = 16;
 
 /// The latency above which a request counts as slow until a median latency is known.
 const SLOW_FROM_AT_FIRST: Duration = Duration::from_secs(1);
 
-/// Outcomes of one version's requests.
+/// The request outcomes of one side of a traffic split: either the original service or the new
+/// version.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 #[non_exhaustive]
 pub struct Outcomes {
@@ -35,7 +38,8 @@ pub struct Outcomes {
     pub requests: f64,
     /// The number of requests that failed or were rejected.
     pub failed: f64,
-    /// The number of requests that were [slow](UsualLatency::slow_from).
+    /// The number of requests whose response headers took longer than the [slow-request
+    /// threshold](UsualLatency::slow_from).
     pub slow: f64,
 }
 
@@ -75,7 +79,8 @@ impl Comparison {
         *self = self.plus(&Self { scales, faded: now }, 1.0, now);
     }
 
-    /// Returns the sum of both comparisons, decayed to `now`.
+    /// Returns the sum of the outcome counts in `self` and `other`, after decaying each to the time
+    /// `now`.
     #[must_use]
     pub fn merged(&self, other: &Self, now: Timestamp) -> Self {
         self.plus(other, 1.0, now)
@@ -110,8 +115,9 @@ impl Comparison {
         Self { scales, faded: now }
     }
 
-    /// Returns a score that grows with the split target's failed and slow requests, weighting
-    /// recent ones most.
+    /// Returns a score that grows with the failed and slow requests of a traffic split's new
+    /// version, weighting recent requests most. The score identifies the agent with the worst
+    /// results.
     pub fn blame(&self, now: Timestamp) -> f64 {
         let scales = self.merged(&Self::default(), now).scales;
         scales
@@ -120,15 +126,16 @@ impl Comparison {
             .sum()
     }
 
-    /// Returns the reason to roll back the split target, if there is one. `worst` holds the
-    /// outcomes of the agent with the worst results. That agent's network path may be the cause, so
-    /// the other agents must confirm the problem.
+    /// Returns the reason to roll back a traffic split's new version, if there is one. `worst`
+    /// holds the outcomes of the agent with the worst results. The other agents must confirm the
+    /// problem, because that one agent's network path may be the cause.
     pub fn verdict(&self, worst: &Self, now: Timestamp) -> Option<Verdict> {
         self.verdict_without(&Self::default(), worst, now)
     }
 
-    /// Returns the [`verdict`](Self::verdict) only if it also holds without the outcomes of [the
-    /// worst group of users](UserGroups::worst).
+    /// Returns the reason to roll back a traffic split's new version, like
+    /// [`verdict`](Self::verdict). The problem must also show without `users`, the outcomes of [the
+    /// worst group of users](UserGroups::worst), so that one user cannot cause a rollback.
     pub fn verdict_without(&self, users: &Self, worst: &Self, now: Timestamp) -> Option<Verdict> {
         let [all, others, other_users] =
             [&Self::default(), worst, users].map(|part| self.plus(part, -1.0, now).scales);
@@ -161,8 +168,8 @@ impl Comparison {
     }
 }
 
-/// A split target's request outcomes for each of the [`USER_GROUPS`]. Requests without a known user
-/// belong to no group.
+/// The request outcomes of a traffic split's new version, counted separately for each of the
+/// [`USER_GROUPS`] into which users are hashed. Requests without a known user belong to no group.
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct UserGroups(Box<[Comparison; USER_GROUPS]>);
@@ -195,7 +202,8 @@ impl UserGroups {
     }
 }
 
-/// What one replica's agents report about one split.
+/// The request outcomes that one control-plane replica's agents report for one traffic split, in
+/// total and per agent.
 #[derive(Debug, Clone, Default)]
 pub struct Witnesses {
     all: Comparison,
@@ -205,7 +213,8 @@ pub struct Witnesses {
 }
 
 impl Witnesses {
-    /// Adds an agent's new outcomes.
+    /// Records an agent's new request outcomes for the original service and the split target, and
+    /// updates which agent has the worst results.
     pub fn add(&mut self, agent: &AgentId, new: [Outcomes; 2], now: Timestamp) {
         let longest = Duration::from_secs_f64(SCALES[SCALES.len() - 1]);
         if now.since(self.swept) > longest {
@@ -293,9 +302,9 @@ impl fmt::Display for Verdict {
     }
 }
 
-/// The median latency of a route's original service at one gateway, used to decide which requests
-/// are slow. The same value is applied to the original service and to the split target, so an
-/// inaccurate estimate does not favour either.
+/// The median latency of a route's original service at one agent, used to decide which requests of
+/// a traffic split are slow. Both versions are judged against this one value, so an inaccurate
+/// estimate favours neither.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct UsualLatency(Option<Duration>);
 

@@ -31,19 +31,19 @@ use crate::{
 /// The committed failover plan, drains and drill of one service.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Steering {
-    /// The epoch and revision of this state.
+    /// The version of this steering state. Its revision increases with every committed change.
     pub version: Version,
-    /// The active failover plan. Until the first plan exists, gateways try regions in order of
+    /// The active failover plan. Until the first plan exists, agents try regions in order of
     /// preference.
     pub plan: Option<Plan>,
     /// The plan awaiting an operator's approval, in failover mode `manual`.
     pub proposed: Option<Plan>,
     /// Regions that operators have drained.
     pub drains: BTreeMap<RegionName, Drain>,
-    /// The running drill, or else the most recent one.
+    /// The service's running failure drill, or its most recent drill if none is running.
     pub drill: Option<Drill>,
-    /// The mix of priorities in the service's total demand, used by agents whose region order has
-    /// no plan.
+    /// Each priority's share of the service's total demand. An agent uses these shares to shed load
+    /// if the failover plan has no entry for its order of regions.
     pub mix: Mix,
     /// The learned capacity of each region, in requests per second.
     pub learned: BTreeMap<RegionName, f64>,
@@ -80,8 +80,8 @@ pub struct Drill {
     pub pops: BTreeSet<PopId>,
     /// The conditions that abort the drill.
     pub guard: Guard,
-    /// The share of the service's requests that must succeed at the end for the drill to pass, in
-    /// (0, 1].
+    /// The drill passes only if at least this share of the service's requests is succeeding when
+    /// the drill ends. In (0, 1].
     pub success_rate: f64,
     /// Whether the drill is running, or how it ended.
     pub state: DrillState,
@@ -93,14 +93,15 @@ pub struct Drill {
     pub started: Timestamp,
     /// The scheduled end of a running drill, or the actual end of a finished one.
     pub ends: Timestamp,
-    /// The results so far.
+    /// What the drill has measured so far, such as the time to fail over and the number of failed
+    /// requests.
     pub report: DrillReport,
 }
 
 /// The fault that a drill injects into requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
-    /// The gateway responds with 503 without forwarding the request.
+    /// The agent responds with 503 without forwarding the request.
     Error,
     /// The response is delayed by the given time.
     Delay(Duration),
@@ -111,9 +112,10 @@ pub enum Fault {
 /// The conditions that abort a drill.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Guard {
-    /// The minimum success rate of the service's requests, from 0 to 1.
+    /// The drill is aborted if the share of the service's requests that succeed falls below this
+    /// value, from 0 to 1.
     pub min_success_rate: f64,
-    /// The maximum p99 latency, or `None` for no limit.
+    /// The drill is aborted if the service's p99 latency exceeds this value. `None` means no limit.
     pub max_latency_p99: Option<Duration>,
     /// The time after the drill starts during which failures are expected and do not abort it.
     pub grace: Duration,
@@ -124,9 +126,11 @@ pub struct Guard {
 pub enum DrillState {
     /// The drill is in progress.
     Running,
-    /// The drill met its success condition.
+    /// The drill passed: the injected fault was detected, and enough requests were succeeding at
+    /// the end.
     Passed,
-    /// The drill did not meet its success condition in time.
+    /// The drill failed: by its end, the injected fault had not been detected or too few requests
+    /// were succeeding.
     Failed,
     /// The drill was aborted because the success rate or latency crossed its safety limit.
     GuardTripped,
@@ -148,7 +152,7 @@ pub struct DrillReport {
     pub succeeded: u64,
     /// The number of `requests` that failed.
     pub failed: u64,
-    /// The number of `requests` that gateways rejected.
+    /// The number of `requests` that agents rejected.
     pub shed: u64,
     /// The highest p99 latency seen during the drill.
     pub worst_latency_p99: Option<Duration>,
@@ -163,9 +167,10 @@ pub struct DrillReport {
 /// One service's validated failover settings.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct SteeringSettings {
-    /// Whether plans take effect by themselves or need approval.
+    /// Whether failover plans take effect automatically or need an operator's approval.
     pub mode: FailoverMode,
-    /// Share of a region's capacity that traffic from other regions may fill, (0, 1].
+    /// The share of a region's capacity up to which the region accepts failover traffic from other
+    /// regions, in (0, 1].
     pub target_utilization: f64,
     /// The share of the demand that fails back to its preferred region each second, in (0, 1].
     pub failback_per_second: f64,
@@ -182,7 +187,7 @@ impl Default for SteeringSettings {
     }
 }
 
-/// Whether plans take effect by themselves or need approval.
+/// Whether failover plans take effect automatically or need an operator's approval.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum FailoverMode {
     /// Failover plans take effect without approval.
@@ -201,8 +206,8 @@ pub enum SteeringInput<'a> {
     Drain(RegionName, Option<Drain>),
     /// An operator approves the proposed plan, which becomes active.
     Approve,
-    /// An operator starts a drill, whose report must be empty. The input is ignored while another
-    /// drill is running.
+    /// An operator starts a failure drill. The drill's `report` must still be empty. This input is
+    /// ignored while another drill is running.
     StartDrill(Box<Drill>),
     /// Ends the running drill with the given state and final observation.
     EndDrill(DrillState, &'a DrillObservation),
@@ -211,16 +216,18 @@ pub enum SteeringInput<'a> {
 /// The current state and demand of a service's regions.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Observed {
-    /// Every region of the service. The entries contain only configured capacities and no drains,
-    /// because learned capacities and drains are added later from the stored state.
+    /// The state of every region of the service. The entries hold only configured capacities:
+    /// learned capacities and drains are filled in later from the stored steering state.
     pub regions: BTreeMap<RegionName, RegionInput>,
-    /// The demand in requests per second for every region order used by connected agents. Orders
-    /// without demand are included, because their first request needs a plan.
+    /// The demand, in requests per second, for each order of region preference that connected
+    /// agents use. An order is listed even if it has no demand, so that a failover plan exists
+    /// before its first request.
     pub demand: BTreeMap<RegionOrder, ByPriority>,
     /// The learned capacity of each region in requests per second, where known.
     pub learned: BTreeMap<RegionName, f64>,
-    /// For each group of POPs, the share of its demand that is cut off from its first-choice region
-    /// by a local network problem. Groups without such POPs are omitted.
+    /// For each group of POPs, the share of its demand that cannot reach the group's first-choice
+    /// region because of a local network problem. Groups in which no POP has such a problem are
+    /// omitted.
     pub cut_off: BTreeMap<RegionOrder, f64>,
     /// The service's traffic under the running drill, if there is one.
     pub drill: Option<DrillObservation>,
@@ -250,7 +257,7 @@ pub struct Callers {
     pub succeeded: f64,
     /// The number of requests that failed at a backend or on the way to it.
     pub failed: f64,
-    /// The number of requests that gateways rejected, for any reason.
+    /// The number of requests that agents rejected, for any reason.
     pub refused: f64,
 }
 
@@ -270,7 +277,7 @@ impl Callers {
 /// An event produced by a change to a service's failover plan, drains or drill.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Steered {
-    /// A new plan that moves traffic became active.
+    /// A new failover plan that moves traffic between regions became active.
     PlanChanged {
         /// The newly active plan.
         plan: Plan,
@@ -296,7 +303,7 @@ pub enum Steered {
     DrainEnded(RegionName, Drain, bool),
     /// A drill started.
     DrillStarted(Box<Drill>),
-    /// A drill ended; its state says how.
+    /// A failure drill ended. The drill's `state` tells whether it passed, failed or was aborted.
     DrillEnded(Box<Drill>),
 }
 
@@ -306,7 +313,8 @@ pub struct SteeringStep {
     /// The new state to commit, with its revision incremented. `None` if nothing changed that
     /// agents or replicas need to know.
     pub next: Option<Steering>,
-    /// The step's events in order; empty if `next` is `None`.
+    /// The events that the input caused, in order. The list is empty if the state did not change
+    /// (`next` is `None`).
     pub happenings: Vec<Steered>,
     /// The latest time at which the service must be evaluated again.
     pub wake_at: Option<Timestamp>,

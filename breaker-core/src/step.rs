@@ -18,20 +18,20 @@ use crate::{
     time::Timestamp,
 };
 
-/// The longest `Retry-After` from a backend that is honoured.
+/// A backend's `Retry-After` header can keep its breaker open for at most this long.
 pub const MAX_RETRY_AFTER: Duration = Duration::from_secs(300);
 
-/// The minimum share of requests that a recovery ramp admits.
+/// The minimum share of requests that a backend gets while its traffic ramps up after its breaker
+/// has closed.
 pub const RAMP_FLOOR: f64 = 0.1;
 
-/// The minimum time for which a circuit stays closed before it may open again. Without it, a
-/// replica that has not yet received the newest statistics could reopen the circuit based on old
-/// failures.
+/// The minimum time for which a breaker stays closed before it may open again. Without this delay,
+/// a replica that lacks the newest statistics could reopen the breaker based on old failures.
 pub const MIN_DWELL: Duration = Duration::from_millis(100);
 
 impl Breaker {
-    /// Applies one input and returns the result without modifying `self`. The calling code commits
-    /// or discards `next`.
+    /// Computes the breaker's next state from one input, without modifying `self`. The calling code
+    /// commits or discards the new state, which is in the result's `next` field.
     pub fn step(&self, input: Input<'_>, policy: &BreakerPolicy, now: Timestamp) -> Step {
         let mut stepping = Stepping {
             next: self.clone(),
@@ -99,8 +99,8 @@ impl Breaker {
     }
 }
 
-/// The inputs that determine the length of an open period, in addition to the policy and the number
-/// of trips.
+/// The values that determine how long a breaker stays open, apart from its policy and trip count:
+/// the backend's `Retry-After` and a random jitter.
 #[derive(Clone, Copy)]
 pub(crate) struct Opening {
     retry_after: Option<Duration>,
@@ -108,7 +108,8 @@ pub(crate) struct Opening {
 }
 
 impl Opening {
-    /// Returns the longest open period that jitter can produce, ignoring any `Retry-After`.
+    /// Returns the longest time that a breaker can stay open after `trips` consecutive trips,
+    /// assuming maximum jitter and no `Retry-After`.
     pub(crate) fn longest(policy: &BreakerPolicy, trips: u32) -> Duration {
         let longest = Self {
             retry_after: None,

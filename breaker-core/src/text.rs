@@ -19,8 +19,8 @@ pub fn escape_lines(text: &str) -> Cow<'_, str> {
     replace(text, &['\n', '\t'], |c| c.escape_default().to_string())
 }
 
-/// Escapes the unprintable characters that JSON allows inside strings. The decoded values do not
-/// change.
+/// Replaces the unprintable characters that JSON allows inside strings with `\u` escapes, so that
+/// the text is safe to show in a terminal. The JSON still decodes to the same values.
 pub fn escape_json(json: &str) -> Cow<'_, str> {
     replace(json, &['\n'], |c| format!("\\u{:04x}", u32::from(c)))
 }

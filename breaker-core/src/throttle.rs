@@ -33,25 +33,27 @@ pub struct Throttle {
     pub since: Timestamp,
     /// The time at which `admission` last changed, used to space out changes.
     pub changed: Timestamp,
-    /// The admitted share that was last reported in an event, from 0 to 1.
+    /// The value of `admission` that the last throttle event announced. A new event is recorded
+    /// only when `admission` differs enough from this value.
     pub told: f64,
 }
 
-/// The number of requests admitted for each request that the backend accepts.
+/// The throttle admits this many requests for each one that the backend accepts. The 10 % excess
+/// reveals when the backend can take more.
 pub const MARGIN: f64 = 1.1;
 
-/// The throttle is removed once the backend has rejected nothing for this long. Until then, each
-/// update admits 10 % more requests, so a backend that was still overloaded would have started
-/// rejecting again.
+/// The throttle is removed once the backend has rejected nothing for this long. The admitted share
+/// rises by 10 % per update during that time, so a backend that was still overloaded would have
+/// rejected requests again.
 const ALL_TAKEN: Duration = Duration::from_millis(1600);
 
 /// The minimum share that the throttle admits, which is enough to notice a recovery. A backend that
 /// accepts less than a tenth of its requests has its breaker opened instead.
 pub const FLOOR: f64 = 0.05;
 
-/// The minimum change in the admitted share that is committed. If the share is below 20 %, the
-/// minimum is a twentieth of the share instead. Smaller changes are skipped because each commit is
-/// sent to every agent.
+/// The smallest change in the throttle's admitted share that is committed. Below a share of 20 %,
+/// the smallest change is a twentieth of the share instead. Smaller changes are skipped because
+/// each commit is sent to every agent.
 const STEP: f64 = 0.01;
 
 /// The minimum time between two throttle changes.
@@ -69,43 +71,48 @@ const LAG: Duration = Duration::from_millis(200);
 /// than [`VOLUME`] requests.
 pub(crate) const SHORTEST: Duration = Duration::from_secs(1);
 
-/// The number of requests needed to measure a share with a precision of about 3 %.
+/// The number of requests needed to measure the share that a backend accepts with a precision of
+/// about 3 %.
 const VOLUME: u64 = 100;
 
-/// The longest period over which load is measured.
+/// The longest period over which a backend's demand and overload responses are counted for the
+/// throttle.
 pub const LONGEST: Duration = Duration::from_secs(10);
 
 /// The minimum number of overload responses before the throttle acts, since every backend restart
 /// causes a few.
 const MIN_OVERLOADS: u64 = 5;
 
-/// Requests for a backend, and what it served, over all gateways.
+/// The demand for a backend and how much of it the backend accepted, summed over all agents. The
+/// throttle is computed from these counts.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Load {
     /// The demand by priority, in requests per second over the last ten seconds.
     pub directed: ByPriority,
     /// The period that the counts in this struct cover.
     pub span: Duration,
-    /// The demand: the number of requests that were sent to the backend, plus those rejected by the
-    /// throttle, the recovery ramp or a gateway's own limit. Requests rejected for other reasons
-    /// are excluded, because they say nothing about the backend's capacity.
+    /// The demand: the number of requests sent to the backend, plus those rejected by the throttle,
+    /// the recovery ramp or an agent's own limit. Requests rejected for other reasons are excluded,
+    /// because they say nothing about the backend's capacity.
     pub wanted: u64,
     /// The number of `wanted` requests that the throttle and the ramp let through.
     pub tried: u64,
     /// The number of `tried` requests that ended with anything other than an overload response.
     pub accepted: u64,
-    /// Whether the overload is confirmed, which is required for throttling. Overload responses must
-    /// have been seen by more than one agent or POP, unless only one uses the backend.
+    /// Whether the overload is confirmed, which is required for throttling. More than one agent or
+    /// POP must have seen overload responses, unless a single agent is the backend's only user.
     pub confirmed: bool,
 }
 
 impl Load {
     /// Computes a backend's load statistics from the combined outcomes of all replicas.
     ///
-    /// `metered` counts the requests that gateways rejected because of the throttle, the recovery
-    /// ramp or their own limits. Its `overloads` are those rejected by their own limits. Outcomes
-    /// before `since` are excluded (see `Breaker::evidence_since`), as are those of `suspects`, the
-    /// agents whose failures nobody else confirms.
+    /// `metered.requests` counts the requests that agents rejected because of the throttle, the
+    /// recovery ramp or their own limits, and `metered.overloads` only those rejected by their own
+    /// limits.
+    ///
+    /// Two kinds of outcomes are excluded: those before `since` (see `Breaker::evidence_since`),
+    /// and those of `suspects`, the agents whose failures no other agent confirms.
     pub fn of(
         view: &FleetView,
         metered: &Window,
@@ -157,7 +164,8 @@ impl Load {
         count as f64 / self.span.as_secs_f64().max(0.1)
     }
 
-    /// Returns the number of requests rejected by the backend or by a gateway's own limit.
+    /// Returns the number of requests rejected as overload, either by the backend or by an agent's
+    /// own limit.
     pub(crate) const fn overloads(&self) -> u64 {
         self.tried.saturating_sub(self.accepted)
     }
@@ -184,8 +192,8 @@ fn share(part: u64, whole: u64) -> f64 {
     part as f64 / whole.max(1) as f64
 }
 
-/// Returns the throttle to apply for `load`. The current throttle (`held`) is kept if the
-/// difference is too small to commit.
+/// Returns the throttle that a backend needs under `load`, or `None` if it needs no throttle. The
+/// current throttle (`held`) is returned unchanged if the adjustment would be too small to commit.
 pub(crate) fn next(held: Option<Throttle>, load: &Load, now: Timestamp) -> Option<Throttle> {
     if held.is_some_and(|held| now.since(held.changed) < SPACING) {
         return held;
@@ -261,8 +269,8 @@ fn admission_after(held: Option<Throttle>, load: &Load, now: Timestamp) -> f64 {
     };
     match target >= admission || load.is_overloaded() {
         true => target.clamp(FLOOR.min(admission), 1.0),
-        // The backend is not overloaded, so something else reduced the traffic. Keep the current
-        // share.
+        // The target share is lower although the backend is not overloaded, so the drop in traffic
+        // has another cause. Keep the currently admitted share.
         false => admission,
     }
 }

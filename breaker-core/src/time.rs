@@ -23,12 +23,12 @@ impl Timestamp {
         self.0
     }
 
-    /// Time since `earlier`, zero if that is later.
+    /// Returns the time from `earlier` to this timestamp, or zero if `earlier` is in fact later.
     pub const fn since(self, earlier: Self) -> Duration {
         Duration::from_millis(self.0.saturating_sub(earlier.0))
     }
 
-    /// Time until `later`, zero if that has passed.
+    /// Returns the time from this timestamp to `later`, or zero if `later` is in fact earlier.
     pub const fn until(self, later: Self) -> Duration {
         later.since(self)
     }

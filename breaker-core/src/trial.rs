@@ -10,13 +10,16 @@ use crate::{
     time::Timestamp,
 };
 
-/// The maximum number of concurrent trial leases for one backend.
+/// The maximum number of trial requests that may be outstanding at once for one backend, whatever
+/// its policy allows.
 const MOST_TRIALS: u32 = 100;
 
 impl Breaker {
-    /// Returns the HALF_OPEN circuits that may grant another trial lease now, where `None` is the
-    /// fleet-wide circuit. Choose an agent with [`choose_trial`]. Each grant is a separate step, so
-    /// call this again after each one.
+    /// Returns where the breaker is HALF_OPEN and can take another trial request now. Each entry is
+    /// a POP, or `None` for the whole fleet.
+    ///
+    /// Choose the agent for a trial with [`choose_trial`]. Call this again after granting each
+    /// trial, because every grant changes the breaker's state.
     pub fn wants_trial(&self, policy: &BreakerPolicy, now: Timestamp) -> Vec<Option<PopId>> {
         let acting = self.mode(policy) == Mode::Enforce;
         let most = policy.half_open_max_trials.min(MOST_TRIALS);
@@ -26,9 +29,10 @@ impl Breaker {
         }
         self.circuits()
             .filter(|(pop, circuit)| {
-                // Allow only one trial at a time for a POP's own circuit. If one of several trials
-                // failed, the circuit would reopen and forget the other leases. Other POPs could
-                // then start trials while those requests were still in flight.
+                // Allow only one trial request at a time for a breaker that opened for a single
+                // POP. If one of several trials failed, that POP's breaker would reopen and forget
+                // the remaining trials. Other POPs could then start trials while the forgotten ones
+                // were still in flight.
                 let alone = pop.is_none() || circuit.outstanding(now) == 0;
                 let is_half_open = matches!(circuit, Circuit::HalfOpen { .. });
                 (alone && circuit.has_room(policy, now))
@@ -38,7 +42,8 @@ impl Breaker {
             .collect()
     }
 
-    /// Returns the number of unexpired trial leases across all circuits.
+    /// Returns the number of trial requests that have been granted and have not ended or expired,
+    /// fleet-wide and at all POPs.
     pub fn outstanding(&self, now: Timestamp) -> usize {
         self.circuits().map(|(_, c)| c.outstanding(now)).sum()
     }
@@ -49,9 +54,9 @@ impl Circuit {
         self.leases().iter().filter(|l| l.expires > now).count()
     }
 
-    /// Returns whether the circuit needs another trial request. It never has more trials
-    /// outstanding than the successes it still needs, so that none is left in flight when it
-    /// closes.
+    /// Returns whether this HALF_OPEN breaker needs another trial request. The outstanding trials
+    /// never outnumber the successes still needed, so that no trial is left in flight when the
+    /// breaker closes.
     fn has_room(&self, policy: &BreakerPolicy, now: Timestamp) -> bool {
         match self {
             Self::HalfOpen { successes, .. } => {
@@ -94,8 +99,8 @@ pub fn choose_trial<'a>(
     choose_among(breaker, pop, candidates, is_free)
 }
 
-/// Picks an agent like [`choose_trial`], among those that `may_try` accepts. Agents without demand
-/// are chosen last.
+/// Picks the agent for the next trial request like [`choose_trial`], but only among the candidates
+/// for which `may_try` returns true. Agents with no requests for the backend are chosen last.
 pub(crate) fn choose_among<'a>(
     breaker: &Breaker,
     pop: Option<&PopId>,

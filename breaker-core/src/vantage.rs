@@ -24,13 +24,13 @@ use crate::{
     window::{Counts, FINE, Window, reach},
 };
 
-/// To check whether a backend still serves requests, it is enough that one in this many of the
-/// agents without failures has reported.
+/// To tell whether a backend still serves requests, reports are needed from only one in this many
+/// of the agents that have seen no failures.
 pub(crate) const HEARD_SHARE: usize = 4;
 
-/// The number of extra POPs that must see failures, beyond the normal quorum, when each POP's vote
-/// rests on a single agent. It is `MORE_POPS_SHARE` of all POPs with traffic, but at least
-/// `MIN_MORE_POPS`. More votes are needed because one agent can see a failure by chance.
+/// If only one agent in each POP has seen failures, more POPs than the normal quorum are needed to
+/// open the breaker, because one agent can see a failure by chance. The extra number is
+/// `MORE_POPS_SHARE` of all POPs with traffic, but at least `MIN_MORE_POPS`.
 const MORE_POPS_SHARE: f64 = 0.1;
 const MIN_MORE_POPS: usize = 2;
 
@@ -46,16 +46,18 @@ pub struct Verdict {
     /// Whether the backend appears to be failing fleet-wide, but too few agents are reporting to
     /// act on that.
     pub thin: bool,
-    /// The fleet's outcomes in the last second, excluding agents with unconfirmed failures. Used
-    /// while a breaker closes or ramps up.
+    /// The fleet's request outcomes in the last second, without agents whose failures no other
+    /// agent confirms. They show whether the backend is healthy while its breaker closes or its
+    /// traffic ramps up.
     pub recent: Counts,
     /// The fleet's outcomes over the whole evidence period, excluding agents with unconfirmed
     /// failures. Used to decide when to clear the trip count.
     pub seen: Counts,
 }
 
-/// Evaluates one backend by its outcomes after `since` (see `Breaker::evidence_since`), limited to
-/// the [maximum age of evidence](reach).
+/// Decides whether a backend is failing, fleet-wide or at single POPs. Only request outcomes after
+/// `since` count (see `Breaker::evidence_since`), and only up to the [maximum age of
+/// evidence](reach).
 pub fn judge(
     view: &FleetView,
     policy: &BreakerPolicy,
@@ -68,13 +70,15 @@ pub fn judge(
 /// Facts about the agents that supplement their reported outcomes.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Known {
-    /// If set, all agents are assumed to have reported up to this time, regardless of the view.
+    /// If set, every agent is assumed to have reported its outcomes up to this time, even if its
+    /// last actual report is older.
     pub(crate) heard: Option<Timestamp>,
     /// The number of agents whose local breakers are open.
     pub(crate) open_locally: u32,
 }
 
-/// Evaluates a backend like [`judge`], also using the facts in `known`.
+/// Decides whether a backend is failing, like [`judge`]. `known` adds what is known about the
+/// agents beyond their reported outcomes.
 pub(crate) fn judge_with(
     view: &FleetView,
     policy: &BreakerPolicy,
@@ -93,7 +97,8 @@ pub(crate) fn judge_with(
     };
     let mut is_first = true;
     rules.retain(|rule| std::mem::take(&mut is_first) || has_bad(rule));
-    // The rule with the most severe verdict decides. The first rule wins ties.
+    // Evaluate each rule for opening the breaker (failures, overload, slow calls), and return the
+    // most severe verdict. The first rule wins ties.
     rules
         .iter()
         .map(|rule| (rule, judge_by(rule, view, policy, since, now, known)))
@@ -102,9 +107,12 @@ pub(crate) fn judge_with(
         .expect("failures and overloads are always judged")
 }
 
-/// Returns the time from which outcomes count as evidence. This is normally the start of the
-/// policy's `window`. Older outcomes also count, to give a low-traffic backend enough evidence, if
-/// a recent request failed or was slow and another region can serve.
+/// Returns the time from which request outcomes count as evidence for opening a breaker. This is
+/// normally the start of the policy's `window`. To give a low-traffic backend enough evidence,
+/// older outcomes also count if both of these hold:
+///
+/// - A recent request failed or was slow.
+/// - Another region can serve.
 fn oldest_evidence(
     view: &FleetView,
     policy: &BreakerPolicy,
@@ -118,9 +126,9 @@ fn oldest_evidence(
     }
 }
 
-/// Returns whether to ask agents for immediate reports, because only their unreported successes
-/// could still keep the breaker from opening fleet-wide. This applies only to overload responses
-/// while the throttle is enabled.
+/// Returns whether the control plane should ask agents for immediate reports. It should if the
+/// breaker would open fleet-wide unless agents still have successes to report. This applies only to
+/// overload responses, and only while the throttle is enabled.
 pub fn awaits_reports(
     view: &FleetView,
     policy: &BreakerPolicy,
@@ -196,8 +204,8 @@ fn judge_by(
     }
     let votes = votes(&judged);
     let coverage = coverage(view);
-    // If only one agent uses a backend, its own uplink may be the cause, so its evidence can open
-    // at most its POP's circuit.
+    // If only one agent uses the backend, that agent's own uplink may be causing the failures. Its
+    // evidence can then open the breaker for its POP at most, and not fleet-wide.
     let lone = active.len() == 1
         && active[0].agents == 1
         && active[0].connected > 0
@@ -227,8 +235,8 @@ fn judge_by(
     }
     let mut pops: Vec<PopEvidence> = judged.into_iter().map(|p| p.evidence).collect();
     let lone = |pop: &PopId| active.iter().any(|p| p.pop == *pop && p.has_lone_witness());
-    // When requests fail at every POP, one POP is briefly the worst by chance, so do not open its
-    // circuit right away.
+    // When requests fail at every POP, one POP briefly looks worst by chance. Do not open the
+    // breaker for that POP alone right away.
     let fails_everywhere = active.len() > 1 && votes >= needed && !convicted;
     let is_early =
         |p: &PopEvidence| fails_everywhere && unreported::is_recent(p.score.onset, &active, now);
@@ -267,8 +275,8 @@ fn judge_by(
 }
 
 /// Returns whether every agent in the POPs that use the backend has opened its local breaker, and
-/// there are at least two such agents. They then send almost no requests, so the fleet's evidence
-/// could otherwise stay just below the threshold forever.
+/// there are at least two such agents. The check is needed because these agents then send almost no
+/// requests, so the fleet's evidence could stay just below the threshold forever.
 fn is_open_everywhere(view: &FleetView, open: u32) -> bool {
     let agents = view.pops.iter().map(|pop| pop.connected.max(pop.agents));
     open >= agents.fold(0, u32::saturating_add).max(2)
@@ -318,8 +326,9 @@ fn count_single_witnesses(
     }
 }
 
-/// Returns the single URL, client or endpoint that causes the failures across all POPs, if there is
-/// one. `lately` is the start of the policy's window.
+/// Returns the single URL, client or endpoint that accounts for a backend's failures across all
+/// POPs, if there is one. The breaker does not open in that case. `lately` is the start of the
+/// policy's `window`.
 fn blame(
     rule: &Rule,
     seen: &Window,
@@ -350,14 +359,15 @@ fn lone_suspect(rule: &Rule, pop: &PopView, since: Timestamp) -> Option<Suspect>
     })
 }
 
-/// The result of evaluating one POP's outcomes by one rule.
+/// The result of checking one POP's request outcomes against one rule for opening the breaker
+/// (failures, overload or slow calls).
 struct PopJudged<'a> {
     evidence: PopEvidence,
     suspect: Option<Suspect>,
     /// The POP's outcomes, excluding those of an agent with unconfirmed failures.
     trusted: Cow<'a, Window>,
-    /// All of the POP's outcomes (`total`), and those of the agent excluded from its score
-    /// (`worst`).
+    /// `total` holds all of the POP's request outcomes. `worst` holds those of the agent with the
+    /// worst results, which is left out when the POP is scored.
     total: &'a Window,
     worst: Option<&'a Window>,
 }
@@ -371,7 +381,8 @@ impl<'a> PopJudged<'a> {
             .iter()
             .map(|w| (rule.score_without(&view.total, &w.window, since), w))
             .min_by(|(a, _), (b, _)| a.cmp_strength(b));
-        // If only one agent has traffic, it cannot be excluded, because there is no other evidence.
+        // Score the POP without its worst agent. If that agent is the only one with traffic,
+        // include it, because there is no other evidence.
         let (score, left_out) = match worst {
             Some((without, w)) if others(w) > 0 => (without, Some(w)),
             _ => (rule.score(&view.total, since), None),

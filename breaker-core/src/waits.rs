@@ -5,10 +5,12 @@ use std::time::Duration;
 
 use crate::time::Timestamp;
 
-/// The number of histogram buckets per power of two, which gives a precision of one eighth.
+/// The number of buckets in a wait-time histogram for each doubling of the wait. Waits are thus
+/// recorded with a precision of one eighth.
 const PER_OCTAVE: u32 = 8;
 
-/// The first bucket ends at 16 ms.
+/// The first bucket of a wait-time histogram holds all waits below 2 to this power, in milliseconds
+/// (16 ms).
 const FIRST_OCTAVE: u32 = 4;
 
 /// The number of buckets in an [`Ages`] histogram. The last bucket starts at two minutes.
@@ -27,7 +29,8 @@ impl Ages {
         Self(counts)
     }
 
-    /// The counts by bucket, up to the last that is not zero.
+    /// Returns the number of requests in each bucket of this wait-time histogram, without trailing
+    /// empty buckets.
     pub fn counts(&self) -> &[u32] {
         &self.0
     }
@@ -86,7 +89,7 @@ impl Ages {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Waits {
-    /// The number of requests destined for the backend, including those that gateways rejected.
+    /// The number of requests destined for the backend, including those that agents rejected.
     pub wanted: u64,
     /// The latencies of the requests that the backend served.
     pub answered: Ages,
@@ -105,8 +108,9 @@ pub struct Waits {
     pub in_flight: u64,
     /// The number of requests queued at agents for the backend.
     pub held: u64,
-    /// The longest recent wait seen by at least two agents, or by the only agent. Requiring two
-    /// keeps one broken network path from looking like a queue.
+    /// The longest recent wait for the backend that at least two agents have seen, or that the
+    /// backend's only agent has seen. Requiring two agents keeps one broken network path from
+    /// looking like a queue.
     pub confirmed: Duration,
 }
 
@@ -131,7 +135,8 @@ pub fn bucket(waited: Duration) -> usize {
     (bucket as usize).min(BUCKETS - 1)
 }
 
-/// The middle of a bucket, in seconds.
+/// Returns the wait time, in seconds, that represents a histogram bucket: the midpoint of the
+/// bucket's range.
 pub(crate) fn middle(bucket: usize) -> f64 {
     let start = |bucket: usize| match (bucket as u32).checked_sub(1) {
         None => 0,

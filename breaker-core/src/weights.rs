@@ -31,19 +31,21 @@ use crate::{
     time::Timestamp,
 };
 
-/// The number of evenly spaced points at which a failover plan is sampled to derive weights.
+/// To turn a failover plan into routing weights, this many evenly spaced sample requests are routed
+/// by the plan and counted per region.
 const POSITIONS: u32 = 200;
 
-/// The requests per second that Envoy or HAProxy is told to route to a region that needs a trial
-/// request. The rate is low so that usually only one request gets through, since the routing weight
-/// is withdrawn about 20 ms after the first.
+/// The requests per second that Envoy or HAProxy is told to route to a region whose breaker needs a
+/// trial request. The rate is low so that usually only one request gets through before the route is
+/// withdrawn, about 20 ms after that request.
 const TRIAL_RATE: f64 = 2.0;
 
 /// The state of one region from the perspective of an Envoy or HAProxy.
 #[derive(Debug, Clone, Default, PartialEq)]
 #[non_exhaustive]
 pub struct Region {
-    /// The limits that apply at the proxy's POP, including those that SHADOW mode does not enforce.
+    /// The breaker's limits on traffic from the proxy's POP to this region. They include limits
+    /// that are only recorded, and not enforced, in SHADOW mode.
     pub limits: Limits,
     /// Whether the proxy's configuration has no weighted route to this region.
     pub is_missing: bool,
@@ -117,8 +119,9 @@ pub struct Weight {
 pub struct Weights(Vec<Weight>);
 
 impl Weights {
-    /// Computes the weights. Returns `None` while the first region gets all traffic and no region
-    /// is limited, so that the proxy's own configuration applies.
+    /// Computes each region's routing weight for Envoy or HAProxy. Returns `None` while the first
+    /// region gets all traffic and no region is limited, so that the proxy's own configuration
+    /// applies.
     pub fn of(strategy: &Strategy, regions: &[Region], now: Timestamp) -> Option<Self> {
         let plan = match strategy {
             Strategy::Planned(bands) => Some(bands),
@@ -140,7 +143,7 @@ impl Weights {
         Some(spread.finish())
     }
 
-    /// Returns the weights in the order of the regions.
+    /// Returns one routing weight per region, in the POP's order of preference.
     pub fn regions(&self) -> &[Weight] {
         &self.0
     }
@@ -173,10 +176,11 @@ impl Weights {
 /// called, each weight's `refused` is a share of all the service's requests, not of that region's.
 struct Spread<'a> {
     regions: &'a [Region],
-    /// The share that each region admits.
+    /// For each region, the share of the requests meant for it that its breaker admits.
     admitted: Vec<f64>,
     weights: Vec<Weight>,
-    /// The index of the first region that the proxy can route to and that is not drained.
+    /// The index of the preferred region: the first one that the proxy can route to and that is not
+    /// drained.
     home: usize,
 }
 
@@ -213,15 +217,16 @@ impl<'a> Spread<'a> {
             .is_some_and(|reason| self.regions[at].refusal_helps(reason))
     }
 
-    /// Assigns a share of requests that no region admits to the region at index `at`, and marks it
-    /// as rejected if `is_refused`.
+    /// Routes `share` of the service's requests to the region at index `at`, although no region
+    /// admits them. If `is_refused` is true, the proxy is told to reject these requests.
     fn leave(&mut self, at: usize, share: f64, is_refused: bool) {
         self.weights[at].share += share;
         self.weights[at].refused += if is_refused { share } else { 0.0 };
     }
 
-    /// Gives each region in turn the share that it admits. The remainder goes to the first region
-    /// that admits anything.
+    /// Distributes the requests when there is no failover plan. Each region in `order` takes the
+    /// share that it admits of the requests still left. Any final remainder goes to the first
+    /// region that admits any requests.
     fn in_order(&mut self, order: &[usize]) {
         let mut left = 1.0;
         for at in order {

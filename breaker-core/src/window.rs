@@ -13,7 +13,8 @@ use crate::time::Timestamp;
 /// Counts of request outcomes. Arithmetic on the counts saturates instead of wrapping.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Counts {
-    /// The number of completed requests of every class except `ClientGone`.
+    /// The number of completed requests, excluding those whose clients disconnected first
+    /// (`ClientGone`).
     pub requests: u64,
     /// The number of `requests` that failed.
     pub failures: u64,
@@ -52,7 +53,8 @@ pub struct Seen {
     pub counts: Counts,
     /// The number of overdue requests: slow calls that have not completed yet.
     pub overdue: u64,
-    /// The number of completed requests that were counted as `overdue` earlier.
+    /// The number of completed requests that had already been counted as slow (`overdue`) while
+    /// still pending. It is kept so that they are not counted twice.
     pub late: u64,
 }
 
@@ -66,8 +68,8 @@ impl From<Counts> for Seen {
 }
 
 impl Seen {
-    /// Returns the counts for the slow-call rule. Each slow request is counted once, at the time it
-    /// became known to be slow.
+    /// Returns the counts from which the slow-call rate is computed. Each slow request is counted
+    /// once, at the time it became known to be slow, even if it had not completed by then.
     pub fn as_slow(self) -> Counts {
         let once = |ended: u64| {
             let others = ended.saturating_sub(self.late);
@@ -100,8 +102,8 @@ impl AddAssign for Seen {
 /// slots, several times as many requests would fail before the breaker opens.
 pub const SLOT: Duration = Duration::from_millis(20);
 
-/// The age at which time slots are merged into coarser ones. A fault that began that long ago does
-/// not need fine resolution.
+/// Request outcomes older than this are merged from 20 ms time slots into 100 ms slots, because a
+/// fault that began that long ago does not need fine resolution.
 pub const FINE: Duration = Duration::from_secs(1);
 
 /// The number of fine time slots that are merged into one 100 ms slot.
@@ -174,11 +176,12 @@ impl Slot {
 /// search.
 const NEAR_END: usize = 12;
 
-/// The widest range of slots that is summed in a dense array, which covers one minute.
+/// The longest span, in time slots (one minute), over which windows are summed using an array with
+/// one entry per slot. Windows that span longer are merged one by one instead.
 const DENSE: u64 = 3_000;
 
 impl Window {
-    /// The sum of many windows.
+    /// Adds up the request outcomes of many windows, time slot by time slot.
     pub fn sum<'a>(windows: impl Iterator<Item = &'a Self> + Clone) -> Self {
         let ends = windows.clone().filter_map(|window| {
             let (first, last) = (window.slots.front()?, window.slots.back()?);
@@ -216,8 +219,8 @@ impl Window {
             return;
         }
         let slot = Slot::new(at.as_millis() / SLOT_MS, seen);
-        // Search from the end first, because most outcomes are recent and that touches the least
-        // memory.
+        // Look for the time slot among the newest slots first, because most outcomes are recent and
+        // this search touches the least memory.
         let is_older = |known: &Slot| known.index < slot.index;
         let place = match self.slots.iter().rev().take(NEAR_END).position(is_older) {
             Some(newer) => self.slots.len() - newer,
@@ -236,7 +239,7 @@ impl Window {
         }
     }
 
-    /// Adds another window, slot by slot.
+    /// Adds the request outcomes of `other` to this window, time slot by time slot.
     pub fn merge(&mut self, other: &Self) {
         if self.is_empty() {
             self.slots.clone_from(&other.slots);
@@ -265,8 +268,9 @@ impl Window {
         }
     }
 
-    /// Drops slots that ended before `now - keep`, and merges those older than a second. Also drops
-    /// slots more than `keep` in the future, which exist only after the clock has jumped back.
+    /// Bounds the window's size by dropping time slots that ended before `now - keep`, and merging
+    /// slots older than a second into 100 ms slots. Also drops slots more than `keep` in the
+    /// future, which exist only after the clock has jumped back.
     pub fn compact(&mut self, now: Timestamp, keep: Duration) {
         if self.is_empty() {
             return;
@@ -305,15 +309,17 @@ impl Window {
         self.seen().map(|(index, seen)| (index, seen.counts))
     }
 
-    /// Returns each slot with traffic, oldest first, including its counts of overdue requests.
+    /// Returns the index and counts of each time slot with traffic, oldest first. The counts
+    /// include requests that were already slow while still pending.
     pub fn seen(
         &self,
     ) -> impl DoubleEndedIterator<Item = (u64, Seen)> + ExactSizeIterator + Clone + '_ {
         self.slots.iter().map(|slot| (slot.index, slot.seen()))
     }
 
-    /// Returns the slots with the counts of `part` subtracted, newest first. `part` must be one of
-    /// the windows that were summed into this one.
+    /// Returns this window's time slots, newest first, with the request outcomes of `part`
+    /// subtracted. `part` must be one of the windows that were summed into this one, such as a
+    /// single agent's.
     pub(crate) fn newest_first_without<'a>(
         &'a self,
         part: Option<&'a Self>,
@@ -363,7 +369,8 @@ impl Window {
     pub fn seen_since(&self, since: Timestamp) -> Seen {
         let first = first_slot(since);
         let from = self.slots.partition_point(|slot| slot.index < first);
-        // A slot's counts have 32 bits, so these sums need not saturate.
+        // Wrapping addition is safe here, because sums of the slots' 32-bit counts cannot overflow
+        // 64 bits.
         let add = |total: Seen, slot: &Slot| total.zip(slot.seen(), u64::wrapping_add);
         self.slots.range(from..).fold(Seen::default(), add)
     }
@@ -386,7 +393,7 @@ impl Window {
     }
 }
 
-/// The first slot that starts at or after `since`.
+/// Returns the index of the first time slot that starts at or after `since`.
 pub(crate) const fn first_slot(since: Timestamp) -> u64 {
     since.as_millis().div_ceil(SLOT_MS)
 }

@@ -32,7 +32,8 @@ fn opaque(tag: &[u8]) -> &[u8] {
     tag.strip_prefix(b"W/").unwrap_or(tag)
 }
 
-/// Replaces the client's conditional headers with the validators of the cached response.
+/// Turns `request` into a revalidation of the cached `response`: replaces the client's
+/// `If-None-Match` and `If-Modified-Since` with the response's `ETag` and `Last-Modified` values.
 pub fn ask_about(response: &HeaderMap, request: &mut HeaderMap) {
     request.remove(header::IF_NONE_MATCH);
     request.remove(header::IF_MODIFIED_SINCE);
@@ -46,8 +47,9 @@ pub fn ask_about(response: &HeaderMap, request: &mut HeaderMap) {
     }
 }
 
-/// Returns whether a 304 to the client's own conditional request also validates the cached
-/// response. It does if both have the same strong `ETag`.
+/// Returns whether the backend's 304 response to a client's conditional request also proves that
+/// the cached response is current. It does if the 304 (`unchanged`) and the cached response
+/// (`kept`) have the same strong `ETag`.
 pub fn confirms(unchanged: &HeaderMap, kept: &HeaderMap) -> bool {
     let tag = unchanged.get(header::ETAG);
     let strong = tag.is_some_and(|tag| tag.as_bytes().starts_with(b"\""));

@@ -28,7 +28,8 @@ const PATIENCE: Duration = Duration::from_secs(5);
 /// How long a key is remembered as uncacheable after its response could not be stored.
 const REMEMBER: Duration = Duration::from_secs(10);
 
-/// The size of the table of uncacheable keys. Keys that hash to the same entry replace each other.
+/// The number of entries in the table that remembers cache keys whose responses cannot be stored.
+/// Keys that hash to the same entry replace each other.
 const PLACES: usize = 1 << 10;
 
 /// The cache misses that are currently being fetched on one core.
@@ -70,7 +71,8 @@ impl Flights {
         })
     }
 
-    /// Remembers that this key's response could not be stored.
+    /// Remembers that the response for this cache key could not be stored, so that for a while
+    /// requests for the key are forwarded without waiting for each other.
     pub fn pass(&self, key: &Key) {
         let hash = self.hasher.hash_one(key);
         let mut passing = self.passing.borrow_mut();
@@ -92,7 +94,8 @@ impl Flights {
 /// Waits for the request that is already fetching the same cache key to finish, for at most
 /// `PATIENCE`.
 pub async fn follow(done: Rc<Notify>) {
-    // The timeout is ignored, because the calling code checks the cache next in either case.
+    // It does not matter whether the wait timed out, because the calling code looks in the cache
+    // again either way.
     let _ = timeout(PATIENCE, done.notified()).await;
 }
 

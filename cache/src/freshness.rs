@@ -29,8 +29,8 @@ pub struct Terms {
     pub lifetime: Duration,
     /// Whether the response states its lifetime or is marked `public`.
     pub(crate) explicit: bool,
-    /// How long the response may be served stale when no newer one is available, or `None` if it
-    /// does not say.
+    /// How long the response may be served stale when the backend cannot provide a newer one, or
+    /// `None` if the response has no `stale-if-error` directive.
     pub(crate) stale_if_error: Option<Duration>,
     /// How long the response may be served stale while a newer one is being fetched.
     pub(crate) stale_while_revalidate: Duration,
@@ -59,7 +59,8 @@ fn targeted(headers: &HeaderMap) -> Option<Directives> {
     (targeted != Directives::default()).then_some(targeted)
 }
 
-/// Computes the conditions for reusing a response that arrived at `now`.
+/// Computes how long a response that arrived at `now` stays fresh, and under which conditions the
+/// cache may reuse it. `said` holds the response's cache directives.
 pub(crate) fn terms(
     status: StatusCode,
     headers: &HeaderMap,
@@ -86,7 +87,8 @@ pub(crate) fn terms(
     }
 }
 
-/// Returns whether a status is cacheable by default (RFC 9110 §15.1). 206 is excluded.
+/// Returns whether a response with this status may be cached even without explicit cache directives
+/// (RFC 9110 §15.1). 206 is excluded, because this cache stores only complete responses.
 pub(crate) fn understood_as_lasting(status: StatusCode) -> bool {
     matches!(
         status.as_u16(),

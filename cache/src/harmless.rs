@@ -11,8 +11,9 @@
 
 use http::HeaderName;
 
-/// The name prefixes of harmless header families: client hints, fetch metadata, Zipkin's tracing
-/// and CloudFront's device types.
+/// Request headers with these name prefixes are known not to identify a user, so they do not
+/// prevent sharing a cached response. The prefixes cover client hints, fetch metadata, Zipkin's
+/// tracing and CloudFront's device types.
 const PREFIXES: [&str; 4] = ["sec-ch-", "sec-fetch-", "x-b3-", "cloudfront-is-"];
 
 /// Returns whether this request header is known not to identify a user. Requests that differ only
@@ -26,36 +27,36 @@ pub(crate) fn is_harmless(name: &HeaderName) -> bool {
 fn is_listed(name: &str) -> bool {
     matches!(
         name,
-        // HTTP itself
+        // Standard HTTP request headers.
         "accept" | "accept-charset" | "accept-encoding" | "accept-language" | "cache-control"
         | "connection" | "content-length" | "content-type" | "date" | "early-data" | "host"
         | "if-modified-since" | "if-none-match" | "if-range" | "keep-alive" | "max-forwards"
         | "pragma" | "priority" | "range" | "referer" | "te" | "user-agent" | "via"
-        // Browsers
+        // Headers that browsers add.
         | "available-dictionary" | "device-memory" | "dictionary-id" | "dnt" | "downlink" | "dpr"
         | "ect" | "origin" | "purpose" | "rtt" | "save-data" | "sec-gpc" | "sec-purpose"
         | "sec-speculation-tags" | "service-worker" | "service-worker-navigation-preload"
         | "upgrade-insecure-requests" | "viewport-width" | "width" | "x-moz" | "x-purpose"
         | "x-requested-with"
-        // Proxies and load balancers
+        // Headers that proxies and load balancers add.
         | "cdn-loop" | "forwarded" | "surrogate-capability" | "true-client-ip" | "x-client-ip"
         | "x-envoy-attempt-count" | "x-envoy-decorator-operation"
         | "x-envoy-expected-rq-timeout-ms" | "x-envoy-external-address" | "x-envoy-internal"
         | "x-forwarded-for" | "x-forwarded-host" | "x-forwarded-port" | "x-forwarded-prefix"
         | "x-forwarded-proto" | "x-forwarded-scheme" | "x-forwarded-server" | "x-forwarded-ssl"
         | "x-original-forwarded-for" | "x-real-ip" | "x-request-start" | "x-scheme" | "x-varnish"
-        // Tracing
+        // Headers that carry distributed tracing context and request IDs.
         | "b3" | "baggage" | "newrelic" | "request-context" | "request-id" | "sentry-trace"
         | "traceparent" | "tracestate" | "uber-trace-id" | "x-amzn-trace-id"
         | "x-cloud-trace-context" | "x-correlation-id" | "x-datadog-origin" | "x-datadog-parent-id"
         | "x-datadog-sampling-priority" | "x-datadog-tags" | "x-datadog-trace-id" | "x-request-id"
-        // Cloudflare
+        // Headers that Cloudflare adds.
         | "cf-connecting-ip" | "cf-connecting-ipv6" | "cf-connecting-o2o" | "cf-device-type"
         | "cf-ew-via" | "cf-ipcity" | "cf-ipcontinent" | "cf-ipcountry" | "cf-iplatitude"
         | "cf-iplongitude" | "cf-metro-code" | "cf-postal-code" | "cf-pseudo-ipv4" | "cf-ray"
         | "cf-region" | "cf-region-code" | "cf-request-id" | "cf-timezone" | "cf-visitor"
         | "cf-worker"
-        // CloudFront
+        // Headers that Amazon CloudFront adds.
         | "cloudfront-forwarded-proto" | "x-amz-cf-id" | "cloudfront-viewer-address"
         | "cloudfront-viewer-asn" | "cloudfront-viewer-city" | "cloudfront-viewer-country"
         | "cloudfront-viewer-country-name" | "cloudfront-viewer-country-region"
@@ -63,13 +64,13 @@ fn is_listed(name: &str) -> bool {
         | "cloudfront-viewer-latitude" | "cloudfront-viewer-longitude"
         | "cloudfront-viewer-metro-code" | "cloudfront-viewer-postal-code"
         | "cloudfront-viewer-time-zone" | "cloudfront-viewer-tls"
-        // Fastly
+        // Headers that Fastly adds.
         | "fastly-client" | "fastly-client-ip" | "fastly-ff" | "fastly-orig-accept-encoding"
         | "fastly-ssl" | "x-timer"
-        // Akamai
+        // Headers that Akamai adds.
         | "akamai-grn" | "akamai-origin-hop" | "x-akamai-config-log-detail"
         | "x-akamai-device-characteristics" | "x-akamai-edgescape" | "x-akamai-request-id"
-        // Azure Front Door and Application Gateway
+        // Headers that Azure Front Door and Azure Application Gateway add.
         | "x-appgw-trace-id" | "x-azure-clientip" | "x-azure-fdid" | "x-azure-ja4-fingerprint"
         | "x-azure-ref" | "x-azure-requestchain" | "x-azure-socketip" | "x-original-host"
     )

@@ -12,9 +12,9 @@ use crate::{
     sharing::Credentials,
 };
 
-/// The request headers that the gateway itself sets, such as the client's address. A response that
-/// varies by one of them is not cached. The scheme and host headers are left out, because they are
-/// already part of every cache key.
+/// The request headers that the agent itself sets, such as those with the client's address. A
+/// response whose `Vary` names one of these headers is not cached. The headers for scheme and host
+/// are not listed, because those values are already part of every cache key.
 const OURS: [HeaderName; 6] = [
     header::FORWARDED,
     header::VIA,
@@ -73,7 +73,8 @@ fn is_of_use(purpose: Purpose, headers: &HeaderMap, terms: &Terms, age: Duration
     validates || helps
 }
 
-/// Returns whether this cache understands a status that is not cacheable by default.
+/// Returns whether this is one of the statuses that are not cacheable by default, but that this
+/// cache understands. The `must-understand` directive allows storing only understood statuses.
 fn known(status: StatusCode) -> bool {
     matches!(
         status.as_u16(),
@@ -84,7 +85,7 @@ fn known(status: StatusCode) -> bool {
 
 /// Returns whether the response's `Vary` header makes it useless to cache, because no other request
 /// could match it. That is the case if `Vary` contains `*`, an invalid name, or a header that the
-/// gateway sets, such as the client's address.
+/// agent sets, such as the client's address.
 fn varies_without_end(headers: &HeaderMap) -> bool {
     let values = headers.get_all(header::VARY).iter();
     let mut names = values.flat_map(|value| members(value.as_bytes()));

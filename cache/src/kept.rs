@@ -9,7 +9,8 @@ use fleet_config::Fallback;
 
 use crate::{keeping::Purpose, store::Store};
 
-/// A service's response cache (its `fallback` settings) under one version of the configuration.
+/// One service's response cache: its `fallback` settings from the current configuration, its
+/// counters, and the store that holds its responses.
 #[derive(Debug)]
 pub struct ServiceCache {
     settings: Fallback,

@@ -26,9 +26,9 @@ const OF_THE_URL: [HeaderName; 3] = [
 pub struct Key(Arc<str>);
 
 impl Key {
-    /// Builds a key. `authority` is the host and port as sent; its case is ignored, but a different
-    /// port gives a different key. `path` must be normalised. The query is used as sent, because
-    /// only the backend knows what it means.
+    /// Builds the cache key for a service and URL. `authority` is the host and port as the client
+    /// sent them; letter case is ignored, but a different port gives a different key. `path` must
+    /// be normalised. The query is used unchanged, because only the backend knows what it means.
     pub fn new(
         service: &str,
         scheme: &str,
@@ -36,8 +36,8 @@ impl Key {
         path: &str,
         query: Option<&str>,
     ) -> Self {
-        // The key is unambiguous, because no part contains a space, and only the query can contain
-        // a question mark.
+        // Joining the parts into one string cannot make two URLs share a cache key, because no part
+        // contains a space, and only the query can contain a question mark.
         let mark = if query.is_some() { "?" } else { "" };
         let query = query.unwrap_or_default();
         let authority = match authority.bytes().any(|b| b.is_ascii_uppercase()) {
@@ -108,7 +108,9 @@ pub(crate) struct Variant(Box<[Selected]>);
 type Selected = (HeaderName, Option<Box<[u8]>>);
 
 impl Variant {
-    /// Captures the request headers that the response's `Vary` names. Invalid names are skipped.
+    /// Records the request's values for the headers that the response's `Vary` names, so that the
+    /// cached response is served only to requests with the same values. Invalid header names are
+    /// skipped.
     pub(crate) fn of(response: &HeaderMap, request: &HeaderMap) -> Self {
         let values = response.get_all(header::VARY).iter();
         let names = values.flat_map(|value| members(value.as_bytes()));
@@ -121,8 +123,9 @@ impl Variant {
         )
     }
 
-    /// Returns whether the request has a look-alike of a header that `Vary` names, such as
-    /// `Accept_Language` for `Accept-Language`. The backend might have confused the two.
+    /// Returns whether the request has a header whose name resembles one that the response's `Vary`
+    /// names, such as `Accept_Language` for `Accept-Language`. The backend might have read one as
+    /// the other when it chose the response.
     pub(crate) fn is_ambiguous(&self, request: &HeaderMap) -> bool {
         let has_alias = |(name, _): &Selected| {
             request
@@ -132,7 +135,8 @@ impl Variant {
         self.0.iter().any(has_alias)
     }
 
-    /// Returns whether a request has the same values for all of this variant's headers.
+    /// Returns whether a cached response suits `request`: each header that the response's `Vary`
+    /// names must have the same value as in the original request.
     pub(crate) fn fits(&self, request: &HeaderMap) -> bool {
         let fits =
             |(name, value): &Selected| normalised(name, request).as_deref() == value.as_deref();
@@ -153,7 +157,8 @@ fn selected(name: HeaderName, request: &HeaderMap) -> Selected {
     (name, value.map(Vec::into_boxed_slice))
 }
 
-/// Joins all lines of a header, and removes the spaces around its list members (RFC 9111 §4.1).
+/// Returns the value of the request header `name` in the form used for `Vary` comparisons: all
+/// lines joined, without spaces around list members (RFC 9111 §4.1).
 fn normalised<'a>(name: &HeaderName, request: &'a HeaderMap) -> Option<Cow<'a, [u8]>> {
     let values = request.get_all(name);
     let mut lines = values.iter();

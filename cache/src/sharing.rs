@@ -18,14 +18,15 @@ use crate::{
     keeping::is_marked,
 };
 
-/// The kind of credentials that distinguish a request's client from other clients.
+/// The kind of credentials that a request carries. It determines whether the cache may share
+/// responses between this client and other clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Credentials {
     /// The request is anonymous.
     None,
-    /// The request's only credentials are cookies. They are a weak sign of a personal response,
-    /// because browsers send them with every request.
+    /// The request's only credentials are cookies. Cookies are only a weak sign that the response
+    /// is personal, because browsers send them with every request.
     Cookies,
     /// The request may identify a user by something other than cookies. It has a header that is not
     /// known to be anonymous, arrived on an authenticated connection, or uses a route that
@@ -40,9 +41,12 @@ impl Credentials {
         Self::find(request, named, |_| false).0
     }
 
-    /// Classifies credentials like [`Self::of`], and also returns the header that determined the
-    /// result. `is_exempt` selects further headers that do not count as credentials, in addition to
-    /// the built-in list. A header in `named` always counts as a credential.
+    /// Classifies a request's credentials like [`Self::of`], and also returns the name of the
+    /// header that determined the result.
+    ///
+    /// A header does not count as a credential if it is on the built-in list of harmless headers,
+    /// or if `is_exempt` returns `true` for it. However, a header in `named` always counts as a
+    /// credential.
     pub fn find<'h>(
         request: &'h HeaderMap,
         named: &[HeaderName],
@@ -84,8 +88,9 @@ pub struct Asker<'a> {
 }
 
 impl<'a> Asker<'a> {
-    /// Creates the cache's view of a request. `route` identifies the route and the changes that it
-    /// makes to requests. `headers` are the request headers as backends receive them.
+    /// Collects the parts of a request that the cache needs to select a stored response. `route` is
+    /// a number that identifies the request's route and the changes that the route makes to
+    /// requests. `headers` are the request headers as backends receive them.
     pub fn new(route: u64, headers: &'a HeaderMap, credentials: Credentials) -> Self {
         Self {
             route,
@@ -95,8 +100,8 @@ impl<'a> Asker<'a> {
     }
 }
 
-/// Returns whether some servers treat the two header names as the same. CGI reads every punctuation
-/// character as `_` (RFC 3875 §4.1.18).
+/// Returns whether some servers treat the two header names as the same, such as `X-Key` and
+/// `X_Key`. This happens because CGI reads every punctuation character as `_` (RFC 3875 §4.1.18).
 pub fn is_read_as(sent: &HeaderName, name: &HeaderName) -> bool {
     let (sent, name) = (sent.as_str().as_bytes(), name.as_str().as_bytes());
     let same =
@@ -104,8 +109,8 @@ pub fn is_read_as(sent: &HeaderName, name: &HeaderName) -> bool {
     sent.len() == name.len() && sent.iter().zip(name).all(same)
 }
 
-/// Marks a response as private, so that caches between the gateway and the client do not share it.
-/// The browser may still store the response.
+/// Marks a response as private, so that caches between the agent and the client do not serve it to
+/// other clients. The client's browser may still store the response.
 pub fn make_private(response: &mut HeaderMap) {
     let is_about_sharing = |member: &[u8]| {
         let name = member

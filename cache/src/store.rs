@@ -25,8 +25,8 @@ use crate::{
     stored::Stored,
 };
 
-/// The number of shards, which should exceed the number of cores that use the store at the same
-/// time.
+/// The number of separately locked shards that the cache is split into. It should exceed the number
+/// of cores that use the cache at the same time, so that cores rarely wait for a lock.
 const SHARDS: usize = 16;
 
 /// The maximum number of `Vary` variants stored per key and route. A response with more variants
@@ -37,14 +37,16 @@ const VARIANTS: usize = 8;
 /// because they scan linearly.
 const ANSWERS: usize = 32 * VARIANTS;
 
-/// The estimated memory overhead of a key, in bytes, in addition to its text.
+/// The estimated number of bytes that a cache key occupies in addition to its text. These bytes
+/// count towards the cache's memory limit.
 const SLOT: usize = 192;
 
-/// The number of invalidation counters, which together take 64 KiB. A counter shows whether a key
-/// was invalidated while its response was being fetched, in which case the response is not stored.
+/// The number of invalidation counters, which together take 64 KiB. A counter shows whether a cache
+/// key was invalidated while its response was being fetched, in which case the response is not
+/// stored.
 ///
-/// Several keys share each counter. Two invalidations of other keys during one fetch can therefore
-/// discard a response needlessly.
+/// Several keys share each counter. A response can therefore be discarded needlessly if other keys
+/// with the same counter are invalidated twice during the fetch.
 const GENERATIONS: usize = 1 << 13;
 
 /// The maximum number of entries that eviction examines while it holds a shard's lock.
@@ -58,9 +60,10 @@ const EVICTIONS: usize = 1 << 10;
 #[derive(Debug)]
 pub struct Store {
     shards: [Mutex<Shard>; SHARDS],
-    /// Counters that show whether a key was invalidated while its response was being fetched. In
-    /// each value, the lower 16 bits count invalidations. The upper 48 bits are those of the hash
-    /// of the most recently invalidated key.
+    /// Counters that show whether a cache key was invalidated while its response was being fetched.
+    /// Several keys share each counter. The lower 16 bits of a counter hold the number of
+    /// invalidations. The upper 48 bits are copied from the hash of the key that was invalidated
+    /// last.
     generations: Box<[AtomicU64]>,
     hasher: RandomState,
     bytes: AtomicU64,
@@ -73,7 +76,8 @@ pub struct Store {
 #[derive(Debug, Default)]
 pub struct Shard {
     slots: HashMap<Key, Slot>,
-    /// The eviction order, which contains each key of `slots` exactly once.
+    /// The queue of keys that eviction cycles through to find an unused cache entry. It contains
+    /// each key of `slots` exactly once.
     hand: VecDeque<Key>,
 }
 
@@ -84,13 +88,16 @@ struct Slot {
     _charge: Charge,
 }
 
-/// The value of a key's invalidation counter when a request was forwarded. It is compared with the
-/// current value before the response is stored, to detect an invalidation in between.
+/// The value that a cache key's invalidation counter had when a request was forwarded. Before the
+/// response is stored, this value is compared with the counter's current value, to detect whether
+/// the key was invalidated in the meantime.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Generation(u64);
 
 impl Generation {
-    /// Returns the counter's value after the key with this hash has been invalidated.
+    /// Returns the value that this invalidation counter has after the cache key with this `hash` is
+    /// invalidated. The count in the lower 16 bits goes up by one, and the upper bits are taken
+    /// from `hash`.
     fn next(self, hash: u64) -> Self {
         Self((hash & !0xffff) | (self.0.wrapping_add(1) & 0xffff))
     }
@@ -117,7 +124,8 @@ impl Store {
         })
     }
 
-    /// Returns the number of bytes in use, including headers and overhead.
+    /// Returns the number of bytes that the cache uses, including response headers and estimated
+    /// overhead.
     pub fn bytes(&self) -> u64 {
         self.bytes.load(Relaxed)
     }
@@ -127,13 +135,14 @@ impl Store {
         self.entries.load(Relaxed)
     }
 
-    /// Returns the upper limit on [`bytes`](Self::bytes).
+    /// Returns the cache's memory limit in bytes, which is the upper limit on
+    /// [`bytes`](Self::bytes).
     pub fn limit(&self) -> u64 {
         self.limit
     }
 
-    /// Returns the newest stored response that matches a request with these headers, assuming that
-    /// there is only one route.
+    /// Returns the newest response stored under `key` that matches these request headers. The
+    /// request is treated as anonymous, and all requests are assumed to use one route.
     pub fn find(&self, key: &Key, request: &HeaderMap) -> Option<Arc<Stored>> {
         self.find_for(key, Asker::new(0, request, Credentials::None))
     }
@@ -153,15 +162,18 @@ impl Store {
         Some(found.clone())
     }
 
-    /// Returns the key's invalidation counter. Read it before forwarding a request, and pass it to
-    /// [`Self::insert`].
+    /// Returns the current value of the key's invalidation counter. Read the value before
+    /// forwarding a request and pass it to [`Self::insert`], which discards the response if the key
+    /// was invalidated in the meantime.
     pub fn generation(&self, key: &Key) -> Generation {
         Generation(self.counter(self.hash(key)).load(Relaxed))
     }
 
-    /// Stores a response, replacing any that has the same `Vary` header values. Nothing is stored
-    /// if the key was invalidated after the counter value `asked` was read. Returns whether the
-    /// response was stored.
+    /// Stores a response under `key`, replacing any stored response with the same `Vary` header
+    /// values. Returns whether the response was stored.
+    ///
+    /// `asked` is the value that the key's invalidation counter had when the request was forwarded.
+    /// Nothing is stored if the key has been invalidated after that.
     pub fn insert(self: &Arc<Self>, key: Key, answer: Arc<Stored>, asked: Generation) -> bool {
         let Some(room) = Charge::of(self, SLOT + key.len()) else {
             return false;
@@ -186,7 +198,8 @@ impl Store {
         true
     }
 
-    /// Invalidates a key, including any responses for it that are still being fetched.
+    /// Removes the cached responses for `key`, and prevents responses that are still being fetched
+    /// for `key` from being stored.
     pub fn invalidate(&self, key: &Key) {
         let mut shard = self.shard(key);
         let hash = self.hash(key);
@@ -200,11 +213,12 @@ impl Store {
         }
     }
 
-    /// Evicts one entry. Returns `false` if there is none to evict.
+    /// Evicts one cache key with its responses to free memory. Returns `false` if no key could be
+    /// evicted.
     fn evict(&self) -> bool {
         let first = self.next.fetch_add(1, Relaxed) as usize;
-        // Go through the shards up to twice, because the first pass may only clear the entries'
-        // used flags.
+        // Visit each shard up to twice. Eviction spares a recently used entry and only clears its
+        // `used` flag, so the first pass may find nothing to evict.
         (0..2 * SHARDS).any(|step| {
             let mut shard = lock(&self.shards[(first + step) % SHARDS]);
             let Some(slot) = shard.turn() else {
@@ -233,14 +247,15 @@ impl Store {
     }
 }
 
-/// Locks a shard, ignoring poisoning, because a panic cannot leave its maps inconsistent.
+/// Locks a shard of the cache. A poisoned lock is used anyway, because a panic cannot leave the
+/// shard's data inconsistent.
 fn lock(shard: &Mutex<Shard>) -> MutexGuard<'_, Shard> {
     shard.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Slot {
-    /// Adds a response, replacing the one with the same route and variant. If there are too many
-    /// responses, the oldest is removed.
+    /// Adds a response to those stored under this cache key, replacing any response with the same
+    /// route and `Vary` header values. If the key has too many responses, the oldest is removed.
     fn add(&mut self, answer: Arc<Stored>) {
         let (answers, head) = (&mut self.answers, &answer.head);
         answers
@@ -259,8 +274,8 @@ impl Slot {
 }
 
 impl Shard {
-    /// Advances the CLOCK hand to the next entry that has not been used recently, and removes it.
-    /// Returns `None` if no such entry is found.
+    /// Evicts and returns the next entry in this shard's eviction queue that has not been used
+    /// recently (the CLOCK algorithm). Returns `None` if no such entry is found.
     fn turn(&mut self) -> Option<Slot> {
         for _ in 0..self.hand.len().min(STEPS) {
             let key = self.hand.pop_front()?;
@@ -277,7 +292,8 @@ impl Shard {
     }
 }
 
-/// A reservation of memory under the store's limit, which is released when dropped.
+/// A reservation of memory that counts towards the cache's memory limit. The memory is released
+/// when the reservation is dropped.
 #[derive(Debug)]
 pub struct Charge {
     store: Arc<Store>,
@@ -285,7 +301,8 @@ pub struct Charge {
 }
 
 impl Charge {
-    /// Reserves `bytes` of memory. Returns `None` if they do not fit even after evictions.
+    /// Reserves `bytes` of the cache's memory. Returns `None` if that would exceed the memory limit
+    /// even after evicting responses.
     pub fn of(store: &Arc<Store>, bytes: usize) -> Option<Self> {
         let mut charge = Self {
             store: store.clone(),
@@ -294,16 +311,16 @@ impl Charge {
         charge.grow(bytes).then_some(charge)
     }
 
-    /// Reserves `by` more bytes. If they do not fit, returns `false` and leaves the reservation
-    /// unchanged.
+    /// Adds `by` bytes to this reservation of cache memory, evicting responses if necessary. If the
+    /// memory limit would still be exceeded, returns `false` and leaves the reservation unchanged.
     pub fn grow(&mut self, by: usize) -> bool {
         let Self { store, bytes } = self;
         let by = by as u64;
         *bytes += by;
         store.bytes.fetch_add(by, Relaxed);
         let over = || store.bytes() > store.limit;
-        // Limit the number of evictions, because evicted responses that are still being read free
-        // no memory yet.
+        // Evict responses until the cache is within its memory limit. Cap the number of evictions,
+        // because evicting a response frees no memory while a client is still reading it.
         for _ in 0..EVICTIONS {
             if !over() || !store.evict() {
                 break;
@@ -317,7 +334,8 @@ impl Charge {
         true
     }
 
-    /// Releases `by` bytes of the reservation.
+    /// Reduces this reservation of cache memory by `by` bytes, so that other responses can use
+    /// them.
     pub fn shrink(&mut self, by: usize) {
         let by = (by as u64).min(self.bytes);
         self.bytes -= by;

@@ -20,13 +20,16 @@ use crate::{
     store::Charge,
 };
 
-/// The estimated memory overhead of a response, in bytes, in addition to its text.
+/// The estimated number of bytes that a cached response occupies in addition to its text. These
+/// bytes count towards the cache's memory limit.
 const OVERHEAD: usize = 512;
 
-/// The estimated memory overhead of a header, in bytes, in addition to its text.
+/// The estimated number of bytes that a cached header occupies in addition to its name and value.
+/// These bytes count towards the cache's memory limit.
 const FIELD_OVERHEAD: usize = 96;
 
-/// The headers that describe the stored body. A later 304 does not update them.
+/// The headers that describe a cached response's body. A later 304 (Not Modified) response does not
+/// update these headers, because the body stays the same.
 const OF_THE_BODY: [HeaderName; 5] = [
     header::CONTENT_ENCODING,
     header::CONTENT_LENGTH,
@@ -43,12 +46,14 @@ pub struct Head {
     pub(crate) route: u64,
     pub(crate) variant: Variant,
     pub terms: Terms,
-    /// The response's age when it arrived.
+    /// How old the response already was when it arrived. Its current age is this value plus the
+    /// time spent in the cache.
     initial_age: Duration,
     pub came: Instant,
 }
 
-/// When a response was requested and when it arrived.
+/// The times at which a response was requested and at which it arrived. The cache uses them to
+/// calculate the response's age.
 #[derive(Debug, Clone, Copy)]
 pub struct Times {
     pub(crate) asked: Instant,
@@ -69,7 +74,9 @@ impl Times {
 }
 
 impl Head {
-    /// Like [`Self::for_asker`], but treats all requests as belonging to the same route.
+    /// Converts a response into its cached form, or returns `None` if the response must not be
+    /// stored. Unlike [`Self::for_asker`], this function treats all requests as belonging to the
+    /// same route.
     pub fn of(
         kept: &ServiceCache,
         request: &HeaderMap,
@@ -84,8 +91,8 @@ impl Head {
         )
     }
 
-    /// Converts a response to a GET into its stored form, or returns `None` if it must not be
-    /// stored.
+    /// Converts the status and headers of a GET request's response into their cached form. Returns
+    /// `None` if the response must not be stored.
     pub fn for_asker(
         kept: &ServiceCache,
         asker: Asker<'_>,
@@ -130,7 +137,9 @@ impl Head {
         self.initial_age + now.saturating_duration_since(self.came)
     }
 
-    /// Returns a copy that is updated with the headers and freshness of a 304 response.
+    /// Returns a copy of this cached response's metadata after a successful revalidation. The
+    /// headers and freshness are updated from `unchanged`, the headers of the backend's 304 (Not
+    /// Modified) response.
     pub fn renewed(&self, unchanged: &HeaderMap, times: Times) -> Self {
         let mut headers = self.headers.clone();
         let said = freshness::directives(unchanged);
@@ -158,8 +167,8 @@ impl Head {
     }
 }
 
-/// Returns the headers to store, which never include `Set-Cookie`. The values are copied, because
-/// the originals would keep the connection's whole read buffer alive.
+/// Returns the response headers to store in the cache, which never include `Set-Cookie`. The values
+/// are copied, because the original values would keep the connection's whole read buffer allocated.
 fn lasting(response: &HeaderMap, said: &Directives, now: SystemTime) -> HeaderMap {
     let mut headers = HeaderMap::with_capacity(response.len() + 1);
     for (name, value) in response {
@@ -189,8 +198,9 @@ pub struct Stored {
     pub _charge: Charge,
 }
 
-/// A response body with its memory reservation, which is released when the last reader is done. A
-/// slow client may hold the body after it has been evicted.
+/// A cached response body with its reservation of cache memory. The reservation is released only
+/// when the last reader is done, because a slow client may still be reading the body after it has
+/// been evicted.
 #[derive(Debug)]
 pub struct Charged {
     pub bytes: Vec<u8>,

@@ -46,9 +46,9 @@ pub use self::{
 };
 use crate::store::{AccessRecord, StoreFiles};
 
-/// The maximum time since a replica last read the revocations from the store, beyond which it stops
-/// issuing certificates. Certificates are backdated by 5 minutes to allow for clock skew, so the
-/// replica must know of every revocation that is older than that.
+/// A replica issues certificates only if it has read the list of revoked credentials from the store
+/// within this time. Certificates are backdated by 5 minutes to allow for clock skew, so the
+/// replica must know of every revocation that is more than 5 minutes old.
 const SYNCED_WITHIN: Duration = Duration::from_mins(4);
 
 /// The identity of the client that makes a call.
@@ -109,13 +109,15 @@ pub struct AccessOptions<'a> {
     pub listen: IpAddr,
     /// The addresses from which connections without TLS are accepted.
     pub plain_text: PlainText,
-    /// Whether calls that change something need a token even when they come from this machine.
+    /// Whether API calls that make changes need a token even when they come from the control
+    /// plane's own machine.
     pub requires_login: bool,
     /// The external OpenID Connect provider whose tokens are accepted, if any.
     pub oidc: Option<Oidc>,
 }
 
-/// A replica's access control state: its certificates, the revocations, and the rejected calls.
+/// The access control state of a control plane replica: its certificates, the list of revoked
+/// credentials, and statistics on rejected calls.
 pub struct Access {
     /// The CA and this replica's certificate, or `None` if TLS is disabled.
     pub pki: Option<Pki>,
@@ -125,10 +127,11 @@ pub struct Access {
     pub record: watch::Sender<Arc<AccessRecord>>,
     /// The count of rejected calls, and the list of recently rejected agents.
     pub refusals: Refusals,
-    /// When this replica last read the revocations from the store.
+    /// When this replica last read the list of revoked credentials from the store. The replica
+    /// stops issuing certificates if that was too long ago.
     pub synced: Mutex<Option<Instant>>,
-    /// Whether a restart would lose the revocations, because neither the store nor the `--pki`
-    /// directory saves them to disk.
+    /// Whether a restart would lose the list of revoked credentials, because the list is saved to
+    /// disk neither by the store nor in the `--pki` directory.
     forgets: AtomicBool,
     plain_text: PlainText,
     requires_login: bool,
@@ -138,7 +141,8 @@ pub struct Access {
     /// Whether `/metrics` can be read without credentials.
     pub(crate) has_public_metrics: bool,
     pub(crate) providers: Vec<Oidc>,
-    /// The store's TLS files, kept here to export their certificates' expiry as metrics.
+    /// The TLS files for connecting to the shared store. They are kept here so that their
+    /// certificates' expiry times can be exported as metrics.
     pub(crate) store_files: Option<Arc<StoreFiles>>,
 }
 
@@ -187,15 +191,16 @@ impl Access {
         })
     }
 
-    /// Returns whether this replica has read the revocations recently enough to issue a
-    /// certificate. New certificates are backdated, so the replica must know of every revocation
-    /// made before the certificate's start time.
+    /// Returns whether this replica has read the list of revoked credentials recently enough to
+    /// issue a certificate. New certificates are backdated, so the replica must know of every
+    /// revocation made before the certificate's start time.
     pub fn knows_revocations(&self) -> bool {
         let synced = *self.synced.lock().unwrap_or_else(PoisonError::into_inner);
         synced.is_some_and(|at| at.elapsed() < SYNCED_WITHIN)
     }
 
-    /// Returns whether this replica has read the revocations from the store at least once.
+    /// Returns whether this replica has read the list of revoked credentials from the store at
+    /// least once.
     pub(crate) fn has_synced(&self) -> bool {
         self.synced
             .lock()
@@ -212,7 +217,8 @@ impl Access {
         }
     }
 
-    /// Returns whether an external CA or identity provider may issue credentials for `subject`.
+    /// Returns whether the agent or person `subject` could get credentials from an issuer other
+    /// than this control plane, namely an external CA or identity provider.
     pub(crate) fn has_other_issuers(&self, subject: Subject<'_>) -> bool {
         let current = self.pki.as_ref().map(Pki::current);
         let is_external = current.is_some_and(|current| current.roots.has_external());

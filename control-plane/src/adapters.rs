@@ -44,17 +44,20 @@ pub struct AdapterOptions {
 #[derive(Debug, Default)]
 pub(crate) struct Adapters {
     pub(crate) envoys: envoy::Envoys,
-    /// Each backend's recent outcomes, summed over all of this replica's Envoys and HAProxys.
+    /// The recent request outcomes of each backend, summed over all Envoys and HAProxys connected
+    /// to this replica. They show whether the backend is saturated.
     recent: Mutex<BTreeMap<BackendName, Recent>>,
     /// The number of requests that Envoys and HAProxys have reported for each service, indexed by
     /// outcome as in [`FATES`].
     requests: Mutex<BTreeMap<ServiceName, [u64; FATES.len()]>>,
-    /// The counts of received messages, indexed by [`KINDS`] and then by [`Message`].
+    /// The number of messages received from Envoys and HAProxys, for the metrics. The first index
+    /// is the kind of proxy, as in [`KINDS`]. The second is the result of processing the message, a
+    /// [`Message`].
     messages: [[Counter; Message::ALL.len()]; KINDS.len()],
 }
 
-/// The request outcomes that alerts need, as values of the `fate` label in the agents' request
-/// metric.
+/// The request outcomes that are exported for Envoys and HAProxys, because alerts depend on them.
+/// Each is a value of the `fate` label in the agents' request metric.
 const FATES: [&str; 4] = ["succeeded", "failed", "refused", "drilled"];
 
 const KINDS: [Kind; 2] = [Kind::Envoy, Kind::HaProxy];
@@ -67,9 +70,10 @@ enum Message {
     Oversized,
     /// The sender exceeded its rate limit.
     Flooding,
-    /// The sender's address is not allowed, or belongs to no POP.
+    /// The message was rejected because the sender's address is not allowed, or because the sender
+    /// belongs to no configured POP (point of presence).
     Forbidden,
-    /// The message names no backend in the fleet file.
+    /// The message could not be mapped to any backend in the fleet file.
     Unmapped,
 }
 
@@ -158,8 +162,8 @@ pub(crate) fn add_metrics(plane: &Plane, all: &mut Families) {
     )
     .by(&["pop"], proxies);
 
-    // Export these counts under the name of the gateways' own request metric, so that existing
-    // alerts and panels also cover Envoy and HAProxy.
+    // Export the request counts of Envoys and HAProxys under the same metric name that Rampmeter's
+    // own agents use, so that existing alerts and dashboards also cover these proxies.
     let mut requests = plane
         .adapters
         .requests

@@ -29,20 +29,23 @@ use crate::{
     agents::stream::asking, decide::probes::Assignment, quota, store::AgentPresence, usage,
 };
 
-/// The time without any message after which an agent is considered lost. This equals five
-/// heartbeats.
+/// An agent that sends no message for this long is considered lost. The time equals five heartbeat
+/// intervals.
 pub const SILENCE: Duration = Duration::from_secs(5);
 
-/// How long a lost agent still counts as a member of the fleet.
+/// How long an agent still counts as a member of the fleet after the control plane has lost contact
+/// with it.
 pub const KNOWN_FOR: Duration = Duration::from_secs(60);
 
-/// How long a lost agent is still listed for operators.
+/// How long an agent is still listed for operators after the control plane has lost contact with
+/// it.
 const LOST_FOR: Duration = Duration::from_secs(24 * 3600);
 /// The maximum number of lost agents that are listed. The most recently lost ones are kept.
 const LOST_SHOWN: usize = 100;
 
-/// The maximum number of trial leases (permissions to send a trial request) queued for one stream.
-/// A lease that does not fit is not sent, so it expires and another agent gets one.
+/// The maximum number of trial leases (permissions to send a trial request) that can be queued for
+/// one agent. If the queue is full, a new lease is not sent. That lease then expires, and another
+/// agent is granted one.
 pub const GRANTS_WAITING: usize = 64;
 
 /// The connected and recently lost agents of this replica.
@@ -70,41 +73,47 @@ pub struct Session {
     gone: AtomicBool,
     /// Whether the stream was closed because the agent stopped sending.
     lost: AtomicBool,
-    /// Whether an event has already reported the loss of this agent.
+    /// Whether an event has already announced that contact with this agent was lost, so that the
+    /// loss is announced only once.
     missed: AtomicBool,
     reported: Mutex<Told>,
     /// The nonce and send time of the heartbeat that the agent has not responded to yet.
     pinged: Mutex<Option<(u64, Instant)>>,
     /// The estimated network round-trip time without queueing delay, in microseconds.
     round_trip_us: AtomicU64,
-    /// The queue of trial grants to send to the agent.
+    /// The queue of trial leases (permissions to send a trial request to a backend) that are
+    /// waiting to be sent to the agent.
     pub grants: mpsc::Sender<Grant>,
     /// The health checks that the agent must run, or `None` before the first assignment.
     pub probes: watch::Sender<Option<Arc<Assignment>>>,
-    /// The quota leases that are waiting to be sent to the agent.
+    /// The quota leases (the agent's time-limited shares of fleet-wide quotas) that are waiting to
+    /// be sent to the agent.
     pub quotas: quota::Slot,
     /// The allowances (the agent's shares of fleet-wide limits) that are waiting to be sent.
     pub(crate) allowances: usage::Outbox,
-    /// The backends for which a request to report immediately is waiting to be sent to the agent.
+    /// The backends on which the agent should report immediately. They wait here until the agent's
+    /// stream can send that request.
     pub asking: asking::Slot,
     /// The reason for closing the stream, or an empty string while it may stay open.
     pub dismissed: watch::Sender<String>,
 }
 
-/// A trial lease that is waiting to be sent to its agent.
+/// A trial lease that is waiting to be sent to an agent. The lease permits the agent to send a
+/// trial request, which tests whether a backend has recovered.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Grant {
     /// The backend to send the trial request to.
     pub backend: BackendName,
-    /// The lease's id.
+    /// The ID of the trial lease, which the agent returns with the trial request's result.
     pub lease: String,
-    /// When the lease expires, by the store's clock.
+    /// When the permission to send the trial request expires, by the store's clock.
     pub expires: Timestamp,
 }
 
 impl Grant {
-    /// Builds the message to send at `now`. Returns `None` if the lease has expired, because it may
-    /// then be granted to another agent.
+    /// Builds the message that permits an agent to send a trial request. Returns `None` if the
+    /// permission (the lease) has expired by `now`, because another agent may then be granted the
+    /// trial.
     pub fn wire(&self, now: Timestamp) -> Option<v1::TrialGrant> {
         let left = self.expires.since(now);
         (!left.is_zero()).then(|| v1::TrialGrant {
@@ -139,8 +148,8 @@ pub struct Told {
     pub sent: u64,
     /// The sequence number of the newest decisions that the agent has applied.
     pub acknowledged: u64,
-    /// The time since which the agent has had unacknowledged decisions, or `None` if it has
-    /// acknowledged all of them.
+    /// When the agent fell behind in acknowledging decisions, or `None` if it has acknowledged
+    /// every decision that it was sent.
     pub behind: Option<Instant>,
     /// The time that the agent is given to acknowledge decisions.
     pub acknowledges_within: Duration,
@@ -163,8 +172,8 @@ impl Told {
     pub fn acknowledge(&mut self, sequence: u64) {
         self.acknowledged = sequence.min(self.sent);
         let is_behind = self.acknowledged < self.sent;
-        // Restart the timer, because the remaining decisions were sent later than the acknowledged
-        // ones.
+        // If some decisions are still unacknowledged, restart the time that the agent has to
+        // acknowledge them, because they were sent later than the ones just acknowledged.
         self.behind = is_behind.then(Instant::now);
     }
 
@@ -188,9 +197,9 @@ pub struct Duplicate {
 }
 
 impl Agents {
-    /// Registers an agent's stream. An existing stream with the same agent ID is replaced if it is
-    /// silent or comes from the same process. If it is live and comes from another process, the new
-    /// stream is rejected.
+    /// Registers an agent's new stream. If a stream with the same agent ID exists, that old stream
+    /// is replaced, provided that it has gone silent or comes from the same process. If the old
+    /// stream is live and comes from another process, the new stream is rejected.
     pub fn join(
         &self,
         who: Identity,
@@ -229,8 +238,8 @@ impl Agents {
         Ok((session, granted))
     }
 
-    /// Marks a stream as closed. If the agent said goodbye, it is forgotten instead of being listed
-    /// as lost.
+    /// Marks an agent's stream as closed. If the agent announced that it was disconnecting
+    /// (`goodbye`), it is forgotten instead of being listed as lost.
     pub fn leave(&self, session: &Session, goodbye: bool) {
         let mut agents = self.lock();
         session.gone.store(true, Ordering::Relaxed);
@@ -258,9 +267,9 @@ impl Agents {
         agents.values().filter(|s| !s.is_gone()).cloned().collect()
     }
 
-    /// Returns the agents that may still be using the shares of fleet-wide limits that they were
-    /// last granted. These are the connected agents and those that recently fell silent, which may
-    /// still be running behind a broken network path.
+    /// Returns the agents that may still be using their granted shares of fleet-wide limits.
+    /// Besides the connected agents, this includes agents that recently fell silent, because they
+    /// may still be running behind a broken network path.
     pub fn may_send(&self, now: Timestamp) -> Vec<Arc<Session>> {
         let agents = self.lock();
         let lost = |s: &Session| s.lost.load(Ordering::Relaxed) && now.since(s.heard()) < KNOWN_FOR;
@@ -268,7 +277,8 @@ impl Agents {
         may_send.cloned().collect()
     }
 
-    /// Returns the agents that this replica reports to the other replicas, including lost ones.
+    /// Returns this replica's connected and recently lost agents, for sharing with the other
+    /// replicas.
     pub fn presence(&self, now: Timestamp) -> Vec<AgentPresence> {
         let mut agents = self.lock();
         let lost = agents.values().filter(|s| s.is_gone()).map(|s| s.heard());
@@ -281,7 +291,8 @@ impl Agents {
         agents.values().map(|s| s.presence()).collect()
     }
 
-    /// Forgets lost agents that have reconnected to another replica.
+    /// Forgets the agents that lost their connection to this replica and have reconnected to
+    /// another replica, as determined by `elsewhere`.
     pub fn forget_moved(&self, elsewhere: impl Fn(&AgentId) -> bool) {
         let mut agents = self.lock();
         agents.retain(|agent, session| !session.is_gone() || !elsewhere(agent));
@@ -303,9 +314,10 @@ impl Agents {
     }
 }
 
-/// Updates the `known` estimate of the network round-trip time from two consecutive measurements. A
-/// high measurement may only be queueing delay, which varies from one measurement to the next. The
-/// estimate therefore falls immediately, but rises only when both measurements are about equal.
+/// Returns a new estimate of the network round-trip time, given the current estimate `known` and
+/// two consecutive measurements. A high measurement may only be queueing delay, which varies from
+/// one measurement to the next. The estimate therefore falls immediately, but rises only when both
+/// measurements are about equal.
 fn distance(known: Duration, before: Duration, latest: Duration) -> Duration {
     let shorter = before.min(latest);
     if before.abs_diff(latest) <= shorter / 8 + Duration::from_millis(3) {
@@ -372,7 +384,8 @@ impl Session {
         true
     }
 
-    /// Returns the estimated network round-trip time, which is used to date the agent's reports.
+    /// Returns the estimated network round-trip time to the agent. It is used to estimate how old
+    /// the agent's reports are when they arrive.
     pub(crate) fn round_trip(&self) -> Duration {
         Duration::from_micros(self.round_trip_us.load(Ordering::Relaxed))
     }

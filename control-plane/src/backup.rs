@@ -1,11 +1,11 @@
-//! Gives agents a backup of all decisions, so that these can be restored if the store and all
-//! replicas lose them.
+//! Gives agents a backup of all decisions, such as the configuration, overrides and revocations, so
+//! that they can be restored if the store and all replicas lose them.
 //!
-//! When an agent connects with a backup that this replica has not seen, it uploads the backup and
-//! the replica merges it. Restoring needs no coordination or vote, because copies can be merged in
-//! any order. Merging an old backup changes nothing, because a decision that has ended is also
-//! recorded as ended. Replicas sign the backups, so an agent can withhold decisions but cannot
-//! forge them.
+//! If a connecting agent holds a backup that this replica has not seen, the agent uploads the
+//! backup and the replica merges it. Restoring needs no coordination or vote, because backups can
+//! be merged in any order. Merging an old backup changes nothing, because the end of a decision is
+//! recorded too. Replicas sign the backups, so an agent can withhold decisions but cannot forge
+//! them.
 
 mod kinds;
 pub(crate) mod losses;
@@ -35,29 +35,30 @@ use crate::{
     store::About,
 };
 
-/// The maximum total size of a backup's parts, in bytes. Together with the certificates, they must
-/// fit into one agent message.
+/// The maximum total size of a backup's contents, in bytes. It leaves room for the signer's
+/// certificates, because the whole backup must fit into one message from an agent.
 const MOST_BYTES: usize = (4 << 20) - (64 << 10);
 
-/// The number of backup digests that are remembered. A forgotten backup is merely requested again.
+/// The number of already merged backups that this replica remembers by their digests. Forgetting
+/// one is harmless, because an agent that holds it is merely asked to upload it again.
 const KNOWN: usize = 256;
 
 /// The maximum number of agents that are asked for their backup at once. Most agents hold the same
 /// backup, so once one has uploaded it, the others need not be asked.
 const ASKED_AT_ONCE: usize = 4;
 
-/// The delay between a change and its backup. This lets the change itself reach agents first, and
-/// combines several changes into one backup.
+/// The delay between a change to the decisions and the creation of a new backup. The delay lets the
+/// change itself reach agents first, and combines several changes into one backup.
 const DELAY: Duration = Duration::from_millis(200);
 
 /// The backups that this replica has created or merged.
 #[derive(Debug)]
 pub(crate) struct Backups {
-    /// The newest backup, or `None` until the fleet's identity is known and the journal has been
-    /// read.
+    /// The newest backup, which is sent to agents. It is `None` until this replica knows the
+    /// fleet's identity and has read the stored decisions.
     newest: watch::Sender<Option<Arc<v1::Backup>>>,
-    /// This lock is held while a backup is created, so that an older backup never replaces a newer
-    /// one.
+    /// What this replica remembers about merged and created backups. The lock is held while a
+    /// backup is created, so that an older backup never replaces a newer one.
     state: Mutex<State>,
     asking: Semaphore,
 }
@@ -69,8 +70,8 @@ struct State {
     known: VecDeque<Outline>,
     /// The kinds of decisions that did not fit into the newest backup.
     left_out: Vec<Kind>,
-    /// When this replica gave an empty store its first configuration. See
-    /// [`losses::note_beginning`].
+    /// When this replica wrote the first configuration to an empty store, if it did. Set by
+    /// [`losses::note_beginning`], and used to detect that the store has lost its data.
     began: Option<Timestamp>,
 }
 
@@ -109,9 +110,9 @@ impl Backups {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the digests of a backup and its parts if that backup has already been merged, and
-    /// `None` if it is unknown. An agent without a backup sends an empty digest, which counts as
-    /// already merged.
+    /// Looks up the backup with this `digest` among those that have already been merged. Returns
+    /// the digests of that backup and its parts, or `None` if the backup is unknown. An empty
+    /// digest, which an agent without a backup sends, counts as already merged.
     fn known(&self, digest: &[u8]) -> Option<Outline> {
         let known = self
             .state()
@@ -142,7 +143,8 @@ impl State {
     }
 }
 
-/// Creates a new backup after each change, until the process shuts down.
+/// Creates a new backup for agents whenever the fleet's decisions change, until the process shuts
+/// down.
 pub(crate) async fn run(plane: Arc<Plane>) {
     fn changes<T: Clone + Send + Sync + 'static>(of: watch::Receiver<T>) -> BoxStream<'static, ()> {
         WatchStream::new(of).map(drop).boxed()
@@ -176,7 +178,8 @@ fn make(plane: &Plane) {
     let mut backup = v1::Backup::default();
     backup.fleet.clone_from(&identity.fleet);
     state.left_out.clear();
-    // Add the configuration last. It is the largest part, so it is the first to be left out.
+    // Add the parts in reverse order, so that the configuration comes last. The configuration is
+    // the largest part, so it is the first to be left out if the backup gets too large.
     for kind in Kind::all(plane).into_iter().rev() {
         let part = kind.save(plane);
         match backup.encoded_len() + part.encoded_len() <= MOST_BYTES {
@@ -198,8 +201,9 @@ fn make(plane: &Plane) {
 
 /// Verifies and merges a backup that an agent uploaded, and reports what was restored or lost.
 async fn restore(plane: &Plane, agent: &AgentId, backup: &v1::Backup) {
-    // Sync with the store first, so that changes this replica has not read yet are not mistaken for
-    // lost ones. If the store is unreachable, the local copies are used.
+    // Sync with the store first, so that changes that this replica has not read yet are not
+    // mistaken for lost ones. If the store is unreachable, compare the backup with what this
+    // replica already has.
     let _ = tokio::join!(
         config::refresh(plane),
         access::sync(plane),
@@ -265,9 +269,9 @@ async fn restore(plane: &Plane, agent: &AgentId, backup: &v1::Backup) {
     }
 }
 
-/// Logs that decisions were lost or restored, and records that as an event. Released clients know
-/// no event kind for this, so the closest one is used: the kind for a new epoch, which also signals
-/// data loss in the store.
+/// Logs that decisions were lost or restored, and records that as an event. The event has the kind
+/// `EpochStarted`, which also signals data loss in the store, because released clients know no
+/// better kind.
 pub(crate) async fn report(plane: &Plane, summary: String) {
     tracing::warn!("{summary}");
     let event = events::stamp(plane, None, None).event(v1::EventKind::EpochStarted, summary);

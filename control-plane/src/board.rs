@@ -45,13 +45,16 @@ pub struct Board {
 pub struct Seen {
     /// The backend's committed breaker state.
     pub breaker: Breaker,
-    /// The encoded event of the breaker's last state change. May be empty.
+    /// The encoded event that records the breaker's last state change. Empty if the state has never
+    /// changed.
     pub last_transition: Bytes,
-    /// The evidence from the last evaluation, or `None` before the first one.
+    /// The summary of agents' reports on which the breaker's last evaluation was based, or `None`
+    /// before the first evaluation.
     pub evidence: Option<Evidence>,
     /// The backend's statistics, summed over all replicas.
     pub figures: ReplicaView,
-    /// When the coordinator must evaluate the backend again because a timer expires.
+    /// When the backend must be evaluated again because one of its breaker's timers expires, or
+    /// `None` if no timer is running.
     pub wake_at: Option<Timestamp>,
 }
 
@@ -63,8 +66,8 @@ impl Seen {
         }
     }
 
-    /// Returns whether the fleet-wide breaker is not closed, or every endpoint fails its health
-    /// checks.
+    /// Returns whether the backend counts as down: either its fleet-wide breaker is not closed, or
+    /// all of its endpoints fail their health checks.
     pub(crate) fn is_down(&self) -> bool {
         let checks = &self.figures.endpoints;
         self.breaker.fleet.state() != StateName::Closed
@@ -73,7 +76,7 @@ impl Seen {
 }
 
 impl Board {
-    /// Returns the state of one backend.
+    /// Returns the cached state of a backend, or `None` if the backend has not been evaluated yet.
     pub fn get(&self, name: &BackendName) -> Option<Arc<Seen>> {
         self.read().get(name).cloned()
     }
@@ -87,7 +90,8 @@ impl Board {
             .collect()
     }
 
-    /// Updates a backend, unless the decision is older than the current one.
+    /// Replaces a backend's cached state with `seen`, unless the cache already holds a newer
+    /// version of the backend's breaker.
     pub fn show(&self, name: &BackendName, seen: Seen) {
         let mut board = self
             .backends
@@ -99,7 +103,8 @@ impl Board {
         }
     }
 
-    /// Updates a backend's breaker and last state change, and keeps its evidence and statistics.
+    /// Updates a backend's cached breaker and the event of its last state change. The cached
+    /// evidence and statistics stay unchanged.
     pub fn show_breaker(&self, name: &BackendName, breaker: &Breaker, last_transition: &Bytes) {
         let held = self.get(name);
         self.show(
@@ -114,14 +119,15 @@ impl Board {
         );
     }
 
-    /// Returns the last measured state of a backend's queue.
+    /// Returns the last measured state of the queue of requests that are waiting at a backend, or
+    /// the default state if nothing has been measured.
     pub(crate) fn queue(&self, name: &BackendName) -> QueueState {
         let queues = self.queues.read().unwrap_or_else(PoisonError::into_inner);
         queues.get(name).copied().unwrap_or_default()
     }
 
-    /// Returns whether a backend's latency is far above its baseline, whether or not it is being
-    /// limited.
+    /// Returns whether a backend's latency is far above its baseline. The result does not depend on
+    /// whether the backend's traffic is being limited.
     pub(crate) fn is_slow(&self, name: &BackendName, seen: &Seen, now: Timestamp) -> bool {
         let counts = seen.figures.seen_since(now - SLOW_SPAN).as_slow();
         let queue = self.queue(name);
@@ -135,7 +141,7 @@ impl Board {
         queues.insert(name.clone(), queue);
     }
 
-    /// Updates the statistics of a backend that is already on the board.
+    /// Updates a backend's cached statistics. Does nothing if the backend is not in the cache.
     pub fn show_figures(&self, name: &BackendName, figures: &ReplicaView) {
         let mut board = self
             .backends
@@ -176,8 +182,8 @@ impl Board {
         all
     }
 
-    /// Returns whether this backend's breaker may open now under the blast-radius limit, which
-    /// keeps too many breakers from opening at once.
+    /// Returns whether the blast-radius limit allows this backend's breaker to open now. That limit
+    /// keeps too many of the fleet's breakers from opening at once.
     pub fn may_open(&self, name: &BackendName, now: Timestamp) -> bool {
         let board = self.read();
         let others = board.iter().filter(|(other, _)| *other != name);
@@ -188,14 +194,16 @@ impl Board {
             || blast::is_confined(elsewhere.map(|(_, seen)| &seen.breaker), now)
     }
 
-    /// Returns whether the region `name` counts as down, because several of its services are.
+    /// Returns whether the whole region `name` counts as down, which is the case when several
+    /// services' backends in that region are down.
     pub(crate) fn is_region_down(&self, name: &str, now: Timestamp) -> bool {
         let board = self.read();
         let backends = board
             .iter()
             .filter(|(backend, _)| backend.region() == name)
             .map(|(_, seen)| seen);
-        // Check the number of down backends first, because that is much cheaper than the full test.
+        // First test only whether enough of the region's backends are down. That is much cheaper
+        // than the full test, which also examines the traffic of the other backends.
         region::is_down(
             backends
                 .clone()
@@ -268,13 +276,15 @@ pub fn traffic(figures: &ReplicaView, now: Timestamp) -> v1::Traffic {
     }
 }
 
-/// Kept for compatibility. Use `views.into_iter().sum()` instead.
+/// Adds up several replicas' statistics for a backend. Kept only for compatibility: use
+/// `views.into_iter().sum()` instead.
 #[doc(hidden)]
 pub fn merge(views: impl IntoIterator<Item = ReplicaView>) -> ReplicaView {
     views.into_iter().sum()
 }
 
-/// Kept for compatibility. Use [`ReplicaView::load`] instead.
+/// Returns a backend's load, computed from its statistics. Kept only for compatibility: use
+/// [`ReplicaView::load`] instead.
 #[doc(hidden)]
 pub fn load(
     figures: &ReplicaView,

@@ -210,7 +210,8 @@ pub struct Args {
 }
 
 impl Args {
-    /// Performs the checks that a flag's type cannot express.
+    /// Validates the command-line flags beyond what their types enforce, such as that listening on
+    /// a non-loopback address needs `--pki` or `--insecure`.
     ///
     /// # Errors
     /// Returns one sentence that names the flag, its value and what is allowed.

@@ -21,7 +21,8 @@ pub struct Clock {
 struct Reading {
     /// The store's time minus the time elapsed since `start`, in milliseconds.
     offset: i64,
-    /// The latest time that was returned, which keeps the clock from going backwards.
+    /// The latest time that `now` has returned, in milliseconds. `now` never returns less, so that
+    /// the clock does not go backwards.
     latest: u64,
     /// Whether the store has reported its time. Until then, the clock follows this host's time.
     anchored: bool,
@@ -42,7 +43,8 @@ impl Clock {
         }
     }
 
-    /// Sets the clock from the time `now` in a store response, whose round trip took `took`.
+    /// Synchronises this clock with the store's. `now` is the time that the store reported in a
+    /// response, and `took` is the round-trip time of that call.
     pub fn set(&self, now: Timestamp, took: Duration) {
         let store = now.as_millis() as i64 + took.as_millis() as i64 / 2;
         let offset = store - self.start.elapsed().as_millis() as i64;
@@ -76,8 +78,8 @@ impl Default for Clock {
     }
 }
 
-/// Returns a uniform random number in [0, 1), for spreading out actions that would otherwise
-/// coincide. It uses the thread's generator, which simulations seed.
+/// Returns a uniform random number in [0, 1), for spreading out actions that would otherwise happen
+/// at the same time. It uses the thread-local generator, so that simulations can seed it.
 pub fn jitter() -> f64 {
     fastrand::f64()
 }

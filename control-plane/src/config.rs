@@ -48,7 +48,8 @@ pub struct Fleet {
     pub revision: u64,
     /// The text of the applied fleet file, in a form that agents of every version can read.
     pub yaml: String,
-    /// The hash of `yaml`, as agents send it in their `Hello`.
+    /// The hash of the fleet file's text (`yaml`). An agent sends the same kind of hash in its
+    /// `Hello` message to say which file it has.
     pub yaml_hash: u64,
     /// The parsed configuration.
     pub config: FleetConfig,
@@ -56,8 +57,9 @@ pub struct Fleet {
     pub applied: Timestamp,
     /// Where this revision came from: a file path, or an operator and address.
     pub source: String,
-    /// The digests of this fleet file and of earlier ones, newest first. One entry is special: it
-    /// lists the digests of all files that replicas have applied from their own disks.
+    /// The digests of this fleet file and of earlier ones, newest first. One entry is not a single
+    /// digest, but an encoded list of the digests of all files that replicas have applied from
+    /// their own disks.
     pub digests: Vec<String>,
     /// The candidate configuration, which is evaluated alongside this one but never enforced.
     pub candidate: Option<Candidate>,
@@ -72,10 +74,12 @@ pub struct Fleet {
 /// async runtime.
 const LARGE: usize = 8 << 10;
 
-/// The locks that serialise a replica's work on configurations.
+/// The locks that keep a replica from parsing or changing the configuration in several tasks at
+/// once.
 #[derive(Debug, Default)]
 pub(crate) struct Work {
-    /// One lock for real changes and one for dry runs, so that neither waits for the other.
+    /// The locks that make configuration changes run one at a time. Real changes use one lock and
+    /// dry runs the other, so that they do not wait for each other.
     changes: [tokio::sync::Mutex<()>; 2],
     /// The lock held while a stored file is parsed, so that only one task parses it.
     reading: tokio::sync::Mutex<()>,
@@ -84,8 +88,8 @@ pub(crate) struct Work {
     replacing: Mutex<BTreeMap<ServiceName, (u64, Timestamp)>>,
 }
 
-/// Runs `work`, which processes files of `bytes` bytes. Large files are processed on a blocking
-/// thread, so that they do not delay heartbeats.
+/// Runs `work`, which processes configuration files whose total size is `bytes`. If the files are
+/// large, `work` runs on a blocking thread so that it does not delay heartbeats.
 pub(crate) async fn off_runtime<T: Send + 'static>(
     bytes: usize,
     work: impl FnOnce() -> T + Send + 'static,
@@ -99,7 +103,8 @@ pub(crate) async fn off_runtime<T: Send + 'static>(
     {
         Ok(done) => done,
         Err(Ok(panic)) => std::panic::resume_unwind(panic),
-        // The task was cancelled because the runtime is shutting down.
+        // The blocking task was cancelled because the runtime is shutting down. There is no result
+        // to return, so wait until this task is dropped too.
         Err(Err(_)) => std::future::pending().await,
     }
 }
@@ -156,9 +161,9 @@ pub enum ApplyError {
 pub struct Applied {
     /// The active revision after the call.
     pub revision: u64,
-    /// The differences from the previous configuration, one line for each.
+    /// The differences from the previous configuration, each described in one line of text.
     pub changes: Vec<String>,
-    /// Whether anything was stored, which is not the case for a dry run.
+    /// Whether the configuration was stored. This is false for a dry run.
     pub applied: bool,
     /// The digest of the file as it was submitted.
     pub digest: String,
@@ -222,8 +227,9 @@ impl From<&Fleet> for ConfigRecord {
     }
 }
 
-/// Applies a fleet file, or starts its rollout. `expected` is the revision that must be active, or
-/// 0 for any. `caller` is empty for a file on a control plane's disk.
+/// Applies a fleet file, or starts a staged rollout of it. The change fails unless revision
+/// `expected` is active; pass 0 to skip that check. `caller` says who makes the change, and is
+/// empty for a file from a control plane's disk.
 pub async fn apply(
     plane: &Plane,
     yaml: &str,

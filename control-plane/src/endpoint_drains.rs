@@ -67,12 +67,13 @@ pub(crate) fn sentences(plane: &Plane, name: &BackendName) -> String {
     said.collect()
 }
 
-/// Sets or clears an endpoint drain. The change reaches the store with the next journal exchange.
+/// Sets or clears an endpoint drain in this replica's journal of shared records. The change reaches
+/// the store the next time that the journal is synced.
 pub(crate) fn put(plane: &Plane, drain: &mut v1::EndpointDrain) {
     let drains = &mut plane.journal.lock().endpoint_drains;
     let before = drains.get(&drain.key()).map(Record::time);
-    // The newer copy wins a merge, so this timestamp must be later than that of the copy it
-    // replaces, even if clocks disagree.
+    // When replicas merge two copies of a drain, the later timestamp wins. So give this update a
+    // later timestamp than the copy it replaces, even if clocks disagree.
     let after = before.unwrap_or_default() + Duration::from_millis(1);
     drain.update_time = Some(timestamp(plane.clock.now().max(after)));
     drains.put(drain.clone());
@@ -110,8 +111,8 @@ pub(crate) async fn report(plane: &Plane, drain: &v1::EndpointDrain, caller: Opt
     plane.append(name, vec![event.encode_to_vec().into()]).await;
 }
 
-/// Clears expired endpoint drains and records an event for each. Only the first replica by name
-/// does this, to avoid duplicate events.
+/// Clears expired endpoint drains and records an event for each. Only the replica whose name sorts
+/// first does this, to avoid duplicate events.
 pub(crate) async fn report_expired(plane: &Plane) {
     if !plane.peers.is_first(&plane.name) {
         return;
@@ -123,8 +124,9 @@ pub(crate) async fn report_expired(plane: &Plane) {
         let expired = drains.filter(|d| d.expire_time.is_some() && time(d.expire_time) <= now);
         let mut expired: Vec<_> = expired.cloned().collect();
         for drain in &mut expired {
-            // Advance the timestamp by only 1 ms. The later copy wins a merge, so a new drain that
-            // was set on another replica then takes precedence over this expiry.
+            // Advance the expired drain's timestamp by only 1 ms. When replicas merge two copies of
+            // a drain, the later timestamp wins, so a drain that another replica has just renewed
+            // takes precedence over this expiry.
             drain.update_time = Some(timestamp(drain.time() + Duration::from_millis(1)));
             drain.expire_time = None;
             tables.endpoint_drains.put(drain.clone());

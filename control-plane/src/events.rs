@@ -43,7 +43,7 @@ pub struct Caller {
 }
 
 impl Caller {
-    /// Adds actor, reason and address to an event.
+    /// Records in `event` who requested the change, from which address, and for what reason.
     pub(crate) fn sign(&self, event: &mut v1::Event) {
         if !self.actor.is_empty() {
             event.actor.clone_from(&self.actor);
@@ -53,7 +53,7 @@ impl Caller {
         event.actor_verified = self.is_verified;
     }
 
-    /// Adds actor and reason to the summary.
+    /// Appends the requester's name and reason to the event's summary text.
     fn explain(&self, event: &mut v1::Event) {
         let Self { actor, reason, .. } = self;
         event.summary.push_str(&format!(", by {actor}: {reason}"));
@@ -92,8 +92,8 @@ pub fn of_config(plane: &Plane, kind: v1::EventKind, summary: String, source: &s
     }
 }
 
-/// Builds the encoded event for a new epoch, which starts when the store has lost or changed its
-/// history.
+/// Builds the encoded event which reports that the store has lost or changed its data, and has
+/// therefore started a new history (epoch).
 pub fn of_epoch(plane: &Plane, epoch: u64) -> Bytes {
     let summary = format!(
         "epoch {epoch} started because the store lost or changed its data; the decisions held by \
@@ -103,8 +103,9 @@ pub fn of_epoch(plane: &Plane, epoch: u64) -> Bytes {
     Bytes::from(event.encode_to_vec())
 }
 
-/// Builds the encoded events for one step of a backend's breaker. Also returns the last fleet-wide
-/// state transition among them, which is kept in the backend's record.
+/// Builds the events for one change to a backend's breaker. Returns two values: all the encoded
+/// events, and the last of them that is a fleet-wide state transition, which is kept in the
+/// backend's record.
 pub fn of_step(
     plane: &Plane,
     name: &BackendName,
@@ -137,8 +138,8 @@ pub fn of_step(
     (encoded, transition)
 }
 
-/// Builds the encoded events for one change to a service's failover plan, drains or drill. See
-/// [`of_step`] for backends.
+/// Builds the encoded events for one change to a service's failover plan, drains or drill.
+/// [`of_step`] does the same for a backend's breaker.
 pub fn of_steering(
     plane: &Plane,
     name: &ServiceName,
@@ -164,8 +165,8 @@ pub fn of_steering(
     encoded.collect()
 }
 
-/// Logs one line for each change to a service's failover plan, drains or drill. See [`tell`] for
-/// backends.
+/// Logs one line for each change to a service's failover plan, drains or drill. [`tell`] does the
+/// same for a backend's breaker.
 pub fn tell_steering(plane: &Plane, name: &ServiceName, version: Version, happenings: &[Steered]) {
     for happening in happenings {
         let wide = steered(name, happening, stamp(plane, None, Some(version)));
@@ -176,8 +177,8 @@ pub fn tell_steering(plane: &Plane, name: &ServiceName, version: Version, happen
     }
 }
 
-/// Logs an override that was restored from agents after the store lost it, and returns the encoded
-/// event.
+/// Logs that an operator's override of a breaker was restored from agents after the store lost it.
+/// Returns the encoded event that reports this.
 pub fn of_adopted(plane: &Plane, name: &BackendName, over: &Override) -> Bytes {
     let happening = Happening::OverrideSet(over.clone());
     let mut event = event::event(&happening, stamp(plane, Some(name), None));
@@ -187,7 +188,8 @@ pub fn of_adopted(plane: &Plane, name: &BackendName, over: &Override) -> Bytes {
     Bytes::from(event.encode_to_vec())
 }
 
-/// Logs the agents that disconnected unexpectedly, and returns the encoded event.
+/// Logs a warning that the agents in `lost` disconnected unexpectedly. Returns the encoded event
+/// that reports this.
 pub fn of_lost(plane: &Plane, lost: &[AgentPresence]) -> Bytes {
     const NAMED: usize = 20;
     let named = lost.iter().take(NAMED);
@@ -263,7 +265,8 @@ pub fn of_quota(
     }
 }
 
-/// Builds an encoded event about a backend that does not accompany a change to its stored record.
+/// Builds an encoded event about a backend, for occurrences that do not change its stored breaker
+/// state, such as an endpoint becoming unhealthy.
 pub fn of_backend(
     plane: &Plane,
     name: &BackendName,
@@ -319,8 +322,8 @@ pub fn id(millis: u64) -> String {
     uuid::Uuid::new_v7(at).to_string()
 }
 
-/// Redacts secrets from a stored event about a fleet file. The version at commit e8bd73a wrote
-/// health check headers into such events.
+/// Redacts the values of health check headers from a stored event about a fleet file, because they
+/// may be secrets. Control planes built from commit e8bd73a wrote those headers into such events.
 pub(crate) fn hide_secrets(stored: &mut Bytes) {
     let key = secrets::PROBE_HEADERS.as_bytes();
     if stored.windows(key.len()).any(|part| part == key)

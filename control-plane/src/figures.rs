@@ -36,19 +36,20 @@ use crate::store::ReplicaView;
 /// The period over which demand and the statistics for operators are measured.
 pub const SPAN: Duration = Duration::from_secs(10);
 
-/// The maximum number of agents that a replica lists to other replicas as able to send a trial
-/// request. This is enough to let the controller choose an agent in a POP that has not sent one
-/// yet.
+/// The maximum number of its own agents that a replica offers to other replicas as senders of a
+/// trial request, which tests whether a backend has recovered. This many are enough for the
+/// controller to find an agent in a POP that has not sent a trial request yet.
 pub const CANDIDATES_TOLD: usize = controller::CANDIDATES_TOLD;
 
-/// The period over which current latency is compared with baseline latency. It spans two
-/// steady-state reports.
+/// The period over which a backend's current latency is measured for comparison with its normal
+/// (baseline) latency. It spans two of the reports that agents send once per second.
 const TOOK_SPAN: Duration = Duration::from_secs(2);
 
 /// All statistics that this replica has collected from its agents.
 #[derive(Debug, Default)]
 pub struct Figures {
-    /// The demand on each quota.
+    /// The rates of requests that are subject to each service's quota (fleet-wide rate limit), per
+    /// agent.
     pub quotas: quotas::Quotas,
     backends: Mutex<IndexMap<BackendName, BackendFigures>>,
     /// Counts of requests that agents reroute or reject on their own, outside the failover plan.
@@ -60,9 +61,10 @@ pub struct Figures {
 }
 
 impl Figures {
-    /// Returns this replica's snapshot of a backend, which is shared with other replicas, or `None`
-    /// if the backend has no activity. Only outcomes after `since` are used to select the agents
-    /// with the worst results. The calling code must fill in the number of reporting agents.
+    /// Summarises this replica's statistics for a backend, for sharing with other replicas. Returns
+    /// `None` if the backend has no activity. Only request outcomes after `since` are used to
+    /// select the agents with the worst results. The calling code must fill in the number of
+    /// reporting agents.
     pub fn view(
         &self,
         name: &BackendName,
@@ -74,8 +76,8 @@ impl Figures {
         self.view_keeping(name, policy, policy.window, baseline, since, now)
     }
 
-    /// Returns this replica's snapshot of a backend like `view`, but retains outcomes for the
-    /// duration `kept`, which may be longer than the policy's window.
+    /// Summarises this replica's statistics for a backend, as `view` does, but keeps request
+    /// outcomes in memory for the duration `kept`, which may be longer than the policy's window.
     pub(crate) fn view_keeping(
         &self,
         name: &BackendName,
@@ -95,8 +97,8 @@ impl Figures {
         Some(of_backend.view(policy, baseline, since, now))
     }
 
-    /// Removes an agent's statistics when its stream has closed. Otherwise an agent that reconnects
-    /// under new names would count as several independent reporters.
+    /// Removes an agent's statistics when its stream has closed. If they were kept, an agent that
+    /// reconnects under new names would count as several independent reporters.
     pub fn forget(&self, agent: &AgentId) {
         self.diversions.forget(agent);
         let mut backends = self.lock();
@@ -126,9 +128,9 @@ impl Figures {
             .map_or_else(Vec::new, |b| b.candidates(now, usize::MAX))
     }
 
-    /// Returns this replica's agents whose last request for the backend was a few seconds ago. They
-    /// are still worth choosing for a trial request when traffic is low, because they are as likely
-    /// as any other agent to get the next request.
+    /// Returns this replica's agents that have no current requests for the backend, but had some a
+    /// few seconds ago. When traffic is low, these agents are worth choosing to send a trial
+    /// request, because they are as likely as any other agent to get the next request.
     pub(crate) fn quiet_candidates(
         &self,
         name: &BackendName,
@@ -140,8 +142,8 @@ impl Figures {
             .map_or_else(Vec::new, |b| b.quiet_candidates(now))
     }
 
-    /// Returns whether an agent has no request in flight to the backend, and has been reporting
-    /// that for long enough to be trusted. Only the time after `since` counts.
+    /// Returns whether an agent has reported no requests in flight to the backend for long enough
+    /// to count as idle. Only the time after `since` counts.
     pub fn is_idle(&self, name: &BackendName, agent: &AgentId, since: Timestamp) -> bool {
         self.idle_for(name, agent, since) >= controller::IDLE_FOR
     }
@@ -159,8 +161,8 @@ impl Figures {
         agent.map_or(Duration::ZERO, |a| a.last_report.since(a.busy.max(since)))
     }
 
-    /// Returns a sparse histogram of a service's latency over the last one to two seconds, summed
-    /// over its backends.
+    /// Returns a service's latency histogram for the last one to two seconds, summed over its
+    /// backends, as (bucket index, count) pairs.
     pub fn recent_latency(&self, service: &ServiceName, now: Timestamp) -> Vec<(u32, u32)> {
         let backends = self.lock();
         let of_service = backends

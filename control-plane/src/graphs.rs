@@ -26,7 +26,7 @@ const POINTS: usize = (KEPT.as_secs() / SPAN.as_secs()) as usize;
 /// The number of backends sampled before yielding to other tasks.
 const AT_ONCE: usize = 100;
 
-/// The graphs of all backends.
+/// The last hour of statistics for every backend, from which operators' graphs are drawn.
 #[derive(Debug, Default)]
 pub(crate) struct Graphs(Mutex<State>);
 
@@ -34,8 +34,9 @@ pub(crate) struct Graphs(Mutex<State>);
 struct State {
     /// The times at which points were sampled, oldest first.
     times: VecDeque<Timestamp>,
-    /// The points of each backend. Every series ends at the last entry of `times`, and the backend
-    /// was idle before the series starts.
+    /// The graph points of each backend, oldest first. A backend's last point belongs to the last
+    /// entry of `times`. If it has fewer points than there are times, the backend was idle at the
+    /// earlier times.
     graphs: BTreeMap<BackendName, VecDeque<Point>>,
 }
 
@@ -45,7 +46,8 @@ struct State {
 struct Point([u16; 7]);
 
 impl Point {
-    /// The point of an idle backend: no requests and full admission.
+    /// The graph point of an idle backend, which has no requests and whose breaker would admit all
+    /// of them.
     const QUIET: Self = Self([0, 0, 0, 0, (1_f32.to_bits() >> 16) as u16, 0, 0]);
 
     fn new(figures: [f64; 7]) -> Self {
@@ -123,11 +125,11 @@ fn push<T>(all: &mut VecDeque<T>, newest: T) {
     all.push_back(newest);
 }
 
-/// Samples a point for every backend at regular intervals until the process exits.
+/// Adds a point to every backend's graph at regular intervals, until the process exits.
 pub(crate) async fn run(plane: Arc<Plane>) {
     while pause(&plane, SPAN).await {
-        // Skip the sample while the store is unreachable, because the statistics are not being
-        // updated.
+        // Add no graph points while the store is unreachable, because the backends' statistics are
+        // not updated then.
         let Some(fleet) = plane.fleet().filter(|_| *plane.store_up.borrow()) else {
             continue;
         };

@@ -28,7 +28,9 @@ pub(crate) struct Ingest {
 }
 
 impl Ingest {
-    /// Processes one report. `waits` is `None` for an agent that does not time its requests.
+    /// Adds one report from an agent to the statistics, and wakes the coordinator for the backends
+    /// that need evaluating. `waits` holds how long requests waited for each backend, and is `None`
+    /// for an agent that does not time its requests.
     pub(crate) fn report(
         &mut self,
         plane: &Arc<Plane>,
@@ -110,8 +112,9 @@ impl Ingest {
         self.count_cuts(plane, session, &quotas);
     }
 
-    /// Requests immediate reports from the other agents that use the overloaded backends, if those
-    /// backends can be throttled.
+    /// Asks the other agents that use the `overloaded` backends to report immediately, because
+    /// setting a throttle requires their reports. Backends whose policy does not allow throttling
+    /// are skipped.
     fn ask_others(plane: &Arc<Plane>, overloaded: &[BackendName], fleet: &Fleet) {
         let metered = |name: &&BackendName| {
             let policy = fleet.config.policy(name);

@@ -30,33 +30,37 @@ use crate::{
     store::{JournalId, JournalReply, JournalRequest, StoreError},
 };
 
-/// The interval between journal exchanges with the store.
+/// The interval at which a replica writes its changed journal records to the store and reads the
+/// changes of other replicas.
 pub(crate) const EVERY: Duration = Duration::from_secs(1);
 
-/// The shorter interval between journal exchanges while entries are waiting to be written or read.
+/// The shorter interval at which a replica syncs its journal records with the store while more
+/// entries are waiting to be written or read.
 const WITH_BACKLOG: Duration = Duration::from_millis(20);
 
-/// The maximum number of consecutive exchanges that `catch_up` performs while the calling code
-/// waits.
+/// The maximum number of times in a row that `catch_up` syncs the journal with the store. This
+/// bounds how long its caller has to wait.
 const CATCH_UP: usize = 8;
 
-/// How often old records are removed.
+/// How often expired records are removed from the journal.
 const SWEEP_EVERY: Duration = Duration::from_mins(1);
 
-/// One replica's copy of the journal.
+/// One replica's in-memory copy of the journal: the records, such as drains, rollouts and tokens,
+/// that replicas share through the store.
 #[derive(Debug, Default)]
 pub(crate) struct Journal {
     tables: Mutex<Tables>,
-    /// The name of the store's journal and the ID of the last entry read. The lock is held for a
-    /// whole exchange.
+    /// How far this replica has read the store's journal: the journal's name, and the ID of the
+    /// last entry read. The lock is held for the whole of each sync with the store.
     position: tokio::sync::Mutex<(String, JournalId)>,
-    /// A counter that increases when the endpoint drains change. It is 0 until the journal has been
-    /// read.
+    /// A counter that increases when the endpoint drains change, which wakes the tasks that send
+    /// them to agents. It is 0 until the journal has been read from the store.
     pub(crate) drains_changed: watch::Sender<u64>,
-    /// A counter that increases when a split changes. It is 0 until the journal has been read.
+    /// A counter that increases when a traffic split's record changes, which wakes the tasks that
+    /// send splits to agents. It is 0 until the journal has been read from the store.
     pub(crate) splits_changed: watch::Sender<u64>,
-    /// A counter that increases when any record that agents back up changes. It is 0 until the
-    /// journal has been read.
+    /// A counter that increases whenever a journal record changes that is part of the backup kept
+    /// by agents. It is 0 until the journal has been read from the store.
     pub(crate) decisions_changed: watch::Sender<u64>,
 }
 
@@ -87,7 +91,8 @@ impl Journal {
 }
 
 impl Tables {
-    /// Returns the tables that agents keep a backup of.
+    /// Returns the journal tables that hold decisions. Agents keep a backup of these tables in case
+    /// the store loses its data.
     pub(crate) fn decisions(&mut self) -> impl Iterator<Item = &mut dyn AnyTable> {
         self.all().into_iter().filter(|table| table.has_decisions())
     }
@@ -110,8 +115,9 @@ impl Tables {
         ]
     }
 
-    /// Merges the store's reply into the tables and advances `position`. Returns whether more
-    /// entries are waiting to be read or written.
+    /// Merges the journal entries in the store's reply into this replica's tables, and advances
+    /// `position` to the last entry read. Returns whether more entries are waiting to be read or
+    /// written.
     fn merge(&mut self, reply: &JournalReply, position: &mut (String, JournalId)) -> bool {
         let is_same = position.0 == reply.journal;
         if !is_same {
@@ -160,8 +166,8 @@ pub(crate) async fn exchange(plane: &Plane) -> Result<bool, StoreError> {
     Ok(has_backlog)
 }
 
-/// Repeats the journal exchange until no entries are waiting, up to a fixed number of times.
-/// Returns whether it caught up.
+/// Syncs the journal with the store repeatedly, up to a fixed number of times, until no entries are
+/// left to write or read. Returns whether that point was reached.
 pub(crate) async fn catch_up(plane: &Plane) -> bool {
     for _ in 0..CATCH_UP {
         match exchange(plane).await {
@@ -176,8 +182,9 @@ pub(crate) async fn catch_up(plane: &Plane) -> bool {
 /// that they send the new lists.
 pub(crate) fn announce(plane: &Plane) {
     let (journal, mut tables) = (&plane.journal, plane.journal.lock());
-    // Send nothing until the whole journal has been read. Agents treat each list as complete, so a
-    // partial one would end the endpoint drains and split rollbacks that are missing from it.
+    // Notify no agent until the whole journal has been read from the store. Agents treat each list
+    // of endpoint drains or split rollbacks as complete, so a partial list would cancel those that
+    // it omits.
     if !tables.is_read {
         return;
     }
@@ -198,8 +205,8 @@ pub(crate) fn announce(plane: &Plane) {
 pub(crate) async fn run(plane: Arc<Plane>) {
     let mut swept = Instant::now();
     loop {
-        // An error needs no handling here, because changes stay in memory until the store is
-        // reachable again.
+        // A failed sync of the journal needs no handling, because the changes stay in memory until
+        // the store is reachable again.
         let exchanged = exchange(&plane).await;
         if exchanged.is_ok() {
             endpoint_drains::report_expired(&plane).await;

@@ -79,7 +79,8 @@ async fn run(flags: Flags) -> Result<(), (u8, String)> {
         .map_err(with_code)?;
     let address = |listener: &TcpListener| listener.local_addr().map_err(|e| (1, e.to_string()));
     let (grpc, http) = (address(&listeners.grpc)?, address(&listeners.http)?);
-    // Ignore write errors, because a closed stdout should not stop the server.
+    // Print the listening addresses. Write errors are ignored, because a closed stdout should not
+    // stop the server.
     let _ = writeln!(
         std::io::stdout(),
         "control-plane {name} listening on {grpc}, http on {http}"

@@ -19,13 +19,13 @@ use rampmeter_api::v1::Scope;
 #[doc(hidden)]
 pub use self::released::Page;
 
-/// The upper bounds of the buckets of every duration histogram, in microseconds. They range from a
-/// call to the in-memory store up to the slowest call allowed.
+/// The upper bounds of the buckets of every duration histogram, in microseconds. The smallest suits
+/// a call to the in-memory store, and the largest is the longest that a store call may take.
 const BOUNDS_US: [u64; 10] = [
     100, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 100_000, 250_000, 1_000_000,
 ];
 
-/// The states of a breaker.
+/// All states of a breaker, in the order in which transition counts are stored.
 pub(crate) const STATES: [StateName; 3] = [StateName::Closed, StateName::Open, StateName::HalfOpen];
 
 /// The scopes that a breaker transition can apply to: the whole fleet, or one POP.
@@ -107,7 +107,8 @@ pub struct Metrics {
     pub half_opened: Counter,
     /// The number of breaker transitions to CLOSED that this replica committed.
     pub closed: Counter,
-    /// The number of trial request leases that this replica granted.
+    /// The number of times that this replica has allowed an agent to send a trial request, which
+    /// tests whether a backend has recovered.
     pub trials: Counter,
     /// The number of commits that failed because another replica changed the record first.
     pub commits_lost: Counter,
@@ -116,7 +117,7 @@ pub struct Metrics {
     /// The time from a report of failed or slow requests until the end of the evaluation that it
     /// triggered.
     pub decide: Durations,
-    /// The number of quota leases that this replica granted or renewed.
+    /// The number of times that this replica has granted or renewed an agent's share of a quota.
     pub quota_grants: Counter,
     /// The number of connections rejected at the gRPC port.
     pub turned_away: Counter,
@@ -205,7 +206,7 @@ impl Metrics {
             ),
             (
                 "trials_granted",
-                "Trial request leases granted by this replica.",
+                "Permissions to send a trial request that this replica granted to agents.",
                 &self.trials,
             ),
             (
@@ -216,7 +217,7 @@ impl Metrics {
             ),
             (
                 "quota_leases_granted",
-                "Quota leases granted or renewed by this replica.",
+                "Shares of a quota that this replica granted to agents or renewed.",
                 &self.quota_grants,
             ),
             (

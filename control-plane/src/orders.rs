@@ -36,8 +36,9 @@ use crate::{
 impl Record for Order {
     const KIND: &'static str = "order";
     const MOST: usize = 20_000;
-    /// How long a record is kept. This is longer than any override or drain can last, because the
-    /// record of a cleared one must outlive older copies that still show it as active.
+    /// How long the journal keeps the record of an override or region drain. This is longer than
+    /// either can last, because the record of a cleared one must outlive older copies that still
+    /// show it as active.
     const KEPT_FOR: Duration = Duration::from_hours(25);
 
     fn key(&self) -> String {
@@ -84,9 +85,9 @@ fn at_version(mut order: Order, version: Version) -> Order {
 /// Saves to the journal an override or drain that an operator has just committed.
 pub(crate) fn note(plane: &Plane, mut order: Order) {
     let orders = &mut plane.journal.lock().orders;
-    // The later copy wins a merge, so this timestamp must be later than that of the record it
-    // replaces, even if clocks disagree. Add 2 ms rather than 1, because another replica may be
-    // advancing the old record by 1 ms while reconciling it.
+    // When replicas merge two copies of a journal record, the later timestamp wins. So give this
+    // record a later timestamp than the one it replaces, even if clocks disagree. Add 2 ms rather
+    // than 1, because another replica may be advancing the old record by 1 ms while reconciling it.
     let after = orders
         .get(&order.key())
         .map_or(0, |before| before.time_ms + 2);
@@ -94,8 +95,9 @@ pub(crate) fn note(plane: &Plane, mut order: Order) {
     orders.put(order);
 }
 
-/// Runs an operator's API call. Beforehand, all overrides and drains in the journal are applied to
-/// the committed records; afterwards, any new ones are written to the store.
+/// Runs an operator's API call, keeping the journal's copies of overrides and drains in sync.
+/// Before the call, the overrides and drains in the journal are applied to the committed state of
+/// their backends and services. After the call, new journal records are written to the store.
 pub(crate) async fn around<T>(plane: &Plane, call: impl Future<Output = T>) -> T {
     reconcile(plane).await;
     let answer = call.await;
@@ -112,8 +114,9 @@ pub(crate) async fn run(plane: Arc<Plane>) {
     }
 }
 
-/// Makes the journal's overrides and drains agree with the committed records, as far as the store
-/// currently allows.
+/// Makes the overrides and drains saved in the journal agree with the committed state of their
+/// backends and services. If the store is unreachable, the remaining differences are left for a
+/// later call.
 pub(crate) async fn reconcile(plane: &Plane) {
     for _ in 0..ATTEMPTS {
         if reconcile_once(plane).await.is_none() {
@@ -122,8 +125,9 @@ pub(crate) async fn reconcile(plane: &Plane) {
     }
 }
 
-/// Runs one round of reconciliation. Returns `None` if there was nothing to do or nothing can be
-/// done at the moment.
+/// Makes one attempt to bring the journal's overrides and drains into agreement with the committed
+/// state of their backends and services. Returns `None` if there was nothing to do or nothing can
+/// be done at the moment.
 async fn reconcile_once(plane: &Plane) -> Option<()> {
     let fleet = plane.fleet()?;
     let orders = Vec::from_iter(plane.journal.lock().orders.all().cloned());
@@ -134,16 +138,17 @@ async fn reconcile_once(plane: &Plane) -> Option<()> {
     };
     let due = Vec::from_iter(orders.iter().filter_map(is_due));
     let mut records = Records::read(plane, &due).await?;
-    // Read the journal after reading the committed records and before committing, so that an
-    // outdated override or drain is never committed. A replica always writes an `Order` to the
-    // journal before it commits that `Order` again. If ours is outdated, we therefore either read
-    // the newer one here or lose the compare-and-set.
+    // Read the journal now, between reading the committed records and committing, so that an
+    // outdated override or drain (an `Order`) is never committed. Replicas always write an `Order`
+    // to the journal before they commit it again. So if another replica has a newer `Order`, this
+    // replica either reads it here or fails its own compare-and-set.
     journal::catch_up(plane).await.then_some(())?;
     for (key, place) in &due {
         let order = plane.journal.lock().orders.get(key).cloned()?;
         if let Some(mut next) = records.reconcile(plane, &fleet, place, &order).await {
-            // Advance the timestamp by only 1 ms. The later copy wins a merge, so any later change
-            // by an operator then takes precedence over this one.
+            // Advance the journal record's timestamp by only 1 ms. When two copies are merged, the
+            // later timestamp wins, so any later change by an operator takes precedence over this
+            // automatic update.
             next.time_ms = order.time_ms + 1;
             plane.journal.lock().orders.merge(next);
         }
@@ -151,15 +156,16 @@ async fn reconcile_once(plane: &Plane) -> Option<()> {
     Some(())
 }
 
-/// The result of comparing an override or drain in the journal with the committed record.
+/// How the journal's copy of an override or drain compares with the committed state of its backend
+/// or service, and so which of the two must be updated.
 #[derive(Debug, PartialEq, Eq)]
 enum Verdict {
     Agrees,
-    /// The committed record was changed later in the same epoch, so the journal must be updated to
-    /// match.
+    /// The override or drain was changed after the journal's copy was saved, and the store has lost
+    /// no data since. The journal's copy must be updated to match.
     Follow,
-    /// The committed record has the same content but is from another epoch. Committing it again
-    /// prevents older copies from replacing it.
+    /// The committed override or drain equals the journal's copy, but the store has lost data since
+    /// (the epoch differs). It must be committed again, so that older copies cannot replace it.
     Confirm,
     /// The committed record has lost the override or drain, which must be committed again.
     Restore,
@@ -179,8 +185,8 @@ fn judge(order: &Order, committed: &Order, now: Timestamp) -> Verdict {
     }
 }
 
-/// Returns a copy of `order` without an override or drain that has expired, so that expired and
-/// cleared ones compare equal.
+/// Returns a copy of the journal record `order` with its override or drain removed if that has
+/// expired. An expired override or drain then compares equal to a cleared one.
 fn lasting(order: &Order, now: Timestamp) -> Order {
     let mut order = order.clone();
     order
@@ -192,14 +198,15 @@ fn lasting(order: &Order, now: Timestamp) -> Order {
     order
 }
 
-/// The committed record that holds an override (a backend's) or a region drain (a service's).
+/// Identifies where an override or drain is committed: an override in its backend's record, and a
+/// region drain in its service's record.
 enum Place {
     Backend(BackendName),
     Service(ServiceName, RegionName),
 }
 
 impl Place {
-    /// Returns the committed record that `order` belongs to, or `None` if its backend is not
+    /// Returns where the override or drain in `order` is committed, or `None` if its backend is not
     /// configured.
     fn of(order: &Order, fleet: &Fleet) -> Option<Self> {
         let name = BackendName::parse(&order.backend).ok()?;
@@ -226,8 +233,8 @@ impl Place {
     }
 }
 
-/// Committed records that were read from the store in one call. Each can be used for at most one
-/// commit.
+/// The committed states of the backends and services whose overrides or drains need reconciling,
+/// read from the store in one call. Each state can be used for at most one commit.
 struct Records {
     backends: BTreeMap<BackendName, BackendRecord>,
     services: BTreeMap<ServiceName, KnownService>,
@@ -257,8 +264,9 @@ impl Records {
         })
     }
 
-    /// Reconciles one override or drain with its committed record. Returns the updated journal
-    /// record, if it needs to change.
+    /// Makes the journal's copy of one override or drain, `order`, agree with the committed state
+    /// of its backend or service. Returns the new journal record, or `None` if the journal needs no
+    /// update.
     async fn reconcile(
         &mut self,
         plane: &Plane,

@@ -35,11 +35,11 @@ use crate::{
 const EVERY: Duration = Duration::from_secs(1);
 
 /// If a service's configuration changed within this time before an outage began, the outage record
-/// names that revision.
+/// names the configuration revision that made the change.
 const JUST_AFTER: Duration = Duration::from_mins(2);
 
-/// The number of failed trial requests per backend that this replica has committed but not yet
-/// added to an outage record.
+/// For each backend, the number of failed trial requests (requests that test whether the backend
+/// has recovered) that this replica has committed but not yet added to an outage record.
 #[derive(Debug, Default)]
 pub(crate) struct FailedTrials(Mutex<BTreeMap<BackendName, u64>>);
 
@@ -85,8 +85,9 @@ pub(crate) async fn run(plane: Arc<Plane>) {
 /// Updates a backend's outage record from its current state, opening or closing the record if
 /// necessary.
 pub(crate) fn observe(plane: &Plane, fleet: &Fleet, name: &BackendName) {
-    // Do nothing while the store is unreachable, because the statistics are stale. Also wait until
-    // the journal has been read, because it may already contain a record of this outage.
+    // Skip the update while the store is unreachable, because the backend's statistics are then
+    // stale. Also skip it until the journal (the stored history) has been read, because the journal
+    // may already contain a record of this outage.
     if !*plane.store_up.borrow() || !plane.journal.lock().is_read {
         return;
     }
@@ -163,8 +164,8 @@ pub(crate) fn sentences(plane: &Plane) -> Vec<String> {
         .collect()
 }
 
-/// Returns the requests per second that fail or are rejected for the service that a backend belongs
-/// to.
+/// Returns how many requests per second fail or are rejected across the whole service to which the
+/// backend `name` belongs. This rate ranks outages by their impact.
 fn hurt_per_second(plane: &Plane, name: &BackendName) -> f64 {
     let rates = plane
         .board
@@ -175,7 +176,8 @@ fn hurt_per_second(plane: &Plane, name: &BackendName) -> f64 {
     rates.failed + rates.refused
 }
 
-/// Describes a backend's ongoing outage in one sentence, or returns `None` if there is none.
+/// Describes a backend's ongoing outage in one sentence, or returns `None` if the backend has no
+/// ongoing outage.
 pub(crate) fn sentence_about(plane: &Plane, name: &BackendName) -> Option<String> {
     let outages = &plane.journal.lock().outages;
     let latest = outages.of(name.as_str()).next_back();

@@ -21,8 +21,8 @@ use crate::{
 /// The interval at which presence records are written to and read from the store.
 const PRESENCE: Duration = Duration::from_secs(1);
 
-/// The maximum time since a replica last heard from an agent for that agent's traffic to be assumed
-/// part of the replica's statistics.
+/// If a replica heard from an agent within this time, the replica's statistics are assumed to
+/// include that agent's traffic.
 const COUNTED: Duration = Duration::from_secs(2);
 
 /// The known replicas and their agents, including this replica.
@@ -36,13 +36,15 @@ struct Known {
     learned: Timestamp,
     /// The number of connected agents in each POP.
     population: BTreeMap<PopId, u32>,
-    /// The time of the last message from each listed agent.
+    /// For each agent that any replica lists, the time of the agent's last message. Used to count
+    /// how many agents are still reporting.
     heard: Vec<Timestamp>,
-    /// The time of the last message from each agent that was listed only by a replica that has
-    /// since disappeared.
+    /// The agents whose replica has disappeared and that no other replica lists, each with the time
+    /// of its last message.
     orphans: BTreeMap<AgentId, Timestamp>,
-    /// The cached result of `coverage` and the time it was computed. It is cached because every
-    /// report needs it.
+    /// The cached result of `coverage` (the numbers of known agents and of reporting agents) and
+    /// the time it was computed. The result is cached because it is needed for every report from an
+    /// agent.
     counted: Option<(Timestamp, (u32, u32))>,
 }
 
@@ -53,7 +55,7 @@ impl Peers {
     }
 
     /// Returns all connected agents, sorted by ID, each with the replica that serves it. If two
-    /// replicas list an agent, the one that heard from it last is returned.
+    /// replicas list an agent, the agent is paired with the replica that heard from it last.
     pub fn agents(&self) -> Vec<(ReplicaId, AgentPresence)> {
         let known = self.lock();
         let connected = latest(&known.replicas, is_connected).into_iter();
@@ -111,9 +113,11 @@ impl Peers {
         }
     }
 
-    /// Returns, for each other replica, the fraction of its agents that have since connected to
-    /// this replica according to `is_here`. This is used to avoid counting those agents twice,
-    /// because a stopped replica's statistics stay in the store for a few seconds.
+    /// Returns, for each other replica, the fraction of its agents that have moved to this replica.
+    /// `is_here` tells whether an agent is connected to this replica.
+    ///
+    /// A stopped replica's statistics stay in the store for a few seconds, so the fraction is
+    /// needed to avoid counting the moved agents twice.
     pub fn moved(
         &self,
         me: &ReplicaId,
@@ -123,8 +127,9 @@ impl Peers {
         let known = self.lock();
         let others = known.replicas.iter().filter(|(replica, _)| replica != me);
         let shares = others.map(|(replica, presence)| {
-            // Measure recency from the newest entry in the list, because the list itself may be
-            // old.
+            // Count only the agents that the replica heard from recently. "Recently" is measured
+            // from the newest entry in the replica's list rather than from now, because the list
+            // itself may be old.
             let latest = presence.agents.iter().map(|agent| agent.heard).max();
             let since = latest.unwrap_or(now).min(now) - COUNTED;
             let counted = presence.agents.iter().filter(|agent| agent.heard >= since);
@@ -136,8 +141,8 @@ impl Peers {
         shares.collect()
     }
 
-    /// Returns the number of agents heard from in the last minute, and the number that are
-    /// currently reporting. The result may be up to a second old.
+    /// Returns two counts of agents: first those heard from in the last minute, then those that are
+    /// currently reporting. The counts are cached and may be up to a second old.
     pub fn coverage(&self, now: Timestamp) -> (u32, u32) {
         let mut known = self.lock();
         if let Some((at, counts)) = known.counted
@@ -155,8 +160,8 @@ impl Peers {
         counts
     }
 
-    /// Looks for a different agent process that is connected to another replica with the same agent
-    /// ID.
+    /// Detects a duplicate agent ID: returns the agent process, if any, that is connected to
+    /// another replica with the ID in `identity` but is a different process.
     pub fn duplicate(
         &self,
         me: &ReplicaId,
@@ -208,13 +213,14 @@ impl Peers {
         known.heard = heard;
         known.learned = now;
         known.counted = None;
-        // Release the lock first, so that reports are not blocked while the old lists are freed.
+        // Release the lock before the previous agent lists are freed, so that freeing them does not
+        // block the handling of agents' reports.
         drop(known);
     }
 }
 
-/// Returns the agents that `keep` selects, sorted by ID. If several replicas list an agent, the
-/// most recent entry is used.
+/// Merges the agent lists of all `replicas` and returns the agents that `keep` selects, sorted by
+/// ID. If several replicas list an agent, the most recent entry is used.
 fn latest(
     replicas: &[(ReplicaId, Presence)],
     keep: impl Fn(&AgentPresence) -> bool,
@@ -222,7 +228,8 @@ fn latest(
     let lists = replicas.iter();
     let all = lists.flat_map(|(replica, p)| p.agents.iter().map(move |agent| (replica, agent)));
     let mut all: Vec<_> = all.filter(|(_, agent)| keep(agent)).collect();
-    // A single replica's list is already sorted and has no duplicates.
+    // Sort and remove duplicates only if there are several replicas, because a single replica's
+    // list of agents is already sorted and has no duplicates.
     if replicas.len() > 1 {
         all.sort_by(|(_, a), (_, b)| a.agent.cmp(&b.agent).then(b.heard.cmp(&a.heard)));
         all.dedup_by(|(_, a), (_, b)| a.agent == b.agent);
@@ -242,7 +249,8 @@ pub fn is_connected(agent: &AgentPresence) -> bool {
     !agent.instance.is_empty()
 }
 
-/// Exchanges presence records with the store until the process exits.
+/// Regularly writes this replica's presence record (its list of agents) to the store and reads
+/// those of the other replicas, until the process exits.
 pub async fn run(plane: &Plane) {
     loop {
         refresh(plane).await;
@@ -252,7 +260,8 @@ pub async fn run(plane: &Plane) {
     }
 }
 
-/// Writes this replica's presence record to the store and reads those of the other replicas.
+/// Writes this replica's presence record, which shows that it is alive and lists its agents, to the
+/// store and reads the records of the other replicas.
 pub async fn refresh(plane: &Plane) {
     let now = plane.clock.now();
     let presence = Presence {
@@ -265,7 +274,8 @@ pub async fn refresh(plane: &Plane) {
         },
     };
     settle::remember_identity(plane).await;
-    // If the store is unreachable, keep the last known peers. `ask` has already logged the error.
+    // If the store is unreachable, keep the last known list of replicas and their agents. The error
+    // can be ignored here because `ask` logs it.
     if let Ok(replicas) = plane
         .ask("heartbeat", plane.store.heartbeat(presence))
         .await
@@ -294,8 +304,8 @@ async fn share_diversions(plane: &Plane, has_others: bool, now: Timestamp) {
     }
 }
 
-/// Removes agents from this replica's list of lost agents once they have connected to another
-/// replica.
+/// Removes the agents that have connected to another replica from this replica's list of lost
+/// (unexpectedly disconnected) agents.
 fn forget_moved(plane: &Plane) {
     let known = plane.peers.lock();
     let agents = latest(&known.replicas, is_connected).into_iter();
@@ -315,8 +325,9 @@ async fn report_lost(plane: &Plane, now: Timestamp) {
     plane.append(About::Fleet, news).await;
 }
 
-/// Closes the streams of agents that have moved to another replica. If two agents connect to
-/// different replicas with the same ID, the one that connected first keeps it.
+/// Closes this replica's streams to agents that have moved to another replica. Also resolves
+/// duplicate IDs: if two agents connect to different replicas with the same ID, the later agent is
+/// disconnected.
 fn settle_moved(plane: &Plane) {
     for session in plane.agents.connected() {
         let peers = plane.peers.lock();

@@ -45,19 +45,20 @@ use crate::{
     usage::Usage,
 };
 
-/// The maximum number of trial results queued for the coordinator. Dropping a result is safe,
-/// because the trial's lease simply expires.
+/// The maximum number of trial request results queued for the coordinator (the task that decides
+/// breaker states). Dropping a result is safe, because the agent's lease (its permission to send
+/// the trial request) then simply expires.
 const TRIALS_WAITING: usize = 1024;
 
 /// The minimum interval between log messages about the same unreadable stored record.
 const LOG_AGAIN: Duration = Duration::from_mins(1);
 
-/// The minimum duration of a store outage that counts as long. By then, agents are close to
-/// treating their decisions as stale.
+/// A store outage counts as long if it lasts at least this long. By then, agents are close to
+/// treating the decisions that they last received as stale.
 const LONG_ABSENCE: Duration = Duration::from_secs(20);
 
-/// How long a store counts as having just recovered. This gives all replicas time to write their
-/// statistics and evaluate them once.
+/// How long after an outage the store counts as having just recovered. This gives all replicas time
+/// to write their statistics to the store and evaluate them once.
 const JUST_RETURNED: Duration = Duration::from_secs(3);
 
 /// One replica of the control plane.
@@ -74,13 +75,13 @@ pub struct Plane {
     pub clock: Clock,
     /// The active configuration, or `None` until one has been loaded.
     pub fleet: watch::Sender<Option<Arc<Fleet>>>,
-    /// The active decisions, as published to agents.
+    /// The active decisions, such as breaker states, as published to agents.
     pub table: Table,
     /// The agents connected to this replica.
     pub agents: Agents,
     /// The state of the adapters for Envoy and HAProxy agents.
     pub(crate) adapters: Adapters,
-    /// The statistics aggregated from this replica's agents' reports.
+    /// The traffic statistics, aggregated from the reports of the agents connected to this replica.
     pub figures: Figures,
     /// The demand on each quota, at this replica and at the others.
     pub quotas: Quotas,
@@ -96,21 +97,22 @@ pub struct Plane {
     /// The last hour of each backend's statistics, for graphs.
     pub(crate) graphs: Graphs,
     pub(crate) what_if: crate::what_if::WhatIf,
-    /// The backends for which agents have been asked to report immediately.
+    /// The backends whose statistics the agents have been asked to report immediately.
     pub asked: Asked,
     /// The most recently evaluated state of each backend and service, for the read APIs.
     pub board: Board,
-    /// What the candidate configuration would have done.
+    /// The decisions that the candidate configuration would have led to. A candidate is evaluated
+    /// alongside the active configuration without affecting traffic.
     pub candidates: Candidates,
     /// The rate limit on new agent connections.
     pub hellos: HelloLimit,
     /// Other replicas and their agents.
     pub peers: Peers,
-    /// The decisions that agents sent when they connected, which are waiting to be restored to the
-    /// store.
+    /// The decisions that agents already held when they connected. They wait here for the next
+    /// sync, so that the store can restore any that it has lost.
     pub held: Held,
-    /// The queue of backends, services and trial results that need the coordinator's immediate
-    /// attention.
+    /// The queue of backends, services and trial request results that the coordinator (the task
+    /// that makes fleet-wide decisions) must handle immediately.
     pub mailbox: Mailbox,
     /// Counters for Prometheus.
     pub metrics: Metrics,
@@ -118,14 +120,17 @@ pub struct Plane {
     pub store_up: watch::Sender<bool>,
     /// Whether the fleet file on this replica's disk was rejected.
     pub config_refused: watch::Sender<bool>,
-    /// How the fleet file on this replica's disk relates to the active configuration.
+    /// The status of the fleet file on this replica's disk: its path and, if the file is not the
+    /// active configuration, the reason why.
     pub config_file: watch::Sender<FileStanding>,
-    /// Whether this replica may send decisions to agents. It is set at startup, once the decisions
-    /// that agents hold have been collected.
+    /// Whether this replica may send decisions to agents. The flag is set during startup, once the
+    /// replica has collected the decisions that agents already hold.
     pub settled: watch::Sender<bool>,
-    /// The fleet identity kept in the store, or `None` until it has been read.
+    /// The fleet identity (a random name that distinguishes this fleet from others), or `None`
+    /// until it has been read from the store.
     pub identity: watch::Sender<Option<Arc<Identity>>>,
-    /// A counter that increases whenever there are new events.
+    /// A counter that increases whenever there are new events, to wake the tasks that wait for
+    /// them.
     pub news: watch::Sender<u64>,
     /// Whether the process is shutting down.
     pub ending: watch::Sender<bool>,
@@ -136,9 +141,11 @@ pub struct Plane {
     pub(crate) traffic: crate::traffic::Traffic,
     /// The active configuration (`fleet`) together with the full parsed model of its file.
     in_force: watch::Sender<Option<InForce>>,
-    /// The time at which `store_up` last changed, and how long it had its previous value.
+    /// The time at which the store last became available or unavailable (`store_up`), and how long
+    /// the previous state had lasted.
     store_changed: Mutex<(Instant, Duration)>,
-    /// The keys of unreadable stored records, each with the time it was last logged.
+    /// The keys of stored records that cannot be read, each with the time it was last logged. Used
+    /// to limit how often the same record is logged.
     unreadable: Mutex<BTreeMap<String, Instant>>,
 }
 
@@ -204,8 +211,8 @@ impl Plane {
         self.in_force.borrow().clone()
     }
 
-    /// Activates a configuration. The parsed model is published first, so that any task that sees
-    /// the new `fleet` also finds its model.
+    /// Activates a configuration. The parsed model of its file is published before `fleet`, so that
+    /// any task that sees the new `fleet` also finds the matching model.
     pub(crate) fn set_in_force(&self, next: InForce) {
         let fleet = next.fleet.clone();
         self.in_force.send_replace(Some(next));
@@ -236,8 +243,9 @@ impl Plane {
         let (held, services) = (request.held.clone(), request.held_services.clone());
         let asks = !request.is_empty();
         let answer = self.store.sync(request);
-        // An empty request writes nothing, so its success does not show that the store accepts
-        // writes.
+        // An empty sync request writes nothing, so its success does not show that the store accepts
+        // writes. Such a request therefore goes through `look`, which never marks the store as
+        // available.
         let reply = match asks {
             true => self.ask("sync", answer).await?,
             false => self.look("sync", answer).await?,
@@ -269,13 +277,14 @@ impl Plane {
         }
     }
 
-    /// Writes events for overrides restored from agents, as the original events may be lost.
+    /// Writes an event if an operator's breaker override has been restored to the store from an
+    /// agent's copy (`brought`), because the override's original event may have been lost.
     async fn report_adopted(&self, name: &BackendName, brought: &Record, reply: &SyncReply) {
         let Some(over) = &brought.breaker.over else {
             return;
         };
-        // An override includes its timestamps, so an equal override in the store must be the one
-        // that was restored.
+        // The agent's override was restored if the store now holds an equal one. Overrides include
+        // their timestamps, so two different overrides are never equal.
         let adopted = |state: &BackendState| {
             let record = state.record.as_ref();
             state.name == *name && record.is_some_and(|r| r.breaker.over.as_ref() == Some(over))
@@ -286,15 +295,15 @@ impl Plane {
         }
     }
 
-    /// Stores events that do not accompany a change to a record. If the store is unreachable, the
-    /// events are dropped and appear only in the log.
+    /// Appends events to the store without changing any backend's or service's record. If the store
+    /// is unreachable, the events are dropped and appear only in the log.
     pub async fn append(&self, about: impl Into<About>, events: Vec<Bytes>) {
         let append = self.store.append(about.into(), events);
         let _ = self.ask("append", append).await;
     }
 
-    /// Reads a page of events. Such reads can be slow, so a timeout does not mark the store as
-    /// unavailable.
+    /// Reads a page of events from the store. Such reads can be slow, so a timeout does not mark
+    /// the store as unavailable.
     pub async fn events(&self, query: EventQuery) -> Result<EventPage, StoreError> {
         let mut page = self.measure("events", self.store.events(query)).await?;
         page.events.iter_mut().for_each(events::hide_secrets);
@@ -325,8 +334,9 @@ impl Plane {
         result
     }
 
-    /// Like [`Self::ask`], but for reads. A successful read does not mark the store as available,
-    /// because a store that is out of memory still serves reads while rejecting writes.
+    /// Awaits a store call that only reads, and marks the store as unavailable if the call shows it
+    /// to be unreachable or unusable. Unlike with [`Self::ask`], success does not mark the store as
+    /// available, because a store that is out of memory still serves reads while rejecting writes.
     pub async fn look<T>(
         &self,
         call: &'static str,
@@ -339,8 +349,8 @@ impl Plane {
         result
     }
 
-    /// Returns whether the store has just recovered from an outage so long that agents' local state
-    /// may be more accurate than the stored records.
+    /// Returns whether the store has just recovered from a long outage. After such an outage, the
+    /// agents' local state may be more accurate than the stored records.
     pub(crate) fn store_has_just_returned(&self) -> bool {
         let (changed, lasted) = *self
             .store_changed
@@ -387,21 +397,23 @@ impl Plane {
     }
 }
 
-/// The result of a trial request, as reported by an agent.
+/// The result of a trial request, which an agent sent to test whether a backend has recovered.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TrialAnswer {
     /// The backend that the trial request was sent to.
     pub backend: BackendName,
-    /// The ID of the lease under which the trial request was sent.
+    /// The ID of the lease that permitted the agent to send this trial request.
     pub lease: String,
     /// The outcome of the trial request.
     pub outcome: TrialOutcome,
-    /// Whether the trial request succeeded but took much longer than the baseline latency.
+    /// Whether the trial request succeeded but took much longer than the backend's baseline (usual)
+    /// latency.
     pub slow: bool,
 }
 
-/// The queue of work that needs the coordinator's immediate attention. It holds at most one entry
-/// per backend and service, and `TRIALS_WAITING` trial results.
+/// The queue of work that the coordinator (the task that makes fleet-wide decisions) must handle
+/// immediately. The queue holds each backend and service at most once, and at most `TRIALS_WAITING`
+/// results of trial requests.
 #[derive(Debug, Default)]
 pub struct Mailbox {
     letters: Mutex<Letters>,
@@ -464,11 +476,13 @@ impl Mailbox {
 
 /// Waits until a flag is set.
 pub async fn until_set(flag: &watch::Sender<bool>) {
-    // The wait cannot fail, because the borrow keeps the sender alive.
+    // The result can be ignored: waiting fails only if the channel's sender is dropped, and `flag`
+    // borrows that sender.
     let _ = flag.subscribe().wait_for(|set| *set).await;
 }
 
-/// Sleeps for `wait`. Returns `false` early if the process starts shutting down.
+/// Sleeps for `wait` and returns `true`. If the process starts shutting down, returns `false`
+/// immediately instead.
 pub async fn pause(plane: &Plane, wait: Duration) -> bool {
     tokio::select! {
         () = tokio::time::sleep(wait) => true,

@@ -2,19 +2,22 @@
 //! rate for a limited time.
 //!
 //! While a client is within its quota (`bucket.rs`), every agent may admit the quota's whole rate.
-//! Once the client exceeds it, each agent gets a fair share (`fair.rs`), and replicas divide the
-//! rate according to the demand that they report to each other.
+//! Once the client exceeds the quota, each agent gets a fair share (`fair.rs`), and replicas divide
+//! the rate according to the demand that they report to each other.
 //!
-//! The shares add up to the quota's rate even while agents join, leave or are cut off. A lease
-//! expires when its agent has been silent for `granting::VALID`, a duration that both sides know.
-//! The agent then drops to a fallback rate, so the replica sets that rate aside before dividing the
-//! rest. An agent that shuts down cleanly frees its share immediately. A replica increases its
-//! share only after the other replicas have had time to see its higher demand and reduce theirs.
+//! The shares add up to the quota's rate even while agents join, leave or are cut off:
+//!
+//! * A lease expires when its agent has been silent for `granting::VALID`, a duration that agent
+//!   and replica both know. The agent then drops to a fallback rate, so the replica sets that rate
+//!   aside before dividing the rest.
+//! * An agent that shuts down cleanly frees its share immediately.
+//! * A replica increases its share only after the other replicas have had time to see its higher
+//!   demand and reduce their shares.
 //!
 //! While the store is unreachable, a replica assumes that the other replicas keep using what they
-//! last reported. However, it always keeps at least an equal share for each of its own agents: with
-//! 2 of the fleet's 10 agents, it keeps 20% of the rate. For a client that is over its quota, the
-//! replica divides only that minimum among its agents.
+//! last reported. However, the replica always keeps at least an equal share for each of its own
+//! agents: with 2 of the fleet's 10 agents, it keeps 20% of the rate. For a client that is over its
+//! quota, the replica divides only that minimum among its agents.
 
 mod bucket;
 mod crew;

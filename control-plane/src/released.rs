@@ -11,7 +11,9 @@ pub use crate::{
 };
 
 impl table::Table {
-    /// A compatibility wrapper for [`Table::news`](table::Table::news), which new code should use.
+    /// Returns the encoded decisions that have changed after sequence number `since`, and the new
+    /// sequence number. This is a compatibility wrapper for [`Table::news`](table::Table::news),
+    /// which new code should use.
     pub fn frame(&self, since: Option<u64>, now: Timestamp) -> Option<(Bytes, u64)> {
         let told = since.map(table::Position::all_of);
         let news = self.news(told, table::Changes::All, now);
@@ -24,7 +26,8 @@ pub mod budget {
     use super::*;
     use crate::board;
 
-    /// A compatibility wrapper for [`board::Board::may_open`], which new code should use.
+    /// Returns whether the breaker of the backend `name` may open. This is a compatibility wrapper
+    /// for [`board::Board::may_open`], which new code should use.
     pub fn may_open(board: &board::Board, name: &BackendName, now: Timestamp) -> bool {
         board.may_open(name, now)
     }

@@ -1,10 +1,11 @@
-//! Staged rollouts of a new fleet file.
+//! Staged rollouts of a new fleet file, in which a few agents try the file before all agents get
+//! it.
 //!
 //! The configuration in the store does not change until the last stage has passed. A file that is
 //! rolled back was therefore never active, and no restarted or older process can bring it back.
 //!
-//! A rollout and its fleet file are two separate journal records, so any replica can continue the
-//! rollout.
+//! A rollout and its fleet file are stored as two records in the journal that all replicas share,
+//! so any replica can continue the rollout.
 //!
 //! * `stage` decides which agents get the new file, and collects their reports.
 //! * `drive` rolls the file back or advances to the next stage.
@@ -58,8 +59,9 @@ impl Record for v1::Rollout {
         time(self.update_time)
     }
 
-    /// Merges another copy of the rollout. If either copy has finished, its state wins. Otherwise
-    /// the result has the higher stage of the two, and the state that was set most recently.
+    /// Merges another replica's copy of this rollout record into this one. If either copy shows the
+    /// rollout as finished, that copy wins. If neither does, the result has the higher of the two
+    /// stages, and the state that was set most recently.
     fn merge_copy(&mut self, mut other: Self) {
         let end = |of: &Self| if of.is_open() { 0 } else { of.state };
         let rank = |of: &Self| {
@@ -110,8 +112,8 @@ fn all(plane: &Plane, is_meant: impl Fn(&v1::Rollout) -> bool) -> Vec<v1::Rollou
     all
 }
 
-/// Returns the rollouts that are running or paused, oldest first. Only the first is carried out;
-/// any others were started concurrently.
+/// Returns the rollouts that are running or paused, oldest first. There is more than one only if
+/// several were started concurrently, and then only the oldest is carried out.
 pub(crate) fn open(plane: &Plane) -> Vec<v1::Rollout> {
     all(plane, v1::Rollout::is_open)
 }
@@ -121,14 +123,15 @@ pub(crate) fn of_input(plane: &Plane, digest: &str) -> Option<v1::Rollout> {
     all(plane, |one| one.input_digest == digest).pop()
 }
 
-/// Returns whether a token that is limited to these owners may control or end a rollout.
+/// Returns whether a rollout has owners (teams) and all of them are in `owners`. Only then may a
+/// token that is limited to `owners` control or end the rollout.
 pub(crate) fn belongs_to(rollout: &v1::Rollout, owners: &BTreeSet<String>) -> bool {
     !rollout.owners.is_empty() && rollout.owners.iter().all(|owner| owners.contains(owner))
 }
 
-/// Fails if a rollout is in progress that does not belong to `owners`. Any new revision would end
-/// that rollout, and one team must not end another's. This replica starts no rollout until the
-/// returned lock guard is dropped.
+/// Fails if a rollout is in progress that does not belong to the teams in `owners`. Any new
+/// configuration revision would end that rollout, and one team must not end another team's rollout.
+/// On success, returns a lock guard; this replica starts no rollout until the guard is dropped.
 pub(crate) async fn exclude_others<'p>(
     plane: &'p Plane,
     owners: &BTreeSet<String>,
@@ -145,8 +148,9 @@ pub(crate) async fn exclude_others<'p>(
     }
 }
 
-/// Starts a rollout, or returns the existing rollout of the same fleet file. If the file comes from
-/// a replica's disk and an earlier rollout of it ended without success, no new rollout is started.
+/// Starts a staged rollout of a new fleet file, or returns the rollout that is already in progress
+/// for that file. If the file comes from a replica's disk and its last rollout ended without
+/// success, returns that rollout instead of trying again.
 pub(crate) async fn begin(
     plane: &Plane,
     live: &InForce,
@@ -168,8 +172,8 @@ pub(crate) async fn begin(
         }
         (None, None) => {}
     }
-    // Derive the ID from the file, so that replicas that find the same file on their disks start
-    // the same rollout.
+    // Derive the rollout's ID from the fleet file's digest, so that replicas that find the same
+    // file on their disks start the same rollout.
     let last = all(plane, |_| true).pop().unwrap_or_default();
     let (hash, mut rollout) = (
         ShedKey::of(format!("{digest} {}", last.id).as_bytes()).bits(),
@@ -338,8 +342,8 @@ pub(crate) async fn set_state(
     } else {
         shorten(&why, LONGEST)
     };
-    // The newer copy wins a merge, so this timestamp must be later than that of the copy it
-    // replaces, even if clocks disagree.
+    // Make the update time later than the rollout's previous one, even if the replicas' clocks
+    // disagree, because the newer copy wins when replicas merge their copies of the record.
     rollout.update_time = Some(timestamp(
         plane
             .clock
@@ -351,13 +355,14 @@ pub(crate) async fn set_state(
 }
 
 /// Saves a changed rollout, notifies this replica's agents and the other replicas, and records an
-/// event. The event reuses an existing kind, because released clients know no event kinds for
-/// rollouts.
+/// event. The event borrows one of the configuration event kinds, because already released API
+/// clients know no event kinds for rollouts.
 async fn store(plane: &Plane, rollout: &v1::Rollout, said: String, caller: Option<&Caller>) {
     plane.journal.lock().rollouts.merge(rollout.clone());
     journal::announce(plane);
     plane.rollouts.follow(plane);
-    // If the store is unreachable, the record stays in memory until a later exchange succeeds.
+    // Write the rollout record to the store. An error can be ignored, because the record stays in
+    // memory until a later exchange with the store succeeds.
     let _ = journal::exchange(plane).await;
     let kind = match rollout.state() {
         RolloutState::TakenBack => v1::EventKind::ConfigRefused,

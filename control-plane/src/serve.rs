@@ -30,7 +30,8 @@ use crate::{
 
 /// The interval between HTTP/2 keepalive pings on an idle connection.
 const KEEPALIVE: Duration = Duration::from_secs(15);
-/// The time allowed for the reply to a keepalive ping. See [`KEEPALIVE`].
+/// The time allowed for the reply to an HTTP/2 keepalive ping before the connection is closed.
+/// Pings are sent every [`KEEPALIVE`].
 const KEEPALIVE_WITHIN: Duration = Duration::from_secs(10);
 
 /// The maximum number of concurrent calls on one connection. This allows for all the watch streams
@@ -38,8 +39,8 @@ const KEEPALIVE_WITHIN: Duration = Duration::from_secs(10);
 /// reaches it blocks silently instead of getting an error.
 const STREAMS: u32 = 256 + 100;
 
-/// The maximum size of an HTTP/2 header list, in bytes. Configuration errors are returned in
-/// headers.
+/// The maximum size of an HTTP/2 header list, in bytes. It must leave room for configuration
+/// errors, which are returned in headers.
 const HEADERS: u32 = 16 << 10;
 
 /// The time allowed for streams to close during shutdown.
@@ -101,7 +102,8 @@ pub struct Beside {
     pub collector: Option<Collector>,
 }
 
-/// Like [`serve_with`], but also sets up dashboard links and metric export.
+/// Runs a replica like [`serve_with`], but also sets up the dashboard links and the metric export
+/// given in `beside`.
 ///
 /// # Errors
 /// Fails if the gRPC reflection service cannot be built or the server fails.
@@ -121,7 +123,8 @@ pub async fn serve_beside(
     .await
 }
 
-/// Like [`serve_beside`], but also takes settings for Envoy and HAProxy agents.
+/// Runs a replica like [`serve_beside`], but also takes settings for the Envoy and HAProxy
+/// instances that act as agents.
 ///
 /// # Errors
 /// Fails if the gRPC reflection service cannot be built or the server fails.
@@ -138,8 +141,8 @@ pub async fn serve_adapters(
     let plane = Arc::new(plane);
     let mut tasks = JoinSet::new();
     spawn(&mut tasks, &plane, options.config);
-    // The following tasks are not part of `spawn`, because a simulated replica has no operators and
-    // does not need them.
+    // The following tasks are started here rather than in `spawn`, which simulated replicas also
+    // call. A simulated replica has no operators and does not need these tasks.
     tasks.spawn(journal::run(plane.clone()));
     tasks.spawn(crate::rollouts::run(plane.clone()));
     tasks.spawn(crate::traffic::run(plane.clone()));
@@ -181,15 +184,16 @@ pub async fn serve_adapters(
             "some streams did not close before the shutdown timeout"
         ),
     }
-    // Wait until this replica has released its concurrency slots, so that other replicas need not
-    // wait for them to expire.
+    // Wait until this replica has released its share of the fleet-wide concurrency limits, so that
+    // the other replicas need not wait for that share to expire.
     let _ = tokio::time::timeout(DRAIN, until_set(&plane.usage.has_left)).await;
     exports.join_next().await;
     tasks.shutdown().await;
     Ok(())
 }
 
-/// Starts all tasks of a replica that need no socket.
+/// Starts the background tasks that both real and simulated replicas run. None of these tasks needs
+/// a socket.
 pub(crate) fn spawn(tasks: &mut JoinSet<()>, plane: &Arc<Plane>, file: Option<config::ConfigFile>) {
     tasks.spawn(Coordinator::new(plane.clone()).run());
     let of = |plane: &Arc<Plane>| plane.clone();

@@ -76,8 +76,9 @@ impl Replica {
         Reader::new(self.plane.clone())
     }
 
-    /// Serves an Envoy's runtime layer stream if `is_runtime` is set, and otherwise its load report
-    /// stream.
+    /// Serves one stream from a simulated Envoy: the runtime layer stream if `is_runtime` is set,
+    /// or else the load report stream. `up` carries the Envoy's messages, and the returned stream
+    /// carries the replica's responses.
     pub fn envoy(
         &self,
         is_runtime: bool,
@@ -90,7 +91,8 @@ impl Replica {
         }
     }
 
-    /// Starts serving the given HAProxy instances.
+    /// Starts treating the given HAProxy instances as agents, and returns the simulated ports
+    /// through which they send log lines and agent checks.
     pub fn haproxys(&self, senders: Vec<Sender>) -> HaProxyPorts {
         let all = Arc::new(HaProxys::new(self.plane.clone(), senders));
         let ports = HaProxyPorts(all.clone());

@@ -1,6 +1,7 @@
-//! Tracks which traffic splits have been rolled back. A rollback lasts until an operator resumes
-//! the split or the split is removed from the fleet file. Agents receive the whole list. The
-//! evidence for automatic rollbacks is collected in `usage/splits.rs`.
+//! Tracks which traffic splits have been rolled back. A split sends a share of one service's
+//! traffic to another service, such as a canary. A rollback lasts until an operator resumes the
+//! split or the split is removed from the fleet file. Agents receive the whole list of rolled-back
+//! splits. The evidence for automatic rollbacks is collected in `usage/splits.rs`.
 
 use std::time::Duration;
 
@@ -19,13 +20,13 @@ use crate::{
 /// share.
 pub(crate) type SplitName = (ServiceName, ServiceName);
 
-/// How long a change to a split is also included in the replica's usage snapshot, which other
-/// replicas read sooner than the journal.
+/// For this long after a traffic split is rolled back or resumed, the change is also sent with the
+/// replica's usage data, because that data reaches other replicas sooner than the journal does.
 const URGENT_FOR: Duration = Duration::from_secs(3);
 
-/// The grace period before the rollback of a split is cleared because the split is not in this
-/// replica's fleet file. Another replica may have received the file that defines the split earlier
-/// than this one.
+/// The minimum age of a traffic split's rollback before it may be cleared for naming a split that
+/// is not in this replica's fleet file. The delay is needed because another replica may already
+/// have a newer file that defines the split.
 const CONFIG_LAG: Duration = Duration::from_secs(5);
 
 impl Record for v1::Split {
@@ -42,7 +43,8 @@ impl Record for v1::Split {
     }
 }
 
-/// Returns the journal record of a split, or a blank record if the split was never rolled back.
+/// Returns the stored record of a traffic split's rollback state, or a blank record if the split
+/// was never rolled back.
 pub(crate) fn get(plane: &Plane, (service, target): &SplitName) -> v1::Split {
     let mut blank = v1::Split::default();
     (blank.service, blank.target) = (service.to_string(), target.to_string());
@@ -61,8 +63,8 @@ pub(crate) fn all(plane: &Plane) -> Vec<(SplitName, v1::Split)> {
     configured.into_iter().flatten().map(with_share).collect()
 }
 
-/// Returns all splits in the fleet file, with the recent request outcomes of both the service and
-/// the target.
+/// Returns all traffic splits in the fleet file, each with the recent request outcomes of the
+/// original service and of the target service that receives a share of its traffic.
 pub(crate) fn with_outcomes(plane: &Plane) -> Vec<v1::Split> {
     let mut splits = Vec::new();
     for (name, mut split) in all(plane) {
@@ -132,8 +134,8 @@ pub(crate) fn change(
     caller: Option<&Caller>,
 ) -> v1::Split {
     let mut split = get(plane, name);
-    // The newer copy wins a merge, so this timestamp must be later than that of the copy it
-    // replaces, even if clocks disagree.
+    // Make the update time later than the split's previous one, even if the replicas' clocks
+    // disagree, because the newer copy wins when replicas merge their copies of the record.
     let at = plane
         .clock
         .now()
@@ -147,17 +149,18 @@ pub(crate) fn change(
     split
 }
 
-/// Updates the timestamp of a split's rollback to the present. An agent's backup may still contain
-/// a record that resumes the split, which the store has lost. The later record wins a merge, so
-/// this keeps the split rolled back.
+/// Sets the timestamp of a traffic split's rollback to the present, so that the split stays rolled
+/// back. An agent's backup may still hold a record that resumes the split, even though the store
+/// has lost that record. When the two records are merged, the later timestamp wins.
 pub(crate) fn repeat(plane: &Plane, name: &SplitName) {
     let mut split = get(plane, name);
     split.update_time = Some(timestamp(plane.clock.now()));
     plane.journal.lock().splits.merge(split);
 }
 
-/// Logs and stores the event for a split that was rolled back or resumed. The event uses the kinds
-/// for drains, because released clients know no event kind for splits.
+/// Logs and stores the event for a traffic split that was rolled back or resumed. The event borrows
+/// the kinds `DrainSet` and `DrainCleared`, because already released API clients know no event kind
+/// for splits.
 pub(crate) async fn report(
     plane: &Plane,
     name: &SplitName,
@@ -184,7 +187,8 @@ pub(crate) async fn report(
         .await;
 }
 
-/// Returns the most recent changes to splits, encoded for other replicas.
+/// Returns the records of the traffic splits that were rolled back or resumed in the last few
+/// seconds, encoded for sending to other replicas.
 pub(crate) fn urgent_changes(plane: &Plane) -> Vec<Vec<u8>> {
     let (now, tables) = (plane.clock.now(), plane.journal.lock());
     let recent = tables
@@ -194,7 +198,8 @@ pub(crate) fn urgent_changes(plane: &Plane) -> Vec<Vec<u8>> {
     recent.map(Message::encode_to_vec).collect()
 }
 
-/// Merges another replica's most recent changes to splits.
+/// Merges the records of traffic splits that another replica has just rolled back or resumed into
+/// this replica's records.
 pub(crate) fn learn(plane: &Plane, changes: &[Vec<u8>]) {
     for split in changes
         .iter()
@@ -205,11 +210,12 @@ pub(crate) fn learn(plane: &Plane, changes: &[Vec<u8>]) {
     journal::announce(plane);
 }
 
-/// Clears the rollbacks of splits that have been removed from the fleet file, because the next
-/// canary may reuse the name. Only the first replica by name does this.
+/// Clears the rollbacks of traffic splits that have been removed from the fleet file, because a
+/// later canary may reuse the split's name. Only the replica whose name sorts first does this.
 pub(crate) async fn forget_removed(plane: &Plane) {
-    // Refresh the configuration first, because this replica may have written an outdated file to a
-    // store that lost its data.
+    // Reload the configuration from the store before clearing any rollback, because this replica's
+    // fleet file may be outdated. It may even have written that outdated file to a store that lost
+    // its data.
     if removed(plane).is_empty() || config::refresh(plane).await.is_err() {
         return;
     }

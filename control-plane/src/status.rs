@@ -23,8 +23,8 @@ const NAMED: usize = 20;
 /// response headers.
 pub fn with_details(code: Code, text: impl Into<String>, details: ErrorDetails) -> Status {
     let text = text.into();
-    // Estimate each character's encoded size. The text is sent twice: percent-encoded in the
-    // message, and in base64 with the details.
+    // Estimate how many header bytes each character of the error text takes. The text is sent
+    // twice: percent-encoded in the status message, and in base64 with the details.
     let cost = |c: char| match c.is_ascii_alphanumeric() {
         true => 3,
         false => 5 * c.len_utf8(),
@@ -83,8 +83,8 @@ pub fn precondition(reason: &str, message: impl Into<String>) -> Status {
     with_details(Code::FailedPrecondition, message, details)
 }
 
-/// Returns a `NOT_FOUND` error that suggests the closest of the `known` names, and the command
-/// `list` for listing them all.
+/// Returns a `NOT_FOUND` error for `name`. The message suggests the most similar of the `known`
+/// names, and mentions `list`, the command that lists all of them.
 pub fn not_found<'a>(
     what: &str,
     name: &str,
@@ -95,7 +95,8 @@ pub fn not_found<'a>(
     missing(what, name, &format!("{guess} `{list}` lists them all"))
 }
 
-/// Returns a `NOT_FOUND` error that lists the `known` names. Use this when there are only a few.
+/// Returns a `NOT_FOUND` error for `name` whose message lists the `known` names. Use this when
+/// there are only a few known names.
 pub fn not_among<'a>(
     what: &str,
     name: &str,

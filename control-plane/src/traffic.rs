@@ -19,10 +19,12 @@ use crate::{
     plane::{Plane, pause},
 };
 
-/// The time constant with which request counts decay, in seconds.
+/// The time constant, in seconds, with which each route's request count decays exponentially, so
+/// that recent traffic counts most.
 const FADES: f64 = 120.0;
 
-/// The decayed request count below which a route is considered unused.
+/// A route is considered unused, and is forgotten, once its request count has decayed below this
+/// value.
 const LEAST: f64 = 0.05;
 
 /// The number of recent sample requests kept for each route, and the size limit for each sample in
@@ -52,7 +54,8 @@ struct State {
 
 #[derive(Debug)]
 struct Used {
-    /// The route's decayed request counts as of `at`.
+    /// The route's request counts, which decay over time. They were last brought up to date at the
+    /// time `at`.
     faded: v1::RouteTraffic,
     at: Timestamp,
     since: Timestamp,
@@ -73,12 +76,13 @@ impl Record for v1::ReplicaTraffic {
     }
 }
 
-/// Returns the fraction of a count that remains after decaying for `time`.
+/// Returns the fraction of a route's request count that remains after `time` of exponential decay.
 fn kept(time: Duration) -> f64 {
     (-time.as_secs_f64() / FADES).exp()
 }
 
-/// Scales the counts in `sum` by `share`, then adds the counts and samples of `new`.
+/// Adds the request counts and sample requests of `new` to `sum`. The old counts in `sum` are first
+/// multiplied by `share`, so that they can decay.
 fn add(sum: &mut v1::RouteTraffic, share: f64, new: &v1::RouteTraffic) {
     let sane = |count: f64| if count > 0.0 { count.min(1e12) } else { 0.0 };
     (sum.route, sum.requests) = (new.route, share * sum.requests + sane(new.requests));
@@ -109,7 +113,8 @@ impl Traffic {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Records one agent's traffic report.
+    /// Records an agent's report of how many requests matched each route, and how many matched no
+    /// route.
     pub(crate) fn record(
         &self,
         live: &InForce,
@@ -172,7 +177,8 @@ impl Traffic {
         rates.collect()
     }
 
-    /// Returns the rate of requests that match no route at this replica's agents, with an example.
+    /// Returns the rate of requests that match no route at this replica's agents, with the host and
+    /// path of one such request as an example.
     pub(crate) fn unrouted(&self, now: Timestamp) -> v1::Unrouted {
         let (mut state, mut own) = (self.lock(), v1::Unrouted::default());
         state.unrouted.retain(|_, (_, until)| now < *until);

@@ -1,14 +1,19 @@
 //! Tracks how agents use the resources that the whole fleet shares, and grants each agent its
-//! share. This covers adaptive concurrency limits, fixed concurrency slots, quotas, heavy clients
-//! of a service that sheds load, the load that backends report, connections to a drained region,
-//! the outcomes of splits, and ready endpoints.
+//! share. This module tracks:
 //!
-//! None of this data is committed. Each replica sums its agents' reports and exchanges the result
-//! with the other replicas several times per second, as one snapshot (`UsageRegister`).
+//! * adaptive and fixed limits on concurrent requests, and rate quotas;
+//! * the heaviest clients of a service that sheds load;
+//! * the load that backends report, and their ready endpoints;
+//! * the connections that remain to a drained region;
+//! * the request outcomes of traffic splits.
 //!
-//! While the exchange fails, a replica is partitioned (`is_apart`). Agents may move to it, and no
-//! other replica can hand over their shares. The replica therefore assumes an equal share of the
-//! slots and quotas for each of its agents.
+//! None of this data is committed as a lasting record. Each replica sums its agents' reports and
+//! exchanges the result with the other replicas several times per second, as one snapshot
+//! (`UsageRegister`).
+//!
+//! While the exchange fails, a replica counts as partitioned (`is_apart`). Agents may move to the
+//! partitioned replica, and no other replica can hand over their shares. The replica therefore
+//! assumes an equal share of the concurrency limits and quotas for each of its agents.
 
 mod allowances;
 mod callers;
@@ -45,7 +50,8 @@ use crate::{
 /// short enough that requests waiting for a concurrency slot still get one.
 const APART_AFTER: Duration = Duration::from_millis(500);
 
-/// The usage snapshots of the other replicas.
+/// Each other replica's latest summary of how its agents use shared resources, such as concurrency
+/// limits and quotas.
 type Others = [(ReplicaId, UsageRegister)];
 
 /// Everything that this replica knows about the fleet's use of shared resources.
@@ -53,8 +59,9 @@ type Others = [(ReplicaId, UsageRegister)];
 pub(crate) struct Usage {
     state: Mutex<State>,
     pub(crate) limits: limits::Limits,
-    /// The capacity, in requests per second, of each backend that sets `capacity_rps_per_endpoint`,
-    /// as of the last exchange.
+    /// The capacity, in requests per second, of each backend that sets `capacity_rps_per_endpoint`.
+    /// It is recomputed from the number of ready endpoints after each exchange of usage data
+    /// between replicas.
     capacities: Mutex<BTreeMap<BackendName, f64>>,
     hurry: Notify,
     /// Whether this replica has finished its last usage exchange during shutdown.
@@ -73,16 +80,18 @@ struct State {
     others: Vec<(ReplicaId, UsageRegister)>,
     /// The time at which `others` was read from the store.
     read: Timestamp,
-    /// The number of agents across all replicas at the last successful exchange.
+    /// The number of agents across all replicas, as of the last time that usage data was exchanged
+    /// with the other replicas.
     agents_known: u32,
-    /// The start time of the first failed exchange since the last successful one.
+    /// The time at which exchanging usage data with the other replicas started to fail, or `None`
+    /// if the last exchange succeeded.
     fails_since: Option<Timestamp>,
     is_apart: bool,
 }
 
 impl State {
-    /// Records the result of an exchange that started at `now`. `others` holds the other replicas'
-    /// snapshots, or is `None` if the exchange failed.
+    /// Records the result of exchanging usage data with the other replicas, in an attempt that
+    /// started at `now`. `others` holds their data, or is `None` if the exchange failed.
     fn learn(&mut self, others: Option<Vec<(ReplicaId, UsageRegister)>>, now: Timestamp) {
         if let Some(others) = others {
             self.quotas.learn(&others);
@@ -151,8 +160,8 @@ impl Usage {
                 self.hurry();
             }
         }
-        // Release the lock to avoid a deadlock, because processing a demand report takes this lock
-        // and the statistics lock in the opposite order.
+        // Release the `state` lock to avoid a deadlock. The code below takes the statistics lock,
+        // and the code that processes demand reports takes the two locks in the opposite order.
         drop(state);
         for wire in &report.callers {
             if let Some((name, _)) = fleet.config.services.get_key_value(wire.service.as_str()) {
@@ -177,7 +186,8 @@ impl Usage {
             .collect()
     }
 
-    /// Makes the exchange loop run its next pass early.
+    /// Makes this replica exchange usage data with the other replicas earlier than scheduled, so
+    /// that a change takes effect sooner.
     pub(crate) fn hurry(&self) {
         self.hurry.notify_one();
     }
@@ -189,7 +199,8 @@ impl Usage {
         backend.capacity_rps.or_else(by_endpoints)
     }
 
-    /// Returns the recent request outcomes of a split's service and of its target.
+    /// Returns the recent request outcomes of a traffic split: first for the original service, then
+    /// for the target service that receives part of the traffic.
     pub(crate) fn split_outcomes(&self, name: &SplitName, now: Timestamp) -> [Outcomes; 2] {
         let state = self.lock();
         state.splits.recent(name, &state.others, now)
@@ -207,8 +218,8 @@ impl Usage {
         state.drains.remaining(name, &state.others)
     }
 
-    /// Queues this replica's request counts for a service's quota keys to be shared, and returns
-    /// the counts received from other replicas.
+    /// Queues this replica's request counts for a service's quota, so that they are sent to the
+    /// other replicas. Returns the counts that have arrived from those replicas, per quota key.
     pub(crate) fn exchange_quotas(
         &self,
         service: &ServiceName,
@@ -222,9 +233,10 @@ impl Usage {
         self.lock().is_apart
     }
 
-    /// Returns the number of agents across all replicas, which is normally `listed`. While usage
-    /// exchanges fail, returns the last known number instead, because `listed` then gradually loses
-    /// the other replicas' agents.
+    /// Returns the number of agents across all replicas. This is normally `listed`, the number of
+    /// agents that this replica currently knows of. While usage data cannot be exchanged with the
+    /// other replicas, returns the last good number instead, because their agents then gradually
+    /// drop out of `listed`.
     fn agents_known(&self, listed: u32) -> u32 {
         let mut state = self.lock();
         if state.fails_since.is_none() {
@@ -233,7 +245,8 @@ impl Usage {
         state.agents_known
     }
 
-    /// Returns whether a replica shares its usage, which older versions do not.
+    /// Returns whether this replica has received usage data from `replica`. Replicas that run an
+    /// older version send no usage data.
     pub(crate) fn is_shared_by(&self, replica: &ReplicaId) -> bool {
         self.lock().others.iter().any(|(id, _)| id == replica)
     }

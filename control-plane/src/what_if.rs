@@ -36,7 +36,8 @@ use crate::{
 /// The interval at which the demand of all services is sampled.
 const EVERY: Duration = Duration::from_secs(1);
 
-/// The number of demand samples between two predictions of each region's loss.
+/// The effect of losing each region is predicted again after this many samples of the services'
+/// demand.
 const LOOKS_PER_PREDICTION: u64 = 10;
 
 #[derive(Debug, Default)]
@@ -51,7 +52,8 @@ struct State {
 }
 
 impl WhatIf {
-    /// Returns the latest predicted totals for the loss of each region.
+    /// Returns, for each region, the latest prediction of what losing that region would do,
+    /// totalled over all services.
     pub(crate) fn losses(&self) -> BTreeMap<RegionName, v1::PredictLossResponse> {
         self.lock().losses.clone()
     }
@@ -73,8 +75,8 @@ impl WhatIf {
 pub(crate) async fn run(plane: Arc<Plane>) {
     let (mut looks, mut estimator) = (0_u64, shadow::Estimator::default());
     while pause(&plane, EVERY).await {
-        // Skip the sample while the store is unreachable, because the statistics are not being
-        // updated.
+        // Skip sampling the services' demand while the store is unreachable, because the fleet's
+        // statistics are then not being updated.
         let Some(fleet) = plane
             .fleet()
             .filter(|_| *plane.store_up.borrow() && plane.journal.lock().is_read)
@@ -119,7 +121,8 @@ pub(crate) fn regions(fleet: &Fleet) -> BTreeSet<&RegionName> {
         .collect()
 }
 
-/// Predicts the effect of losing `region` on those of the given services that run in it.
+/// Predicts the effect of losing `region` on each of the given `services`, and totals the results.
+/// Services that do not run in `region` are skipped.
 pub(crate) async fn loss(
     plane: &Plane,
     fleet: &Fleet,

@@ -1,5 +1,6 @@
 //! Tracks a backend's addresses, and which of them are usable according to DNS, health checks and
-//! ejections. The rules are in [`breaker_core::endpoints`]; this module holds their state.
+//! ejections (temporary removals after failed requests). The rules are in
+//! [`breaker_core::endpoints`]; this module holds their state.
 //!
 //! All cores share this state. A dead endpoint therefore costs a few failed requests once, instead
 //! of once per core, and operators see one consistent state. Requests read a few rarely written
@@ -50,8 +51,8 @@ const MAX_ABSENT: usize = 256;
 /// The endpoints of one backend, with their resolved addresses and health state.
 #[derive(Debug)]
 pub struct Addresses {
-    /// A counter that is incremented on every change, so that a core can detect changes with one
-    /// read.
+    /// A counter that is incremented whenever the backend's addresses or their health change, so
+    /// that a core can detect changes with one read.
     changes: AtomicU64,
     unhealthy: ArcSwap<Unhealthy>,
     /// Endpoints that an operator has taken out of traffic.
@@ -66,18 +67,20 @@ pub struct Addresses {
     /// first. Requests never take this lock.
     absent: Mutex<Vec<(Arc<TargetAddress>, Instant)>>,
     ejection: ArcSwap<Ejection>,
-    /// Serialises ejections, so that the limit on ejected addresses is not exceeded. Requests use
-    /// `try_lock`: if the lock is busy, the ejection is left to the next failure.
+    /// Held while a failing address is ejected (taken out of traffic), so that concurrent ejections
+    /// cannot exceed the limit on ejected addresses. Requests use `try_lock`: if the lock is busy,
+    /// the ejection is left to the next failure.
     ejecting: Mutex<()>,
     /// Whether the backend's service has a health check configured.
     has_health_check: AtomicBool,
     start: Instant,
 }
 
-/// One address of one endpoint.
+/// One network address of a backend's endpoint, with its connection count and health state. An
+/// endpoint whose DNS name resolves to several addresses has one of these for each.
 #[derive(Debug)]
 pub struct TargetAddress {
-    /// The configured endpoint.
+    /// The configured endpoint to which this address belongs.
     pub endpoint: Endpoint,
     /// The socket address, or `None` if the endpoint's DNS name has not been resolved yet.
     pub address: Option<SocketAddr>,
@@ -88,8 +91,8 @@ pub struct TargetAddress {
     /// Whether a connection to this address has failed since the health checker last read this
     /// flag.
     refused: AtomicBool,
-    /// Whether a connection to this address has failed since its DNS name was last looked up. If
-    /// so, the name should be looked up again early.
+    /// Whether a connection to this address has failed after its DNS name was last looked up. If
+    /// so, the name should be looked up again early, because it may now point elsewhere.
     look_up: AtomicBool,
     /// Whether DNS has stopped returning this address. The address may reappear later.
     absent: AtomicBool,
@@ -125,7 +128,7 @@ impl TargetAddress {
     }
 
     /// Returns whether a connection to this address has failed since the last call. If so, the DNS
-    /// name may have moved and should be looked up again.
+    /// name should be looked up again, because it may now point to a different address.
     pub fn take_look_up(&self) -> bool {
         take(&self.look_up)
     }
@@ -133,10 +136,10 @@ impl TargetAddress {
     /// Counts a new connection to this address, or returns `None` if the connection limit is
     /// reached.
     ///
-    /// `all` is the limit for all cores together, `part` is one core's share of it, and `own` is
-    /// the number of connections that the calling core already has. A core may exceed its share,
-    /// because clients are not spread evenly over cores. It must then leave 1/64 of the limit free
-    /// for other cores.
+    /// `all` is the limit for all cores together, `part` is one core's share of that limit, and
+    /// `own` is the number of connections that the calling core already has. A core may exceed its
+    /// share, because clients are not spread evenly over cores. A core that does so must leave 1/64
+    /// of the limit free for other cores.
     pub fn count(self: &Arc<Self>, own: u32, part: u32, all: u32) -> Option<TargetConnection> {
         let most = match own {
             // Every core may open at least one connection.
@@ -193,8 +196,9 @@ impl Addresses {
         self.targets.load_full()
     }
 
-    /// Returns the addresses of the endpoints that are not drained. If a new fleet file leaves only
-    /// drained endpoints, returns those instead.
+    /// Returns the addresses of the endpoints that an operator has not drained (taken out of
+    /// traffic). If a new fleet file leaves only drained endpoints, returns the drained endpoints'
+    /// addresses instead.
     pub fn undrained(&self) -> Arc<Vec<Arc<TargetAddress>>> {
         let all = self.targets();
         if self.drained.load().is_empty() {
@@ -212,7 +216,8 @@ impl Addresses {
         self.drained.load().contains(&target.endpoint.to_string())
     }
 
-    /// Sets the drained endpoints. Returns whether they changed.
+    /// Sets the endpoints that an operator has taken out of traffic, and returns whether that set
+    /// changed.
     pub(crate) fn set_drained(&self, drained: BTreeSet<String>) -> bool {
         let differs = **self.drained.load() != drained;
         if differs {
@@ -227,7 +232,7 @@ impl Addresses {
         self.unhealthy.load_full()
     }
 
-    /// Sets the result of health checks.
+    /// Sets the endpoints that health checks found unhealthy.
     pub(crate) fn set_unhealthy(&self, unhealthy: Unhealthy) {
         if **self.unhealthy.load() != unhealthy {
             self.unhealthy.store(Arc::new(unhealthy));
@@ -235,8 +240,9 @@ impl Addresses {
         }
     }
 
-    /// Applies the configured endpoints and ejection settings. If `anew` is set, all endpoints are
-    /// treated as new, so their health state and open connections are discarded.
+    /// Applies the configured endpoints, and the settings for ejecting failing addresses. If `anew`
+    /// is set, all endpoints are treated as new, so their health state and open connections are
+    /// discarded.
     pub fn configure(&self, endpoints: &[Endpoint], ejection: Ejection, anew: bool) {
         self.ejection.store(Arc::new(ejection));
         let mut lists = self.lists.lock().unwrap_or_else(PoisonError::into_inner);
@@ -244,8 +250,8 @@ impl Addresses {
         self.use_list(&lists, anew);
     }
 
-    /// Rebuilds `targets` from the discovered endpoint list if there is one, and otherwise from the
-    /// configured list.
+    /// Rebuilds the backend's addresses (`targets`) from the endpoints that service discovery
+    /// found, or from the configured endpoints if there is no discovered list.
     fn use_list(&self, lists: &Lists, anew: bool) {
         let endpoints = lists.discovered.as_ref().unwrap_or(&lists.configured);
         // Discovered endpoints skip the initial health check, because the discovery source checks
@@ -348,8 +354,8 @@ impl Addresses {
                 && (!other.is_failing() || target.is_failing())
         };
         let mut all: Vec<_> = targets.iter().filter(sibling).collect();
-        // Start with the addresses that sort after `target`. Otherwise all failing addresses would
-        // fall back to the same one.
+        // Among equally healthy fallback addresses, start with those that sort after `target`, so
+        // that different failing addresses do not all fall back to the same address.
         all.sort_by_cached_key(|other| {
             (
                 self.ejected_for(other, now),

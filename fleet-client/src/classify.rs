@@ -21,14 +21,16 @@ const RETRY_AFTER_MS: &str = "retry-after-ms";
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Verdict {
-    /// The class of the outcome.
+    /// Whether the request succeeded, failed, met an overloaded backend, or was abandoned by its
+    /// client.
     pub class: OutcomeClass,
     /// The delay from the backend's Retry-After or gRPC pushback, if any.
     pub retry_after: Option<Duration>,
 }
 
 impl Verdict {
-    /// Returns a verdict without a retry delay.
+    /// Returns a request outcome of the given class, for which the backend asked for no retry
+    /// delay.
     pub(crate) const fn of(class: OutcomeClass) -> Self {
         Self {
             class,
@@ -50,7 +52,8 @@ pub fn is_grpc(headers: &HeaderMap) -> bool {
     rest.is_some_and(|rest| matches!(rest.first(), None | Some(b'+' | b';')))
 }
 
-/// Returns the verdict if the response headers determine it, or `None` if it depends on the body.
+/// Classifies a response as a success, failure or overload from its status and headers alone.
+/// Returns `None` if the outcome is not known until the body ends.
 pub fn at_header(grpc: bool, status: StatusCode, headers: &HeaderMap) -> Option<Verdict> {
     if grpc && headers.contains_key("grpc-status") {
         return Some(of_grpc(headers));
@@ -64,8 +67,8 @@ pub fn at_header(grpc: bool, status: StatusCode, headers: &HeaderMap) -> Option<
     }
 }
 
-/// Returns the verdict for a response whose body ended normally. A gRPC response without a status
-/// is a failure, because clients see it as `UNKNOWN`.
+/// Classifies a response whose body ended normally as a success, failure or overload. A gRPC
+/// response without `grpc-status` is a failure, because clients see it as `UNKNOWN`.
 pub fn at_end(grpc: bool, status: StatusCode, trailers: Option<&HeaderMap>) -> Verdict {
     match trailers {
         _ if !grpc || status != StatusCode::OK => Verdict::of(OutcomeClass::Success),
@@ -74,8 +77,9 @@ pub fn at_end(grpc: bool, status: StatusCode, trailers: Option<&HeaderMap>) -> V
     }
 }
 
-/// Returns the verdict for headers or trailers that contain `grpc-status`. A non-numeric status
-/// counts as `UNKNOWN`, as the gRPC specification requires.
+/// Classifies a gRPC response as a success, failure or overload from the `grpc-status` in its
+/// headers or trailers. A non-numeric status counts as `UNKNOWN`, as the gRPC specification
+/// requires.
 fn of_grpc(headers: &HeaderMap) -> Verdict {
     const UNKNOWN: u32 = 2;
     let status = headers.get("grpc-status").and_then(|v| v.to_str().ok());
@@ -90,9 +94,11 @@ fn of_grpc(headers: &HeaderMap) -> Verdict {
     }
 }
 
-/// Returns the retry delay from `retry-after-ms`, which is more precise, or else from `Retry-After`
-/// in either of its forms. Invalid values are ignored. A date is compared with the response's
-/// `Date` header if there is one, rather than with this host's clock.
+/// Returns the retry delay that a response asks for. `retry-after-ms` is preferred to `Retry-After`
+/// because it is more precise. Invalid values are ignored.
+///
+/// If `Retry-After` is a date, the delay is measured from the response's `Date` header, or from
+/// this host's clock if that header is missing.
 fn retry_after(headers: &HeaderMap, now: impl Fn() -> SystemTime) -> Option<Duration> {
     let millis = headers
         .get(RETRY_AFTER_MS)
@@ -122,9 +128,11 @@ pub struct OverloadAnswer {
     pub(crate) wait: Option<Duration>,
 }
 
-/// Detects a response in which the backend rejects a request as overloaded: a 429, a 503 with
-/// Retry-After, or a gRPC status with a retry delay (pushback). Returns `None` if the pushback
-/// forbids retries, because that response must go to the client as it is.
+/// Detects whether a response is an overload rejection: a 429, a 503 with Retry-After, or a gRPC
+/// error with a retry delay (pushback).
+///
+/// Returns `None` for any other response. It also returns `None` if a gRPC pushback forbids
+/// retries, because such a response must reach the client unchanged.
 pub fn refusal(grpc: bool, status: StatusCode, headers: &HeaderMap) -> Option<OverloadAnswer> {
     let wait = match status {
         StatusCode::OK if grpc && headers.contains_key("grpc-status") => {

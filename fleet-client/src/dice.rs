@@ -3,8 +3,8 @@
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-/// A fast per-core random number generator (xorshift). Only one core uses it. The state is atomic
-/// only so that the admission gate that holds it can be moved to that core's thread.
+/// A fast random number generator (xorshift) for use by a single CPU core. Its state is atomic only
+/// so that the struct that owns the generator can be moved to that core's thread.
 #[derive(Debug)]
 pub struct Dice(AtomicU64);
 

@@ -13,8 +13,8 @@ use crate::admit::{backend::SharedState, snapshot::Snapshot};
 /// Hooks through which a proxy prepares each new configuration before requests use it. The hooks
 /// may read files.
 pub trait Extension: Debug + Sync {
-    /// Configures one backend. Returns `true` if its connections and the state of its endpoints
-    /// must be discarded.
+    /// Applies a new configuration to the proxy's own state for one backend. Returns `true` if the
+    /// backend's connections and endpoint state must be discarded.
     fn configure_backend(
         &self,
         shared: &SharedState,
@@ -22,15 +22,17 @@ pub trait Extension: Debug + Sync {
         backend: &fleet_config::Backend,
     ) -> bool;
 
-    /// Initialises the proxy's attachment on the new snapshot `next`.
+    /// Builds the proxy's own state for the new configuration `next`, and stores it in
+    /// `next.attachment`. `before` is the previous configuration, if any.
     fn configure(&self, next: &Snapshot, before: Option<&Snapshot>);
 
     /// Returns one sentence for each thing that the configuration requires but this host lacks.
     fn problems(&self, table: &Snapshot) -> Vec<String>;
 }
 
-/// Holds the proxy's extension, if there is one. The lock is held while a configuration is
-/// installed, and requests never take it.
+/// Holds the hooks (`Extension`) through which a proxy prepares each new configuration, if the
+/// proxy has registered any. The lock is held while a configuration is installed, and requests
+/// never take it.
 #[derive(Debug, Clone, Default)]
 pub struct ExtensionSlot(Arc<Mutex<Option<&'static dyn Extension>>>);
 
@@ -39,8 +41,8 @@ impl ExtensionSlot {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Sets the extension and applies it to the active configuration. Does nothing if an extension
-    /// is already set.
+    /// Registers a proxy's configuration hooks, and runs them on the active configuration. Does
+    /// nothing if hooks are already registered.
     pub(crate) fn fill(&self, extension: &'static dyn Extension, table: &ArcSwap<Snapshot>) {
         let mut slot = self.lock();
         if slot.is_some() {
@@ -61,7 +63,8 @@ impl ExtensionSlot {
     }
 }
 
-/// A lazily initialised value whose type only the proxy knows.
+/// A slot in which the proxy stores its own state, such as TLS settings, without this crate knowing
+/// the type. The value is created on first use.
 #[derive(Debug, Default)]
 pub struct Attachment(OnceLock<Box<dyn Any + Send + Sync>>);
 

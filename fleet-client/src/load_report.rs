@@ -19,8 +19,8 @@ const METRICS_BIN: HeaderName = HeaderName::from_static("endpoint-load-metrics-b
 const METRICS_JSON: HeaderName = HeaderName::from_static("endpoint-load-metrics-json");
 const FORMAT: HeaderName = HeaderName::from_static("endpoint-load-metrics-format");
 
-/// The scale of the fixed-point sum of loads, which is kept in millionths. Each load is capped at
-/// `MOST`.
+/// The factor by which reported loads are multiplied so that they can be summed as integers, in
+/// millionths. Each load is first capped at `MOST`.
 const MICRO: f64 = 1e6;
 const MOST: f64 = 1e6;
 
@@ -30,10 +30,12 @@ pub fn ask(request: &mut HeaderMap) {
     request.insert(FORMAT, HeaderValue::from_static("text"));
 }
 
-/// The load reports from one backend since the background task last read them.
+/// The sum and count of the load values that one backend has reported in its responses since the
+/// background task last read them.
 #[derive(Debug, Default)]
 pub struct ReportedLoad {
-    /// The name of the metric to read, or `None` if the service has no `load_report` setting.
+    /// The name of the metric to read from the backend's load reports, or `None` if the service has
+    /// no `load_report` setting.
     metric: ArcSwapOption<String>,
     sum_micro: AtomicU64,
     samples: AtomicU64,
@@ -56,8 +58,8 @@ impl ReportedLoad {
             let (format, text) = format.map(|f| (f, text)).or_else(|| text.split_once(' '))?;
             let read = |metric| parse(format, text.trim(), metric);
             match read(metric) {
-                // Fall back to CPU utilization, as gRPC's own load balancers do, because many
-                // servers report only that.
+                // If the backend reports no application utilization, fall back to CPU utilization
+                // as gRPC's own load balancers do, because many servers report only their CPU.
                 unset @ (None | Some(0.0)) if **metric == "application_utilization" => {
                     read("cpu_utilization").or(unset)
                 }
@@ -76,7 +78,8 @@ impl ReportedLoad {
         }
     }
 
-    /// Returns the mean load since the last call, or `None` if there was no report.
+    /// Returns the mean of the loads that the backend has reported since the last call, or `None`
+    /// if it has reported no load.
     pub fn take(&self) -> Option<f64> {
         let samples = self.samples.swap(0, Relaxed);
         (samples > 0).then(|| self.sum_micro.swap(0, Relaxed) as f64 / MICRO / samples as f64)
@@ -109,7 +112,8 @@ fn parse(format: &str, text: &str, metric: &str) -> Option<f64> {
         "JSON" => {
             let report: serde_json::Map<String, serde_json::Value> =
                 serde_json::from_str(text).ok()?;
-            // Protobuf's JSON mapping may use lowerCamelCase field names.
+            // Ignore case and underscores when comparing field names, because protobuf's JSON
+            // mapping may write them in lowerCamelCase.
             let is_field = |key: &str| {
                 key.replace('_', "")
                     .eq_ignore_ascii_case(&field.replace('_', ""))

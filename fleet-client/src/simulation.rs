@@ -10,11 +10,12 @@ use tonic::Status;
 
 /// The simulated network and clock that one agent sees.
 pub trait Network {
-    /// Connects to an endpoint, which speaks plain HTTP.
+    /// Opens a simulated connection to a backend endpoint. The connection carries plain HTTP,
+    /// without TLS.
     fn connect(&self, endpoint: &Endpoint) -> LocalBoxFuture<'_, io::Result<DuplexStream>>;
 
-    /// Opens a stream to the control plane that sends the messages in `up`, and returns the
-    /// incoming messages.
+    /// Opens a simulated stream to the control plane, sends the messages in `up` on it, and returns
+    /// the control plane's messages.
     fn call(
         &self,
         up: BoxStream<'static, AgentMessage>,

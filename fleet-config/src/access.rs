@@ -14,8 +14,8 @@ use crate::{
     values::{self, address_range, boolean, duration, file, is_word},
 };
 
-/// The maximum number of address ranges in a list. It is limited because every request is compared
-/// with each range.
+/// The maximum number of address ranges in an `allow` or `deny` list. The number is limited because
+/// every request's client address is compared with each range.
 const MAX_RANGES: usize = 1000;
 
 /// The maximum number of entries in `claims_to_headers`.
@@ -29,7 +29,8 @@ pub struct Access {
     pub allow: Vec<AddressRange>,
     /// The address ranges whose clients are rejected, even if `allow` includes them.
     pub deny: Vec<AddressRange>,
-    /// The requirement for a JSON Web Token, sent as a bearer token.
+    /// If set, each request must carry a bearer token that is a JSON Web Token valid under these
+    /// settings.
     pub jwt: Option<Jwt>,
     /// The external service that must approve each request.
     pub forward_auth: Option<ForwardAuth>,
@@ -39,7 +40,8 @@ pub struct Access {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ForwardAuth {
-    /// The URL that receives a GET request with the original request's headers.
+    /// The URL of the auth service. To have a request approved, the agent sends this URL a GET
+    /// request with the original request's headers.
     pub url: String,
     /// The headers to copy from the auth service's response into the request to the backend.
     pub copy_headers: Vec<String>,
@@ -62,13 +64,15 @@ pub struct Jwt {
     pub issuer: String,
     /// The value that a token's `aud` claim must contain.
     pub audience: String,
-    /// Additional accepted issuers, which sign with the same keys.
+    /// The token issuers that are accepted in addition to `issuer`. They must sign with the same
+    /// keys as `issuer`.
     pub other_issuers: Vec<String>,
-    /// Additional accepted audiences. A token needs only one of the accepted audiences.
+    /// The token audiences that are accepted in addition to `audience`. A token needs to name only
+    /// one accepted audience.
     pub other_audiences: Vec<String>,
     /// The claim that contains the audience. `None` means `aud`.
     pub audience_claim: Option<String>,
-    /// The file with the issuer's public keys.
+    /// The file with the token issuer's public keys, which are used to verify token signatures.
     pub jwks_file: Option<PathBuf>,
     /// The URL of the issuer's public keys. If neither this nor `jwks_file` is set, the keys are
     /// found by OpenID Connect discovery.
@@ -76,7 +80,8 @@ pub struct Jwt {
     /// A file with CA certificates to trust when fetching the issuer's keys, in addition to the
     /// machine's own trust store.
     pub ca_file: Option<PathBuf>,
-    /// Pairs of a claim and the header in which backends receive its value.
+    /// The token claims to pass on to backends, as pairs of a claim name and the request header
+    /// that carries the claim's value.
     pub claims_to_headers: Vec<(String, String)>,
 }
 
@@ -280,8 +285,8 @@ fn claims(at: &At<'_>) -> Option<Vec<(String, String)>> {
     Some(claims)
 }
 
-/// Parses the URL of token verification keys. It must use TLS or be local, because anyone who can
-/// replace the keys in transit can forge tokens.
+/// Parses the URL from which the keys that verify tokens are fetched. The URL must use TLS or point
+/// to this machine, because anyone who can replace the keys in transit can forge tokens.
 fn url_of_keys(at: &At<'_>) -> Option<String> {
     let url = http_url(at)?;
     match is_private(&url) {

@@ -16,13 +16,13 @@ use crate::{
     values::positive_number,
 };
 
-/// The maximum number of endpoints of a backend. It is limited because an agent keeps a connection
-/// pool for each.
+/// The maximum number of endpoints of a backend. The number is limited because an agent keeps a
+/// connection pool for each endpoint.
 const MAX_ENDPOINTS: usize = 1000;
 
-/// Parses the backends, and returns each by region with its location in the file. An invalid
-/// backend keeps its entry, with the value `None`, so that later checks still know that the service
-/// has a backend in that region.
+/// Parses a service's backends, and returns a map from each region to the backend's location in the
+/// file and the parsed backend. An invalid backend keeps its entry, with the value `None`, so that
+/// later checks still know that the service has a backend in that region.
 pub(crate) fn read<'a>(
     at: &At<'a>,
     service: &ServiceName,

@@ -1,5 +1,5 @@
-//! Parses a service's `cors` setting, which lets web pages from other origins read responses. It
-//! covers either all responses, or only those that the gateway generates itself, such as
+//! Parses a service's `cors` setting, which lets web pages from other origins read responses. The
+//! setting covers either all responses, or only those that the agent generates itself, such as
 //! rejections.
 
 use std::time::Duration;
@@ -13,12 +13,14 @@ use crate::{
     values::{boolean, duration, header_name, list, one_of},
 };
 
-/// Setting any of these `cors` keys makes the gateway handle CORS for backends' responses too. The
-/// exception is `answers: own`, which limits it to responses that the gateway generates itself.
+/// The `cors` keys that, when set, make the agent handle CORS for backends' responses too. The
+/// exception is `answers: own`, which limits CORS handling to responses that the agent generates
+/// itself.
 pub(crate) const KEYS_OF_ALL: [&str; 5] =
     ["answers", "methods", "headers", "expose_headers", "max_age"];
 
-/// The web origins that may read responses which the gateway generates itself.
+/// The CORS settings that say which web origins may read the responses that the agent generates
+/// itself, such as rejections.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Cors {
     /// The allowed origins, such as `https://app.example.com`, in lower case and sorted. `*` allows
@@ -28,16 +30,16 @@ pub struct Cors {
     pub credentials: bool,
 }
 
-/// The settings for `answers: all`, with which the gateway responds to preflight requests and adds
-/// CORS headers to backends' responses. `*` in a list allows everything.
+/// The CORS settings for `answers: all`, the mode in which the agent responds to preflight requests
+/// and adds CORS headers to backends' responses. `*` in a list allows everything.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct CorsOptions {
-    /// The allowed methods in addition to GET, HEAD and POST.
+    /// The methods that cross-origin requests may use in addition to GET, HEAD and POST.
     pub methods: Vec<String>,
-    /// The request headers that web pages may send.
+    /// The headers that web pages may send in cross-origin requests.
     pub headers: Vec<String>,
-    /// The response headers that web pages may read.
+    /// The headers that web pages may read in responses to cross-origin requests.
     pub expose_headers: Vec<String>,
     /// The time for which browsers may cache a preflight response.
     pub max_age: Duration,

@@ -22,8 +22,8 @@ impl Fleet {
         lines
     }
 
-    /// Returns one line for each change that `new` makes. A changed default that several services
-    /// inherit is reported as a single line.
+    /// Returns one line for each setting that differs in the configuration `new`. A changed default
+    /// that several services inherit is reported as one line, not once per service.
     pub fn changes_to(&self, new: &Self) -> Vec<String> {
         let (mut lines, mut of_defaults, mut folded) = (self.diff(new), Vec::new(), Vec::new());
         let [was, is] = [self, new]
@@ -66,8 +66,8 @@ impl Fleet {
     }
 
     /// Returns the services whose backends may get different requests, or be treated differently,
-    /// under `new`. Removing a route affects all services, because any of them could receive its
-    /// requests.
+    /// under the configuration `new`. If a route is removed, all services count as affected,
+    /// because any service could receive that route's requests.
     pub fn affected_services<'f>(&'f self, new: &'f Self) -> BTreeSet<&'f ServiceName> {
         let keys = BTreeSet::from_iter(new.routes().map(|entry| entry.route.key()));
         if self.pops != new.pops
@@ -135,7 +135,8 @@ pub(crate) enum Shown {
 }
 
 impl Shown {
-    /// Adds entries to a branch.
+    /// Adds the settings in `more` to this group of settings (a `Branch`). Any other variant is
+    /// returned unchanged.
     fn with(mut self, more: impl IntoIterator<Item = (&'static str, Self)>) -> Self {
         if let Self::Branch(parts) = &mut self {
             parts.extend(more.into_iter().map(|(key, shown)| (key.to_owned(), shown)));
@@ -143,7 +144,7 @@ impl Shown {
         self
     }
 
-    /// Adds one entry to a branch, if the entry has a value.
+    /// Adds the setting `key` to this group of settings (a `Branch`), unless `shown` is `None`.
     fn and(self, key: &'static str, shown: Option<Self>) -> Self {
         self.with(shown.map(|shown| (key, shown)))
     }
@@ -215,7 +216,8 @@ pub(crate) fn branch<K: ToString>(entries: impl IntoIterator<Item = (K, Shown)>)
     Shown::Branch(branch)
 }
 
-/// Builds a branch from the entries that have a value.
+/// Builds a group of settings for display from the given keys and values, leaving out the keys
+/// whose value is `None`.
 pub(crate) fn given<const N: usize>(entries: [(&str, Option<Shown>); N]) -> Shown {
     branch(
         entries
@@ -268,8 +270,8 @@ fn fleet(fleet: &Fleet) -> BTreeMap<String, Shown> {
     parts.map(|(key, shown)| (key.to_owned(), shown)).collect()
 }
 
-/// Returns a diff line if services were reordered in a way that can change which of their routes
-/// wins a tie.
+/// Returns a diff line if the services were reordered in a way that can affect routing. The order
+/// matters because the earlier service wins when two routes match a request equally well.
 fn changed_order(old: &Fleet, new: &Fleet) -> Option<String> {
     let [old, new] = [(old, new), (new, old)].map(|(own, other)| {
         let other = BTreeSet::from_iter(&other.route_order);

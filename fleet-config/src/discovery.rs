@@ -28,12 +28,12 @@ fn envoy_weights(at: &At<'_>) -> Option<BTreeMap<String, u32>> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct KubernetesService {
-    /// The namespace of the Service.
+    /// The namespace of the Kubernetes Service.
     pub namespace: String,
-    /// The name of the Service.
+    /// The name of the Kubernetes Service.
     pub name: String,
-    /// The name of a Service port, or a port number on the pods. `None` selects the Service's only
-    /// port.
+    /// The port to connect to, given as the name of a Kubernetes Service port or as a port number
+    /// on the pods. `None` selects the Service's only port.
     pub port: Option<String>,
     /// The scheme (HTTP or HTTPS) used to connect to the pods.
     pub scheme: Scheme,

@@ -3,14 +3,16 @@
 
 use std::fmt;
 
-/// The YAML lines to add to an Envoy's bootstrap configuration. They end inside
-/// `static_resources.clusters`, so that more clusters can follow.
+/// The YAML lines that connect an Envoy to the control plane when added to its bootstrap
+/// configuration. The lines end inside `static_resources.clusters`, so that more clusters can
+/// follow.
 #[derive(Clone)]
 pub struct EnvoyBootstrap {
     pop: String,
     host: String,
     port: u16,
-    /// The join token and the path of the fleet's CA certificates, if TLS is used.
+    /// The join token with which Envoy authenticates to the control plane, and the path of the
+    /// fleet's CA certificates. `None` if TLS is not used.
     tls: Option<(String, String)>,
 }
 
@@ -26,7 +28,8 @@ impl EnvoyBootstrap {
         }
     }
 
-    /// Enables TLS, using a join token and the path of the file with the fleet's CA certificates.
+    /// Makes Envoy connect to the control plane over TLS. `token` is the join token with which
+    /// Envoy authenticates, and `authorities` is the path of the fleet's CA certificates.
     #[must_use]
     pub fn with_tls(self, token: String, authorities: String) -> Self {
         Self {
@@ -97,8 +100,8 @@ static_resources:
         let Some((_, authorities)) = &self.tls else {
             return Ok(());
         };
-        // Agents have certificates from the same CA, so Envoy must also verify the control plane's
-        // name.
+        // Make Envoy verify the name in the control plane's certificate. Checking the CA alone is
+        // not enough, because agents have certificates from the same CA.
         let kind = if self.host.parse::<std::net::IpAddr>().is_ok() {
             "IP_ADDRESS"
         } else {

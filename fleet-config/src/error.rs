@@ -6,8 +6,8 @@ use breaker_core::text::escape;
 
 use crate::spelling::{Respelled, Span};
 
-/// The maximum number of errors kept. If the user passes the wrong kind of file, every line can be
-/// an error, and nobody would read that many.
+/// The maximum number of errors that are collected for one configuration. If the user passes the
+/// wrong kind of file, every line can be an error, and nobody would read that many.
 const MAX_ERRORS: usize = 1000;
 
 /// All errors found in a configuration. `Display` prints one error per line.
@@ -88,8 +88,8 @@ impl fmt::Display for ConfigErrors {
     }
 }
 
-/// Collects errors and warnings while a file is parsed, and the values that must be written
-/// differently for older versions to parse them.
+/// Collects errors and warnings while a configuration file is parsed. It also collects the values
+/// that must be rewritten so that older Rampmeter versions can parse the file.
 #[derive(Debug)]
 pub(crate) struct Report<'t> {
     source: String,
@@ -99,7 +99,8 @@ pub(crate) struct Report<'t> {
     pub(crate) lenient: bool,
     /// Whether the text is only part of the configuration, with the rest in other files.
     pub(crate) is_partial: bool,
-    /// The line offset and name of each file, if `text` is a concatenation of several files.
+    /// If `text` is a concatenation of several files, the line offset and name of each file, so
+    /// that an error can name the file that it is in.
     pub(crate) files: Vec<(u64, String)>,
     errors: RefCell<Vec<ConfigError>>,
     left_out: RefCell<usize>,
@@ -143,7 +144,8 @@ impl<'t> Report<'t> {
         )
     }
 
-    /// Returns the number of errors so far.
+    /// Returns the number of errors found in the configuration so far, including those dropped
+    /// because there were too many.
     pub(crate) fn count(&self) -> usize {
         self.errors.borrow().len() + *self.left_out.borrow()
     }
@@ -155,16 +157,16 @@ impl<'t> Report<'t> {
         }
     }
 
-    /// Records that the text at `at` must be replaced with `value`, which means the same but is
-    /// written in a form that older versions can parse.
+    /// Records that the text at `at` must be replaced with `value`, an equivalent spelling that
+    /// older Rampmeter versions can parse.
     pub(crate) fn respell(&self, at: Span, value: String) {
         if at != Span::default() {
             self.respelled.borrow_mut().insert(at, value);
         }
     }
 
-    /// Returns the errors if there were any. Otherwise returns the warnings, and the text
-    /// replacements that make the file readable by older versions.
+    /// Ends parsing, and fails with the collected errors if there are any. On success, returns the
+    /// warnings and the text replacements that make the file readable by older Rampmeter versions.
     pub(crate) fn finish(self) -> Result<(Vec<String>, Respelled), ConfigErrors> {
         let mut errors = self.errors.into_inner();
         if !errors.is_empty() {

@@ -18,14 +18,17 @@ use crate::{
     values::{is_word, list},
 };
 
-/// The feature level of this version. Each feature has the level at which it was added, and an
-/// agent supports all features up to its own level. The release at commit e8bd73a has level 0.
+/// The feature level of this Rampmeter version, a number that tells which fleet file features it
+/// supports. Each feature has the level at which it was added, and an agent supports all features
+/// up to its own level. The release at commit e8bd73a has level 0.
 pub const LEVEL: usize = 6;
 
-/// The feature level that added filters, splits and service discovery.
+/// The feature level at which agents gained support for request and response filters, traffic
+/// splits and service discovery.
 const EDGE_LEVEL: usize = 4;
 
-/// Each feature, with the level that added it.
+/// The name of each feature that a service can require of agents, with the lowest feature level
+/// that supports it.
 const FEATURES: [(&str, usize); 23] = [
     ("access", EDGE_LEVEL),
     ("cookie_affinity", EDGE_LEVEL),
@@ -55,13 +58,16 @@ const FEATURES: [(&str, usize); 23] = [
 /// The feature that lets agents apply `rampctl endpoint drain`.
 pub const ENDPOINT_DRAIN: &str = "endpoint_drain";
 
-/// The feature that lets agents split and mirror requests, and apply split rollbacks.
+/// The name of the feature that lets agents split requests between services, mirror requests, and
+/// apply the rollback of a split.
 pub const SPLIT: &str = "split";
 
-/// The feature that lets gateways take part in the stages of a rollout.
+/// The name of the feature that lets gateway agents take part in a staged rollout, in which a new
+/// configuration reaches the fleet step by step.
 pub const ROLLOUT: &str = "rollout";
 
-/// The feature that allows several JWT issuers or audiences, and `audience_claim`.
+/// The name of the feature that lets a `jwt` access check have several issuers or audiences, or set
+/// `audience_claim`.
 const JWT_LISTS: &str = "jwt_lists";
 
 /// The separator between an agent's version and its feature level. The level is part of the version
@@ -78,15 +84,16 @@ pub fn version_with_level(version: &str) -> String {
     format!("{version}{IN_VERSION}{LEVEL}")
 }
 
-/// Returns the feature level in a version string, or 0 if it has none.
+/// Returns the feature level at the end of a version string, such as 4 for `0.1.0+features.4`.
+/// Returns 0 if the string has no level.
 pub fn level_of(version: &str) -> usize {
     let level = version.split_once(IN_VERSION);
     level.and_then(|(_, level)| level.parse().ok()).unwrap_or(0)
 }
 
-/// Returns whether agents at feature level `level` lack `feature`. If this version does not know
-/// the feature, agents with a higher level are assumed to support it, and must verify that
-/// themselves.
+/// Returns whether agents at feature level `level` lack `feature`. A feature that this program does
+/// not know is assumed to be supported by any agent with a higher level than this program's. Such
+/// agents must verify the support themselves.
 pub fn lacks(level: usize, feature: &str) -> bool {
     let known = FEATURES.iter().find(|(name, _)| *name == feature);
     level < known.map_or(LEVEL + 1, |(_, since)| *since)

@@ -43,9 +43,11 @@ impl File {
 /// A set of configuration files that have valid syntax, but are not validated yet.
 #[derive(Debug, Clone, Default)]
 pub struct Files {
-    /// The concatenated text of all files. Line numbers and spans in `roots` refer to this text.
+    /// The concatenated text of all configuration files. The line numbers and spans in their parsed
+    /// trees (`roots`) refer to this text.
     text: String,
-    /// The line offset and name of each file.
+    /// The line offset at which each file starts in the concatenated `text`, and the file's name.
+    /// Messages use these to name the original file and line.
     starts: Vec<(u64, String)>,
     roots: Vec<Node>,
 }
@@ -66,8 +68,9 @@ impl Files {
         Ok(all)
     }
 
-    /// Parses one file and appends its text. `lines` is its line offset, which must exceed the line
-    /// numbers of all earlier files.
+    /// Parses one configuration file, appends its text to that of the earlier files, and returns
+    /// its tree. `lines` is added to the file's line numbers, and must exceed the line numbers of
+    /// all earlier files.
     fn add(&mut self, name: &str, text: &str, lines: u64) -> Result<Node, ConfigErrors> {
         let text = plain_spaces(text);
         let mut root = tree::read(&text, name)?;
@@ -77,8 +80,9 @@ impl Files {
         Ok(root)
     }
 
-    /// Returns the owners named in the files, or `None` unless every file is a team file. A team
-    /// file has no `pops` section, and gives each of its services an owner.
+    /// Returns the teams that own the services in these files. Returns `None` if any file is not a
+    /// team file, which is a file that has no `pops` section and gives each of its services an
+    /// owner.
     pub fn teams(&self) -> Option<BTreeSet<String>> {
         let is_team = |root: &Node| {
             root.value.get("pops").is_none()
@@ -232,7 +236,8 @@ impl Files {
         own
     }
 
-    /// Prefixes each warning with its file name, and drops warnings about the active configuration.
+    /// Prefixes each warning with the name of the file that it is about. Warnings about the already
+    /// active configuration are dropped, because they do not concern the submitted files.
     fn with_places(&self, warnings: Vec<String>, root: &Node) -> Vec<String> {
         let placed = warnings.into_iter().filter_map(|warning| {
             let (rest, entries) = warning
@@ -345,7 +350,8 @@ fn owner(of: &Value) -> Option<&str> {
     }
 }
 
-/// Offsets a tree's line numbers and spans, for a file that is appended to other files.
+/// Adds `lines` to every line number and `bytes` to every span in a file's parsed tree, so that
+/// they stay correct when the file's text is appended to other files.
 fn shift(node: &mut Node, lines: u64, bytes: u32) {
     let shifted = |line: u64, span: Span| {
         (

@@ -12,7 +12,8 @@ use crate::{
     values::boolean,
 };
 
-/// The filters of a service or a route, including inherited ones.
+/// The filters of a service or a route, including inherited ones. Filters are steps that the agent
+/// applies besides forwarding, such as access checks and header changes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Filters {
@@ -52,8 +53,8 @@ impl Filters {
         own
     }
 
-    /// Adds request and response header changes, which take precedence over existing changes to the
-    /// same headers.
+    /// Adds the request and response header changes in `over` to these filters. Where a header
+    /// already has a change, the one in `over` replaces it.
     pub fn change_headers(&mut self, over: &[HeaderChanges; 2]) {
         let all = [&mut self.request_headers, &mut self.response_headers];
         for (changes, over) in all.into_iter().zip(over) {
@@ -69,7 +70,8 @@ impl Filters {
         requests.chain(self.response_headers.files())
     }
 
-    /// Formats the filters that differ from the `inherited` ones, with their keys.
+    /// Formats the filters for display as (key, value) pairs, leaving out each filter that has the
+    /// same value in `inherited`.
     pub(crate) fn show(&self, inherited: &Self) -> Vec<(&'static str, Shown)> {
         let pairs = self.each().into_iter().zip(inherited.each());
         let own = pairs.filter(|(own, inherited)| own != inherited);
@@ -77,7 +79,8 @@ impl Filters {
     }
 
     fn each(&self) -> [(&'static str, Shown); 6] {
-        // Destructure every field, so that the compiler reports a new field that is not shown.
+        // Destructure every field, so that adding a filter without showing it here is a compile
+        // error.
         let Self {
             https_redirect,
             request_id,

@@ -30,12 +30,12 @@ const MAX_POPS: usize = 1_000;
 const MAX_REGIONS: usize = 100;
 
 impl Fleet {
-    /// Parses a file that a control plane has already accepted. Unknown keys are only warnings,
-    /// because the control plane may be newer than this program.
+    /// Parses a fleet file that a control plane has already accepted. Unknown keys are only
+    /// warnings, because the control plane may be newer than this program.
     ///
     /// # Errors
     ///
-    /// Returns all other errors in the file at once.
+    /// Returns all errors in the file at once. Unknown keys do not count as errors.
     pub fn parse_lenient(text: &str, source: &str) -> Result<Self, ConfigErrors> {
         read(text, source, true).map(|(fleet, _)| fleet)
     }
@@ -132,13 +132,14 @@ fn sections(root: &At<'_>) -> Option<Fleet> {
         owners,
         warnings: Vec::new(),
     };
-    // Skip these checks after an error, because invalid routes have been dropped. Without such a
-    // route, a chain of redirects that it would end could be mistaken for a loop.
+    // Check for redirect loops and access bypasses only if the file has no errors so far. Invalid
+    // routes have been dropped, and a redirect chain that ends at a dropped route could be mistaken
+    // for a loop.
     if root.report.count() == 0 {
         redirect::loops::check(&fleet, &places);
         guard::warnings::check(&fleet, &places);
-        // Warn about unrouted CORS preflights only if the configuration is complete, because
-        // another file may have the route that matches them.
+        // Warn about CORS preflight requests that no route matches, but only if the configuration
+        // is complete, because another file may have the matching route.
         if !root.report.is_partial {
             router::preflight::warn_of_lost(&fleet, &places);
         }
@@ -146,7 +147,8 @@ fn sections(root: &At<'_>) -> Option<Fleet> {
     Some(fleet)
 }
 
-/// The settings that services inherit.
+/// The fleet file's default settings and default owner, which services inherit unless they set
+/// their own.
 struct Defaults<'a> {
     settings: Settings,
     written: Option<&'a tree::Value>,
@@ -239,7 +241,8 @@ fn region_order(at: &At<'_>) -> Option<Vec<RegionName>> {
 /// A parsed service, with the locations of its parts in the file.
 pub(crate) struct ServiceRead<'a> {
     pub(crate) at: At<'a>,
-    /// The service's position in the file, starting at 0.
+    /// The service's index among the services, in the order in which the file lists them, starting
+    /// at 0.
     pub(crate) place: usize,
     pub(crate) routes: Vec<(At<'a>, Route)>,
     pub(crate) backends: Backends<'a>,

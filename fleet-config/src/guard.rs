@@ -27,7 +27,8 @@ use crate::{
     model::{Fleet, Route},
 };
 
-/// The way in which a route restricts access.
+/// An access rule: a route's restriction of its requests, either through `access` checks or by
+/// always responding with an error.
 #[derive(Debug, PartialEq)]
 pub(crate) enum Guard {
     Access(Arc<Access>),
@@ -69,9 +70,10 @@ impl Guard {
 }
 
 impl Fleet {
-    /// Returns the [numbers](crate::model::RouteEntry::number) of the routes that share a server
-    /// with an access rule but lack that rule's checks. If a request's path were changed after it
-    /// had matched such a route, the request could reach a protected path unchecked.
+    /// Returns the [numbers](crate::model::RouteEntry::number) of the routes that forward to the
+    /// same server as a protected route but lack that route's access checks. If a request's path
+    /// were changed after it had matched one of the returned routes, the request could reach a
+    /// protected path unchecked.
     pub fn routes_beside_guards(&self) -> BTreeSet<usize> {
         if self.routes().all(|entry| Guard::of(entry.route).is_none()) {
             return BTreeSet::new();

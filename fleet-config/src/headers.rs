@@ -13,7 +13,8 @@ use crate::{
 /// The maximum length of a header value, in bytes.
 const MAX_VALUE_BYTES: usize = 16 << 10;
 
-/// The maximum number of headers under each of `set` and `add`.
+/// The maximum number of headers that `request_headers` or `response_headers` may list under `set`.
+/// The same limit applies to `add`.
 const MAX_FIELDS: usize = 100;
 
 /// The headers that control message framing or apply to a single connection. A fleet file may not
@@ -30,7 +31,8 @@ const FRAMING: [&str; 9] = [
     "upgrade",
 ];
 
-/// The changes to a message's headers. Names are in lower case, and each name appears only once.
+/// The headers to set, add and remove in a request or response. Names are in lower case, and each
+/// name appears only once.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub struct HeaderChanges {
@@ -48,12 +50,12 @@ pub struct HeaderChanges {
 pub enum FieldValue {
     /// A literal value from the fleet file.
     Text(String),
-    /// A value read from a one-line file on each agent's host.
+    /// The path of a one-line file on each agent's host, from which the header value is read.
     File(PathBuf),
 }
 
 impl HeaderChanges {
-    /// Returns whether there are no changes.
+    /// Returns whether no header is set, added or removed.
     pub fn is_empty(&self) -> bool {
         self.names().next().is_none()
     }
@@ -143,7 +145,8 @@ pub(crate) fn changeable_name(at: &At<'_>) -> Option<String> {
     changeable(at, header_name(at)?)
 }
 
-/// Reads a header name in `fallback.harmless_headers`.
+/// Parses a header name in `fallback.harmless_headers`, and rejects wildcards and headers that
+/// carry credentials.
 pub(crate) fn harmless_name(at: &At<'_>) -> Option<String> {
     let name = header_name(at)?;
     match name.as_str() {

@@ -31,7 +31,8 @@ pub struct HostConfig {
     pub limits: HostLimits,
     /// The limits on connections to backends and on their responses.
     pub upstream: UpstreamLimits,
-    /// Proxies whose `Forwarded` and `X-Forwarded-*` are trusted.
+    /// The address ranges of the proxies whose `Forwarded` and `X-Forwarded-*` headers the agent
+    /// trusts.
     pub trusted_proxies: Vec<AddressRange>,
     /// The settings of the access log, or `None` if it is off.
     pub access_log: Option<AccessLog>,
@@ -40,7 +41,7 @@ pub struct HostConfig {
     pub tracing: Option<Tracing>,
     /// The memory limit of the response cache for all services together, in bytes.
     pub cache_bytes: CacheBytes,
-    /// Warnings about settings that have no effect, or an unexpected one.
+    /// Warnings about settings in the host file that have no effect or an unexpected effect.
     pub warnings: Vec<String>,
 }
 
@@ -54,17 +55,19 @@ impl Default for CacheBytes {
     }
 }
 
-/// One address to listen on.
+/// An address on which the agent accepts client connections, with the settings for those
+/// connections.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Listener {
-    /// The address and port.
+    /// The IP address and port to listen on.
     pub address: SocketAddr,
     /// Whether connections start with a PROXY protocol v2 header.
     pub proxy_protocol: bool,
     /// The TLS settings, or `None` for plain text.
     pub tls: Option<ListenerTls>,
-    /// The scheme that clients use to reach the proxy in front of this listener. If `None`, the
-    /// scheme of the listener's own connections is used.
+    /// The scheme (HTTP or HTTPS) that clients use to reach the proxy in front of this listener,
+    /// which the agent reports to backends. If `None`, the scheme of the listener's own connections
+    /// is reported.
     pub forwarded_proto: Option<Scheme>,
 }
 
@@ -97,12 +100,13 @@ pub enum ClientAuth {
 pub struct AddressRange {
     /// The base address of the range.
     pub address: std::net::IpAddr,
-    /// The prefix length in bits.
+    /// The number of leading bits that an address must share with `address` to be in the range.
     pub prefix: u8,
 }
 
 impl AddressRange {
-    /// Parses `ADDRESS/BITS`, or a single address.
+    /// Parses an address range written as `ADDRESS/BITS`, or as a single IP address. Returns `None`
+    /// if the text is invalid.
     pub fn parse(text: &str) -> Option<Self> {
         let (address, prefix) = text
             .split_once('/')
@@ -139,7 +143,7 @@ impl AddressRange {
 /// The settings of the access log, which has one line per request.
 #[derive(Debug, Clone, PartialEq)]
 pub struct AccessLog {
-    /// The file that lines are appended to, or `None` for standard output.
+    /// The file to which access log lines are appended, or `None` for standard output.
     pub file: Option<PathBuf>,
     /// The share of requests that are logged, from 0 to 1. Failed requests are always logged.
     pub sample: f64,
@@ -150,7 +154,8 @@ pub struct AccessLog {
 pub struct Tracing {
     /// The URL of the collector, which receives OTLP over gRPC, as `http://HOST:PORT`.
     pub otlp_endpoint: String,
-    /// The share of requests without an incoming trace context that are traced, from 0 to 1.
+    /// The sampling rate for requests that arrive without a trace context: the share of them that
+    /// the agent traces, from 0 to 1.
     pub sample: f64,
     /// The value of the OpenTelemetry resource attribute `service.name`.
     pub service_name: String,
@@ -166,8 +171,9 @@ impl HostConfig {
         Self::parse_with_options(text, source).map(|(config, _)| config)
     }
 
-    /// Parses a host file like [`parse`](Self::parse), and also returns the newer settings, which
-    /// could not be added to the released `HostConfig` struct.
+    /// Parses a host file like [`parse`](Self::parse), and also returns `HostOptions`. Those newer
+    /// settings have their own struct because they could not be added to the already released
+    /// `HostConfig`.
     ///
     /// # Errors
     ///

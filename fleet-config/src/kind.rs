@@ -30,10 +30,10 @@ pub struct Capabilities {
     pub reads_fleet_file: bool,
     /// Whether the agent runs health checks.
     pub probes: bool,
-    /// Whether the agent reports immediately when the control plane asks it to.
+    /// Whether the agent can send a report immediately when the control plane asks for one.
     pub reports_on_request: bool,
-    /// Whether the agent can be told to reject requests. This requires that it stops rejecting them
-    /// by itself if it loses contact with the control plane.
+    /// Whether the control plane can tell the agent to reject requests. That is allowed only for
+    /// agents that stop rejecting by themselves when they lose contact with the control plane.
     pub refuses: bool,
 }
 
@@ -41,7 +41,8 @@ impl Kind {
     /// All kinds of agents.
     pub const ALL: &[Self] = &[Self::Gateway, Self::Tower, Self::Envoy, Self::HaProxy];
 
-    /// Returns the kind named in an agent's version string. The default is `Gateway`.
+    /// Returns the kind of agent named in a version string such as `envoy/1.40.0`, or `Gateway` if
+    /// the string names no kind.
     pub fn of(version: &str) -> Self {
         let word = version.split('/').next();
         Self::ALL

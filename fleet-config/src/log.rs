@@ -8,8 +8,8 @@ const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
 ///
 /// # Errors
 ///
-/// Fails if a level is unknown or a module name contains `-`. Otherwise a misspelled level would be
-/// taken for a module name, and nothing would be logged.
+/// Fails if a level is unknown or a module name contains `-`. Without this check, a misspelled
+/// level would be taken for a module name, and nothing would be logged.
 pub fn log_filter(text: &str) -> Result<String, String> {
     let is_level = |word: &str| LEVELS.contains(&word.to_ascii_lowercase().as_str());
     let mut for_all = false;

@@ -11,8 +11,9 @@ use crate::{
     tree::Value,
 };
 
-/// The maximum length of a regular expression, and its maximum compiled size. Matching takes time
-/// proportional to at most the compiled size times the path's length.
+/// The limits on a route's `path_regex`: the length of its text, and its compiled size, both in
+/// bytes. They bound the matching time, which is at worst proportional to the compiled size times
+/// the path's length.
 const MAX_REGEX_BYTES: usize = 1024;
 const MAX_COMPILED_BYTES: usize = 64 << 10;
 
@@ -27,7 +28,8 @@ pub struct PathMatcher {
 }
 
 impl PathMatcher {
-    /// Compiles a path condition.
+    /// Compiles a route's path condition (a prefix, an exact path or a regular expression) into a
+    /// matcher for request paths.
     pub fn of(path: &PathMatch) -> Self {
         Self {
             path: path.clone(),
@@ -39,8 +41,8 @@ impl PathMatcher {
     /// Returns the prefix that all matching paths share.
     pub(crate) fn start(&self) -> &str {
         match &self.path {
-            // Stop at the first percent-escape, because the prefix must also hold for decoded
-            // paths, which do not contain the escape.
+            // Cut the regular expression's literal prefix at the first percent-escape. The prefix
+            // is also compared with decoded paths, which no longer contain the escape.
             PathMatch::Regex(_) => self.literals.start.split('%').next().unwrap_or_default(),
             path => path.as_str(),
         }
@@ -74,8 +76,8 @@ impl PathMatcher {
         }
     }
 
-    /// Compiles a matcher for the paths that a route's `path_rewrite` template can produce. It
-    /// ignores case and trailing slashes.
+    /// Compiles a matcher for the paths that a route's `path_rewrite` template can produce. The
+    /// matcher ignores case and trailing slashes.
     pub(crate) fn loose_template(route: &Route, template: &str) -> Self {
         let mut parts = template.split('$');
         let mut regex = regex_lite::escape(&paths::decode(parts.next().unwrap_or_default()));
@@ -84,9 +86,10 @@ impl PathMatcher {
                 .regex()
                 .and_then(|regex| pattern::group(regex, number));
             let mut group = group.unwrap_or_else(|| ".*".to_owned());
-            // Paths are matched with repeated slashes merged, so the expression must not require
-            // two slashes in a row. That would happen if a capture group follows a slash and starts
-            // with one, or is empty between two slashes.
+            // Make one slash optional wherever the generated expression would require two in a row,
+            // because repeated slashes are merged before matching. There are two such cases: a
+            // capture group follows a slash and starts with one, or a group between two slashes can
+            // be empty.
             if regex.ends_with('/') && group.trim_start_matches("(?:").starts_with('/') {
                 regex.push('?');
             } else if regex.ends_with('/')
@@ -101,7 +104,8 @@ impl PathMatcher {
         Self::loose(&PathMatch::Regex(regex))
     }
 
-    /// Returns whether `path` matches. The path must not contain repeated slashes.
+    /// Returns whether the request path `path` meets the route's path condition. Repeated slashes
+    /// in the path must already be merged.
     #[inline]
     pub fn matches(&self, path: &str) -> bool {
         match &self.path {
@@ -113,8 +117,8 @@ impl PathMatcher {
         }
     }
 
-    /// Returns the regular expression, unless the path lacks one of its literal substrings and so
-    /// cannot match.
+    /// Returns the compiled regular expression if it is worth running on `path`. Returns `None` if
+    /// the path lacks a literal substring that every match contains.
     fn regex_for(&self, path: &str) -> Option<&Regex> {
         let (regex, rest) = (
             self.regex.as_ref()?,
@@ -127,9 +131,10 @@ impl PathMatcher {
             .then_some(regex)
     }
 
-    /// Returns whether `path` matches, given in the decoded, canonical form of `paths::fold`. A
-    /// regular expression is also tried on the percent-encoded forms of the path, because it was
-    /// written for those. For example, `\S+` matches `a%20b` but not `a b`.
+    /// Returns whether `path`, given in the decoded, canonical form of `paths::fold`, meets the
+    /// path condition. A regular expression is also tried on percent-encoded forms of the path,
+    /// because expressions are written for encoded paths. For example, `\S+` matches `a%20b` but
+    /// not `a b`.
     pub(crate) fn matches_loosely(&self, path: &str) -> bool {
         let matches = |path: &str| {
             self.matches(path)
@@ -140,8 +145,8 @@ impl PathMatcher {
         matches(path) || (self.regex.is_some() && paths::encodings(path).any(|path| matches(&path)))
     }
 
-    /// Builds a path from `template`, replacing `$1` to `$9` with the regular expression's capture
-    /// groups.
+    /// Builds a new path from `template`, replacing `$1` to `$9` with the groups that the route's
+    /// regular expression captures in `path`.
     pub fn replace(&self, path: &str, template: &str) -> String {
         let merged = paths::merged(path);
         let groups = self
@@ -197,7 +202,8 @@ fn fold_non_ascii(regex: &str) -> String {
     )
 }
 
-/// Splits the text after a `$` into the group number (1 to 9) and the rest.
+/// Splits the text that follows a `$` in a path template into the capture group's number (1 to 9)
+/// and the remaining text.
 fn group_number(part: &str) -> Option<(usize, &str)> {
     let (digit, rest) = part.split_at_checked(1)?;
     Some((digit.parse().ok().filter(|number| *number > 0)?, rest))
@@ -221,7 +227,8 @@ pub(crate) fn regex(at: &At<'_>) -> Option<String> {
     }
 }
 
-/// Parses a template that replaces a request's whole path.
+/// Parses a template that replaces a request's whole path in a rewrite or redirect. `$1` to `$9` in
+/// it must refer to capture groups of the route's `path_regex`.
 pub(crate) fn template(at: &At<'_>, route: &Route) -> Option<String> {
     let is_allowed = |byte: u8| byte.is_ascii_graphic() && !b"?#\\\"<>`{}".contains(&byte);
     let text = match at.value {

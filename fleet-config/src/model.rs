@@ -29,23 +29,27 @@ pub struct Fleet {
     pub pops: BTreeMap<PopId, Pop>,
     /// The services by name, with inherited settings already applied.
     pub services: BTreeMap<ServiceName, Service>,
-    /// The services, in file order, that have routes which could match a request equally well as
-    /// another route. In such a tie, the earliest service wins.
+    /// The services whose routes can tie, in file order. Two routes tie if they match a request
+    /// equally well, and the route of the earlier service then wins.
     pub route_order: Vec<ServiceName>,
-    /// The settings that services inherit.
+    /// The fleet file's `defaults` section, whose settings every service inherits unless it sets
+    /// its own.
     pub defaults: Service,
     /// The settings for staged rollouts. If `None`, changes reach all agents at once.
     pub rollout: Option<Rollout>,
-    /// The owners (teams) that apply their own files, by name.
+    /// The permissions granted to each owner, by name. An owner is a team that applies its own
+    /// configuration files.
     pub owners: BTreeMap<String, Owner>,
-    /// Warnings about accepted settings, one sentence each.
+    /// Warnings about settings in the fleet file that are valid but probably unintended, one
+    /// sentence each.
     pub warnings: Vec<String>,
 }
 
 /// A POP (point of presence), which is one edge location.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pop {
-    /// Regions in the order this POP prefers them, without repetition.
+    /// The regions to which this POP may send requests, the most preferred first. No region appears
+    /// twice.
     pub region_order: Vec<RegionName>,
 }
 
@@ -107,7 +111,7 @@ impl Fleet {
             })
     }
 
-    /// Returns the filters of all services and routes.
+    /// Returns the filters (access checks, header changes and so on) of all services and routes.
     pub fn filters(&self) -> impl Iterator<Item = &Filters> {
         self.services.values().flat_map(Service::all_filters)
     }
@@ -120,8 +124,8 @@ impl Fleet {
             .collect()
     }
 
-    /// Returns each (service, split target) pair, with the largest share that any route sends to
-    /// that target.
+    /// Returns the fleet's traffic splits. Each key is a service and another service to which it
+    /// sends part of its requests. Each value is the largest share that any one route sends there.
     pub fn splits(&self) -> BTreeMap<(ServiceName, ServiceName), f64> {
         let mut splits = BTreeMap::new();
         for (name, service) in &self.services {

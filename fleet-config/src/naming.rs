@@ -14,17 +14,19 @@ use crate::{
 /// The `Host` header that backends receive.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum HostHeader {
-    /// The `Host` that the client sent.
+    /// Backends receive the `Host` header that the client sent.
     #[default]
     Client,
-    /// The endpoint's own host, as written in the fleet file.
+    /// Each endpoint receives its own host, as written in the fleet file, as the `Host` header.
     Endpoint,
-    /// A fixed name in lower case, including a port if it was written with one.
+    /// Backends receive this fixed name as the `Host` header. The name is in lower case, and
+    /// includes a port if it was written with one.
     Name(String),
 }
 
 impl HostHeader {
-    /// Returns the fixed host name without its port, if there is one.
+    /// Returns the fixed name that is sent as the `Host` header, without its port. Returns `None`
+    /// if the client's or the endpoint's host is sent instead.
     pub(crate) fn name(&self) -> Option<&str> {
         match self {
             Self::Name(name) => Some(host_and_port(name).map_or(name, |(host, _)| host)),
@@ -82,7 +84,8 @@ pub(crate) fn prefix_rewrite(fields: &mut Fields<'_>, out: &mut Option<String>) 
     *out = out.take().map(without_slash);
 }
 
-/// Parses a backend's `path`, the prefix for all of its requests. `/` means no prefix.
+/// Parses a backend's `path` setting, the prefix added to the path of every request to that
+/// backend. `/` means no prefix.
 pub(crate) fn path_in_front(at: &At<'_>) -> Option<Option<String>> {
     let path = without_slash(path(at)?);
     Some((path != "/").then_some(path))
@@ -96,7 +99,8 @@ pub(crate) fn without_slash(path: String) -> String {
     }
 }
 
-/// Parses a status such as `200`, a range such as `200-299`, or a list of these.
+/// Parses the HTTP statuses that a health check accepts: a status such as `200`, a range such as
+/// `200-299`, or a list of these.
 pub(crate) fn statuses(at: &At<'_>) -> Option<Vec<RangeInclusive<u16>>> {
     match at.value {
         Value::List(list) if list.is_empty() => {
@@ -168,7 +172,8 @@ pub(crate) fn warn_of_names(
 }
 
 impl Endpoint {
-    /// Returns the endpoint's host without a trailing dot, which only DNS resolvers need.
+    /// Returns the endpoint's host with any trailing dot removed, because only DNS resolvers need
+    /// that dot.
     pub fn name(&self) -> &str {
         self.host.strip_suffix('.').unwrap_or(&self.host)
     }

@@ -32,13 +32,13 @@ use crate::{
 #[derive(Debug, Clone, Default, PartialEq)]
 #[non_exhaustive]
 pub struct Owner {
-    /// The hosts and paths on which the owner may add routes even though they take requests away
-    /// from other owners' less specific routes.
+    /// The hosts and paths on which the owner may add routes, even if the new routes take requests
+    /// away from other owners' less specific routes.
     pub routes: Vec<Route>,
     /// The files and directories on agents' hosts that the owner's services may refer to.
     pub files: Vec<PathBuf>,
-    /// The headers, in lower case, that the owner's `access` may set even though routes of other
-    /// owners match on them.
+    /// The identity headers, in lower case, that the owner's `access` checks may set even though
+    /// other owners' routes match on those headers.
     pub identity_headers: Vec<String>,
     /// The Envoy clusters that the owner's backends may be mapped to. A final `*` matches any
     /// suffix.
@@ -89,15 +89,16 @@ pub(crate) fn read(at: &At<'_>) -> Option<BTreeMap<String, Owner>> {
     Some(owners.collect())
 }
 
-/// A change of the fleet file, made by someone who may act only for `owners`.
+/// A proposed change of the fleet file from `live` to `next`, made by someone who may act only for
+/// the teams in `owners`.
 struct Change<'f> {
     live: &'f Fleet,
     next: &'f Fleet,
     owners: &'f BTreeSet<String>,
 }
 
-/// Returns the reasons why `owners` may not change the fleet from `live` to `next`. The list is
-/// empty if the change is allowed.
+/// Returns the reasons why the teams in `owners` may not change the fleet configuration from `live`
+/// to `next`. The list is empty if the change is allowed.
 pub fn objections(live: &Fleet, next: &Fleet, owners: &BTreeSet<String>) -> Vec<String> {
     classes::objections(&Change { live, next, owners })
 }
@@ -151,14 +152,16 @@ impl Change<'_> {
             .filter_map(|owner| self.live.owners.get(owner))
     }
 
-    /// Returns the new or changed services of the owners who make this change.
+    /// Returns the services that this change adds or modifies and that belong to the teams making
+    /// the change.
     fn own_changed(&self) -> impl Iterator<Item = (&ServiceName, &Service)> {
         self.next.services.iter().filter(|(name, service)| {
             self.owns(service) && self.live.services.get(*name) != Some(service)
         })
     }
 
-    /// Returns the services of other owners, and the services without an owner.
+    /// Returns the active configuration's services that do not belong to the teams making this
+    /// change, including services without an owner.
     fn others(&self) -> impl Iterator<Item = (&ServiceName, &Service)> {
         self.live
             .services
@@ -166,8 +169,8 @@ impl Change<'_> {
             .filter(|(_, service)| !self.owns(service))
     }
 
-    /// Rejects a change to any service unless the owners who make the change own that service both
-    /// before and after it.
+    /// Returns a reason for rejection for each changed service that does not belong to the teams
+    /// making the change. They must own the service both before and after the change.
     fn foreign_services(&self) -> Vec<String> {
         let changed = self.live.changed_services(self.next).into_iter();
         let found = changed.filter_map(|name| {

@@ -59,10 +59,14 @@ pub fn has_dot_segment(path: &str) -> bool {
 /// Returns whether the predicate `holds` is true for any of the ways in which a server might
 /// interpret `path`. Each interpretation is first reduced to a [canonical form](fold).
 ///
-/// Servers differ in whether they decode `%2F` and `%5C`, decode twice, treat `\` as `/`, strip
-/// `;parameters` before or after decoding, end the path at a decoded `?`, `#` or NUL, and resolve
-/// dot segments. Some also ignore case, a trailing slash, trailing dots, or whitespace around a
-/// segment.
+/// Servers differ in whether they:
+///
+/// * decode `%2F` and `%5C`, or decode twice
+/// * treat `\` as `/`
+/// * strip `;parameters` before or after decoding
+/// * end the path at a decoded `?`, `#` or NUL
+/// * resolve dot segments
+/// * ignore case, a trailing slash, trailing dots, or whitespace around a segment
 pub(crate) fn any_reading(path: &str, holds: impl Fn(&str) -> bool) -> bool {
     if is_plain(path) {
         return holds(&merged(path));
@@ -84,7 +88,8 @@ pub(crate) fn any_reading(path: &str, holds: impl Fn(&str) -> bool) -> bool {
     readings.iter().any(|path| holds(&fold(path)))
 }
 
-/// Returns whether `path` starts with the whole segments of `prefix`.
+/// Returns whether `path` starts with `prefix` at a segment boundary. For example, `/pay/1` has the
+/// prefix `/pay`, but `/payments` does not.
 #[inline]
 pub fn has_prefix(path: &str, prefix: &str) -> bool {
     prefix == "/"
@@ -161,7 +166,8 @@ pub(crate) fn encodings(path: &str) -> impl Iterator<Item = String> {
         .map(move |literal| encode(path, literal))
 }
 
-/// Escapes all bytes except slashes, unreserved characters and those in `literal`.
+/// Percent-encodes `path`, leaving only slashes, unreserved URL characters and the bytes in
+/// `literal` unescaped.
 pub(crate) fn encode(path: &str, literal: &[u8]) -> String {
     let mut out = String::with_capacity(path.len());
     for byte in path.bytes() {

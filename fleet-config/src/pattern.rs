@@ -7,8 +7,8 @@ use regex_syntax::ast::{Ast, RepetitionKind, RepetitionRange, parse::Parser};
 /// The maximum number of example paths generated for one regular expression.
 const MAX_EXAMPLES: usize = 8;
 
-/// Returns short example paths that `regex` matches, ignoring anchors. The result is empty if it
-/// cannot match any path.
+/// Returns short example paths that `regex` matches, ignoring anchors. The result is empty if the
+/// expression cannot match any path.
 pub(crate) fn examples(regex: &str) -> Vec<String> {
     let Ok(ast) = Parser::new().parse(regex) else {
         return vec!["/".to_owned()];
@@ -54,8 +54,8 @@ fn extend(regex: &str, part: &Ast, starts: Vec<String>) -> Vec<String> {
     paths
 }
 
-/// Extends each partial example path by one character. The first two of `chars` that are valid at
-/// that position each give one new path.
+/// Extends each partial example path in `starts` by one character from `chars`. Each path yields up
+/// to two longer ones, using the first two characters that a URL path allows at that position.
 fn append(starts: &[String], chars: impl Iterator<Item = char> + Clone) -> Vec<String> {
     let longer = starts.iter().flat_map(|start| {
         let fits = |char: &char| match start.is_empty() {
@@ -85,9 +85,11 @@ fn least(kind: &RepetitionKind) -> u32 {
 pub(crate) struct Literals {
     /// The literal text that every match starts with.
     pub(crate) start: String,
-    /// The longest literal substring, at any position.
+    /// The longest literal substring that every match of the regular expression contains, at any
+    /// position.
     pub(crate) longest: String,
-    /// The literal substrings that follow `start`.
+    /// The literal substrings that every match contains somewhere after its literal prefix,
+    /// `start`.
     pub(crate) later: Vec<String>,
 }
 
@@ -110,8 +112,9 @@ pub(crate) fn literals(regex: &str) -> Literals {
     }
 }
 
-/// Appends the literal substrings of `part` to `runs`. Stops and returns false at the first flag,
-/// such as `(?i)`, because it may change what the rest matches.
+/// Appends the literal substrings of `part`, one node of a parsed regular expression, to `runs`.
+/// Stops and returns false at the first flag, such as `(?i)`, because a flag may change what the
+/// rest of the expression matches.
 fn add_runs(part: &Ast, runs: &mut Vec<String>) -> bool {
     match part {
         Ast::Flags(_) => return false,

@@ -12,12 +12,14 @@ use crate::{
     tree::{Entry, Node, Value},
 };
 
-/// A value together with its location in the file.
+/// A value in a configuration file, together with its location, so that errors about the value can
+/// name its key and line.
 #[derive(Clone)]
 pub(crate) struct At<'a> {
     /// The path of the value's key, such as `services.payments.breaker`.
     pub(crate) path: String,
-    /// The line of the value. For a mapping or list, this is the line of its key.
+    /// The line number that messages give for the value. For a mapping or list, this is the line of
+    /// its key.
     pub(crate) line: u64,
     pub(crate) value: &'a Value,
     pub(crate) report: &'a Report<'a>,
@@ -91,8 +93,8 @@ impl<'a> At<'a> {
         }
     }
 
-    /// Records that this value's text must be replaced with `value`, which means the same but is
-    /// written in a form that older versions can parse.
+    /// Records that this value's text must be replaced with `value`, an equivalent spelling that
+    /// older Rampmeter versions can parse.
     pub(crate) fn respell(&self, value: impl fmt::Display) {
         self.report.respell(self.span, value.to_string());
     }
@@ -140,7 +142,7 @@ impl<'a> At<'a> {
     }
 
     /// Returns whether `text` is the `<hidden>` placeholder, and reports an error if so. Users with
-    /// the viewer role get a copy of the fleet file with that placeholder instead of each secret,
+    /// the viewer role get a copy of the fleet file in which this placeholder replaces each secret,
     /// and such a copy must not be applied.
     pub(crate) fn is_hidden(&self, text: &str) -> bool {
         let is_hidden = text.starts_with(secrets::HIDDEN) && !self.report.lenient;
@@ -265,8 +267,8 @@ impl<'a> Fields<'a> {
         parse(&at?)
     }
 
-    /// Records that `key` must be renamed to `older` for older versions. Reports an error if the
-    /// mapping has both.
+    /// Records that `key` must be rewritten to its former name `older`, so that older Rampmeter
+    /// versions can parse the file. Reports an error if the mapping uses both names.
     pub(crate) fn respell_key(&self, key: &str, older: &str) {
         let entry = self.entries.iter().find(|entry| entry.key == key);
         let has_older = self.entries.iter().any(|entry| entry.key == older);
@@ -276,7 +278,7 @@ impl<'a> Fields<'a> {
                     "{older} is the older name of this key: give only {key}"
                 ));
             }
-            // Keep the quotes, because the file may be JSON.
+            // If the key is quoted, quote its replacement too, because the file may be JSON.
             Some(entry) if entry.span.of(self.at.report.text).starts_with('"') => {
                 self.at.report.respell(entry.span, format!("{older:?}"));
             }
@@ -308,7 +310,8 @@ impl<'a> Fields<'a> {
         self.entries.retain(|entry| !entry.key.starts_with("x-"));
     }
 
-    /// Reports an unknown key for every key that the parser did not look up.
+    /// Ends the parsing of this mapping, and reports every key that the parser did not look up as
+    /// unknown.
     pub(crate) fn finish(self) {
         for entry in &self.entries {
             if !self.known.contains(&entry.key.as_str()) {
@@ -373,8 +376,9 @@ fn nearest<'k>(key: &str, known: &[&'k str]) -> Option<&'k str> {
     if let Some(same) = known.iter().find(|known| letters(known) == letters(key)) {
         return Some(same);
     }
-    // Allow an edit distance of a third of the key's length. Cap it at four, so that a very long
-    // key is not matched with an unrelated one.
+    // Treat a known key as the intended one if it is within an edit distance of a third of the
+    // typed key's length. Cap the distance at four, so that a very long key is not matched with an
+    // unrelated one.
     let limit = (key.len() / 3).clamp(1, 4);
     let close = |known: &&'k str| Some((distance(key, known, limit)?, *known));
     known.iter().filter_map(close).min().map(|(_, known)| known)

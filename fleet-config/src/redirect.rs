@@ -27,17 +27,17 @@ pub struct Redirect {
     pub status: u16,
     pub(crate) scheme: Option<Scheme>,
     pub(crate) host: Option<String>,
-    /// The target port. If `None`, it is the default port of `scheme`, or the request's port if
-    /// `scheme` is also unset.
+    /// The port to redirect to. If `None`, the default port of `scheme` is used, or the request's
+    /// port if `scheme` is also unset.
     pub(crate) port: Option<u16>,
-    /// A template for the whole target path, in which `$1` stands for a capture group of
-    /// `path_regex`.
+    /// A template for the whole path to redirect to, in which `$1` stands for a capture group of
+    /// the route's `path_regex`.
     pub(crate) path: Option<String>,
-    /// The replacement for the part of the path that the route matches.
+    /// The text that replaces the matched prefix of the request's path in the redirect's URL.
     pub(crate) path_prefix: Option<String>,
 }
 
-/// A URL without its query.
+/// A URL without its query, used for the source and the target of a redirect.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Location {
     scheme: Scheme,
@@ -48,7 +48,8 @@ pub struct Location {
 }
 
 impl Location {
-    /// Creates the location of a request. `path` must be normalised.
+    /// Builds the URL of a request from its parts, with the host in lower case and a default port
+    /// removed. `path` must be normalised.
     pub fn new(scheme: Scheme, authority: &str, path: &str) -> Self {
         let without_port = (authority.trim_end_matches(':'), None);
         let (host, port) = host_and_port(authority).unwrap_or(without_port);

@@ -12,8 +12,9 @@ use crate::{
     slips,
 };
 
-/// The maximum number of (route, host, method) combinations. Each one is looked up here, and
-/// becomes an entry in every agent's router.
+/// The maximum number of (route, host, method) combinations in a fleet file. The number is limited
+/// because each combination is checked for duplicates, and becomes an entry in every agent's
+/// router.
 const MAX_MATCHES: usize = 200_000;
 
 /// Reports routes whose conditions duplicate another route's, so that a request could match either.
@@ -48,7 +49,8 @@ pub(crate) fn check_routes(services: &Services<'_>) {
     }
 }
 
-/// Returns one key for each combination of host and method that the route matches.
+/// Returns one key for each combination of host and method that the route matches. Two routes with
+/// an equal key have duplicate conditions.
 fn match_keys(route: &Route) -> impl Iterator<Item = impl Eq + std::hash::Hash + use<'_>> {
     let hosts = or_any(&route.hosts);
     hosts.into_iter().flat_map(move |host| {
@@ -75,8 +77,8 @@ pub(crate) fn check_regions(pops: &Pops<'_>, services: &Services<'_>) {
         .flat_map(|(_, pop)| &pop.region_order)
         .collect();
     if served.is_empty() || listed.is_empty() {
-        // Stop here. The missing POPs or backends have already been reported, and further errors
-        // would have the same cause.
+        // Skip the region checks if the file has no POPs or no backends. That problem has already
+        // been reported, and further errors would have the same cause.
         return;
     }
     for (at, pop) in pops.values() {
@@ -94,8 +96,9 @@ pub(crate) fn check_regions(pops: &Pops<'_>, services: &Services<'_>) {
             "no POP has {region:?} in its region_order, so no request could go there: POPs list {}",
             join(&listed)
         );
-        // Only warn if the files are incomplete, as a file with `owners` can be. Earlier releases
-        // accept an unlisted region in such a file, so it must still load.
+        // If the files are only part of the configuration, as a file with `owners` can be, a region
+        // that no POP lists is only a warning. Earlier releases accept such a file, so it must
+        // still load.
         if at.report.is_partial {
             at.warn(&problem);
         } else {
@@ -105,8 +108,9 @@ pub(crate) fn check_regions(pops: &Pops<'_>, services: &Services<'_>) {
     warn_of_gaps(pops, services);
 }
 
-/// Checks one POP's `region_order`. A region without backends is only a warning, because backends
-/// may be added there soon. It is an error if none of the listed regions has a backend.
+/// Checks that the regions in one POP's `region_order` have backends. A single region without
+/// backends is only a warning, because backends may be added there soon. It is an error if none of
+/// the listed regions has a backend.
 fn check_order(at: &At<'_>, order: &[RegionName], served: &BTreeSet<&RegionName>) {
     let without: Vec<_> = order
         .iter()

@@ -44,7 +44,7 @@ impl FleetConfig {
     ///
     /// # Errors
     ///
-    /// Returns all other errors in the file at once.
+    /// Returns all errors in the file at once, except for unknown keys.
     pub fn parse_lenient(text: &str, source: &str) -> Result<(Self, Vec<String>), ConfigErrors> {
         let config = FleetFile::parse_lenient(text, source)?.config;
         let warnings = config.warnings.clone();
@@ -53,7 +53,8 @@ impl FleetConfig {
 }
 
 impl FleetFile {
-    /// Parses a fleet file like [`FleetConfig::parse`], including the newer options.
+    /// Parses a fleet file like [`FleetConfig::parse`], and also returns the settings that were
+    /// added after the first release.
     ///
     /// # Errors
     ///
@@ -62,7 +63,9 @@ impl FleetFile {
         read(text, source, false).map(|(file, _)| file)
     }
 
-    /// Parses a fleet file like [`FleetConfig::parse_respelled`], including the newer options.
+    /// Parses a fleet file, including the settings that were added after the first release. Like
+    /// [`FleetConfig::parse_respelled`], also returns the text in a spelling that every version can
+    /// parse.
     ///
     /// # Errors
     ///
@@ -74,8 +77,8 @@ impl FleetFile {
         read(text, source, false)
     }
 
-    /// Parses a fleet file like [`FleetConfig::parse_lenient`]. The warnings are in
-    /// `config.warnings`.
+    /// Parses a fleet file and treats unknown keys as warnings, like
+    /// [`FleetConfig::parse_lenient`]. The warnings are in `config.warnings`.
     ///
     /// # Errors
     ///
@@ -93,7 +96,8 @@ fn read<'t>(
     fleet::read(text, source, lenient).map(|(fleet, text)| (Arc::new(fleet).into(), text))
 }
 
-/// A route together with its service, and the newer settings (options) of both.
+/// A route together with its service, and the settings of each that were added after the first
+/// release (their options).
 #[derive(Debug, Clone, Copy)]
 #[non_exhaustive]
 pub struct RouteEntry<'f> {
@@ -135,7 +139,8 @@ impl<'f> RouteEntry<'f> {
 }
 
 impl<T> Router<T> {
-    /// Builds a router like [`of`](Self::of), but from the released configuration types.
+    /// Builds a router for the fleet's routes like [`of`](Self::of), but takes the
+    /// backwards-compatible configuration types of earlier releases.
     pub fn new<'f>(
         config: &'f FleetConfig,
         options: &'f FleetOptions,
@@ -147,7 +152,8 @@ impl<T> Router<T> {
 }
 
 impl PathMatcher {
-    /// Compiles a matcher like [`of`](Self::of), but from the released `Route` type.
+    /// Compiles a route's path condition like [`of`](Self::of), but takes the backwards-compatible
+    /// `Route` type of earlier releases.
     pub fn new(route: &Route) -> Self {
         Self::of(&route.path.to_model())
     }
@@ -161,8 +167,8 @@ pub fn diff(old: &FleetConfig, new: &FleetConfig) -> Vec<String> {
     diff_with_options((old, &none), (new, &none))
 }
 
-/// Compares two configurations like [`diff`], but also compares the newer settings in
-/// `FleetOptions`.
+/// Returns one line for each difference between two configurations, like [`diff`], but also covers
+/// the settings in `FleetOptions`, which were added after the first release.
 pub fn diff_with_options(
     old: (&FleetConfig, &FleetOptions),
     new: (&FleetConfig, &FleetOptions),
@@ -177,7 +183,8 @@ pub fn settings(config: &FleetConfig) -> Vec<(String, String)> {
     settings_with_options(config.clone().into())
 }
 
-/// Lists settings like [`settings`], but also lists the newer settings in `FleetOptions`.
+/// Returns every setting as a (key, value) pair, like [`settings`], but also covers the settings in
+/// `FleetOptions`, which were added after the first release.
 pub fn settings_with_options(file: FleetFile) -> Vec<(String, String)> {
     Fleet::of_views(&file.config, &file.options).settings()
 }

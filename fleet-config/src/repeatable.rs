@@ -40,7 +40,8 @@ impl Repeatable {
         }
     }
 
-    /// Returns the value as written in a fleet file, or `None` for the default.
+    /// Returns the text that selects this `repeatable` setting in a fleet file, or `None` for the
+    /// default, which is selected by leaving the key out.
     pub(crate) fn written(self) -> Option<&'static str> {
         match self {
             Self::ByMethod => None,

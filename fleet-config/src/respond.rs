@@ -11,7 +11,8 @@ use crate::{
 /// The maximum size of a fixed response's body, in bytes.
 const MAX_BODY_BYTES: usize = 64 << 10;
 
-/// A fixed response, which the gateway returns without contacting a backend.
+/// A fixed response that is configured on a route. The agent returns it without contacting a
+/// backend.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Respond {

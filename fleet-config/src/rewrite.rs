@@ -9,8 +9,8 @@ use crate::{
     tree::{self, Entry, Node, Value},
 };
 
-/// Copies the services `names` from the fleet file `other` into the fleet file `text`. Returns
-/// `None` if one of them is missing.
+/// Returns the fleet file `text` with the services in `names` copied into it from the fleet file
+/// `other`. Returns `None` if `other` lacks one of those services.
 pub fn with_services_of(text: &str, other: &str, names: &[&str]) -> Option<String> {
     let (mut file, other) = (read(text)?, read(other)?);
     for name in names {
@@ -20,7 +20,8 @@ pub fn with_services_of(text: &str, other: &str, names: &[&str]) -> Option<Strin
     write(&file)
 }
 
-/// Parses a file into a tree, dropping the `x-` keys that only define anchors.
+/// Parses a fleet file into a YAML tree. Top-level keys that start with `x-` are dropped, because
+/// they serve only to define YAML anchors.
 pub(crate) fn read(text: &str) -> Option<Value> {
     let mut file = tree::read(&plain_spaces(text), "").ok()?.value;
     if let Value::Map(entries) = &mut file {
@@ -53,8 +54,9 @@ fn has_key_with_odd_space(value: &Value) -> bool {
             .any(|item| has_key_with_odd_space(&item.value))
 }
 
-/// Replaces the selected characters with `\uXXXX`. They must occur only within double-quoted
-/// strings, because YAML does not decode escapes elsewhere.
+/// Replaces each character for which `is_selected` returns true with a `\uXXXX` escape. Such
+/// characters must occur only within double-quoted strings, because YAML does not decode escapes
+/// elsewhere.
 fn escape(text: &str, is_selected: impl Fn(char) -> bool) -> String {
     let mut escaped = String::with_capacity(text.len());
     for c in text.chars() {

@@ -10,13 +10,16 @@ use crate::{
     values::{count, duration},
 };
 
-/// The settings of staged rollouts.
+/// The settings for rolling out a configuration change to the agents in stages rather than all at
+/// once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Rollout {
-    /// The time for which each stage is observed before the next one starts.
+    /// How long a configuration change is observed on the agents of one rollout stage before the
+    /// next stage starts.
     pub stage_time: Duration,
-    /// The minimum number of requests to the changed services that the last stage must have served.
+    /// The minimum number of requests to the changed services that the agents in the last rollout
+    /// stage must have served.
     pub min_requests: u32,
 }
 

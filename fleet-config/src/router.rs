@@ -38,7 +38,7 @@ pub struct RouteRequest<'a> {
 }
 
 impl<'a> RouteRequest<'a> {
-    /// Creates the request. `host` must be in lower case and without a port.
+    /// Describes a request for route matching. `host` must be in lower case and without a port.
     /// `has_header(name, value)` must return whether the request has that header with that value.
     #[inline]
     pub fn new(
@@ -57,28 +57,30 @@ impl<'a> RouteRequest<'a> {
     }
 }
 
-/// Omits the query, which may contain secrets.
+/// Prints only the request's method and host. The query is omitted because it may contain secrets.
 impl fmt::Debug for RouteRequest<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {}", self.method, self.host)
     }
 }
 
-/// A lookup structure for all routes of a fleet, which maps each route to a target `T`. It cannot
-/// be shared between threads.
+/// Finds the route that matches a request, among all routes of a fleet, and returns the value `T`
+/// that the caller stored for that route. A router cannot be shared between threads.
 #[derive(Debug)]
 pub struct Router<T> {
     exact: HashMap<Box<str>, Rules<T>>,
     /// The routes for wildcard hosts, longest suffix first.
     suffixes: Vec<(Box<str>, Rules<T>)>,
     any: Rules<T>,
-    /// Whether any route has an access rule.
+    /// Whether any route has an access rule. If no route has one, requests need not be checked for
+    /// attempts to bypass such rules.
     has_guards: bool,
     /// Whether the fleet has both access rules and a route or backend that changes request paths.
     /// Only then must rewritten paths be checked against the access rules.
     has_rewrites: bool,
-    /// The routes that have both an access rule and `hosts`, by the ID of each server that they
-    /// send requests to. Empty unless `has_rewrites` is set.
+    /// Maps a backend server's ID to the routes that send requests to that server and have both an
+    /// access rule and a `hosts` condition. Used to detect rewritten requests that would reach a
+    /// protected path through another host. Empty unless `has_rewrites` is set.
     guards_with_hosts: HashMap<usize, Vec<Rc<Rule<T>>>>,
 }
 
@@ -89,9 +91,9 @@ struct Rules<T> {
     all: Vec<Rc<Rule<T>>>,
     by_path: Index,
     by_loose_path: Index,
-    /// Indexes of the routes with access rules. `guards_by_path` finds them by path, ignoring case
-    /// and trailing slashes. `guards` stores them all under the empty prefix, so every lookup tries
-    /// all of them.
+    /// Two indexes that contain only the routes with access rules. `guards_by_path` finds these
+    /// routes by path, ignoring case and trailing slashes. `guards` stores them under the empty
+    /// prefix, so that a lookup tries every one of them regardless of the path.
     guards_by_path: Index,
     guards: Index,
 }
@@ -130,7 +132,9 @@ impl<T> Rules<T> {
 #[derive(Debug)]
 struct Rule<T> {
     path: PathMatcher,
-    /// A matcher that ignores case and trailing slashes. Set only if the router has access rules.
+    /// Matches the route's path while ignoring case and trailing slashes, to detect requests such
+    /// as `/ADMIN` that could bypass an access rule for `/admin`. Set only if the router has access
+    /// rules.
     loose_path: Option<PathMatcher>,
     /// The route, kept for its method, header and query conditions. `None` if it has no such
     /// conditions.
@@ -138,8 +142,9 @@ struct Rule<T> {
     specificity: [usize; 5],
     guard: Option<Guard>,
     own_preflights: OwnPreflights,
-    /// The backend paths that the route can reach. Set only if the router has both access rules and
-    /// rewrites.
+    /// The paths on backend servers that requests can reach through this route, used to check that
+    /// a rewritten path does not bypass an access rule. Set only if the router has both access
+    /// rules and rewrites.
     reach: Option<Box<Reach>>,
     target: T,
 }
@@ -158,7 +163,8 @@ impl<T> Default for Router<T> {
 }
 
 impl<T> Router<T> {
-    /// Builds a router from the routes of `fleet` for which `target` returns a value.
+    /// Builds a router from the routes of `fleet`. `target` gives the value that a lookup returns
+    /// for each route, or `None` to leave the route out.
     pub fn of<'f>(fleet: &'f Fleet, mut target: impl FnMut(RouteEntry<'f>) -> Option<T>) -> Self {
         let has_guards = fleet.routes().any(|entry| Guard::of(entry.route).is_some());
         let mut router = Self {
@@ -239,7 +245,7 @@ impl<T> Router<T> {
     /// such as `/ADMIN` for `/admin`.
     ///
     /// `path` is the normalised path that selects the route. `sent` is the path to forward, before
-    /// any rewrite. It is checked both before and after rewriting.
+    /// any rewrite. `sent` is checked both as given and after rewriting.
     #[inline]
     pub fn evades_guard(&self, request: &RouteRequest<'_>, path: &str, sent: &str) -> bool {
         if !self.has_guards {
@@ -295,9 +301,9 @@ impl<T> Router<T> {
         })
     }
 
-    /// Returns whether `path` is protected by an access rule whose `hosts` do not match the
-    /// request. Such a rule still applies if `host_header` sends its route's requests and this
-    /// request to the same virtual host.
+    /// Returns whether `path` is protected by the access rule of a route that is configured for
+    /// other hosts than the request's. Such a rule still applies if the `host_header` setting sends
+    /// this request to the same virtual host on the backend as that route's requests.
     fn is_guarded_for_another_host(
         &self,
         request: &RouteRequest<'_>,
@@ -330,8 +336,8 @@ impl<T> Router<T> {
         from: Area<'_>,
         path: &str,
     ) -> bool {
-        // A more specific route may deliberately expose part of the protected area, such as
-        // `/admin/login`.
+        // The access rule does not apply where a more specific route deliberately exposes part of
+        // the protected paths, such as `/admin/login` under `/admin`.
         let wins = |area: Area<'_>| {
             let winner = area
                 .root
@@ -353,8 +359,8 @@ impl<T> Router<T> {
             })
     }
 
-    /// Finds the route for a path in the canonical form of `paths::fold`, ignoring case and
-    /// trailing slashes.
+    /// Finds the route that matches `path` when case and trailing slashes are ignored. `path` must
+    /// already have been converted to canonical form by `paths::fold`.
     fn find_loosely(&self, request: &RouteRequest<'_>, path: &str) -> Option<&Rule<T>> {
         self.find(
             request,
@@ -426,7 +432,8 @@ impl<T> Rule<T> {
     }
 }
 
-/// Returns whether any backend receives a different path than the client sent.
+/// Returns whether any route or backend is configured to change request paths before they are
+/// forwarded.
 fn has_rewrites(fleet: &Fleet) -> bool {
     let rewrites = |entry: RouteEntry<'_>| {
         entry.route.prefix_rewrite.is_some() || entry.route.path_rewrite.is_some()

@@ -37,8 +37,8 @@ pub(crate) fn read<'a>(at: &At<'a>, service: &Service) -> Vec<(At<'a>, Route)> {
     items.into_iter().filter_map(read).collect()
 }
 
-/// Parses one route. Returns `None` if it has errors, because it is then unknown which requests it
-/// matches.
+/// Parses one route. Returns `None` if the route has errors, because there is then no telling which
+/// requests the route is meant to match.
 fn route(at: &At<'_>, service: &Service) -> Option<Route> {
     let errors = at.report.count();
     let mut fields = at.fields()?;
@@ -155,7 +155,8 @@ fn prefix(path: String) -> PathMatch {
     }
 }
 
-/// Parses a non-empty list and sorts it, reporting duplicates as errors.
+/// Parses a non-empty list, such as a route's hosts or methods, and returns it sorted. Duplicates
+/// are reported as errors, and `what` names an item in error messages.
 fn distinct<T: Ord>(
     at: &At<'_>,
     what: &str,
@@ -164,7 +165,7 @@ fn distinct<T: Ord>(
     let items = at.items()?;
     if items.is_empty() || items.len() > MAX_CONDITIONS {
         at.error(format_args!(
-            "{} entries: use 1 to {MAX_CONDITIONS}, or leave the key out for every {what}",
+            "{} entries: use 1 to {MAX_CONDITIONS}, or leave the key out to match every {what}",
             items.len()
         ));
         return None;
@@ -269,7 +270,8 @@ fn header((name, value): &(&str, At<'_>)) -> Option<(String, String)> {
     field_name(name, value).zip(text_value(value))
 }
 
-/// Validates `name`, the mapping key of `value`, as a header name.
+/// Checks that the YAML key `name` is a valid header name. Errors are reported at the location of
+/// `value`, the key's value.
 pub(crate) fn field_name(name: &str, value: &At<'_>) -> Option<String> {
     header_name(&At {
         value: &Value::Text(name.to_owned()),

@@ -19,7 +19,8 @@ use crate::{
 /// The placeholder that is shown instead of a secret.
 pub(crate) const HIDDEN: &str = "<hidden>";
 
-/// The key of health check headers, whose values are all treated as secrets.
+/// The fleet file key under which health check headers are configured. All values under this key
+/// are treated as secrets.
 pub const PROBE_HEADERS: &str = "health_check.headers";
 
 /// Substrings of header and query parameter names that suggest a secret value.
@@ -40,8 +41,8 @@ fn is_secret_name(name: &str) -> bool {
     SECRET_NAMES.iter().any(|part| name.contains(part))
 }
 
-/// Returns the value of a route condition for display, or a placeholder if `name` suggests a
-/// secret.
+/// Returns the text to display for a route's condition on the header or query parameter `name`:
+/// either `value`, or a placeholder if `name` suggests that the value is a secret.
 pub fn shown<'v>(name: &str, value: &'v str) -> &'v str {
     if is_secret_name(name) { HIDDEN } else { value }
 }
@@ -59,8 +60,9 @@ pub(crate) fn is_secret_at(path: &str) -> bool {
         || of_route.is_some_and(|(_, name)| is_secret_name(name))
 }
 
-/// Returns whether an error must not quote the text at `path`. This covers more than
-/// [`is_secret_at`], because a typing mistake can move a secret to a neighbouring key.
+/// Returns whether the value at the key path `path` might be a secret, so that error messages must
+/// not quote it. This covers more keys than [`is_secret_at`], because a typing mistake can move a
+/// secret to a neighbouring key.
 pub(crate) fn may_be_secret_at(path: &str) -> bool {
     holds_secrets(path) || is_secret_at(path) || path.contains(HIDDEN)
 }
@@ -73,8 +75,8 @@ fn holds_secrets(path: &str) -> bool {
         || path.ends_with("].query")
 }
 
-/// Returns an entry's key as errors and warnings show it. `parent` is the path of the entry's
-/// mapping.
+/// Returns the key of `entry` for use in errors and warnings, or a placeholder if the key might be
+/// part of a secret. `parent` is the path of the entry's mapping.
 ///
 /// YAML reads part of an unquoted secret as a key if the secret contains a comma or braces, or if
 /// the space after a colon is missing. In a mapping that may contain secrets, a key is therefore
@@ -107,8 +109,8 @@ pub(crate) fn hide_in_url(text: &str) -> Option<String> {
     }
 }
 
-/// Returns a fleet file with its secrets hidden. A file that has secrets also loses its comments
-/// and anchors.
+/// Returns the text of a fleet file with its secrets replaced by placeholders. If the file has
+/// secrets, it is serialised anew, which also drops its comments and YAML anchors.
 pub fn hide_in_file(text: &str) -> String {
     let hide = || {
         let mut file = rewrite::read(text)?;
@@ -122,8 +124,8 @@ pub fn hide_in_file(text: &str) -> String {
     hide().unwrap_or_default()
 }
 
-/// Returns whether an `x-` key may contain a secret, for example an anchor left over from a removed
-/// header.
+/// Returns whether a top-level `x-` key, which holds YAML anchors, may contain a secret. For
+/// example, an anchor may still hold the value of a header that has been removed.
 fn has_anchored_secret(text: &str) -> bool {
     fn has_secret(entry: &Entry) -> bool {
         let value = &entry.node.value;
@@ -169,7 +171,8 @@ fn hide_below(path: &str, value: &mut Value, hidden: &mut HashMap<String, usize>
     }
 }
 
-/// Hides the secrets of both configurations in the lines of their diff.
+/// Replaces secrets with placeholders in `lines`, the diff between the two configurations in
+/// `fleets`.
 pub(crate) fn hide_in_diff(lines: &mut [String], fleets: [&Fleet; 2]) {
     // Replace the longest secrets first, because one secret may be a prefix of another.
     let mut secrets = BTreeSet::new();
@@ -207,9 +210,9 @@ pub(crate) fn hide_in_diff(lines: &mut [String], fleets: [&Fleet; 2]) {
     }
 }
 
-/// Cuts off a stored summary of a configuration change where it starts to list health check
-/// headers. The release at commit e8bd73a stored their values, which are secrets, without hiding
-/// them.
+/// Removes secrets from a stored summary of a configuration change, by cutting the summary off
+/// where it starts to list health check headers. This is needed because the release at commit
+/// e8bd73a stored the values of those headers without hiding them.
 pub fn hide_in_summary(summary: &mut String) {
     let key = format!("{PROBE_HEADERS}: [");
     if let Some(at) = summary.find(&key).filter(|_| !summary.contains(HIDDEN)) {

@@ -47,10 +47,11 @@ pub(crate) const PROTOCOLS: [(&str, UpstreamProtocol); 2] = [
 const FLEET_QUEUE_LENGTH: u32 = 100;
 const FLEET_QUEUE_TIMEOUT: Duration = secs(2);
 
-/// A timeout so long that it represents no limit.
+/// A timeout of 30 days, which stands in for "no limit" when a route sets its total timeout to
+/// `0s`.
 pub(crate) const UNLIMITED: Duration = secs(30 * 24 * 3600);
 
-/// The default of `load_report.full_at` for utilisation metrics.
+/// The default of `load_report.full_at`: a backend counts as full when it reports this utilisation.
 const FULL_AT: f64 = 0.9;
 
 /// A service's settings, except for its routes and backends.
@@ -185,9 +186,11 @@ fn timeouts(fields: &mut Fields<'_>, service: &mut Service) {
     });
 }
 
-/// Parses a route's `timeouts`. If the route sets `total`, its response header timeouts default to
-/// that value instead of the service's. Otherwise the service's shorter timeouts would end a
-/// request before the route's `total`. `0s` means no limit, as in the Kubernetes Gateway API.
+/// Parses a route's `timeouts`, which override the service's timeouts. `0s` means no limit, as in
+/// the Kubernetes Gateway API.
+///
+/// If the route sets `total`, the route's response header timeouts default to that total, so that
+/// shorter timeouts inherited from the service do not end a request early.
 pub(crate) fn route_timeouts(at: &At<'_>, service: Timeouts) -> Option<Timeouts> {
     let (mut fields, mut out) = (at.fields()?, service);
     let limit = |at: &At<'_>| duration(ms(0)..=secs(24 * 3600))(at);
@@ -209,9 +212,9 @@ pub(crate) fn route_timeouts(at: &At<'_>, service: Timeouts) -> Option<Timeouts>
     Some(out)
 }
 
-/// Parses a timeout that must not exceed `total`, and returns whether the key was present. An
-/// inherited value is capped at `total` instead of being an error, so that
-/// `timeouts: {total: 500ms}` works on its own.
+/// Parses the timeout `key` into `out`, and returns whether the key was present. A value in the
+/// file that exceeds the total timeout is an error. An inherited value is capped at `total`
+/// instead, so that `timeouts: {total: 500ms}` works without changing the other timeouts.
 fn part_of_total(
     fields: &mut Fields<'_>,
     key: &'static str,
@@ -262,8 +265,9 @@ fn limits(fields: &mut Fields<'_>, service: &mut Service) {
         &mut out.max_connections,
         count(1..=60_000),
     );
-    // Under a fleet-wide concurrency limit, the free slots may be assigned to other agents.
-    // Requests therefore need a queue by default, to wait until this agent is granted one.
+    // Give requests a queue by default if the concurrency limit is shared by the whole fleet. All
+    // free slots may be assigned to other agents, so a request must be able to wait until this
+    // agent is granted a slot.
     if for_fleet.is_some() && !service.fixed_max_queue {
         out.max_queue = FLEET_QUEUE_LENGTH;
     }
@@ -369,9 +373,9 @@ fn priority(fields: &mut Fields<'_>, out: &mut PriorityRule) {
         request_key(at).map(Some)
     });
     match (&out.header, &out.shed_key) {
-        // The shed key identifies the client, so that its requests are admitted or shed together.
-        // If it were the priority header, all clients of one priority would count as a single
-        // client.
+        // Report an error if `shed_key` names the priority header. The shed key identifies a
+        // client, whose requests are admitted or rejected together in an overload, so all clients
+        // of one priority would count as a single client.
         (Some(name), Some(RequestKey::Header(key_name))) if name == key_name && (header || key) => {
             fields.at.error(format_args!(
                 "shed_key is the header that sets the priority ({name}), so all requests of one \
@@ -445,8 +449,8 @@ fn health_check(fields: &mut Fields<'_>, out: &mut HealthCheck) {
     fields.read("probers_per_pop", &mut out.probers_per_pop, count(1..=100));
 }
 
-/// Parses the extra headers of a health check, rejecting `host` and the headers that control how it
-/// is sent.
+/// Parses the extra request headers of a health check. `host` is rejected because it has its own
+/// setting, and headers such as `connection` are rejected because the agent manages them.
 fn probe_headers(at: &At<'_>) -> Option<Vec<(String, String)>> {
     const OURS: [&str; 9] = [
         "connection",
@@ -476,9 +480,9 @@ fn probe_headers(at: &At<'_>) -> Option<Vec<(String, String)>> {
     }
 }
 
-/// Parses a health check's protocol (HTTP or gRPC) and what it requests. Setting a key that belongs
-/// to the other protocol is an error. If such a key is only inherited from `defaults`, it is
-/// ignored.
+/// Parses a health check's protocol (HTTP or gRPC) and the path or gRPC service to check. Setting a
+/// key that does not belong to the chosen protocol, such as `path` for gRPC, is an error. If such a
+/// key is only inherited from `defaults`, it is ignored.
 fn probe(fields: &mut Fields<'_>, out: &mut Probe) {
     let grpc = matches!(out, Probe::Grpc { .. });
     let protocols = [("http", false), ("grpc", true)];

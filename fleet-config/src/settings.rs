@@ -7,8 +7,8 @@ pub use breaker_core::endpoints::ejection::Ejection;
 pub use breaker_core::{Priority, steering::FailoverMode};
 use breaker_core::{probing::RiseFall, steering::SteeringSettings};
 
-/// The timeouts for requests to a backend. None of them exceeds `total`, except that `call_headers`
-/// may do so while both have their default values.
+/// The timeouts for requests to a backend. No timeout exceeds `total`, with one exception: the
+/// default of `call_headers` is longer than the default of `total`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timeouts {
     /// The timeout for establishing a connection, from 1 ms to 5 min.
@@ -18,8 +18,8 @@ pub struct Timeouts {
     pub response_headers: Duration,
     /// The timeout for the response headers of a gRPC call. Its default is longer than that of
     /// `response_headers`, because a server may delay the headers until its first message, which
-    /// can take minutes on a subscription. If the file sets `response_headers`, that value applies
-    /// instead. If the file sets `total`, this timeout is capped at it.
+    /// can take minutes on a subscription. If the fleet file sets `response_headers`, gRPC calls
+    /// use that value too. If the file sets `total`, this timeout is capped at `total`.
     pub call_headers: Duration,
     /// The timeout for one attempt, from connecting until the response headers arrive, from 1 ms to
     /// 1 h. It restarts for each retry. If `None`, an attempt may use the rest of `total`.
@@ -46,7 +46,8 @@ impl Timeouts {
         }
     }
 
-    /// Returns the timeouts that apply to a gRPC call.
+    /// Returns these timeouts adjusted for a gRPC call: `call_headers` replaces `response_headers`,
+    /// and `total` is raised to at least `call_headers`.
     #[must_use]
     pub fn of_call(self) -> Self {
         Self {
@@ -60,9 +61,9 @@ impl Timeouts {
 /// The default for the total and response header timeouts: one minute, which covers most long
 /// polls, plus a margin for the network.
 ///
-/// A longer default would delay recovery. An agent's permission to send a trial request (its lease)
-/// lasts as long as the total timeout. If that agent dies, the lease cannot be granted again until
-/// it expires.
+/// A longer default would delay a breaker's recovery. An agent's permission to send a trial request
+/// to a recovering backend lasts as long as the total timeout. If that agent dies, the permission
+/// cannot be given to another agent until it expires.
 const PATIENCE: Duration = Duration::from_secs(65);
 
 impl Default for Timeouts {
@@ -83,7 +84,8 @@ impl Default for Timeouts {
 pub struct Limits {
     /// The maximum number of requests in flight, from 1 to 1,000,000.
     pub max_concurrency: u32,
-    /// The maximum number of requests queued for a concurrency slot, from 0 to 100,000.
+    /// The maximum number of requests that may wait in the queue while the concurrency limit is
+    /// reached, from 0 to 100,000.
     pub max_queue: u32,
     /// The maximum time that a request waits in the queue, from 1 ms to 60 s.
     pub queue_timeout: Duration,
@@ -106,7 +108,8 @@ impl Default for Limits {
 /// The part of a request that identifies its client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RequestKey {
-    /// The value of this header, whose name is in lower case.
+    /// Clients are identified by the value of the request header with this name, which is in lower
+    /// case.
     Header(String),
 }
 
@@ -115,8 +118,8 @@ impl RequestKey {
     /// name.
     const CLIENT_ADDRESS: &str = ":client_address";
 
-    /// Returns the key that identifies a client by its IP address. Behind trusted proxies, that is
-    /// the address which they report.
+    /// Returns the key that identifies a client by its IP address. If a request arrives through
+    /// trusted proxies, the client address that those proxies report is used.
     pub fn client_address() -> Self {
         Self::Header(Self::CLIENT_ADDRESS.to_owned())
     }
@@ -136,8 +139,8 @@ pub struct PriorityRule {
     pub header: Option<String>,
     /// The priority of requests that do not have the priority header.
     pub default: Priority,
-    /// The part of a request that identifies its client. Requests with the same key are admitted or
-    /// shed together.
+    /// The part of a request that identifies its client. In an overload, requests with the same key
+    /// are all admitted or all rejected.
     pub shed_key: Option<RequestKey>,
 }
 
@@ -159,7 +162,7 @@ pub struct UpstreamTls {
     pub server_name: Option<String>,
     /// The PEM file with the trusted CAs. If `None`, the host's trust store is used.
     pub ca_file: Option<PathBuf>,
-    /// The client certificate, for endpoints that require one.
+    /// The client certificate and key that the agent presents to endpoints that require mutual TLS.
     pub client: Option<KeyPair>,
 }
 
@@ -179,12 +182,12 @@ pub struct Retry {
     pub max_retries: u32,
     /// The maximum number of retries as a percentage of all requests, from 0 to 100.
     pub budget_percent: f64,
-    /// The backoff before the first retry, from 1 ms to 10 s. It doubles with each retry, and has
-    /// full jitter.
+    /// The backoff before the first retry, from 1 ms to 10 s. The backoff doubles with each retry,
+    /// and the actual delay is a random time between zero and the backoff (full jitter).
     pub base_backoff: Duration,
     /// The gRPC status codes after which a call is retried, sorted. They should be codes with which
-    /// the server guarantees that it did nothing. If empty, only calls that were never sent are
-    /// retried.
+    /// the server guarantees that it did not process the call. If the list is empty, only calls
+    /// that were never sent are retried.
     pub grpc_codes: Vec<u8>,
 }
 
@@ -206,8 +209,8 @@ pub struct Quota {
     pub rate: f64,
     /// The number of requests allowed in a burst, at least 1.
     pub burst: u32,
-    /// The part of a request that selects its token bucket. If `None`, all requests share one
-    /// bucket.
+    /// The part of a request that identifies its client, so that the rate limit applies to each
+    /// client separately. If `None`, all requests share one limit.
     pub key: Option<RequestKey>,
 }
 
@@ -215,8 +218,8 @@ pub struct Quota {
 /// optionally fresh ones at any time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Fallback {
-    /// Whether responses that are fresh under RFC 9111 are served without contacting the backend.
-    /// Otherwise cached responses are used only when the backend fails.
+    /// Whether cached responses that are fresh under RFC 9111 are served without contacting the
+    /// backend. If false, cached responses are used only when the backend fails.
     pub serve_fresh: bool,
     /// How stale a cached response may be and still be served when the backend fails, from 1 s to 7
     /// days.
@@ -240,8 +243,8 @@ impl Default for Fallback {
 pub struct Failover {
     /// Whether failover plans take effect automatically or need an operator's approval.
     pub mode: FailoverMode,
-    /// The maximum utilisation up to which a region is given failover traffic, as a share of its
-    /// capacity. Above 0 and at most 1.
+    /// The share of a region's capacity that failover may fill. A region receives failover traffic
+    /// only until its utilisation reaches this value. Above 0 and at most 1.
     pub target_utilization: f64,
     /// The speed at which traffic returns to a recovered region, as a percentage of the demand per
     /// second. Above 0 and at most 100.
@@ -295,10 +298,11 @@ impl Default for Probe {
 /// The settings for active health checks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HealthCheck {
-    /// The request to send.
+    /// The HTTP request or gRPC call that each health check sends.
     pub probe: Probe,
-    /// The `Host` or `:authority` of health checks. If `None`, it is the backend's fixed
-    /// `host_header` name if there is one, or else the endpoint's own host.
+    /// The `Host` or `:authority` value that health checks send. If `None`, they send the fixed
+    /// name in the backend's `host_header` setting, or the endpoint's own host if no fixed name is
+    /// set.
     pub host: Option<String>,
     /// Additional request headers, sorted, with names in lower case.
     pub headers: Vec<(String, String)>,
@@ -318,7 +322,8 @@ pub struct HealthCheck {
 }
 
 impl HealthCheck {
-    /// Returns the numbers of consecutive results that change an endpoint's health.
+    /// Returns how many consecutive successful checks make an endpoint healthy (`rise`), and how
+    /// many consecutive failed checks make it unhealthy (`fall`).
     pub const fn rise_fall(&self) -> RiseFall {
         RiseFall {
             rise: self.rise,
@@ -326,9 +331,9 @@ impl HealthCheck {
         }
     }
 
-    /// Returns the age after which a health check result is ignored. By then two checks have been
-    /// missed and a third is overdue. The extra two seconds allow for reports, which are sent once
-    /// per second and may be late.
+    /// Returns the age after which a health check result is too old to be used. By then two checks
+    /// have been missed and a third is overdue. Two extra seconds are allowed because agents report
+    /// their results only once per second, and a report may be late.
     pub fn fresh_for(&self) -> Duration {
         self.interval * 3 + self.timeout + Duration::from_secs(2)
     }

@@ -59,8 +59,11 @@ pub(crate) fn path_parameter(at: &At<'_>, path: &str) {
     }
 }
 
-/// Warns about two kinds of route header conditions that do not work as people expect: a `*` that
-/// is meant as a wildcard, and a condition on `x-forwarded-proto`.
+/// Warns about two kinds of header conditions on a route that do not work as people expect:
+///
+/// - The value `*`, which is matched literally rather than as a wildcard.
+/// - A condition on `x-forwarded-proto`, which tests the header that the client sends rather than
+///   the client's connection.
 pub(crate) fn conditions(at: &At<'_>, fields: &[(String, String)]) {
     for (name, value) in fields {
         if value == "*" {
@@ -105,8 +108,8 @@ pub(crate) fn path_regex(at: &At<'_>, route: &Route) {
     }
 }
 
-/// Warns about a misspelt owner, such as `owner: paymnets`. Owners need not be listed under
-/// `owners`, so an unlisted name gets a warning only if it looks like a typo of a listed one.
+/// Warns about a misspelt service owner, such as `owner: paymnets`. Owners need not be listed under
+/// `owners`, so an unlisted name gets a warning only if it looks like a typo of a listed name.
 pub(crate) fn misspelt_owners<'o>(
     services: &Services<'_>,
     declared: impl Iterator<Item = &'o String>,
@@ -146,7 +149,8 @@ pub(crate) fn is_typo_of(name: &str, known: &str) -> bool {
     }
 }
 
-/// Warns about a range in `trusted_proxies` that contains every address, such as `0.0.0.0/0`.
+/// Warns about a range in `trusted_proxies` that contains every address, such as `0.0.0.0/0`,
+/// because any client could then choose the address that access rules and quotas see.
 pub(crate) fn trusted_proxy(at: &At<'_>, range: &AddressRange) {
     if range.prefix == 0 {
         at.warn(
@@ -188,7 +192,8 @@ pub(crate) fn catch_all_regexes(services: &Services<'_>) {
 pub(crate) fn shared_endpoints(backends: &Backends<'_>) {
     let mut regions = HashMap::new();
     for (region, (at, backend)) in backends {
-        // Skip backends that use discovery, because their listed endpoints are only a fallback.
+        // Skip backends that discover their endpoints at run time, because the endpoints listed in
+        // the file are only a fallback for them.
         let Some(backend) = backend.as_ref().filter(|backend| !backend.is_discovered()) else {
             continue;
         };
@@ -255,8 +260,8 @@ pub(crate) fn percent(at: &At<'_>, percent: f64) {
     }
 }
 
-/// Warns about a utilisation such as `90`, which was probably meant as 0.9. Values slightly above 1
-/// are legitimate.
+/// Warns about a `full_at` utilisation such as `90`, which was probably meant as 0.9. Values
+/// slightly above 1 are legitimate, so only values of 5 or more get the warning.
 pub(crate) fn utilisation(at: &At<'_>, metric: &str, full_at: f64) {
     if full_at >= 5.0 && !metric.starts_with("named_metrics.") {
         at.warn(format_args!("{metric} is 1 for a full backend, so it never reaches {full_at}: write {} for {full_at} %", full_at / 100.0));

@@ -19,10 +19,12 @@ impl Span {
     }
 }
 
-/// The replacement text for each value whose spelling must be normalised.
+/// Maps the location of each value in the fleet file that needs normalising to its replacement
+/// text, such as `20` for `2e1`.
 pub(crate) type Respelled = BTreeMap<Span, String>;
 
-/// Applies the replacements in `values` to `text`.
+/// Returns the fleet file `text` with each span in `values` replaced by its normalised spelling, so
+/// that older agents can parse the file.
 pub(crate) fn respell(text: Cow<'_, str>, values: Respelled) -> Cow<'_, str> {
     if values.is_empty() {
         return text;
@@ -65,12 +67,14 @@ pub(crate) fn plain_spaces(text: &str) -> Cow<'_, str> {
     Cow::Owned(out)
 }
 
-/// Returns whether `c` looks like a space, but is not whitespace in YAML.
+/// Returns whether `c` is a Unicode space, such as the no-break space, that looks like an ordinary
+/// space but is not whitespace in YAML.
 pub(crate) fn is_odd_space(c: char) -> bool {
     !c.is_ascii() && c.is_whitespace() && !matches!(c, '\u{85}' | '\u{2028}' | '\u{2029}')
 }
 
-/// Returns the first character in `text` that is invisible or looks like YAML punctuation.
+/// Returns the first character in `text` that is invisible or only resembles YAML punctuation, such
+/// as a curly quotation mark, so that an error message can point it out.
 pub(crate) fn misleading(text: &str) -> Option<char> {
     let zero_width = |c: char| {
         matches!(

@@ -11,7 +11,7 @@ use crate::{
     values::share,
 };
 
-/// The maximum number of target services of one split or mirror.
+/// The maximum number of services that one route's `split` or `mirror` may send requests to.
 const MAX_TARGETS: usize = 16;
 
 /// The target services of a split or mirror, sorted by name, each with its share of requests.
@@ -55,9 +55,10 @@ pub(crate) fn show(shares: &Shares) -> Option<Shown> {
     (!shares.is_empty()).then(|| branch(each))
 }
 
-/// Checks splits and mirrors. Each target must be another service, and sending requests to it must
-/// not bypass its `access` checks. Also checks that every service can receive requests, through its
-/// own routes or as such a target.
+/// Checks the `split` and `mirror` settings of all routes. Each target must be a service other than
+/// the route's own, and sending requests to the target must not bypass the target's `access`
+/// checks. Also checks that every service can receive requests, either through its own routes or as
+/// the target of a split or mirror.
 pub(crate) fn check(services: &Services<'_>) {
     let mut targets = std::collections::BTreeSet::new();
     for (name, service) in services {
@@ -106,8 +107,9 @@ fn check_target(
     let access_of = |name| &services[name].settings.filters.access;
     match services.get(target) {
         None if at.report.is_partial => {}
-        // Only warn on an agent. The target service may be missing from this agent's copy of the
-        // fleet file because it requires a newer agent version.
+        // When an agent parses the file, an unknown target service is only a warning. The service
+        // may have been left out of this agent's fleet file because it requires a newer agent
+        // version.
         None if at.report.lenient => at.warn(format_args!(
             "{key} ignores the target {target}, which is not available to this agent"
         )),

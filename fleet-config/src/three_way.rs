@@ -13,7 +13,8 @@ use crate::{
     tree::{Entry, Value},
 };
 
-/// Top-level keys whose entries are merged one by one.
+/// The top-level keys of a fleet file whose entries are merged one by one. Every other top-level
+/// key is merged as a whole.
 const COLLECTIONS: [&str; 3] = ["services", "pops", "owners"];
 
 /// The result of a merge: a valid fleet file that combines the changes made in two files.
@@ -34,19 +35,20 @@ pub struct Merged {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum MergeError {
-    /// The changes are valid separately, but not together.
+    /// Each file's changes are valid on their own, but the merged file would be invalid.
     Invalid,
-    /// One change was made by a team that would not have had permission for it if the other change
-    /// had come first.
+    /// A team made a change in one file that it would not have been permitted to make after the
+    /// changes in the second file.
     Forbidden,
 }
 
-/// Takes the changes between `base` and `other`, and applies them to `preferred`.
+/// Merges two fleet files that were both derived from `base`, by applying the changes made in
+/// `other` to `preferred`. Where the changes conflict, `preferred` wins.
 ///
 /// # Errors
 ///
-/// Fails if the merged file would be invalid, or would give a team a change that it has no
-/// permission for.
+/// Fails if the merged file would be invalid, or if merging would let a team make a change that it
+/// has no permission for.
 pub fn merge(base: &str, preferred: &str, other: &str) -> Result<Merged, MergeError> {
     let (base_tree, mut tree, other_tree) = (read(base)?, read(preferred)?, read(other)?);
     let mut merged = Merged {
@@ -55,8 +57,9 @@ pub fn merge(base: &str, preferred: &str, other: &str) -> Result<Merged, MergeEr
         conflicts: Vec::new(),
     };
     merged.merge_map("", &base_tree, &mut tree, &other_tree);
-    // A different order of services is a conflict too, because the earlier service wins when two
-    // routes match a request equally well.
+    // Report a conflict if `other` reorders the services and the merged file has a different order.
+    // The order matters because the earlier service wins when two routes match a request equally
+    // well.
     if is_reordered(&base_tree, &other_tree) && is_reordered(&tree, &other_tree) {
         merged.conflicts.push("the order of services".to_owned());
     }
@@ -75,8 +78,8 @@ pub fn merge(base: &str, preferred: &str, other: &str) -> Result<Merged, MergeEr
     Ok(merged)
 }
 
-/// Parses a file, and moves a top-level `owner` key into each service that inherits it. The same
-/// happens when several files are assembled into one.
+/// Parses a fleet file for merging, and moves its top-level `owner` key into each service that has
+/// no owner of its own. `owner` is moved in the same way when several files are assembled into one.
 fn read(text: &str) -> Result<Value, MergeError> {
     let mut file = rewrite::read(text).ok_or(MergeError::Invalid)?;
     let owner = file.entries().iter().find(|entry| entry.key == "owner");
@@ -95,7 +98,9 @@ fn read(text: &str) -> Result<Value, MergeError> {
 }
 
 impl Merged {
-    /// Applies to the mapping `target` the changes from `base` to `other`. `prefix` is empty at the top level.
+    /// Finds the entries that differ between the mappings `base` and `other`, and applies those
+    /// changes to the mapping `target`. `prefix` is put before each key that is recorded as taken
+    /// or conflicting, and is empty at the top level.
     fn merge_map(&mut self, prefix: &str, base: &Value, target: &mut Value, other: &Value) {
         let Value::Map(entries) = target else { return };
         let (before, after) = (by_key(base), by_key(other));
@@ -184,9 +189,12 @@ fn is_reordered(one: &Value, other: &Value) -> bool {
     services.is_some_and(|(one, other)| common(one, other) != common(other, one))
 }
 
-/// Returns whether merging would let a team exceed its permissions. That is the case if the teams
-/// that own the changed services were allowed to change `before` into `after`, but may not make the
-/// same change to the other file. `repeated` is that other file, before and after the change.
+/// Returns whether merging would let a team exceed its permissions. `before` and `after` are the
+/// configurations before and after a change as it was originally made. `repeated` is the file into
+/// which that change is merged, before and after the merge.
+///
+/// Returns true if the teams that own the changed services were allowed to make the original
+/// change, but would not be allowed to make the change in `repeated`.
 fn exceeds_rights([before, after]: [&Fleet; 2], repeated: [&Fleet; 2]) -> bool {
     let changed = before.changed_services(after).into_iter();
     let versions = changed.flat_map(|name| [before, after].map(|fleet| fleet.services.get(name)));

@@ -11,9 +11,9 @@ use crate::{
     values::{boolean, count, duration, is_word, number, positive_share, share, word},
 };
 
-/// The time added to the service's total timeout to get the duration of a trial lease, which is an
-/// agent's permission to send one trial request. It lets the agent report the result before the
-/// lease expires.
+/// The extra time that an agent has, beyond the service's total timeout, to report the result of a
+/// breaker's trial request. The agent's permission to send that request (its lease) expires after
+/// the total timeout plus this time.
 const TRIAL_GRACE: Duration = Duration::from_secs(1);
 
 /// The share of requests that get overload responses even while throttling works as intended,
@@ -26,17 +26,20 @@ const PROBED: f64 = 0.1;
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Thresholds {
     policy: BreakerPolicy,
-    /// The values that the file sets explicitly. They also replace the separate defaults that a
-    /// breaker uses while no other region can take its traffic.
+    /// The breaker settings that the file sets explicitly. A breaker has separate defaults for
+    /// times when no other region can take its backend's traffic, and explicit values must override
+    /// those defaults too.
     alone: Written,
-    /// The `overload_rate_threshold`, if the file sets it. With `overload_throttle` on, the default
-    /// is high, because throttling deals with overload instead of the breaker. With it off, the
-    /// default equals `failure_rate_threshold`.
+    /// The `overload_rate_threshold`, or `None` if the file does not set it. The default depends on
+    /// `overload_throttle`. If the throttle is on, the default is high, because the throttle rather
+    /// than the breaker deals with overload. If the throttle is off, the default equals
+    /// `failure_rate_threshold`.
     overload: Option<f64>,
 }
 
-/// The file's values for the breaker settings that have a second default, which applies while no
-/// other region can take the backend's traffic. `None` means that the file does not set the value.
+/// The breaker settings that the fleet file sets explicitly, with `None` for each one that it
+/// omits. Only settings that have a separate default for times when no other region can take the
+/// backend's traffic are included.
 #[derive(Debug, Clone, Copy, Default)]
 struct Written {
     failure_rate_threshold: Option<f64>,
@@ -195,10 +198,11 @@ fn slow_calls(fields: &mut Fields<'_>, policy: &mut BreakerPolicy) {
     }
 }
 
-/// Parses `slow_call_factor`, where 0 turns it off. Factors below 1.5 are rejected because they
-/// would only measure noise.
+/// Parses `slow_call_factor`, the multiple of the usual latency above which a call counts as slow.
+/// 0 turns this check off. Other values below 1.5 are rejected because they would count normal
+/// variation in latency as slow.
 fn slow_factor(at: &At<'_>) -> Option<f64> {
-    let allowed = "use 1.5 to 1000, or 0 for never";
+    let allowed = "use 1.5 to 1000, or 0 to turn it off";
     let Some(factor) = number(at) else {
         return at.refuse("a factor", allowed);
     };

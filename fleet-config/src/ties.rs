@@ -12,19 +12,20 @@ use crate::{
     references::or_any,
 };
 
-/// The maximum number of earlier routes that one route is compared with. The limit keeps validation
-/// of large files fast.
+/// The maximum number of earlier routes that each route is compared with when looking for equally
+/// specific routes that match the same requests. The limit keeps validation of large files fast.
 const MAX_COMPARED: usize = 100;
 
-/// The earlier routes that might tie with a route, because they have the same host, path and
-/// specificity. They are grouped by the names in their header and query conditions. Two routes in
-/// one group must require different values for some name, so no request matches both and they need
-/// not be compared.
+/// The earlier routes that might match the same requests as a given route and rank equally with it,
+/// because they have the same host, path and specificity. The map's key is the list of header and
+/// query parameter names that a route tests. Two routes with the same key must require different
+/// values for some name, so no request matches both and they need not be compared.
 type Rivals<'a> = BTreeMap<Vec<&'a str>, Vec<&'a (At<'a>, Route)>>;
 
-/// Returns, in file order, the services with routes that can tie, meaning match a request equally
-/// well as another route. Only routes with `headers`, `query` or `path_regex` can tie. Any other
-/// two routes would need identical conditions, which is an error.
+/// Returns, in file order, the services that have a route which could tie with another route. Two
+/// routes tie if they match a request equally well. Only routes with `headers`, `query` or
+/// `path_regex` can tie, because other routes would need identical conditions to do so, and that is
+/// an error.
 pub(crate) fn order(services: &Services<'_>) -> Vec<ServiceName> {
     let can_tie = |service: &ServiceRead<'_>| {
         service.routes.iter().any(|(_, route)| {
@@ -83,7 +84,8 @@ fn overlap(one: &Route, other: &Route) -> bool {
         && !contradict(&one.query, &other.query)
 }
 
-/// Returns whether two lists of conditions require different values for the same name.
+/// Returns whether two routes' lists of header or query conditions require different values for the
+/// same name, in which case the routes are taken not to overlap.
 pub(crate) fn contradict(one: &[(String, String)], other: &[(String, String)]) -> bool {
     one.iter()
         .any(|(name, value)| other.iter().any(|(n, v)| n == name && v != value))

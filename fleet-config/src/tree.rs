@@ -18,7 +18,8 @@ pub const MAX_FILE_BYTES: usize = 4 << 20;
 /// The maximum number of keys and values in a file. It allows 10,000 services with 40 keys and
 /// values each, plus a margin.
 const MAX_NODES: usize = 500_000;
-/// The maximum nesting depth. The deepest real setting is at depth 8.
+/// The maximum depth to which YAML may be nested in a fleet file. The most deeply nested valid
+/// setting is at depth 8.
 const MAX_DEPTH: usize = 32;
 /// The maximum number of parser events that YAML aliases may expand to, so that a small file cannot
 /// expand into a huge one.
@@ -126,8 +127,8 @@ fn syntax_error(error: &serde_saphyr::Error, file: &str, source: &str) -> Config
             "YAML tags are not supported: put a value that starts with ! in quotation marks"
                 .to_owned()
         }
-        // Show the parser's own message only for these errors, which never quote the file. Its
-        // other messages might quote a secret.
+        // Show the YAML parser's own message only for the kinds of error listed here, because their
+        // messages never quote the file. Messages for other errors might quote a secret.
         Error::Eof { .. }
         | Error::ExternalMessage { .. }
         | Error::FoldedBlockScalarMustIndentContent { .. }

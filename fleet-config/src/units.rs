@@ -28,8 +28,8 @@ pub fn duration(text: &str) -> Option<Duration> {
         total += plain_number(number.trim_end())? * millis;
         rest = after.trim_start();
     }
-    // Cap the result at about a century, which exceeds every setting's range and is far from
-    // overflowing.
+    // Reject durations longer than about a century. That bound exceeds every setting's range and is
+    // far from overflowing.
     (above.is_finite() && total < 3.2e12).then(|| Duration::from_millis(total.round() as u64))
 }
 

@@ -192,8 +192,9 @@ pub(crate) fn is_word(text: &str, word: &str) -> bool {
     text.len() == word.len() && text.bytes().zip(word.bytes()).all(same)
 }
 
-/// Looks up `text` among the keywords in `words`. Also records that `text` must be replaced with
-/// the keyword's exact spelling, which older versions require.
+/// Returns the value that `words` pairs with the keyword `text`. If `text` is spelt differently
+/// from the keyword, for example in another case, records that it must be replaced with the exact
+/// spelling, because older agents accept only that spelling.
 pub(crate) fn word<T: Copy>(at: &At<'_>, text: &str, words: &[(&'static str, T)]) -> Option<T> {
     let (word, value) = words.iter().find(|(word, _)| is_word(text, word))?;
     if *word != text {
@@ -232,7 +233,8 @@ pub(crate) fn header_name(at: &At<'_>) -> Option<String> {
     at.refuse("a header name", "use letters, digits and '-'")
 }
 
-/// Parses a request key of the form `header:NAME`.
+/// Parses a setting of the form `header:NAME`, which names the request header that identifies a
+/// client.
 pub(crate) fn request_key(at: &At<'_>) -> Option<RequestKey> {
     let name = at
         .text()?
@@ -244,7 +246,7 @@ pub(crate) fn request_key(at: &At<'_>) -> Option<RequestKey> {
     }
 }
 
-/// Parses a quota's key, which is `client_address` or `header:NAME`.
+/// Parses the setting that says how a quota tells clients apart: `client_address` or `header:NAME`.
 pub(crate) fn quota_key(at: &At<'_>) -> Option<RequestKey> {
     match at.text()? {
         "client_address" => Some(RequestKey::client_address()),
@@ -256,7 +258,8 @@ pub(crate) fn quota_key(at: &At<'_>) -> Option<RequestKey> {
     }
 }
 
-/// Parses the name of a metric in ORCA load reports.
+/// Parses the name of the metric to read from backends' ORCA (Open Request Cost Aggregation) load
+/// reports, such as `cpu_utilization`.
 pub(crate) fn load_metric(at: &At<'_>) -> Option<String> {
     let text = at.text()?;
     let is_known = match text.split_once('.') {
@@ -452,8 +455,9 @@ pub(crate) fn is_token(text: &str) -> bool {
     (1..=100).contains(&text.len()) && text.bytes().all(allowed)
 }
 
-/// Parses a path to request or to match. It must be printable ASCII starting with a slash, without
-/// a query, fragment, dot segments or empty segments, because routing sees paths in that form.
+/// Parses a URL path, such as one that a route matches or a health check requests. The path must be
+/// printable ASCII starting with a slash, without a query, fragment, dot segments or empty
+/// segments, because request paths are normalised to that form before routing.
 pub(crate) fn path(at: &At<'_>) -> Option<String> {
     let text = at.text()?;
     let printable = text.bytes().all(|byte| byte.is_ascii_graphic());

@@ -53,11 +53,12 @@ pub struct Settings {
     /// The agent's name. If `None`, the name saved in the state directory is used, or a new one is
     /// generated.
     pub id: Option<AgentId>,
-    /// The POP that the agent runs in.
+    /// The point of presence (POP), or site, that the agent runs in.
     pub pop: PopId,
     /// The number of threads that serve requests, at least 1.
     pub cores: usize,
-    /// The source of the agent's configuration and decisions.
+    /// Where the agent gets its configuration and breaker decisions: from a control plane or from a
+    /// local file.
     pub source: Source,
     /// The directory in which the agent saves its state. If `None`, nothing is saved.
     pub state_dir: Option<PathBuf>,
@@ -65,10 +66,10 @@ pub struct Settings {
     pub host: HostFile,
 }
 
-/// Where an agent's configuration and decisions come from.
+/// Where an agent's configuration and breaker decisions come from.
 #[derive(Debug)]
 pub enum Source {
-    /// A control plane. The agent uses the first address in the list that responds.
+    /// The agent connects to a control plane, using the first address in this list that responds.
     ControlPlane(Vec<ControlPlane>),
     /// A local fleet file. The agent runs without a control plane and uses only its local breakers.
     File(PathBuf),
@@ -98,9 +99,10 @@ pub enum StartError {
 pub struct Agent {
     /// The agent's name.
     pub id: AgentId,
-    /// The first listener's address.
+    /// The address of the first socket on which the agent accepts client connections.
     pub listen: SocketAddr,
-    /// All listeners' addresses, in the order of the host file.
+    /// The addresses of all sockets on which the agent accepts client connections, in the order of
+    /// the host file.
     pub listeners: Vec<SocketAddr>,
     /// The admin port's address.
     pub admin: SocketAddr,
@@ -218,7 +220,9 @@ impl Agent {
                     .enable_all()
                     .build_local(local)
                 {
-                    // The `Agent` may already have been dropped, so a failed send is ignored.
+                    // Run the control thread's tasks, then tell the `Agent` handle why they ended.
+                    // A failure to send is ignored, because the handle may already have been
+                    // dropped.
                     Ok(runtime) => drop(ended_tx.send(runtime.block_on(beside.run(server)))),
                     Err(error) => tracing::error!(%error, "cannot start the control thread"),
                 }
@@ -239,7 +243,8 @@ impl Agent {
     /// Drains connections, notifies the control plane, and returns when the agent has stopped.
     pub async fn stop(self) {
         self.stop.send_replace(true);
-        // An error means that the control thread panicked, in which case it has also stopped.
+        // Wait for the control thread to end. An error is ignored, because it means that the thread
+        // panicked and has therefore also stopped.
         let _ = self.ended.await;
     }
 
@@ -310,8 +315,9 @@ fn prepare(
             let (text, file) = local_file::read_file(&path).map_err(StartError::Config)?;
             let installed = control.install_file(ConfigSource::File, 0, file, now);
             installed.map_err(StartError::Config)?;
-            // If the fleet file refers to a missing file, fail at startup. A local fleet file is
-            // written for this very host, so all of its files should exist here.
+            // Fail at startup if the fleet file refers to a file that cannot be read. A local fleet
+            // file is written for this very host, so every file that it refers to should exist
+            // here.
             if let Some(problem) = control.problems().first() {
                 return Err(StartError::Config(format!("{}: {problem}", path.display())));
             }
@@ -347,15 +353,16 @@ struct ControlParts {
     outputs: Outputs,
     reload: Reload,
     stopping: watch::Receiver<bool>,
-    /// Notifies the cores to drain.
+    /// Tells the threads that serve requests to stop accepting connections and finish their
+    /// remaining requests.
     drain: watch::Sender<bool>,
     handover: Option<(Handover, Copies)>,
 }
 
 impl ControlParts {
     /// Runs the control thread's tasks until the agent is stopped or replaced by a new process.
-    /// Then waits for the remaining requests, the final report and the disconnect from the control
-    /// plane.
+    /// Before returning, waits until the remaining requests have finished and the agent has sent
+    /// its final report to the control plane and disconnected.
     async fn run(self, server: Server) -> End {
         let control = self.control;
         let (finish, finishing) = watch::channel(false);
@@ -372,8 +379,9 @@ impl ControlParts {
             Some((handover, copies)) => handover.wait(copies).await,
             None => None,
         };
-        // `alone` holds the tasks that only one agent process may run at a time. They stop as soon
-        // as a new process takes over.
+        // The task set `alone` holds the tasks that only one agent process may run at a time, such
+        // as serving the admin port. `leave` tells these tasks to stop as soon as a new process
+        // takes over.
         let (leave, leaving) = watch::channel(false);
         let mut alone = JoinSet::new();
         let host = HostInForce {
@@ -445,9 +453,9 @@ impl ControlParts {
             () = leaving => None,
             successor = next(waiting.as_ref()) => Some(successor),
         };
-        // Close the copies of the listening sockets that were kept for a handover, before draining.
-        // Otherwise the copies would keep the sockets open after the cores stop accepting, and the
-        // connections queued there would eventually be reset.
+        // Before draining, close the duplicates of the listening sockets that were kept for a
+        // handover to a new process. If left open, the duplicates would let new connections queue
+        // up after the agent stops accepting them, and those connections would eventually be reset.
         drop(waiting);
         let end = match successor {
             None => End::Stopped,
@@ -470,7 +478,8 @@ impl ControlParts {
     }
 }
 
-/// Waits for a new agent process to take over. Never completes if handover is not enabled.
+/// Waits for a new agent process to take over the listening sockets. Never completes if such
+/// handovers are not enabled.
 async fn next(waiting: Option<&Waiting>) -> Successor {
     match waiting {
         Some(waiting) => waiting.successor().await,

@@ -36,7 +36,8 @@ impl Dialing {
     }
 }
 
-/// State that all cores share and that the admin port reports.
+/// The connection count, access log and tracing state, which all request-serving threads share and
+/// the admin port reports on.
 #[derive(Debug)]
 pub(crate) struct Serving {
     /// The count of open client connections, used to enforce the connection limit.
@@ -60,8 +61,9 @@ impl External {
     }
 }
 
-/// The proxy's extension of `fleet-client`. It reads the files that a configuration refers to when
-/// that configuration is applied, so that requests never have to.
+/// The proxy's hooks into `fleet-client`, which run when a configuration is applied. They read the
+/// files that the configuration refers to, such as TLS certificates, so that no file has to be read
+/// while serving a request.
 #[derive(Debug)]
 pub(crate) struct Proxy;
 
@@ -101,7 +103,9 @@ impl Extension for Proxy {
                 .fleet()
                 .backend(&backend.name)
                 .and_then(|settings| settings.srv.as_deref());
-            // Use `rcu`, because another task may reload the backend's TLS files at the same time.
+            // Update the backend's TLS settings for its SRV name. Use read-copy-update (`rcu`), so
+            // that the update is not lost if another task reloads the backend's TLS files at the
+            // same time.
             Dialing::of(&backend.shared).tls.rcu(|tls| {
                 let changed = tls.as_ref()?.for_srv(srv);
                 changed.map(Arc::new).or_else(|| tls.clone())

@@ -192,12 +192,13 @@ pub struct Flags {
 }
 
 impl Flags {
-    /// Returns whether logs are written as JSON.
+    /// Returns whether the flags ask for logs to be written as JSON.
     pub fn logs_json(&self) -> bool {
         self.newer.log_format.is_json()
     }
 
-    /// Parses the command line like [`Cli::read`], including the newer flags.
+    /// Parses the command line like [`Cli::read`], but also reads the flags that were added after
+    /// `Cli` was released.
     pub fn read() -> Self {
         let matches = program::arguments(Newer::augment_args(Cli::command()));
         Self {
@@ -357,7 +358,8 @@ fn read_join(
                 );
                 return Ok((None, planes(&host)?));
             }
-            // Do not echo the value, because it may be a mistyped secret token.
+            // Leave the value of `--join` out of the error message, because it may be a mistyped
+            // secret token.
             (Err(error), None) => {
                 return Err(format!(
                     "--join is neither a token (tokens begin with rmj1.) nor a readable file: \
@@ -366,7 +368,7 @@ fn read_join(
             }
         },
     };
-    // The file may contain a whole command line, so search it for the token.
+    // The `--join` file may contain a whole command line, so search its words for the join token.
     let mut words = text.split_whitespace();
     let token = words.find(|word| word.starts_with(JoinToken::KIND));
     let token = token.unwrap_or(text.trim());

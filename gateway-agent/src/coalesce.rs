@@ -3,15 +3,17 @@
 
 use std::{cell::RefCell, io::IoSlice};
 
-/// The largest total size, in bytes, of slices that are copied into one buffer.
+/// The largest vectored write, in bytes, whose slices are copied into one buffer. Copying so little
+/// is cheaper than writing the slices separately.
 const SHORT: usize = 2048;
 
 thread_local! {
     static SPACE: RefCell<[u8; SHORT]> = const { RefCell::new([0; SHORT]) };
 }
 
-/// Writes `slices` as one buffer through `whole` if their total size is small, and otherwise
-/// unchanged through `each`.
+/// Writes `slices` to `to`. If their total size is small, they are copied into one buffer and
+/// passed to `whole`, because that is cheaper than a vectored write. Larger writes are passed to
+/// `each` unchanged.
 pub(crate) fn write<W, T>(
     to: W,
     slices: &[IoSlice<'_>],

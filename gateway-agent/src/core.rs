@@ -1,6 +1,6 @@
 //! One core's view of the configuration: the routes, and each backend's endpoints with this core's
-//! connections. The table is rebuilt when the configuration changes, and a request keeps using the
-//! table that it started with.
+//! connections. This view, the `Table`, is rebuilt when the configuration changes. A request keeps
+//! using the `Table` that it started with.
 
 use std::{
     cell::{Cell, RefCell, RefMut},
@@ -51,7 +51,7 @@ use crate::{
 /// The state that all cores share, other than the fleet configuration.
 #[derive(Debug, Clone, Default)]
 pub struct Edge {
-    /// The active host settings.
+    /// The active settings from the host file (`--host-config`), such as listeners and limits.
     pub host: SharedHost,
     /// The agent's name, used in the `Via` header.
     pub agent: Option<AgentId>,
@@ -72,8 +72,8 @@ pub(crate) struct Core {
     pub(crate) gate: CoreGate,
     pub(crate) edge: Edge,
     pub(crate) drain: Rc<Drain>,
-    /// A signal that fires shortly before a shutdown drain times out. Requests that have not been
-    /// forwarded by then get an error response.
+    /// A signal that fires during shutdown, shortly before the time for finishing requests runs
+    /// out. Requests that have not been forwarded by then get an error response.
     pub(crate) drain_end: Drain,
     pub(crate) via: Via,
     pub(crate) telemetry: CoreTelemetry,
@@ -84,7 +84,8 @@ pub(crate) struct Core {
     started: Instant,
     /// The random number generator used for picking endpoints.
     pub(crate) dice: Dice,
-    /// The cache misses in progress, which concurrent requests for the same response can wait for.
+    /// The responses that are being fetched from a backend after a cache miss. Concurrent requests
+    /// for the same response wait for that fetch instead of starting their own.
     pub(crate) flights: Rc<Flights>,
 }
 
@@ -121,27 +122,29 @@ pub(crate) struct Upstream {
 #[derive(Debug)]
 pub(crate) struct Retries {
     pub(crate) settings: Retry,
-    /// Whether the service has a `retry:` section. Without one, a request is resent in only three
-    /// cases: the endpoint rejected it, it hangs, or its connection failed. It then always goes to
-    /// a different endpoint or region.
+    /// Whether the service has a `retry:` section. Without one, a request is resent only if the
+    /// endpoint rejected it, the request hangs, or its connection failed. Such a resend always goes
+    /// to a different endpoint or region.
     pub(crate) configured: bool,
     /// Whether the service has more than one region.
     pub(crate) regions: bool,
     cores: usize,
-    /// The retry budget. It is allocated on the first request, because many services get no
-    /// requests.
+    /// The retry budget, which limits retries to a share of the recent requests. It is allocated
+    /// only when the first request arrives, because many services get no requests.
     budget: RefCell<Option<Box<Budget>>>,
 }
 
 impl Retries {
-    /// Returns the retry settings if `retry:` allows another retry after `nth` retries, and `None`
-    /// otherwise.
+    /// Returns the retry settings if a request that has already been retried `nth` times may be
+    /// retried again. Returns `None` if the service has no `retry:` section or `max_retries` is
+    /// reached.
     pub(crate) fn settings(&self, nth: u32) -> Option<&Retry> {
         let left = self.configured && nth < self.settings.max_retries;
         left.then_some(&self.settings)
     }
 
-    /// Returns whether a request may be sent to another endpoint or region after `nth` retries.
+    /// Returns whether a request that has already been retried `nth` times may be sent to yet
+    /// another endpoint or region.
     pub(crate) fn may_resend(&self, nth: u32) -> bool {
         nth < self.settings.max_retries
     }
@@ -150,12 +153,13 @@ impl Retries {
         RefMut::map(self.budget.borrow_mut(), Option::get_or_insert_default)
     }
 
-    /// Counts a new request towards the retry budget.
+    /// Counts a new request in the given `second`, which increases the number of retries that the
+    /// retry budget allows.
     pub(crate) fn request(&self, second: u64) {
         self.budget().request(second);
     }
 
-    /// Takes one retry from the budget, and returns whether one was available.
+    /// Takes one retry from the service's retry budget, and returns whether one was available.
     pub(crate) fn take(&self, second: u64) -> bool {
         let percent = self.settings.budget_percent;
         self.budget().take(second, percent, self.cores)
@@ -193,8 +197,8 @@ impl Core {
         })
     }
 
-    /// Returns the table for the active configuration, rebuilding it if the configuration has
-    /// changed.
+    /// Returns this core's table of routes and backends, first rebuilding it if the configuration
+    /// has changed.
     pub(crate) fn table(&self) -> Rc<Table> {
         let current = self.table.borrow().clone();
         if self.gate.is_current(&current.snapshot) {
@@ -233,15 +237,16 @@ impl Core {
         }
     }
 
-    /// Returns the number of whole seconds since this core started.
+    /// Returns the number of whole seconds since this core started. Retry budgets use this as their
+    /// clock.
     pub(crate) fn second(&self) -> u64 {
         self.started.elapsed().as_secs()
     }
 }
 
 impl Table {
-    /// Builds the table for a configuration. Connection pools and retry budgets carry over from the
-    /// previous table, `before`.
+    /// Builds one core's table of routes and backends from the configuration in `snapshot`.
+    /// Connection pools and retry budgets carry over from the previous table, `before`.
     fn new(snapshot: Arc<Snapshot>, connections: &Rc<Connections>, before: Option<&Self>) -> Self {
         let mut services = snapshot.fleet().services.values();
         Self {
@@ -253,13 +258,14 @@ impl Table {
         }
     }
 
-    /// Returns whether the table was built from a configuration, as opposed to the agent having
-    /// none yet.
+    /// Returns whether this table of routes and backends was built from a configuration. It is
+    /// false while the agent is still waiting for its first configuration.
     pub(crate) fn is_configured(&self) -> bool {
         self.snapshot.config.is_some()
     }
 
-    /// Returns the backend for an index that this table's router produced.
+    /// Returns this core's view of the backend with the given `index`, which must come from this
+    /// table's own router.
     pub(crate) fn upstream(&self, index: BackendIndex) -> Option<&Upstream> {
         self.upstreams.get(&index)
     }
@@ -305,7 +311,8 @@ fn upstreams(
     snapshot.backends().filter_map(upstream).collect()
 }
 
-/// Builds a service's retry settings, carrying over its retry budget from the previous table.
+/// Builds one core's retry settings for a service, or returns `None` if `max_retries` is 0. The
+/// retry budget carries over from `before`, the table of the previous configuration.
 fn retries(
     service: &Service,
     name: &ServiceName,
@@ -333,7 +340,7 @@ fn retries(
 }
 
 impl Upstream {
-    /// Returns the backend's index.
+    /// Returns the index by which routes and permits refer to this backend.
     pub(crate) fn index(&self) -> BackendIndex {
         self.shared.index
     }
@@ -364,13 +371,14 @@ impl Upstream {
         }
     }
 
-    /// Counts a request that is moved away from this backend for a retry. `permit` is the permit of
-    /// the new backend.
+    /// Updates the metrics for a request that is retried at another backend instead of this one.
+    /// `permit` is the request's admission to the new backend.
     pub(crate) fn count_moved(&self, core: &Core, reason: DiversionReason, permit: &mut Permit) {
         self.shared.shards[core.gate.core()].count_moved(reason, permit);
     }
 
-    /// Increments one of the backend's counters on this core.
+    /// Increments the backend's request statistic that `tally` names, in this core's share of the
+    /// counters.
     pub(crate) fn count(&self, core: &Core, tally: Tally) {
         self.shared.shards[core.gate.core()].recorder.count(tally);
     }

@@ -76,8 +76,9 @@ pub fn framing(bytes: &[u8]) {
     }
 }
 
-/// Feeds `bytes` to the framing check in chunks of `size`, as if every request got an immediate
-/// response. Returns the accepted bytes, and whether the rest was rejected.
+/// Feeds `bytes` to the HTTP/1 framing check in chunks of `size`, as if every request got an
+/// immediate response. Returns the bytes that the check accepted, and a flag that says whether it
+/// rejected the rest.
 fn passed(bytes: &[u8], size: usize) -> (Vec<u8>, bool) {
     let limits = HostLimits::default();
     let mut framing = Framing::new();
@@ -112,7 +113,8 @@ pub fn directives(field: &[u8]) {
     if Directives::parse(lines().chain([&b"no-store"[..]])).no_store {
         return;
     }
-    // An unterminated quoted string may hide later directives, but only on its own line.
+    // Reaching this point is a bug. An unterminated quoted string may hide later directives on its
+    // own line, but never the `no-store` that was appended as a separate line.
     panic!("no-store on a line of its own always applies");
 }
 

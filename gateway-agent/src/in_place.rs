@@ -3,7 +3,8 @@
 
 use std::pin::Pin;
 
-/// A boxed future, built in its box without a copy.
+/// Calls `make` and boxes the future that it returns. The box is allocated first, so that the
+/// future can be built directly on the heap instead of being copied there.
 pub(crate) fn in_place<F: Future>(make: impl FnOnce() -> F) -> Pin<Box<F>> {
     Box::into_pin(Box::write(Box::new_uninit(), make()))
 }

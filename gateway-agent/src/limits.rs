@@ -7,8 +7,8 @@ pub use breaker_core::step::MAX_RETRY_AFTER;
 use fleet_config::{HostLimits, UpstreamLimits};
 use http::HeaderMap;
 
-/// The factor from which the agent's limit on concurrent requests is derived: the limit is
-/// `max_connections` times this number.
+/// The number of concurrent requests allowed per permitted client connection. The agent's limit on
+/// concurrent requests is `max_connections` times this number.
 pub(crate) const REQUESTS_PER_CONNECTION: u32 = 2;
 
 /// The lower bound on a core's concurrent request limit. It is high enough for a single HTTP/2
@@ -34,7 +34,8 @@ pub const KEEP_ALIVE_IDLE: Duration = HostLimits::DEFAULT.keep_alive_timeout;
 /// The default limit on a pause in a request or response body.
 pub const BODY_IDLE: Duration = HostLimits::DEFAULT.body_idle_timeout;
 
-/// The default limit on a pause in a stream that pauses by design: gRPC or server-sent events.
+/// The default for the longest allowed pause in a gRPC or server-sent events stream. It is separate
+/// from the limit for other bodies because such streams pause by design.
 pub const STREAM_IDLE: Duration = HostLimits::DEFAULT.stream_idle_timeout;
 
 /// The flow-control window of one HTTP/2 stream, in bytes.
@@ -89,7 +90,9 @@ pub(crate) fn header_list_bytes(limits: &HostLimits) -> u32 {
     allowed + allowed / 2
 }
 
-/// Like [`header_buffer_bytes`], but for response headers, whose first line is short.
+/// Returns the buffer size that hyper needs for HTTP/1 response headers within `limits`. Unlike
+/// [`header_buffer_bytes`], it adds no room for a request target, because a response's first line
+/// is short.
 pub(crate) fn response_buffer_bytes(limits: &UpstreamLimits) -> usize {
     let lines = 4 * (limits.max_headers as usize + 2) + 64;
     limits.max_header_bytes as usize + lines
@@ -144,7 +147,8 @@ impl HeaderLimits {
         }
     }
 
-    /// Returns the first limit that `headers` exceed, if any.
+    /// Checks `headers` against the limits on the size of one header, their total size and their
+    /// number. Returns the first limit that is exceeded, if any.
     pub(crate) fn exceeded_by(self, headers: &HeaderMap) -> Option<Excess> {
         let (mut longest, mut all, mut cookies) = (0, 0, 0_usize);
         for (name, value) in headers {
@@ -187,13 +191,15 @@ pub(crate) enum LimitedPart {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Excess {
     pub(crate) part: LimitedPart,
-    /// The actual size, or `None` if the agent stopped reading before the end.
+    /// The actual size of the part of the message that exceeds the limit, or `None` if the agent
+    /// stopped reading before that part ended.
     pub(crate) size: Option<usize>,
     pub(crate) allowed: u32,
 }
 
 impl Excess {
-    /// Returns the violation if `size` exceeds `allowed`, and `None` otherwise.
+    /// Checks the `size` of a `part` of an HTTP message against the limit `allowed`. Returns a
+    /// description of the violation, or `None` if the size is within the limit.
     pub(crate) fn of(part: LimitedPart, size: usize, allowed: u32) -> Option<Self> {
         (size > allowed as usize).then_some(Self {
             part,
@@ -202,7 +208,8 @@ impl Excess {
         })
     }
 
-    /// Like `of`, but for a part that is still being received, so that its final size is unknown.
+    /// Checks a `part` of an HTTP message that is still being received against the limit `allowed`.
+    /// Unlike with `of`, a violation includes no size, because the final size is unknown.
     pub(crate) fn of_unfinished(part: LimitedPart, size: usize, allowed: u32) -> Option<Self> {
         let excess = Self::of(part, size, allowed)?;
         Some(Self {

@@ -44,7 +44,7 @@ pub fn start(filter: EnvFilter) {
         .init();
 }
 
-/// Like [`start`], but writes one JSON object per line.
+/// Installs the global logger like [`start`], but makes it write one JSON object per line.
 ///
 /// # Panics
 ///
@@ -81,16 +81,17 @@ impl<F> Limited<F> {
         }
     }
 
-    /// Returns `None` if a line of this `kind` must be dropped. Otherwise returns how many such
-    /// lines were dropped before it.
+    /// Applies the rate limit to a log line whose message has the hash `kind`. Returns `None` if
+    /// the line must be dropped. If it may be logged, returns how many lines of that kind were
+    /// dropped before it.
     fn let_through(&self, kind: u64) -> Option<u64> {
         let second = self.since.elapsed().as_secs();
         let mut kinds = self.kinds.lock().unwrap_or_else(PoisonError::into_inner);
         if kinds.len() >= MOST_KINDS {
             kinds.retain(|_, flood| flood.is_of(second));
         }
-        // If too many different kinds occur in one second, the excess ones share a single rate
-        // limit.
+        // If too many different log messages occur in one second, those that do not fit in the
+        // table share a single rate limit, so that the table stays bounded.
         let kind = match kinds.len() < MOST_KINDS || kinds.contains_key(&kind) {
             true => kind,
             false => 0,
@@ -156,7 +157,8 @@ fn kind(event: &Event<'_>) -> u64 {
 
 struct Kind {
     hasher: DefaultHasher,
-    /// The name prefix of the event fields that are included in the hash.
+    /// Only the log event's fields whose names start with this prefix are hashed into the key by
+    /// which the event is rate-limited.
     fields: &'static str,
 }
 

@@ -18,11 +18,13 @@ use tracing_subscriber::EnvFilter;
 #[global_allocator]
 static ALLOCATOR: MiMalloc = MiMalloc;
 
-/// Exit code for usage and configuration errors; the same as clap's.
+/// The exit code for usage and configuration errors. It matches the code that clap uses for invalid
+/// arguments.
 const USAGE: u8 = 2;
 
-/// Stop signals within this interval count as one, because the `timeout` command signals both the
-/// process and its process group.
+/// Stop signals within this interval count as one, so that a duplicate does not force an immediate
+/// exit. Duplicates occur because the `timeout` command signals both the process and its process
+/// group.
 const ONE_SIGNAL: Duration = Duration::from_millis(300);
 
 fn main() -> ExitCode {
@@ -111,7 +113,8 @@ fn with_fleet_client(filter: &str) -> String {
     let twins = filter
         .split(',')
         .filter_map(|part| part.trim().strip_prefix("gateway_agent"));
-    // Put the derived directives first, so that an explicit `fleet_client` level overrides them.
+    // Put the log levels copied from `gateway_agent` first, so that an explicit `fleet_client`
+    // level in the filter overrides them.
     twins
         .map(|rest| format!("fleet_client{rest},"))
         .collect::<String>()

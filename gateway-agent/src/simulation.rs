@@ -40,12 +40,12 @@ pub struct Agent {
 }
 
 impl Agent {
-    /// Creates an agent that starts from a saved fleet file with the given revision, and connects
-    /// to the control plane.
+    /// Creates an agent that starts from a saved fleet file (the fleet-wide configuration), given
+    /// as a revision and YAML text. The agent connects to the control plane over `network`.
     ///
     /// # Errors
     ///
-    /// Fails if the fleet file is invalid or does not contain the agent's POP.
+    /// Fails if the fleet file is invalid or does not contain the agent's point of presence (POP).
     pub fn new(
         identity: Identity,
         (revision, yaml): (u64, String),

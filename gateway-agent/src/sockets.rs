@@ -26,15 +26,18 @@ pub struct Sockets {
 /// connections.
 #[derive(Debug)]
 pub struct Handover {
-    /// The path of the Unix socket on which this agent waits for its successor.
+    /// The path of the Unix socket on which this agent waits for a new agent to take over the
+    /// listening sockets.
     pub path: PathBuf,
-    /// The connection to the previous agent, if this agent took over from one.
+    /// The connection to the previous agent, or `None` if this agent did not take over another
+    /// agent's listening sockets.
     pub(crate) predecessor: Option<std::os::unix::net::UnixStream>,
 }
 
 impl Sockets {
-    /// Listens on `addresses`, with one socket per core, and on `admin`. If an agent is waiting for
-    /// a successor at `handover`, takes over that agent's sockets.
+    /// Listens for clients on `addresses`, with one socket per core, and for admin requests on
+    /// `admin`. If a running agent offers its listening sockets on the Unix socket at `handover`,
+    /// takes those sockets over.
     ///
     /// # Errors
     ///
@@ -88,8 +91,9 @@ impl Sockets {
 }
 
 impl Handover {
-    /// Completes the takeover from the previous agent, if there is one, and then starts listening
-    /// for a successor.
+    /// Tells the previous agent, if there is one, that this agent has taken over the listening
+    /// sockets. Then starts listening for the next agent, so that the sockets can be handed over
+    /// again.
     pub(crate) async fn wait(self, copies: Copies) -> Option<Waiting> {
         if let Some(stream) = self.predecessor {
             match Predecessor::attach(stream) {

@@ -1,7 +1,7 @@
-//! A byte stream to a client or an endpoint, with or without TLS.
+//! A byte stream to a client or a backend endpoint, with or without TLS.
 //!
-//! The stream is an enum so that the layers above need only one type. The TLS variant is boxed
-//! because it is large and often unused.
+//! The stream is an enum so that callers handle every kind of connection with one type. The TLS
+//! variant is boxed because it is large and often unused.
 
 use std::{
     io,
@@ -30,13 +30,15 @@ pub(crate) enum Stream {
     Simulated(tokio::io::DuplexStream),
 }
 
-/// A TCP socket that skips redundant reads. hyper tries to read every time a connection is polled,
-/// usually without finding data, and tokio would register the waker again each time.
+/// A TCP socket that skips a read if the task is already waiting for data and none has arrived.
+/// This saves work because hyper tries to read every time a connection is polled, and tokio would
+/// register the task's waker again for each empty read.
 #[derive(Debug)]
 pub(crate) struct Socket {
     inner: TcpStream,
     reader: Option<Waker>,
-    /// Whether `reader` is registered with tokio, and so will be woken when data arrives.
+    /// Whether the waker in `reader` is registered with tokio and will be woken when data arrives.
+    /// While this is true, reads that would find no data can be skipped.
     listens: bool,
 }
 
@@ -59,8 +61,9 @@ impl Socket {
             return Poll::Pending;
         }
         let polled = Pin::new(&mut self.inner).poll_read(cx, into);
-        // If the task's cooperative budget is used up, tokio returns `Pending` without registering
-        // the waker.
+        // `Pending` alone does not prove that the waker is registered, because tokio also returns
+        // `Pending`, without registering the waker, when the task has used up its cooperative
+        // scheduling budget.
         self.listens = polled.is_pending() && has_budget_remaining();
         if self.listens && !known {
             self.reader = Some(cx.waker().clone());

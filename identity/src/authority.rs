@@ -30,13 +30,15 @@ const KEYS_THAT_SIGN: &str = "it must be RSA, P-256, P-384 or Ed25519 in PKCS #8
 /// How long the CA's own certificate is valid.
 const YEARS: Duration = Duration::from_hours(10 * 365 * 24);
 
-/// The tolerated difference between the clocks of two hosts.
+/// The tolerated difference between the clocks of two hosts. New certificates are backdated by this
+/// much, so that a host with a slow clock accepts them.
 const SKEW: Duration = Duration::from_mins(5);
 
 /// The maximum length of a certificate's common name (X.520).
 const COMMON_NAME_LIMIT: usize = 64;
 
-/// How long the certificates of agents and replicas are valid. They are renewed halfway through.
+/// How long the certificates of agents and control plane replicas are valid. A certificate is
+/// renewed halfway through this period.
 const MACHINES: Duration = Duration::from_hours(7 * 24);
 
 /// The validity period of a certificate.
@@ -49,8 +51,8 @@ pub struct Validity {
 }
 
 impl Validity {
-    /// Returns the validity period for an agent or replica: one week, starting slightly before
-    /// `now` to allow for clock skew.
+    /// Returns the validity period for the certificate of an agent or control plane replica: one
+    /// week, starting slightly before `now` to allow for clock skew.
     pub fn of_machine(now: SystemTime) -> Self {
         Self {
             from: now - SKEW,
@@ -58,9 +60,9 @@ impl Validity {
         }
     }
 
-    /// Moves the start of the validity period to after `time`. A revocation applies to all
-    /// certificates issued up to its time, so this keeps an earlier revocation from applying to a
-    /// new certificate.
+    /// Makes the validity period start after `time`, which is the time of an earlier revocation. A
+    /// revocation covers all certificates issued up to that time, so the later start keeps the new
+    /// certificate from counting as revoked.
     #[must_use]
     pub fn after(self, time: SystemTime) -> Self {
         // Add a whole second, because certificate times have a resolution of one second.
@@ -80,7 +82,8 @@ pub enum AuthorityError {
         /// Why the certificate or key is unusable.
         reason: String,
     },
-    /// A certificate signing request is malformed, or was signed with a different key.
+    /// A certificate signing request is malformed, or its signature does not match the public key
+    /// that it contains.
     #[error("the signing request is invalid: {0}")]
     Request(String),
 }
@@ -169,7 +172,8 @@ impl PublicAuthority {
 
     /// Returns whether `signature` is this key's valid signature of `message`.
     pub fn has_signed(&self, message: &[u8], signature: &[u8]) -> bool {
-        // Trying all algorithms is safe, because a key fits at most one of them.
+        // It is safe to try every signature algorithm, because a key works with at most one of
+        // them.
         let algorithms: [&'static dyn VerificationAlgorithm; 4] = [
             &ECDSA_P256_SHA256_ASN1,
             &ECDSA_P384_SHA384_ASN1,
@@ -268,7 +272,8 @@ impl Authority {
         let name: String = holder.to_string().chars().take(COMMON_NAME_LIMIT).collect();
         params.distinguished_name.push(DnType::CommonName, name);
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        // Include server authentication, because agents also accept TLS on their admin port.
+        // Allow the certificate to authenticate a server as well as a client, because agents also
+        // accept TLS connections on their admin port.
         let usages = [
             ExtendedKeyUsagePurpose::ClientAuth,
             ExtendedKeyUsagePurpose::ServerAuth,

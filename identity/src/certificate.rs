@@ -7,7 +7,8 @@ use x509_parser::{extensions::GeneralName, prelude::*};
 
 use crate::holder::{Holder, HolderError, domain_of};
 
-/// The relevant contents of a certificate.
+/// The parts of an X.509 certificate that Rampmeter uses: the holder, validity period, trust domain
+/// and public key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Certificate {
     /// The agent, replica or person that the certificate identifies.
@@ -16,7 +17,8 @@ pub struct Certificate {
     pub from: SystemTime,
     /// The end of the validity period.
     pub until: SystemTime,
-    /// The trust domain in the certificate's URI. It distinguishes fleets that share one CA.
+    /// The trust domain, which is the host part of the certificate's `spiffe://` URI. It
+    /// distinguishes fleets that share one CA.
     pub domain: String,
     /// The holder's public key.
     pub key: Vec<u8>,
@@ -28,7 +30,8 @@ pub enum CertificateError {
     /// The certificate cannot be parsed.
     #[error("the certificate cannot be parsed: {0}")]
     Malformed(String),
-    /// The certificate has no URI among its subject alternative names, or several.
+    /// The certificate does not have exactly one URI among its subject alternative names, so its
+    /// holder cannot be identified.
     #[error("the certificate must have exactly one URI name, which identifies its holder")]
     Nameless,
     /// The certificate's URI does not identify a valid holder.

@@ -1,5 +1,5 @@
-//! Finds out when the certificates in a file expire. This feeds metrics, and ensures that a valid
-//! certificate is never replaced with an invalid one.
+//! Finds out when the certificates in a file expire. The dates are reported in metrics, and are
+//! checked so that a valid certificate is never replaced with an invalid one.
 
 use std::{
     collections::BTreeSet,
@@ -24,8 +24,8 @@ impl Expiry {
     /// Returns the period in which a certificate chain is valid, or `None` if `pem` has no
     /// certificate. The period ends at the earliest expiry in the chain.
     ///
-    /// From the third certificate on, those that have already expired are ignored, because some
-    /// chains include an expired one for the sake of old clients.
+    /// An expired certificate is ignored unless it is the first or second in the chain, because
+    /// some chains end with an expired certificate for the sake of old clients.
     pub fn of_chain(file: &Path, pem: &[u8]) -> Option<Self> {
         let mut all = Self::each(file, pem).into_iter();
         let mut own = all.next()?;
@@ -39,8 +39,9 @@ impl Expiry {
         })
     }
 
-    /// Returns the validity period of a CA bundle, or `None` if it has no certificate. Bundles
-    /// often keep retired CAs, so the period is that of the currently valid CA that expires last.
+    /// Returns the validity period of a CA bundle, or `None` if the bundle has no certificate.
+    /// Bundles often keep retired CAs, so the period is taken from the currently valid CA that
+    /// expires last.
     pub fn of_authorities(file: &Path, pem: &[u8]) -> Option<Self> {
         let all = Self::each(file, pem).into_iter();
         all.max_by_key(|one| (one.check().is_ok(), one.until))
@@ -88,11 +89,12 @@ impl Expiry {
     }
 }
 
-/// Checks that the certificate files `next` may replace those `in_use`.
+/// Checks that newly read certificate files (`next`) may replace the files currently in use
+/// (`in_use`).
 ///
 /// # Errors
-/// Fails if a new file has expired or is not valid yet, and the version in use is still
-/// valid.
+/// Fails if a new file has expired or is not valid yet, unless the version of that file in use is
+/// invalid too.
 pub fn check_replacement(in_use: &[Expiry], next: &[Expiry]) -> Result<(), String> {
     let was_invalid = |new: &Expiry| {
         in_use
@@ -104,8 +106,8 @@ pub fn check_replacement(in_use: &[Expiry], next: &[Expiry]) -> Result<(), Strin
         .try_for_each(Expiry::check)
 }
 
-/// Returns each file with the start and end of its validity, in Unix seconds. If two versions of a
-/// file are in use, the one that expires first is reported.
+/// Returns the name of each certificate file with the start and end of its validity, in Unix
+/// seconds. If two versions of a file are in use, the version that expires first is reported.
 pub fn by_file(mut files: Vec<Expiry>) -> Vec<(String, [i64; 2])> {
     files.sort_by_key(|expiry| expiry.until);
     let mut seen = BTreeSet::new();

@@ -13,8 +13,9 @@ use std::{
 pub const AUTHORITY: &str = "ca.pem";
 /// The name of the file with the CA's private key.
 pub const AUTHORITY_KEY: &str = "ca.key";
-/// The name of the file with the current CA's certificate as signed by the previous CA. It lets
-/// peers that only trust the previous CA connect after a rotation.
+/// The name of the file that holds the current CA's certificate, cross-signed by the previous CA.
+/// After a CA rotation, this certificate lets peers connect even if they still trust only the
+/// previous CA.
 pub const VOUCHER: &str = "voucher.pem";
 /// The name of the file with the program's own certificate.
 pub const CERTIFICATE: &str = "cert.pem";
@@ -55,13 +56,14 @@ impl Folder {
         Self(path.to_owned())
     }
 
-    /// Returns the names that this directory uses for the CA, certificate and key files.
+    /// Returns the names of the CA, certificate and key files in this directory. The names are
+    /// Rampmeter's or cert-manager's, depending on which files exist.
     pub fn names(&self) -> [&'static str; 3] {
         let has = |name: &str| self.path(name).exists();
         let [authority, certificate, key] = OF_CERT_MANAGER;
         let is_theirs = match has(AUTHORITY) {
-            // If `ca.pem` exists, `tls.crt` may be an unrelated certificate, so use it only if it
-            // is a Rampmeter certificate.
+            // Next to Rampmeter's `ca.pem`, a file named `tls.crt` may be unrelated to the fleet.
+            // Use `tls.crt` only if it parses as a Rampmeter certificate.
             true => fs::read(self.path(certificate))
                 .is_ok_and(|pem| crate::Certificate::from_pem(&pem).is_ok()),
             false => OF_CERT_MANAGER.into_iter().any(has),
@@ -134,7 +136,8 @@ impl Folder {
         let path = self.path(name);
         let new = self.path(&format!("{name}.new"));
         let write = || {
-            // Remove any file left by an interrupted write, because it may have other permissions.
+            // Remove any temporary file left by an interrupted write, because that file may have
+            // the wrong permissions.
             match fs::remove_file(&new) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
                 _ => {}

@@ -1,5 +1,6 @@
-//! The identity in a certificate's URI: `spiffe://FLEET/pop/fra1/agent/edge-1`,
-//! `spiffe://FLEET/control-plane/cp-a` or `spiffe://FLEET/role/operator/ana`.
+//! Identifies a certificate's holder (an agent, a control plane replica or a person) by a URI:
+//! `spiffe://FLEET/pop/fra1/agent/edge-1`, `spiffe://FLEET/control-plane/cp-a` or
+//! `spiffe://FLEET/role/operator/ana`.
 //!
 //! The URI's host is the trust domain, which an external CA may choose freely.
 
@@ -16,9 +17,10 @@ const MAX_NAME: usize = 100;
 /// The holder of a certificate or a token.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Holder {
-    /// An agent, at the POP that its join token was created for.
+    /// An agent. It belongs to the point of presence (POP) named in the token with which it joined
+    /// the fleet.
     Agent {
-        /// The agent's POP.
+        /// The point of presence (POP) that the agent belongs to.
         pop: PopId,
         /// The agent's ID.
         agent: AgentId,
@@ -29,19 +31,22 @@ pub enum Holder {
     Person {
         /// The role, which determines what the person may do.
         role: Role,
-        /// The person's name, as shown in events.
+        /// The person's name, which the event log shows for the person's actions.
         name: String,
     },
 }
 
-/// What a person may do. Each role includes the permissions of those before it.
+/// A role, which determines what a person may do. Each role includes the permissions of the roles
+/// listed before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Role {
     /// May read the fleet's state.
     Viewer,
-    /// May also manage overrides, drains, drills and failover plans.
+    /// May do everything a viewer may, and also manage overrides, drains, drills and failover
+    /// plans.
     Operator,
-    /// May also change the configuration, and manage joins and tokens.
+    /// May do everything an operator may, and also change the configuration, manage tokens, and
+    /// control which agents join the fleet.
     Admin,
 }
 

@@ -30,18 +30,19 @@ use tokio::{
 use self::key::Key;
 pub use self::key::{Expected, TokenFault};
 
-/// How often the keys are reloaded.
+/// How often a token issuer's public keys are fetched again from their URL after a successful load.
 const READ_EVERY: Duration = Duration::from_mins(10);
 
-/// The interval between reloads of the keys after a load has failed. Keys from a file are always
-/// reloaded at this interval.
+/// The interval between reloads of a token issuer's public keys after a load has failed. Keys from
+/// a file are always reloaded at this interval.
 const RETRY_EVERY: Duration = Duration::from_secs(10);
 
-/// The minimum time between two reloads. It is needed because anyone can trigger a reload by
-/// presenting a token with an unknown key.
+/// The minimum time between two reloads of a token issuer's public keys. The limit is needed
+/// because anyone can trigger a reload by presenting a token with an unknown key.
 const PAUSE: Duration = Duration::from_secs(2);
 
-/// How long a request whose token has an unknown key waits for the keys to be reloaded.
+/// How long a request waits for the issuer's public keys to be reloaded when its token names an
+/// unknown key.
 const WAIT: Duration = Duration::from_secs(5);
 
 /// The maximum size of a key file, in bytes.
@@ -76,19 +77,22 @@ impl fmt::Display for KeySource {
 /// many sources may hang at once.
 static READS: Semaphore = Semaphore::const_new(16);
 
-/// The next value for [`Keys::version`].
+/// The next number to assign as a [`Keys::version`]. The counter is global, so that no two key sets
+/// ever have the same version.
 static VERSIONS: AtomicU64 = AtomicU64::new(1);
 
 /// The public keys of one token issuer.
 pub struct Keys {
     source: KeySource,
-    /// A file of CA certificates to trust in addition to the system's.
+    /// A file of CA certificates to trust, in addition to the system's CAs, when fetching the
+    /// issuer's keys over HTTPS.
     pub ca_file: Option<PathBuf>,
     /// A file with the bearer token that the issuer requires for fetching its keys.
     pub token_file: Option<PathBuf>,
-    /// A function that returns advice to append to an error message.
+    /// A function that takes the error message of a failed key load, and returns advice to append
+    /// to that message.
     pub hint: fn(&str) -> &'static str,
-    /// The keys from the last successful load.
+    /// The issuer's public keys from the last successful load. A failed load leaves them in place.
     keys: ArcSwap<Vec<Key>>,
     version: AtomicU64,
     state: Mutex<State>,
@@ -98,10 +102,11 @@ pub struct Keys {
 
 #[derive(Default)]
 struct State {
-    /// The number of loads that have started. `ended` counts those that have finished.
+    /// The number of times that loading the issuer's keys has started. `ended` counts the loads
+    /// that have finished.
     begun: u64,
     ended: u64,
-    /// Why the last load failed, if it did.
+    /// The error message from the last load of the issuer's keys, or `None` if that load succeeded.
     problem: Option<String>,
 }
 
@@ -112,8 +117,8 @@ impl fmt::Debug for Keys {
 }
 
 impl Keys {
-    /// Creates the key set for a source. A file is read immediately; other sources need
-    /// [`keep_current`](Self::keep_current).
+    /// Creates the set of public keys for `source`. Keys in a file are read immediately. Keys at a
+    /// URL are not fetched yet, so the caller must run [`keep_current`](Self::keep_current).
     pub fn new(source: KeySource) -> Self {
         signatures::install();
         let keys = Self {
@@ -157,8 +162,8 @@ impl Keys {
         key::verify(&self.keys.load(), token, expected)
     }
 
-    /// Returns a version number that changes after each load, and is unique among all key sets in
-    /// the process.
+    /// Returns a number that changes after each load of the keys, so that callers can detect a
+    /// reload. No other key set in the process has the same number.
     pub fn version(&self) -> u64 {
         self.version.load(Acquire)
     }
@@ -168,13 +173,14 @@ impl Keys {
         self.keys.load().is_empty()
     }
 
-    /// Returns whether the last load succeeded.
+    /// Returns whether the last attempt to load the issuer's keys succeeded.
     pub fn are_current(&self) -> bool {
         let state = self.state();
         state.ended > 0 && state.problem.is_none()
     }
 
-    /// Returns the error of the last load, prefixed with the source, if it failed.
+    /// Returns why the last load of the issuer's keys failed, prefixed with their URL or path.
+    /// Returns `None` if the load succeeded.
     pub fn problem(&self) -> Option<String> {
         self.state().problem.clone()
     }
@@ -192,7 +198,8 @@ impl Keys {
                 ended.await;
             }
         };
-        // After a timeout, the token is verified with the keys that are already loaded.
+        // Ignore a timeout of the key reload, because the token can still be checked against the
+        // keys that are already loaded.
         let _ = timeout(WAIT, read).await;
     }
 
@@ -212,7 +219,7 @@ impl Keys {
         }
     }
 
-    /// Loads the keys once.
+    /// Loads the issuer's public keys once. If the load fails, the previous keys stay in use.
     pub async fn update(&self) {
         self.state().begun += 1;
         self.finish(self.read().await);

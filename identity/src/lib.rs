@@ -1,7 +1,8 @@
-//! The identities of agents, replicas and people: certificates, tokens and TLS.
+//! The identities of agents, control plane replicas and people: certificates, tokens and TLS.
 //!
-//! A fleet has one certificate authority (CA). Its certificates identify their holder in a URI. It
-//! also signs tokens, so any replica can verify them without the store.
+//! A fleet has one certificate authority (CA). Each certificate from the CA names its holder in a
+//! URI. The CA also signs tokens, so any replica can verify a token without reading the control
+//! plane's shared store.
 
 mod authority;
 mod certificate;

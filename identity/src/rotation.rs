@@ -9,10 +9,12 @@ use crate::{
     trust::Roots,
 };
 
-/// The name of the file that holds the next CA's key until that CA starts signing.
+/// The name of the file that holds the new CA's private key during a CA rotation, until the new CA
+/// starts signing.
 const NEXT_KEY: &str = "next.key";
 
-/// The name of the file that holds the next CA's certificate until that CA starts signing.
+/// The name of the file that holds the new CA's certificate during a CA rotation, until the new CA
+/// starts signing.
 const NEXT: &str = "next.pem";
 
 type Failed = Box<dyn std::error::Error + Send + Sync>;
@@ -22,8 +24,8 @@ fn read(folder: &Folder, name: &str) -> Result<String, Failed> {
     Ok(text.ok_or_else(|| format!("{} is missing", folder.path(name).display()))?)
 }
 
-/// Creates the next CA and adds it to the trusted ones, without letting it sign yet. An interrupted
-/// call can be repeated.
+/// Starts a CA rotation: creates the next CA and adds it to the trusted CAs, without letting it
+/// sign yet. An interrupted call can be repeated.
 ///
 /// # Errors
 /// Fails if a next CA is already trusted, or the files cannot be read or written.
@@ -47,8 +49,9 @@ pub fn prepare(folder: &Folder) -> Result<Roots, Failed> {
     Ok(Roots::from_pem(&both)?)
 }
 
-/// Makes the next CA the one that signs. The previous CA cross-signs it, for peers that were
-/// offline and do not trust it yet.
+/// Continues a CA rotation by making the prepared CA the one that signs. The previous CA
+/// cross-signs the new CA, so that peers that were offline and trust only the previous CA can still
+/// connect.
 ///
 /// # Errors
 /// Fails if no next CA has been prepared, or the files cannot be read or written.
@@ -76,7 +79,8 @@ pub fn switch(folder: &Folder) -> Result<Roots, Failed> {
     Ok(Roots::from_pem(&both)?)
 }
 
-/// Stops trusting all CAs except the one that signs.
+/// Completes a CA rotation: stops trusting all CAs except the one that currently signs
+/// certificates.
 ///
 /// # Errors
 /// Fails if a next CA is prepared but does not sign yet, or the files cannot be read or written.

@@ -1,6 +1,6 @@
-//! Lets a control plane sign data that reaches its recipient through others, so that the recipient
-//! can verify its origin. The signature uses the key of the control plane's own certificate,
-//! because the control plane may not have the CA's key.
+//! Lets a control plane sign data that is relayed through other machines, so that the recipient can
+//! verify where the data came from. The signature uses the key of the control plane's own
+//! certificate, because the control plane may not have the CA's key.
 
 use std::time::SystemTime;
 
@@ -15,8 +15,8 @@ use crate::{
     authority::{PublicAuthority, files, to_pem},
 };
 
-/// A prefix for each signed message, so that a signature from a TLS handshake cannot be passed off
-/// as one of these.
+/// A prefix that is added to each message before signing, so that a signature from a TLS handshake
+/// with the same key cannot be passed off as a message signature.
 const CONTEXT: &[u8] = b"rampmeter control plane\0";
 
 /// The signature schemes that [`PublicAuthority::has_signed`] can verify.
@@ -28,8 +28,8 @@ const SCHEMES: [SignatureScheme; 4] = [
 ];
 
 impl Own {
-    /// Signs a message. Returns the signature and the certificate chain in PEM, without anything
-    /// else from the certificate's file.
+    /// Signs `message` with this certificate's private key. Returns the signature and the
+    /// certificate chain in PEM. Anything else in the certificate file is left out.
     ///
     /// # Errors
     /// Fails if the key cannot be used for signing.
@@ -70,7 +70,7 @@ impl Roots {
         match key.is_ok_and(|key| key.has_signed(&[CONTEXT, message].concat(), signature)) {
             true => Ok(()),
             false => Err(Refusal::Other(
-                "the signature was not made with its key".to_owned(),
+                "the signature does not match the certificate's key".to_owned(),
             )),
         }
     }

@@ -44,12 +44,12 @@ use crate::{
 pub enum Trust {
     /// Trust control planes whose certificate was issued by one of these CAs.
     Roots(Roots),
-    /// Trust control planes whose certificate was issued by the CA with this fingerprint, which
-    /// comes from a token.
+    /// Trust control planes whose certificate was issued by the CA with this fingerprint. A client
+    /// that has no CA certificate yet takes the fingerprint from its token.
     Pinned(String),
 }
 
-/// A certificate and its key, in PEM.
+/// A program's own certificate and private key, in PEM, with which it identifies itself to peers.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Own {
     /// The certificate, followed by any intermediates that link it to a CA.
@@ -272,8 +272,9 @@ impl ServerCertVerifier for ControlPlanes {
     }
 }
 
-/// A verifier that accepts any client, with or without a certificate. A client that presents one
-/// must prove that it has the key.
+/// A TLS verifier that accepts any client, with or without a certificate, because client
+/// certificates are verified after the handshake. A client that presents a certificate must still
+/// prove that it has the private key.
 #[derive(Debug)]
 struct Anybody(Arc<CryptoProvider>);
 

@@ -1,9 +1,8 @@
-//! Tokens signed by the fleet's CA. Any replica can verify a token without the store, which records
-//! only those that were revoked or used up.
+//! Tokens signed by the fleet's CA. Any control plane replica can verify a token by its signature,
+//! so the shared store records only the tokens that were revoked or used up.
 //!
-//! A token has the form `KIND.AUTHORITY.BODY.SIGNATURE`. The second part is the CA's fingerprint,
-//! which lets the token's owner check that it is talking to the right fleet before it sends the
-//! token.
+//! A token has the form `KIND.AUTHORITY.BODY.SIGNATURE`. `AUTHORITY` is the CA's fingerprint, which
+//! lets a client check that it is talking to the right fleet before it sends the token.
 
 use std::{
     fmt,
@@ -40,15 +39,15 @@ impl<T> fmt::Display for Signed<T> {
     }
 }
 
-/// A token that lets agents join the fleet at one POP.
+/// A token that lets agents join the fleet at one point of presence (POP).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JoinToken {
-    /// The token's ID, which is used for revocation and in events.
+    /// The token's ID, which identifies the token in revocations and in the event log.
     pub id: String,
-    /// The POP that joining agents are assigned to.
+    /// The point of presence (POP) to which agents that join with this token are assigned.
     pub pop: PopId,
-    /// When the token was created. It is compared with the time of a revocation, which does not
-    /// affect tokens created later.
+    /// When the token was created. This time is needed because a revocation does not apply to
+    /// tokens created after the revocation.
     pub made: SystemTime,
     /// When the token expires.
     pub until: SystemTime,
@@ -59,14 +58,14 @@ pub struct JoinToken {
 /// A token that identifies a person or a script.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PersonToken {
-    /// The token's ID, which is used for revocation and in events.
+    /// The token's ID, which identifies the token in revocations and in the event log.
     pub id: String,
     /// The name of the person or script, as shown in events.
     pub name: String,
     /// The role, which determines what the token's holder may do.
     pub role: Role,
-    /// When the token was created. It is compared with the time of a revocation, which does not
-    /// affect tokens created later.
+    /// When the token was created. This time is needed because a revocation does not apply to
+    /// tokens created after the revocation.
     pub made: SystemTime,
     /// When the token expires.
     pub until: SystemTime,
@@ -77,7 +76,7 @@ pub struct PersonToken {
 pub enum TokenError {
     /// The text is not a token, or is a token of a different kind.
     #[error(
-        "not a valid token of this kind: expected one that begins with {kind}. as printed by \
+        "not a valid token of this kind: expected one that begins with `{kind}.`, as printed by \
          {made_by}"
     )]
     Malformed {
@@ -199,9 +198,9 @@ fn new_id() -> String {
     id[..12].to_owned()
 }
 
-/// Returns the current time rounded up to whole seconds, the resolution of tokens. If it were
-/// rounded down, a token created just after a revocation would appear older than the revocation,
-/// and be rejected.
+/// Returns the creation time for a new token: the current time, rounded up because tokens store
+/// whole seconds. Rounding down could make a token created just after a revocation appear older
+/// than the revocation, and so be rejected.
 fn now() -> SystemTime {
     UNIX_EPOCH + Duration::from_secs(seconds(SystemTime::now()) + 1)
 }
@@ -317,13 +316,14 @@ impl Claims for PersonToken {
 pub struct OwnerToken {
     /// The holder and role of the token.
     pub person: PersonToken,
-    /// The names of the owners, which must not contain commas or spaces.
+    /// The names of the teams whose services the token applies to. A name must not contain commas
+    /// or spaces.
     pub owners: Vec<String>,
 }
 
 impl PersonToken {
-    /// Signs the token and returns its secret text. If `owners` is not empty, the token is limited
-    /// to those owners.
+    /// Signs the token and returns its secret text. If `owners` is not empty, the token's role
+    /// applies only to the services that those teams own.
     ///
     /// # Errors
     /// Fails if the CA cannot sign.

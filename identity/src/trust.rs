@@ -19,7 +19,8 @@ pub struct Roots {
     pem: String,
     der: Vec<CertificateDer<'static>>,
     authorities: Vec<PublicAuthority>,
-    /// The only accepted trust domain, or `None` to accept any.
+    /// The trust domain (the host in a certificate's `spiffe://` URI) that certificates must have,
+    /// or `None` to accept any domain.
     domain: Option<String>,
 }
 
@@ -49,10 +50,10 @@ pub enum Refusal {
         /// This fleet's trust domain.
         ours: String,
     },
-    /// The certificate expired this long ago.
+    /// The certificate has expired. The value is the time that has passed since the expiry.
     #[error("the certificate expired {} ago", in_words(*.0))]
     Expired(Duration),
-    /// The certificate is not valid yet. The value is the time remaining until it is.
+    /// The certificate is not valid yet. The value is the time remaining until it becomes valid.
     #[error("the certificate becomes valid in {}: is a clock wrong?", in_words(*.0))]
     Early(Duration),
     /// No certificate was presented.
@@ -61,7 +62,8 @@ pub enum Refusal {
     /// The certificate does not identify a valid holder.
     #[error(transparent)]
     Unnamed(#[from] CertificateError),
-    /// The certificate is rejected for another reason, which is given.
+    /// The certificate is rejected for a reason that no other variant covers. The string describes
+    /// the reason.
     #[error("the certificate was rejected: {0}")]
     Other(String),
 }
@@ -103,7 +105,8 @@ impl Roots {
         })
     }
 
-    /// Accepts only certificates of one trust domain, because the same CA may serve other fleets.
+    /// Restricts verification to certificates whose URI has the trust domain `domain`, because the
+    /// same CA may also issue certificates for other fleets.
     #[must_use]
     pub fn within(self, domain: &str) -> Self {
         Self {
@@ -112,8 +115,8 @@ impl Roots {
         }
     }
 
-    /// Trusts only the CA with this fingerprint, taken from the certificates that a server
-    /// presented.
+    /// Finds the CA with this fingerprint among the certificates that a server presented (`shown`),
+    /// and trusts only that CA.
     pub(crate) fn pinned(
         fingerprint: &str,
         shown: &[CertificateDer<'_>],
@@ -154,8 +157,8 @@ impl Roots {
         &self.der
     }
 
-    /// Returns whether this certificate was signed by the first CA, which is the one that currently
-    /// signs.
+    /// Returns whether `certificate` was signed by the first of the trusted CAs, which is the CA
+    /// that currently issues certificates.
     pub fn first_signed(&self, certificate: &CertificateDer<'_>) -> bool {
         let first = Self {
             der: self.der[..1].to_vec(),
@@ -173,7 +176,8 @@ impl Roots {
             .any(|usage| first.verify(certificate, &[], usage, at).is_ok())
     }
 
-    /// Verifies the first certificate in `chain`.
+    /// Verifies the first certificate in `chain` against the trusted CAs, using the rest of the
+    /// chain as intermediates.
     ///
     /// # Errors
     /// Fails if the certificate is not valid at `now`. [`Refusal::Expired`] is returned only for a
@@ -202,9 +206,9 @@ impl Roots {
         match self.verify(first, rest, usage, at) {
             Ok(()) => Ok(certificate),
             Err(Error::CertExpired { .. }) => {
-                // Check that the chain was valid at the moment this certificate expired. Otherwise
-                // the real problem is a different one, such as an expired CA, and must be reported
-                // instead.
+                // Before reporting the certificate as expired, verify its chain as of its last
+                // valid moment. If that check fails too, the real problem is something else, such
+                // as an expired CA, and is reported instead.
                 let then = UnixTime::since_unix_epoch(since_epoch(certificate.until));
                 let before = self.verify(first, rest, usage, then);
                 before.map_err(|error| self.refusal(&error))?;

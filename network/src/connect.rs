@@ -16,7 +16,7 @@ pub enum LookupError {
     /// The resolver reports that the name has no addresses.
     #[error("{0}")]
     NoSuchName(io::Error),
-    /// The resolver failed.
+    /// The DNS resolver failed, so it is unknown whether the name has addresses.
     #[error("{0}")]
     Failed(io::Error),
 }
@@ -58,7 +58,8 @@ pub async fn connect(host: &str, port: u16) -> io::Result<TcpStream> {
     connect_then(host, port, |stream| std::future::ready(Ok(stream))).await
 }
 
-/// Like [`connect`], but an address is chosen only once `handshake` has succeeded on it.
+/// Connects to a host like [`connect`], and runs `handshake` on each new connection. Returns the
+/// result of the first handshake that succeeds.
 ///
 /// # Errors
 /// Fails if the host has no address, or the connection or handshake fails on every address.

@@ -18,13 +18,13 @@ use crate::LookupError;
 /// The maximum number of SRV targets that are resolved concurrently.
 const AT_A_TIME: usize = 16;
 
-/// A DNS client. Its futures are boxed, so that the resolver is compiled once here instead of in
-/// each crate that uses it.
+/// A DNS client. Its methods return boxed futures, so that the resolver's code is compiled once in
+/// this crate instead of in each crate that calls it.
 #[derive(Debug, Clone)]
 pub struct Resolver {
     names: TokioResolver,
-    /// The resolver settings for SRV queries. They use only TCP, because Consul truncates UDP
-    /// responses without marking them as truncated.
+    /// The resolver settings for SRV queries. SRV queries use only TCP, because Consul truncates
+    /// UDP responses without marking the responses as truncated.
     records: Box<(ResolverConfig, ResolverOpts)>,
 }
 
@@ -94,19 +94,19 @@ impl Resolver {
 
     /// Resolves a name's SRV records to addresses. Records are tried in groups of equal priority,
     /// lowest value first, and the first group that yields any addresses is used. If a target has
-    /// both IPv4 and IPv6 addresses, only the IPv4 ones are used. An empty result means that the
-    /// records declare the service unavailable (RFC 2782).
+    /// both IPv4 and IPv6 addresses, only the IPv4 addresses are used. An empty result means that
+    /// the records declare the service unavailable (RFC 2782).
     ///
     /// # Errors
-    /// Fails if the name has no records or a server fails.
+    /// Fails if the name has no records or a DNS server fails.
     pub fn service<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Answer, LookupError>> {
         Box::pin(self.srv_addresses(name))
     }
 
     async fn srv_addresses(&self, name: &str) -> Result<Answer, LookupError> {
-        // Use a new TCP connection for each query, because keeping one open works badly with
-        // dnsmasq. It serves only a few connections at a time, and keeps responding with the data
-        // that it had when the connection was opened.
+        // Use a new TCP connection for each SRV query, because a long-lived connection works badly
+        // with dnsmasq. dnsmasq serves only a few connections at a time, and on each one keeps
+        // returning the records that it had when the connection was opened.
         let asked = build((*self.records).clone()).map_err(error)?;
         let found = asked.srv_lookup(name).await.map_err(error)?;
         drop(asked);
@@ -143,8 +143,9 @@ impl Resolver {
                     Err(why) => failures.push(why),
                 }
             }
-            // If most of the targets could not be resolved, fail instead of returning the rest.
-            // Otherwise a failing DNS server would concentrate all requests on a few targets.
+            // Fail if DNS errors left no addresses, or affected more than half of the SRV targets.
+            // Returning only the resolved targets would let a failing DNS server concentrate all
+            // requests on a few of them.
             if (answer.addresses.is_empty() || 2 * failures.len() > group.len())
                 && let Some(why) = failures.pop()
             {

@@ -21,17 +21,19 @@ const MAX_BYTES: usize = 1 << 20;
 /// The maximum number of redirects to follow.
 const MAX_REDIRECTS: usize = 5;
 
-/// An HTTP client.
+/// An HTTP client for fetching small documents, such as a token issuer's public keys, from external
+/// services.
 #[derive(Debug, Clone)]
 pub struct Client {
     remote: reqwest::Client,
-    /// The client for URLs on this machine. It bypasses the proxy, which could not reach them.
+    /// The HTTP client for URLs on this machine. It ignores `HTTPS_PROXY`, because an external
+    /// proxy could not reach local addresses.
     local: reqwest::Client,
 }
 
 impl Client {
-    /// Creates a client that trusts the system's CAs and those in an optional PEM file. Blocks
-    /// while it reads them.
+    /// Creates an HTTP client that trusts the system's CAs, plus the CAs in the optional PEM file
+    /// `authorities`. Blocks while reading the certificates.
     ///
     /// # Errors
     /// Fails if the file cannot be read or contains no certificate.
@@ -83,7 +85,8 @@ impl Client {
     }
 }
 
-/// The CAs that a [`direct`] client trusts.
+/// The certificate authorities (CAs) that an HTTP client trusts when it verifies a server. Used by
+/// clients created with [`direct`].
 #[derive(Debug, Clone, PartialEq)]
 pub struct Authorities(Vec<rustls::pki_types::TrustAnchor<'static>>);
 
@@ -176,8 +179,8 @@ fn redirects() -> Policy {
     })
 }
 
-/// Formats an error with its chain of causes but without its URL. The causes are needed because
-/// reqwest's own message is only "error sending request".
+/// Formats a request error together with its chain of causes, leaving out the request's URL. The
+/// causes are needed because reqwest's own message is only "error sending request".
 pub fn causes(error: reqwest::Error) -> String {
     let error = error.without_url();
     let all = successors(Some(&error as &dyn Error), |error| (*error).source());

@@ -4,7 +4,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 
 use http::HeaderMap;
 
-/// The request headers that proxies add.
+/// The request headers that proxies add. A request with one of these headers may come from another
+/// machine, even if its connection is local.
 const OF_PROXIES: [&str; 7] = [
     "forwarded",
     "via",
@@ -29,9 +30,9 @@ pub fn is_forwarded(headers: &HeaderMap) -> bool {
     OF_PROXIES.iter().any(|name| headers.contains_key(*name))
 }
 
-/// Returns whether a request's only proxy header is an `X-Forwarded-For` with a single address,
-/// which belongs to this machine. Such a request can still be local, because Envoy adds that header
-/// even to calls that it makes itself.
+/// Returns whether a request's only proxy header is an `X-Forwarded-For` that lists a single
+/// address of this machine. Such a request can still be local, because Envoy adds that header even
+/// to its own calls.
 pub fn is_forwarded_for_this_machine(headers: &HeaderMap) -> bool {
     let mut signs = OF_PROXIES.iter().flat_map(|name| headers.get_all(*name));
     let only = signs
@@ -42,8 +43,8 @@ pub fn is_forwarded_for_this_machine(headers: &HeaderMap) -> bool {
         .is_some_and(is_own_address)
 }
 
-/// Returns whether `address` belongs to this machine. It does if the kernel picks `address` itself
-/// as the source address for reaching it. No packet is sent.
+/// Returns whether `address` belongs to this machine, by checking whether the kernel would use
+/// `address` as the source address of a packet to `address`. No packet is sent.
 fn is_own_address(address: IpAddr) -> bool {
     let any = match address {
         IpAddr::V4(_) => IpAddr::from(Ipv4Addr::UNSPECIFIED),

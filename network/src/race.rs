@@ -5,11 +5,13 @@ use std::time::Duration;
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use tokio::time::sleep;
 
-/// The head start of each attempt over the next (RFC 8305 §5).
+/// How long to wait for a connection attempt before also trying the host's next address (Happy
+/// Eyeballs, RFC 8305 §5).
 pub const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
-/// Runs the attempts concurrently, and returns the first success. Each attempt starts `delay` after
-/// the previous one, or as soon as one fails. Earlier attempts keep running.
+/// Runs connection attempts concurrently, and returns the first success. Each attempt starts
+/// `delay` after the previous attempt, or sooner if a running attempt fails. Earlier attempts keep
+/// running.
 ///
 /// # Errors
 /// Returns the last error if all attempts fail, or `None` if there are no attempts.

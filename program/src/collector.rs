@@ -25,20 +25,21 @@ use messages::{
     ResourceMetrics, Scope, ScopeMetrics,
 };
 
-/// The interval between two exports.
+/// The interval at which metrics are exported to the OpenTelemetry collector.
 const EVERY: Duration = Duration::from_secs(30);
 
-/// The maximum number of data points in one export call. This many take 1 to 2 MiB, which is safely
-/// below the 4 MiB that collectors accept.
+/// The maximum number of metric data points in one export call. A full call takes 1 to 2 MiB, which
+/// is safely below the 4 MiB that collectors accept.
 const POINTS: usize = 4000;
 
 /// The timeout for one export call.
 const CALL: Duration = Duration::from_secs(10);
 
-/// The timeout for the final export when the program stops.
+/// The timeout for the final export of metrics, which happens when the program stops.
 const LAST_EXPORT: Duration = Duration::from_secs(1);
 
-/// A collector's address, `http://HOST:PORT`.
+/// The address of the OpenTelemetry collector that receives the metrics, in the form
+/// `http://HOST:PORT`.
 #[derive(Debug, Clone)]
 pub struct Collector(Endpoint);
 
@@ -79,15 +80,17 @@ impl Collector {
             .await;
     }
 
-    /// Like [`Self::send_until`], but takes a page in the Prometheus text format and never returns.
+    /// Exports metrics periodically like [`Self::send_until`], but never returns. `page` supplies
+    /// the metrics as text in the Prometheus format.
     pub async fn send(self, sender: Sender, page: impl Fn() -> String) {
         let read = |times| released::metrics(&page(), times);
         self.send_every(EVERY, sender, read, std::future::pending())
             .await;
     }
 
-    /// Exports metrics at the given interval until `stop` completes. `read` is passed the start
-    /// time and the current time, in Unix nanoseconds.
+    /// Exports metrics to the collector at the interval `every`, until `stop` completes. `read`
+    /// returns the metrics, given the time when exporting started and the current time, both in
+    /// Unix nanoseconds.
     async fn send_every(
         self,
         every: Duration,

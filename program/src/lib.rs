@@ -57,9 +57,9 @@ fn read(command: Command, arguments: Vec<OsString>) -> Result<ArgMatches, clap::
         }
     }
     match read {
-        // The usage line in clap's error message lists all given arguments as if they were
-        // required. Parse again with the arguments that came from environment variables hidden,
-        // because the user did not type those.
+        // Parse again with the arguments from environment variables hidden, to get a clearer error.
+        // The usage line in clap's error lists every supplied argument as if it were required,
+        // including arguments that the user never typed.
         Err(error) if error.get(ContextKind::Usage).is_some() => {
             hide_given(command).try_get_matches_from(arguments)
         }
@@ -67,8 +67,8 @@ fn read(command: Command, arguments: Vec<OsString>) -> Result<ArgMatches, clap::
     }
 }
 
-/// Lets the command line win over the environment. If an argument conflicts with one that the user
-/// typed, its environment variable is ignored.
+/// Gives the command line precedence over the environment, by ignoring the environment variable of
+/// any argument that conflicts with an argument the user typed.
 fn prefer_typed(command: Command, given: &ArgMatches) -> Command {
     let is_typed =
         |arg: &&Arg| given.value_source(arg.get_id().as_str()) == Some(ValueSource::CommandLine);
@@ -93,7 +93,8 @@ fn prefer_typed(command: Command, given: &ArgMatches) -> Command {
     }
 }
 
-/// Hides the arguments whose environment variable is set.
+/// Hides the arguments whose environment variable is set, so that the usage line of an error does
+/// not list arguments that the user never typed.
 fn hide_given(command: Command) -> Command {
     let hide = |arg: Arg| {
         let is_given = arg
@@ -129,8 +130,8 @@ fn write_pages(command: &Command, folder: &Path) -> io::Result<()> {
     subcommands.try_for_each(|command| write_pages(command, folder))
 }
 
-/// Makes a command accept environment variables as people write them. `1`, `yes` and `on` set a
-/// flag, and an empty variable counts as unset, because Compose and Helm often leave variables
+/// Makes a command read its environment variables leniently. The values `1`, `yes` and `on` set a
+/// flag. An empty variable counts as unset, because Docker Compose and Helm often leave variables
 /// empty.
 pub fn with_environment(command: Command) -> Command {
     let all = |command: Command| command.mut_args(read_variable);

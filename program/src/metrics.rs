@@ -10,7 +10,8 @@ use std::{
 #[derive(Debug, Default)]
 pub struct Families(Vec<Family>);
 
-/// One metric with its samples, of which there may be none.
+/// One metric with its samples, one for each combination of label values. A metric may have no
+/// samples.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Family {
@@ -33,12 +34,13 @@ pub enum Kind {
     Counter,
     /// A value that can increase and decrease.
     Gauge,
-    /// Observations counted in buckets.
+    /// A distribution of observed values, such as latencies, counted in ranges called buckets.
     Histogram,
 }
 
-/// A sample's label values, in the order of [`Family::labels`]. Clones share the storage of the
-/// leading values, such as the backend's name, because dozens of samples repeat them.
+/// The label values of one metric sample, in the order of the names in [`Family::labels`]. The
+/// leading values, such as a backend's name, are shared between clones to save memory, because
+/// dozens of samples repeat them.
 #[derive(Debug, Clone, Default)]
 pub struct Labels {
     first: Arc<[String]>,

@@ -15,7 +15,8 @@ use rustix::{
 
 use crate::metrics::Families;
 
-/// Returns only the metrics from [`add_metrics`], in the Prometheus text format.
+/// Returns this process's resource usage, as collected by [`add_metrics`], in the Prometheus text
+/// format.
 pub fn metrics() -> String {
     let mut all = Families::default();
     add_metrics(&mut all);
@@ -79,10 +80,12 @@ struct Process {
 impl Process {
     fn read() -> Option<Self> {
         let stat = fs::read_to_string("/proc/self/stat").ok()?;
-        // The second field is the program's name, which may have spaces and brackets.
+        // Skip to the last `)`, which ends the second field of `/proc/self/stat`. That field is the
+        // program's name, and may itself contain spaces and parentheses.
         let (_, rest) = stat.rsplit_once(')')?;
         let fields: Vec<_> = rest.split_whitespace().collect();
-        // Fields are numbered as in proc_pid_stat(5).
+        // Look up a field by its number in proc_pid_stat(5). The first two fields were skipped, so
+        // `fields` starts at field 3.
         let field = |number: usize| fields.get(number - 3)?.parse::<u64>().ok();
         Some(Self {
             cpu_ticks: field(14)? + field(15)?,
@@ -111,7 +114,8 @@ const COUNTED_AT_ONCE: usize = 500;
 fn open_files() -> Option<u64> {
     static MANY: LastCount = LastCount::new();
     match fs::metadata(DESCRIPTORS).ok()?.len() {
-        // Before Linux 6.2, the directory's size is 0 instead of the number of descriptors.
+        // Count the entries on kernels before Linux 6.2, where the size of `/proc/self/fd` is 0
+        // instead of the number of open descriptors.
         0 => count_open_files(COUNTED_AT_ONCE, &MANY),
         count => Some(count),
     }
@@ -148,7 +152,7 @@ struct Counting {
 }
 
 impl LastCount {
-    /// The minimum interval between two background counts.
+    /// The minimum interval at which the background thread recounts the open file descriptors.
     const EVERY: Duration = Duration::from_secs(5);
 
     const fn new() -> Self {
@@ -162,8 +166,8 @@ impl LastCount {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the last count, or `None` until the first one has finished. Starts a new count in
-    /// the background if one is due.
+    /// Returns the number of open file descriptors as last counted in the background, or `None` if
+    /// no count has finished yet. Starts a new background count if the last one is too old.
     fn get(&'static self) -> Option<u64> {
         let mut counting = self.lock();
         if counting.began.is_none_or(|at| at.elapsed() >= Self::EVERY) {
@@ -172,7 +176,8 @@ impl LastCount {
                 let count = list_open_files(usize::MAX);
                 self.lock().count = count.map(|count| count as u64);
             };
-            // If the thread cannot be spawned, the last count remains in use.
+            // Ignore a failure to spawn the counting thread, because the previous count of open
+            // files can still be reported.
             let _ = thread::Builder::new()
                 .name("count-files".to_owned())
                 .spawn(count);

@@ -5,7 +5,8 @@ use breaker_core::{BackendName, Breaker, BreakerPolicy, Circuit, Timestamp, Tria
 use super::{duration, timestamp};
 use crate::v1;
 
-/// Builds a `Backend` message from a breaker. The calling code adds the traffic and the endpoints.
+/// Builds the API's `Backend` message from the state of the backend's breaker. The traffic
+/// statistics and the endpoints are left empty for the caller to fill in.
 pub fn backend(
     name: &BackendName,
     breaker: &Breaker,
@@ -47,7 +48,7 @@ pub fn backend(
     }
 }
 
-/// Returns the time at which a circuit entered its current state.
+/// Returns the time at which a breaker entered its current state (closed, open or half-open).
 pub fn since(circuit: &Circuit) -> Timestamp {
     let (Circuit::Closed { since, .. }
     | Circuit::Open { since, .. }

@@ -1,11 +1,12 @@
-//! Converts the messages for learned concurrency limits. Received numbers are clamped to be finite
-//! and not negative.
+//! Converts to and from protobuf the messages through which the fleet learns and shares each
+//! backend's concurrency limit. Received numbers are clamped to be finite and not negative.
 
 use breaker_core::backpressure::{Demand, Grant, Memory, Sample, Step, speed};
 
 use crate::v1;
 
-/// The upper bound for received numbers, which is above any realistic count, rate or time.
+/// The maximum to which numbers in received messages are clamped. It is above any realistic count,
+/// rate or time.
 const MOST: f64 = 1e7;
 
 fn number(wire: impl Into<f64>) -> f64 {

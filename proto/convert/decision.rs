@@ -1,5 +1,6 @@
-//! Converts a breaker to and from the `Decision` message that agents apply. Times in the message
-//! are relative to the moment of sending, and the receiver converts them to its own clock.
+//! Converts a breaker's state to and from the `Decision` message, in which the control plane tells
+//! agents how to treat a backend. Times in the message are relative to the moment of sending, and
+//! the receiver converts them to its own clock.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -12,31 +13,37 @@ use breaker_core::{
 use super::{WireError, duration, duration_up_to, steering::from_mix, words};
 use crate::v1;
 
-/// The furthest that a time in a decision may lie in the future. It is one day, the maximum
-/// duration of an override.
+/// How far in the future a time in a control plane's decision may lie. The limit is one day,
+/// because that is the longest that an operator's override can last.
 pub const MAX_AHEAD: Duration = Duration::from_secs(24 * 3600);
 
 /// The `Retry-After` value while a breaker is HALF_OPEN. It is short because the next trial request
 /// is imminent.
 const HALF_OPEN_RETRY: Duration = Duration::from_secs(1);
 
-/// A received decision about a backend, with its times converted to the receiver's clock.
+/// The control plane's decision about a backend's breaker, as received by an agent. Its times have
+/// been converted to the receiver's clock.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Decision {
     /// The backend that the decision is about.
     pub backend: BackendName,
-    /// The version that orders this decision relative to others.
+    /// The decision's version, which tells the receiver whether this decision is newer than the one
+    /// it already has.
     pub version: Version,
-    /// The breaker's mode when the decision was sent. See [`Decision::mode`] for the current mode.
+    /// The breaker's mode when the decision was sent. An override may have expired in the meantime,
+    /// so use [`Decision::mode`] to get the current mode.
     pub mode: Mode,
-    /// The breaker state that applies to every POP without an entry in `pops`.
+    /// The fleet-wide breaker state. It applies at every point of presence (POP) that has no entry
+    /// in `pops`.
     pub fleet: Circuit,
-    /// The breaker states of individual POPs, which replace `fleet` for those POPs.
+    /// The breaker states of individual points of presence (POPs). At such a POP, its own state
+    /// applies instead of the state in `fleet`.
     pub pops: BTreeMap<PopId, Circuit>,
     /// The time over which traffic is gradually increased after the backend recovers.
     pub ramp_duration: Duration,
-    /// The operator's override that set `mode`. Its creation time is the time at which the decision
-    /// was received. `None` if there is no override, or if an older control plane did not send it.
+    /// The operator's override that set `mode`, or `None` if there is no override or an older
+    /// control plane did not send it. The override's `created` time is set to the time when the
+    /// decision was received.
     pub over: Option<Override>,
     /// The share of requests to admit while the backend is overloaded, from 0 to 1.
     pub throttle: Option<f64>,
@@ -54,14 +61,16 @@ impl Decision {
         }
     }
 
-    /// Returns the part of the decision that applies to one POP.
+    /// Returns the breaker state and admission settings that this decision prescribes for agents at
+    /// the point of presence `pop`.
     pub fn for_pop(&self, pop: &PopId) -> PopDecision<'_> {
         let own = self.pops.get(pop);
         PopDecision::new(&self.fleet, own, self.throttle, self.ramp_duration)
     }
 }
 
-/// Builds the `Decision` message for a breaker, with times relative to `now`.
+/// Builds the `Decision` message that tells agents the state of a backend's breaker. Times in the
+/// message are relative to `now`.
 pub fn decision(
     backend: &BackendName,
     breaker: &Breaker,
@@ -169,8 +178,8 @@ fn over(wire: &v1::Decision, now: Timestamp) -> Result<Option<Override>, WireErr
     }))
 }
 
-/// Converts a received `Circuit` message. Start times, which the message does not contain, are set
-/// to `now`.
+/// Converts a received `Circuit` message to a breaker state. The message does not say when the
+/// state began, so the start time is set to `now`.
 pub fn from_circuit(wire: &v1::Circuit, now: Timestamp) -> Result<Circuit, WireError> {
     let trips = wire.trips;
     Ok(match words::state("circuit.state", wire.state)? {

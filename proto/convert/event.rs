@@ -21,9 +21,10 @@ pub struct Stamp<'a> {
     pub at: Timestamp,
     /// The backend that the event is about, or `None` for an event about the whole fleet.
     pub backend: Option<&'a BackendName>,
-    /// The version of the decision that results from the step.
+    /// The version of the breaker's decision after the state change that the event describes.
     pub version: Option<Version>,
-    /// The name of the replica that made the decision.
+    /// The name of the control plane replica that made the decision, which the event shows as its
+    /// author.
     pub actor: &'a str,
 }
 
@@ -112,7 +113,8 @@ pub fn event(happening: &Happening, stamp: Stamp<'_>) -> v1::Event {
     }
 }
 
-/// Builds the event for an agent that sees failures which no other agent confirms.
+/// Builds the event that flags an agent as suspect, because the agent sees a backend fail while no
+/// other agent does.
 pub fn suspect(suspect: &Suspect, stamp: Stamp<'_>) -> v1::Event {
     let text = explain::suspect(stamp.name(), suspect);
     about(stamp.event(EventKind::SuspectVantage, text), &suspect.agent)

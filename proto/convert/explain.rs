@@ -1,5 +1,5 @@
-//! Converts evidence, breaker settings and overrides to the messages that explain a backend's state
-//! to operators.
+//! Converts the evidence that a backend is failing, its breaker settings and its overrides to the
+//! API messages that explain the backend's state to operators.
 
 use breaker_core::{
     BreakerPolicy, Evidence,

@@ -8,10 +8,12 @@ use breaker_core::histogram::BUCKETS;
 use super::WireError;
 use crate::v1;
 
-/// A histogram, as a map from bucket index to count. Histograms are merged by adding their counts.
+/// A latency histogram, as a map from the index of a latency range (bucket) to the number of
+/// requests in that range. Histograms are merged by adding their counts.
 pub type Buckets = BTreeMap<u32, u64>;
 
-/// Encodes a histogram as (index deltas, counts).
+/// Encodes a histogram as two lists with one entry per non-empty bucket. The first list holds each
+/// bucket's index minus the previous bucket's index, and the second holds the counts.
 pub fn sparse(buckets: &Buckets) -> (Vec<u32>, Vec<u32>) {
     let mut before = 0;
     buckets
@@ -23,7 +25,8 @@ pub fn sparse(buckets: &Buckets) -> (Vec<u32>, Vec<u32>) {
         .unzip()
 }
 
-/// Decodes a histogram from its index deltas and counts.
+/// Decodes a histogram from two lists with one entry per non-empty bucket. `deltas` holds each
+/// bucket's index minus the previous bucket's index, and `counts` holds the counts.
 pub fn from_sparse(deltas: &[u32], counts: &[u32]) -> Result<Buckets, WireError> {
     let field = "histogram";
     if deltas.len() != counts.len() || deltas.len() > BUCKETS {

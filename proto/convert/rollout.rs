@@ -1,4 +1,5 @@
-//! Converts the results of rollout stages to and from protobuf messages.
+//! Converts to and from protobuf the request statistics by which each stage of a configuration
+//! rollout is judged.
 
 use breaker_core::rollout::{Candidate, Counts, Evidence, Windows};
 
@@ -35,7 +36,8 @@ fn counts(wire: Option<v1::AnswerCounts>) -> Counts {
 }
 
 impl v1::StageAnswers {
-    /// Builds the message for one service's request outcomes.
+    /// Builds the message that reports one service's request outcomes during a configuration
+    /// rollout: before the current stage, during the stage, and recently.
     pub fn new(service: &str, windows: Windows) -> Self {
         let [before, stage, recent] =
             [windows.before, windows.stage, windows.recent].map(|counts| Some(counts.into()));
@@ -47,7 +49,8 @@ impl v1::StageAnswers {
         }
     }
 
-    /// Converts the message back to request counts.
+    /// Converts the message back to the service's request counts for three periods: before the
+    /// current rollout stage, during the stage, and recently.
     pub fn windows(&self) -> Windows {
         let mut windows = Windows::default();
         [windows.before, windows.stage, windows.recent] =

@@ -13,8 +13,8 @@ use breaker_core::{
 use super::{WireError, decision::MAX_AHEAD, duration, duration_up_to, from_timestamp, timestamp};
 use crate::v1;
 
-/// The maximum number of regions in one POP's order of preference. It also limits the number of
-/// such orders in a decision. Further entries are ignored.
+/// The maximum number of entries read from each list in a received failover plan: the list of
+/// region preference orders, and the regions within each order. Further entries are ignored.
 const MAX_REGIONS: usize = 1000;
 
 impl From<ByPriority> for v1::ByPriority {
@@ -29,7 +29,8 @@ impl From<ByPriority> for v1::ByPriority {
     }
 }
 
-/// Converts a `ByPriority` message, rejecting negative and non-finite numbers.
+/// Converts a `ByPriority` message, which holds one number for each request priority. Fails if a
+/// number is negative or not finite.
 pub fn from_by_priority(
     field: &'static str,
     wire: &v1::ByPriority,
@@ -50,8 +51,8 @@ pub(super) fn from_mix(
     })
 }
 
-/// Builds the `ServiceDecision` message with the fields that agents need. Times are relative to
-/// `now`.
+/// Builds the `ServiceDecision` message, which tells agents a service's failover plan, drained
+/// regions and running drill. Times are relative to `now`.
 pub fn service_decision(
     service: &ServiceName,
     steering: &Steering,
@@ -140,8 +141,9 @@ impl From<DrillState> for v1::DrillState {
     }
 }
 
-/// Converts a received `ServiceDecision` message. `now` is the current time on the receiver's
-/// clock. Fields that are not sent to agents are left empty.
+/// Converts a received `ServiceDecision` message to the service's name and its failover plan,
+/// drains and drill. `now` is the current time on the receiver's clock. Fields that are not sent to
+/// agents are left empty.
 pub fn from_service_decision(
     wire: &v1::ServiceDecision,
     now: Timestamp,
@@ -236,7 +238,8 @@ fn from_order(order: &v1::DrillOrder, now: Timestamp) -> Result<Drill, WireError
     })
 }
 
-/// Converts a drill's fault from its protobuf enum value and delay.
+/// Converts a protobuf enum value to the fault that a failure drill injects. `delay` is needed only
+/// if the fault delays responses.
 pub fn fault(
     field: &'static str,
     value: i32,
@@ -282,7 +285,8 @@ fn region_figures(region: &RegionName, figures: &RegionFigures) -> v1::RegionFig
     }
 }
 
-/// Builds the API message for a drain.
+/// Builds the API message for a drain, which is an operator's order to move traffic out of
+/// `region`.
 pub fn drain(region: &RegionName, drain: &Drain) -> v1::Drain {
     v1::Drain {
         region: region.as_str().to_owned(),
@@ -294,7 +298,7 @@ pub fn drain(region: &RegionName, drain: &Drain) -> v1::Drain {
     }
 }
 
-/// Builds the API message for a drill.
+/// Builds the API message for a drill, which tests failover by injecting a fault into a backend.
 pub fn drill(drill: &Drill) -> v1::Drill {
     v1::Drill {
         id: drill.id.clone(),

@@ -94,17 +94,19 @@ pub struct Cli {
     pub command: Command,
 }
 
-/// Returns the complete command line: [`Cli`], plus the commands and flags that were added after
-/// that type was released.
+/// Returns the definition of rampctl's complete command line. It consists of [`Cli`], plus the
+/// newer commands and flags that could not be added to `Cli` without breaking its released API.
 pub fn command_line() -> clap::Command {
     let all = AddedFlags::augment(Added::augment_subcommands(Cli::command()));
     groups::with_grouped_help(all)
 }
 
-/// A parsed invocation of rampctl, which can hold any command of [`command_line`].
+/// The parsed arguments of one run of rampctl. Unlike `Cli`, this type can hold every command that
+/// [`command_line`] defines, including the newer ones.
 #[derive(Debug)]
 pub struct Invocation {
-    /// The global options and the command. If `added` is set, `cli.command` is only a placeholder.
+    /// The global options and the command to run. If `added` holds one of the newer commands, that
+    /// command runs and `cli.command` is only a placeholder.
     pub(crate) cli: Cli,
     pub(crate) added: Option<Added>,
     pub(crate) flags: AddedFlags,
@@ -199,7 +201,8 @@ pub enum Output {
     Json,
 }
 
-/// The commands that rampctl had when this type was released. Later commands are in `Added`.
+/// rampctl's original subcommands. Newer subcommands are in `Added`, because a new variant here
+/// would break code that matches on this released enum.
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Show a summary of the fleet's health

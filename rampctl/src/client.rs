@@ -35,12 +35,12 @@ use crate::{
 /// The maximum size of a gRPC message. It leaves ample margin for the largest responses, which are
 /// a 4 MiB fleet file or a page of 1000 backends.
 const MAX_MESSAGE_BYTES: usize = 16 << 20;
-/// The interval between HTTP/2 pings, which detect that the host at the other end of a stream has
-/// disappeared.
+/// The interval between HTTP/2 pings to the control plane. The pings let rampctl notice that the
+/// control plane's host has disappeared while a stream is open.
 const KEEPALIVE: Duration = Duration::from_secs(15);
 
-/// The minimum time for which a connection must have lasted before rampctl reconnects to the same
-/// address when a stream breaks. It prevents a tight loop against a server that fails immediately.
+/// When a stream breaks, rampctl reconnects to the same address only if the connection lasted at
+/// least this long. This prevents a tight reconnect loop against a server that fails immediately.
 const HAS_WORKED: Duration = Duration::from_secs(1);
 
 /// The maximum size of the response headers. The limit is high because gRPC sends error details in
@@ -68,7 +68,8 @@ impl Interceptor for Bearer {
 /// A connection to one of the control planes listed in `--control-plane`.
 #[derive(Clone)]
 pub(crate) struct Client {
-    /// The URLs of all listed control planes, separated by commas.
+    /// The URLs of all control planes given in `--control-plane`, separated by commas. They are
+    /// kept for reconnecting.
     all: String,
     address: String,
     timeout: Duration,
@@ -125,9 +126,11 @@ impl Client {
         })
     }
 
-    /// Reconnects after a stream broke, since a load balancer may simply have closed it. Returns
-    /// `failure` without reconnecting in two cases: it is not a connection failure, or only one
-    /// address is listed and its connection broke right after opening.
+    /// Opens a new connection after a stream broke with `failure`, because a load balancer may
+    /// simply have closed the stream. Returns `failure` without reconnecting if one of these holds:
+    ///
+    /// - `failure` is not a connection failure.
+    /// - Only one address is listed, and its connection broke right after opening.
     pub(crate) async fn instead(&self, failure: Failure) -> Result<Self, Failure> {
         match failure {
             Failure::Unreachable { .. }
@@ -203,7 +206,8 @@ impl Client {
     }
 
     /// Returns the name to record as the author of a change: `given` if set, or else the local user
-    /// name. With a token, the default is empty, and the control plane uses the token's name.
+    /// name. If the user has a token and `given` is not set, returns an empty string, so that the
+    /// control plane records the token's name.
     pub(crate) fn actor(&self, given: Option<String>) -> String {
         match (given, &self.proof.token) {
             (Some(given), _) => given,
@@ -212,7 +216,7 @@ impl Client {
         }
     }
 
-    /// Returns the `HOST:PORT` of each listed control plane.
+    /// Returns the `HOST:PORT` of each control plane given in `--control-plane`.
     pub(crate) fn hosts(&self) -> Vec<String> {
         let hosts = self.all.split(',').filter_map(|url| url.split_once("://"));
         hosts.map(|(_, host)| host.to_owned()).collect()
@@ -231,8 +235,9 @@ impl Client {
         answer.map_err(|status| self.failure(&status))
     }
 
-    /// Works like [`Self::answer`], but for a call that older control planes do not implement. If
-    /// the call is unimplemented, the failure says that the control plane is too old.
+    /// Returns the response message of a call that older control planes do not implement. Errors
+    /// are converted as in [`Self::answer`], except that the status `Unimplemented` is reported as
+    /// the control plane being too old.
     pub(crate) fn newer<T>(&self, result: Result<Response<T>, Status>) -> Result<T, Failure> {
         match result {
             Err(status) if status.code() == Code::Unimplemented => Err(Failure::Refused(format!(
@@ -271,7 +276,8 @@ impl Client {
     }
 }
 
-/// Returns whether traffic to `url` would cross the network unencrypted.
+/// Returns whether traffic to `url` would cross the network unencrypted, which is true for an
+/// `http://` URL whose host is not loopback.
 fn is_open(url: &str) -> bool {
     let uri = url.parse::<tonic::transport::Uri>().unwrap_or_default();
     url.starts_with("http://") && !network::is_loopback_host(network::host_of(&uri))
@@ -318,8 +324,8 @@ fn read(flag: &str, file: &std::path::Path) -> Result<String, String> {
     text.map_err(|error| format!("{flag} {}: {error}", file.display()))
 }
 
-/// Determines how to verify the control plane's certificate: against `--ca` if given, or else
-/// against the CA that the token identifies.
+/// Determines how to verify the control plane's certificate: against the CA file in `--ca` if
+/// given, or else against the CA named in the user's token.
 fn trust(proof: &Proof) -> Result<Trust, String> {
     if let Some(ca) = &proof.ca {
         let roots = Roots::from_pem(&read("--ca", ca)?);

@@ -43,14 +43,15 @@ pub struct Io<'a> {
     pub notes: &'a mut dyn Write,
     /// Whether output written to `out` may use colours.
     pub colour: bool,
-    /// Completes when the user presses Ctrl-C. Only commands that must clean up wait for it.
+    /// A future that completes when the user presses Ctrl-C. Only commands that must clean up
+    /// before exiting, such as a drill, wait for this future.
     pub interrupt: Interrupt,
 }
 
 impl Io<'_> {
     pub(crate) fn eye(&self) -> Eye {
-        // Use the terminal's width only if colours are on, which is the sign that output goes to a
-        // terminal. Otherwise lines may have any length.
+        // Limit lines to the terminal's width only if colours are on, because colours indicate
+        // that the output goes to a terminal. Without colours, lines may have any length.
         let size = rustix::termios::tcgetwinsize(std::io::stdout()).ok();
         let size = size.filter(|size| self.colour && size.ws_col > 0);
         Eye {
@@ -66,7 +67,7 @@ impl Io<'_> {
         Ok(self.out.flush()?)
     }
 
-    /// Prints a warning on one line.
+    /// Prints `warning` as one line on the `notes` stream, which is normally standard error.
     pub(crate) fn warn(&mut self, warning: &str) -> Result<(), Failure> {
         Ok(writeln!(
             self.notes,
@@ -75,12 +76,12 @@ impl Io<'_> {
         )?)
     }
 
-    /// Prints a message as a JSON document.
+    /// Prints a protobuf message as an indented JSON document.
     fn json<M: Named>(&mut self, message: &M) -> Result<(), Failure> {
         self.print(&json::text(message, true)?)
     }
 
-    /// Prints a message as one line of JSON.
+    /// Prints a protobuf message as one line of JSON, for commands that stream their output.
     pub(crate) fn json_line<M: Named>(&mut self, message: &M) -> Result<(), Failure> {
         self.print(&json::text(message, false)?)
     }
@@ -103,11 +104,12 @@ impl Io<'_> {
 }
 
 impl Invocation {
-    /// Runs the command to completion.
+    /// Runs the parsed command to completion and writes its output to `io`.
     ///
     /// # Errors
     ///
-    /// Returns the reason why the command failed. See [`Failure::exit_code`].
+    /// Returns the reason why the command failed, which [`Failure::exit_code`] maps to the exit
+    /// code.
     pub async fn run(self, io: &mut Io<'_>) -> Result<(), Failure> {
         let Self {
             mut cli,
@@ -150,12 +152,12 @@ impl Invocation {
     }
 }
 
-/// Runs the command in `cli` to completion. Commands that were added after `Cli` was released need
-/// `Invocation::run` instead.
+/// Runs the command in `cli` to completion. `Cli` lacks the commands that were added after its
+/// release, so use `Invocation::run` for those commands.
 ///
 /// # Errors
 ///
-/// Returns the reason why the command failed. See [`Failure::exit_code`].
+/// Returns the reason why the command failed, which [`Failure::exit_code`] maps to the exit code.
 pub async fn run(cli: Cli, io: &mut Io<'_>) -> Result<(), Failure> {
     run_with(cli, AddedFlags::default(), io).await
 }

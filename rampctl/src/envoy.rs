@@ -8,9 +8,9 @@ use identity::{Claims, JoinToken};
 
 use crate::{Failure, Io, cli::Envoy};
 
-/// A join token that expires in fewer than this many days causes a warning, because an Envoy keeps
-/// using its token. A short-lived token was probably meant for gateway agents, which need it only
-/// once.
+/// rampctl warns if the join token for an Envoy expires in fewer than this many days, because an
+/// Envoy keeps using its token after joining. A short-lived token was probably meant for
+/// Rampmeter's own agents, which need a token only once.
 const SHORT_LIVED_DAYS: u64 = 30;
 
 /// A parsed `--join` value: the join token, and the control plane addresses after the `@`.
@@ -21,7 +21,7 @@ pub(crate) struct Invitation {
     hosts: Option<String>,
 }
 
-/// Omits the token's text, because it is a secret.
+/// Leaves the join token's text out of debug output, because the text is a secret.
 impl fmt::Debug for Invitation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.token.fmt(f)

@@ -1,5 +1,5 @@
-//! Defines the errors that a command can fail with. They are grouped by what the operator should do
-//! about them, which also determines the exit code.
+//! Defines the errors that a command can fail with. Errors are grouped by what the operator should
+//! do about them, and the group determines the exit code.
 
 use std::io;
 
@@ -26,7 +26,7 @@ pub enum Failure {
     /// The file or request is invalid, or is not allowed in the current state.
     #[error("rejected: {0}")]
     Refused(String),
-    /// The control plane reported an error of its own.
+    /// The control plane reported an internal error while handling the call.
     #[error("the control plane failed ({code:?}): {message}")]
     Server {
         /// The gRPC status code.
@@ -69,15 +69,15 @@ impl Failure {
             Self::NotFound(_) => 4,
             Self::Refused(_) => 5,
             Self::NotPassed(_) => 6,
-            // The reader closed the pipe early, so exit with the code of a process killed by
-            // SIGPIPE.
+            // The program reading the output closed the pipe early, so exit with the code of a
+            // process killed by SIGPIPE.
             Self::Print(_) if self.is_closed_pipe() => 141,
             Self::Print(_) => 1,
         }
     }
 
-    /// Returns whether the output's reader closed the pipe, as `head` does. This is not reported as
-    /// an error.
+    /// Returns whether the command failed because the program reading its output closed the pipe,
+    /// as `head` does. rampctl prints no error message in that case.
     pub fn is_closed_pipe(&self) -> bool {
         matches!(self, Self::Print(error) if error.kind() == io::ErrorKind::BrokenPipe)
     }
@@ -121,8 +121,8 @@ fn is_foreign(status: &Status) -> bool {
     broke && !late || status.code() == Code::Unimplemented
 }
 
-/// Formats the status message with its root cause, and adds a line for each invalid field that the
-/// message does not already describe.
+/// Formats a gRPC error status for the user: its message, its root cause, and a line for each
+/// invalid request field that the message does not already describe.
 fn explain(status: &Status) -> String {
     let mut text = status.message().to_owned();
     let source = std::error::Error::source(status);

@@ -8,19 +8,19 @@ use crate::{
     cli::Output, client::Client, commands::Io, failure::Failure, view::events as view, words,
 };
 
-/// The number of events requested per page. It is large because rampctl filters by time itself, and
-/// may discard many of them.
+/// The number of events requested per page. Pages are large because rampctl applies `--since` and
+/// `--until` itself, and may discard many of the fetched events.
 const PAGE_SIZE: u32 = 1000;
 
-/// The maximum number of events to fetch in the mode that combines repeated events, where many
-/// events may produce only a few lines.
+/// The maximum number of events to fetch when repeated events are combined into one line. The limit
+/// is high because many events may then produce only a few lines.
 pub(crate) const FOLDED: u32 = 5000;
 
 /// The number of printed event IDs to remember, so that events are not printed twice after a
 /// reconnection.
 const REMEMBERED: usize = 5000;
 
-/// A filter for events.
+/// A filter that selects which of the control plane's events to fetch and show.
 pub(crate) struct Wanted {
     /// The backend whose events are wanted, or empty for no filter.
     pub(crate) backend: String,
@@ -41,8 +41,8 @@ impl Wanted {
         !self.is_too_old(event) && self.until.is_none_or(|until| time(event) <= Some(until))
     }
 
-    /// Returns the message for an empty result, such as `no events for payments from 2026-11-23
-    /// 14:00:00.000 UTC`.
+    /// Returns the message to print when no events match this filter, such as `no events for
+    /// payments from 2026-11-23 14:00:00.000 UTC`.
     fn none(&self) -> String {
         let mut text = "no events".to_owned();
         for (word, value) in [
@@ -118,8 +118,8 @@ pub(crate) async fn past(
     Ok(())
 }
 
-/// Prints past events like [`past`], but combines repeated events into one line. `wanted.limit` is
-/// the number of lines.
+/// Prints past events like [`past`], but combines repeated events into one line. `wanted.limit`
+/// limits the number of printed lines instead of the number of events.
 pub(crate) async fn folded(
     client: &Client,
     io: &mut Io<'_>,
@@ -157,7 +157,8 @@ pub(crate) async fn follow(
     let mut client = client.clone();
     let mut printed = BTreeSet::new();
     let mut print = |event: Event| {
-        // Event IDs sort by time, so this forgets the oldest event.
+        // Limit the size of the set of printed event IDs. The IDs sort by time, so removing the
+        // first one forgets the oldest event.
         if printed.len() > REMEMBERED {
             printed.pop_first();
         }

@@ -49,7 +49,8 @@ pub(crate) fn text<M: Named>(message: &M, pretty: bool) -> io::Result<String> {
     Ok(breaker_core::text::escape_json(&text).into_owned())
 }
 
-/// Formats `list` as a JSON document, with an additional `hosts` field taken from `hosts`.
+/// Formats the message `list` as a JSON document and adds a `hosts` field from `hosts`, so that
+/// `rampctl agents` can print the agents and their machines in one document.
 pub(crate) fn with_hosts(
     list: &impl Named,
     hosts: &rampmeter_api::v1::ListHostsResponse,

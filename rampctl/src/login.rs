@@ -67,7 +67,8 @@ impl Login {
             if let Some(folder) = path.parent() {
                 fs::create_dir_all(folder)?;
             }
-            // Remove any leftover temporary file, because it may have different permissions.
+            // Remove any temporary file left over from an earlier login, because its permissions
+            // might let other users read the token.
             let _ = fs::remove_file(&new);
             let options = OpenOptions::new()
                 .write(true)
@@ -122,7 +123,8 @@ fn read_line(input: impl BufRead) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&line).into_owned())
 }
 
-/// A guard that turns off the terminal's echo until it is dropped.
+/// A guard that turns off the terminal's echo, so that a typed token stays hidden. Dropping the
+/// guard restores the terminal.
 struct Hidden {
     terminal: File,
     before: termios::Termios,
@@ -133,8 +135,8 @@ impl Hidden {
         let terminal = File::open("/dev/tty").ok()?;
         let before = termios::tcgetattr(input).ok()?;
         let mut hidden = before.clone();
-        // Also turn off canonical mode, because it truncates lines at 4,095 characters and a token
-        // can be longer.
+        // Turn off the terminal's canonical (line-buffered) mode along with echo, because that mode
+        // truncates lines at 4,095 characters and a token can be longer.
         hidden.local_modes -= LocalModes::ECHO | LocalModes::ICANON;
         hidden.special_codes[termios::SpecialCodeIndex::VMIN] = 1;
         termios::tcsetattr(input, OptionalActions::Flush, &hidden).ok()?;

@@ -12,7 +12,7 @@ pub(crate) enum Tone {
     Good,
     /// A degraded or transitional state, shown in yellow.
     Warn,
-    /// A problem that needs attention first, shown in bold red.
+    /// A problem that needs urgent attention, shown in bold red.
     Bad,
     /// Secondary text such as headings, shown dimmed.
     Faint,
@@ -31,8 +31,9 @@ impl Tone {
     }
 }
 
-/// A piece of text with a tone. Control characters are replaced, because external text such as
-/// reasons and versions could otherwise send commands to the terminal.
+/// A piece of text with a tone, which determines its colour. Control characters in the text are
+/// replaced, so that external text such as reasons and versions cannot send commands to the
+/// terminal.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Word {
     text: String,
@@ -69,8 +70,9 @@ impl Word {
         self.tone
     }
 
-    /// Returns the width in terminal columns, counting one per character. That is enough for
-    /// alignment, because names are ASCII and free text is in a table's last column.
+    /// Returns the text's width in terminal columns, counting one column per character. This
+    /// approximation keeps tables aligned, because names are ASCII and free text appears only in a
+    /// table's last column.
     pub(crate) fn width(&self) -> usize {
         self.text.chars().count()
     }
@@ -85,7 +87,8 @@ impl Word {
     }
 }
 
-/// Parses a line written by [`Word::write`] back into styled pieces of text.
+/// Parses a line with ANSI colour codes, as written by [`Word::write`], back into styled pieces of
+/// text.
 pub(crate) fn words(line: &str) -> Vec<Word> {
     let tones = [Tone::Good, Tone::Warn, Tone::Bad, Tone::Faint];
     let mut parts = line.split("\x1b[");

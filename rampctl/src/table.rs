@@ -51,8 +51,9 @@ impl Table {
     }
 }
 
-/// Formats one row of a streamed table. Later rows are not known yet, so each cell has a fixed
-/// width, and a longer cell pushes the following ones to the right.
+/// Formats one row of a table that is printed row by row as data arrives. Each cell has a fixed
+/// width, because later rows are not known yet. A cell that exceeds its width pushes the following
+/// cells to the right.
 pub(crate) fn line(cells: &[(Word, usize)], last: &Word, colour: bool) -> String {
     let mut out = String::new();
     for (cell, width) in cells {

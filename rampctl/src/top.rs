@@ -51,7 +51,8 @@ const PAUSE: Duration = Duration::from_millis(40);
 /// The interval between redraws when nothing happens, which keeps the displayed ages up to date.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// The pending result of a change that was sent to the control plane.
+/// A future for the control plane's response to a change that the user made, such as an override or
+/// a drain. It yields the output or error message to show.
 type Answer = Pin<Box<dyn Future<Output = Result<String, String>>>>;
 
 /// Runs the live view until the user quits.
@@ -108,8 +109,8 @@ pub(crate) async fn show(
                         None => {}
                     }
                     if open.borrow().as_ref() != screen.topic() {
-                        // A different page was opened, so discard the cached output, which may be
-                        // stale.
+                        // The user opened a different page, so discard the cached page text, which
+                        // may be stale.
                         fleet.printed = None;
                         open.send_replace(screen.topic().cloned());
                     }
@@ -133,7 +134,8 @@ pub(crate) async fn show(
     }
 }
 
-/// Waits for the result of the pending change. Never completes if no change is pending.
+/// Waits for the control plane's response to the user's pending change, such as an override or a
+/// drain. Never completes if no change is pending.
 async fn until_answered(answer: &mut Option<Answer>) -> Result<String, String> {
     match answer {
         Some(answer) => answer.await,
@@ -141,8 +143,8 @@ async fn until_answered(answer: &mut Option<Answer>) -> Result<String, String> {
     }
 }
 
-/// Applies a change by running the corresponding rampctl command, and returns that command's output
-/// or error message.
+/// Applies the user's override, drain or undrain by running the corresponding rampctl command, and
+/// returns that command's output or error message.
 async fn make(client: Client, change: Change) -> Result<String, String> {
     let command = async |io: &mut Io<'_>| match change {
         Change::Override(over) if over.clear => {
@@ -159,7 +161,8 @@ async fn make(client: Client, change: Change) -> Result<String, String> {
     })
 }
 
-/// Formats a failure on one line, without the advice about command-line flags.
+/// Formats a failure as one line for display in `rampctl top`, without the usual advice about
+/// command-line flags.
 fn reason(failure: Failure) -> String {
     let why = match failure {
         Failure::Unreachable { reason, .. } => reason,
@@ -168,7 +171,8 @@ fn reason(failure: Failure) -> String {
     why.replace('\n', " ")
 }
 
-/// Runs a command and returns its captured output.
+/// Runs a rampctl command and returns its output as a string instead of printing it, so that
+/// `rampctl top` can display the output.
 async fn printed(
     colour: bool,
     command: impl AsyncFnOnce(&mut Io<'_>) -> Result<(), Failure>,

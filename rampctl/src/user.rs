@@ -2,8 +2,9 @@
 
 use std::{env, fs};
 
-/// Returns the user name from the environment. If none is set, as in many containers and CI jobs,
-/// returns the account name and the host name.
+/// Returns the local user's name from the environment variables. If the environment has no name, as
+/// in many containers and CI jobs, returns the account name and the host name, as in
+/// `root on build-17`.
 pub(crate) fn user_name() -> String {
     let of_shell = ["USER", "LOGNAME", "USERNAME"].into_iter();
     let name = of_shell.filter_map(|key| env::var(key).ok());

@@ -40,8 +40,8 @@ pub(crate) fn version(version: Option<Version>) -> String {
     version.map_or("-".to_owned(), |v| format!("{}.{}", v.epoch, v.revision))
 }
 
-/// Formats a share from 0 to 1 as a percentage. Rounding never produces 0% or 100% unless the share
-/// is exactly that.
+/// Formats a share from 0 to 1 as a rounded percentage. The result is 0% or 100% only if the share
+/// is exactly 0 or 1.
 pub(crate) fn percent(share: f64) -> String {
     let rounded = match share * 100.0 {
         p if p > 99.0 && p < 100.0 => (p * 10.0).floor() / 10.0,
@@ -98,7 +98,7 @@ pub(crate) fn by_priority(rates: &ByPriority) -> String {
     words.join(", ")
 }
 
-/// Returns the sum of the rates of all priorities.
+/// Returns the total request rate across all four priorities.
 pub(crate) fn total(rates: &ByPriority) -> f64 {
     rates.critical + rates.high + rates.normal + rates.low
 }

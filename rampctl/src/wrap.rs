@@ -31,8 +31,9 @@ pub(crate) fn cut(line: &[Word], width: usize, most: usize) -> Vec<Vec<Word>> {
     lines
 }
 
-/// Wraps a line at spaces. If the line is a table row, continuation lines are indented to its
-/// second column, so that the table stays readable. Otherwise they keep the line's own indent.
+/// Wraps a line at spaces to fit `width` columns. In a table row, continuation lines are indented
+/// to the row's second column, so that the table stays readable. In other text, continuation lines
+/// keep the original line's indent.
 pub(crate) fn wrap(line: &[Word], width: usize) -> Vec<Vec<Word>> {
     let chars = line
         .iter()
@@ -60,8 +61,9 @@ pub(crate) fn wrap(line: &[Word], width: usize) -> Vec<Vec<Word>> {
     }
 }
 
-/// Returns the indent for continuation lines. That is the start of the second table column, which
-/// follows the first gap of two spaces. If there is no such gap, it is the start of the text.
+/// Returns the indent for the continuation lines of a wrapped `line`. A gap of two spaces marks a
+/// table row, and the indent is then the start of the second column. Without such a gap, the indent
+/// is the position of the first non-space character.
 fn hanging(line: &[(char, Tone)]) -> Option<usize> {
     let is_space = |at: usize| line.get(at).is_some_and(|(char, _)| *char == ' ');
     let text = (0..line.len()).find(|at| !is_space(*at))?;

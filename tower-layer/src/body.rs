@@ -15,8 +15,8 @@ use pin_project_lite::pin_project;
 use crate::{Region, call::Call};
 
 pin_project! {
-    /// A response body, passed through unchanged. The call counts as in flight until the body ends
-    /// or is dropped.
+    /// A wrapper that passes a response body through unchanged and records the call's outcome when
+    /// the body ends. The call counts as in flight until the body ends or is dropped.
     #[derive(Debug)]
     pub struct ResponseBody<B> {
         #[pin]
@@ -39,7 +39,8 @@ pin_project! {
 }
 
 impl<B> ResponseBody<B> {
-    /// Records the response headers for `call`, and wraps the response's body.
+    /// Records that the response headers for `call` have arrived, and wraps the response's body so
+    /// that the call's outcome can be recorded when the body ends.
     pub(crate) fn around(mut response: Response<B>, call: Option<Call>) -> Response<Self> {
         if let Some(call) = &call {
             response

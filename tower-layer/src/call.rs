@@ -1,5 +1,5 @@
-//! Records the outcome of an admitted call exactly once. Dropping a `Call` without an outcome means
-//! that the calling code gave up.
+//! Records the outcome of each call that the layer sends to a backend, exactly once. If a `Call` is
+//! dropped without an outcome, the application is assumed to have cancelled it.
 
 use std::{error::Error, io, sync::Arc, time::Instant};
 
@@ -22,8 +22,8 @@ pub(crate) struct Call {
 }
 
 impl Call {
-    /// Records the response headers. Returns the call if its outcome depends on the rest of the
-    /// response.
+    /// Records that the response headers have arrived. Returns `Some(self)` if the call's outcome
+    /// depends on the body or trailers, and `None` if nothing remains to be recorded.
     pub(crate) fn answered(mut self, status: StatusCode, headers: &HeaderMap) -> Option<Self> {
         let (now, grpc) = (clock::instant(), self.grpc);
         let waited = now.saturating_duration_since(self.sent);
@@ -55,8 +55,8 @@ impl Call {
         self.finish(verdict);
     }
 
-    /// Records an error from the inner client. The error does not count against the backend if the
-    /// calling code caused it, or set too short a timeout.
+    /// Records that the wrapped client returned an error for this call. The error does not count
+    /// against the backend if the application caused the error or set too short a timeout.
     pub(crate) fn failed(mut self, error: &(dyn Error + 'static)) {
         let waited = clock::elapsed(self.sent);
         match failure(error) {
@@ -95,8 +95,9 @@ fn is_deadline(headers: &HeaderMap) -> bool {
     headers.get("grpc-status").is_some_and(|code| code == "4")
 }
 
-/// Classifies an error from the inner client. Returns `None` if the backend is not at fault,
-/// because the calling code made a mistake or hit a limit that it set itself.
+/// Returns the kind of backend failure that an error from the wrapped client represents. Returns
+/// `None` if the backend is not at fault, because the application made a mistake or hit one of its
+/// own limits.
 fn failure(error: &(dyn Error + 'static)) -> Option<FailureKind> {
     use io::ErrorKind::{ConnectionRefused, HostUnreachable, NetworkUnreachable, TimedOut};
     for cause in causes(error) {

@@ -1,5 +1,5 @@
 //! Starts and stops the connection to the control plane. The connection runs on its own thread, so
-//! that a busy application does not delay reports.
+//! that a busy application does not delay traffic reports to the control plane.
 
 use std::{
     io,
@@ -28,38 +28,43 @@ use tokio::{sync::watch, time::sleep};
 
 use crate::FleetLayer;
 
-/// The maximum number of counter shards. If there are more threads than shards, threads share them.
+/// The maximum number of shards into which the call counters are split so that threads do not
+/// contend. If there are more threads than shards, several threads use the same shard.
 const MAX_SHARDS: usize = 16;
 
-/// The interval between checks for state that expires over time.
+/// The interval at which the background thread checks whether health check results from the control
+/// plane have expired.
 const LOOK: Duration = Duration::from_millis(100);
 
-/// The maximum time to wait for the `Goodbye` message to be sent. Without that message, the control
-/// plane reports this process as lost for a while.
+/// How long shutdown waits for the `Goodbye` message to be sent to the control plane. Without that
+/// message, the control plane reports this process as lost for a while.
 const GOODBYE_WITHIN: Duration = Duration::from_millis(250);
 
-/// A handle that makes this process an agent of the fleet. Cloning it is cheap.
+/// This process's connection to the control plane, which makes the process an agent of the fleet.
+/// The handle is cheap to clone.
 ///
-/// The process disconnects from the control plane when the last clone and all of its layers and
-/// services are dropped. That drop blocks for up to 250 ms.
+/// The process disconnects when the last clone and all of its layers and services are dropped. The
+/// final drop blocks for up to 250 ms while the control plane is notified.
 #[derive(Debug, Clone)]
 pub struct Fleet(pub(crate) Arc<Link>);
 
 #[derive(Debug)]
 pub(crate) struct Link {
-    /// The gates that admit calls, one for each counter shard.
+    /// The gates, which decide whether a call may be sent and count its outcome. Each gate has its
+    /// own shard of the counters, so that threads rarely contend.
     pub(crate) gates: Vec<CoreGate>,
-    /// The state shared with the background thread. Calls never take its lock.
+    /// The configuration and decisions, shared with the background thread that talks to the control
+    /// plane. Calls to backends never lock this state.
     control: Shared,
     /// Stops the background thread when dropped.
     _stop: watch::Sender<bool>,
-    /// Waits for the background thread to exit. It must be declared after `_stop`, so that it is
-    /// dropped later.
+    /// Waits for the background thread to exit when dropped. This field must be declared after
+    /// `_stop`, so that the thread is told to stop before the wait begins.
     _ended: Ended,
 }
 
-/// A guard whose drop blocks until the background thread has dropped its sender, or
-/// `GOODBYE_WITHIN` has passed.
+/// A guard that waits for the background thread to exit. Dropping the guard blocks until the thread
+/// has closed the channel, or for at most `GOODBYE_WITHIN`.
 #[derive(Debug)]
 struct Ended(Mutex<mpsc::Receiver<()>>);
 
@@ -103,8 +108,8 @@ pub enum StartError {
 }
 
 impl Fleet {
-    /// Returns a builder for a process that runs in `pop`, which is the name of a POP in the fleet
-    /// file.
+    /// Returns a builder for connecting this process to the fleet. `pop` is the point of presence
+    /// (POP) in which the process runs, as named in the fleet file.
     pub fn builder(pop: impl Into<String>) -> Builder {
         Builder {
             pop: pop.into(),
@@ -115,20 +120,22 @@ impl Fleet {
         }
     }
 
-    /// Returns a layer for calls to `service`, which is the name of a service in the fleet file.
+    /// Returns a tower layer that applies the fleet's circuit breaking and failover to calls to
+    /// `service`, which is the name of a service in the fleet file.
     pub fn layer(&self, service: impl Into<String>) -> FleetLayer {
         FleetLayer::new(self.clone(), service.into())
     }
 
-    /// Returns whether this process has received the fleet file and decisions from the control
-    /// plane, or has loaded them from its state directory.
+    /// Returns whether this process has the fleet file and the breaker decisions that it needs to
+    /// route calls. They come from the control plane or are loaded from the state directory.
     pub fn is_ready(&self) -> bool {
         let control = self.0.control.lock();
         control.source == ConfigSource::Disk
             || (control.is_ready() && !control.decisions.is_empty())
     }
 
-    /// Waits until the fleet [is ready](Self::is_ready). That may never happen, so use a timeout.
+    /// Waits until this process [is ready](Self::is_ready) to route calls. Use a timeout, because
+    /// the wait may never end if the control plane is unreachable.
     pub async fn ready(&self) {
         while !self.is_ready() {
             sleep(LOOK / 10).await;
@@ -172,8 +179,9 @@ impl Builder {
         self
     }
 
-    /// Sets the agent's name, which must be unique in the fleet. The default is the POP's name with
-    /// a random suffix, which is saved in the state directory.
+    /// Sets the name under which this process appears as an agent. The name must be unique in the
+    /// fleet. By default, a name is generated from the POP's name and a random suffix, and saved in
+    /// the state directory.
     pub fn name(mut self, name: impl Into<String>) -> Self {
         self.name = Some(name.into());
         self
@@ -239,8 +247,8 @@ impl Builder {
         Ok(fleet)
     }
 
-    /// Returns the configured control planes, and the agent name in this process's certificate if
-    /// it has one.
+    /// Returns two values: the configured control planes, and the agent name from this process's
+    /// certificate, which is `None` if there is no certificate.
     fn planes(&self, pop: &PopId) -> Result<(Vec<ControlPlane>, Option<AgentId>), StartError> {
         let planes = self.control_planes.iter().map(|url| ControlPlane::new(url));
         let planes: Vec<_> = planes.collect::<Result<_, _>>().map_err(setting)?;
@@ -282,7 +290,8 @@ async fn run(
     dir: Option<StateDir>,
     stop: watch::Receiver<bool>,
 ) {
-    // This process has no listener, so it announces an unspecified address.
+    // Announce the placeholder address `0.0.0.0:0` to the control plane, because this process has
+    // no listener, unlike a proxy agent.
     let dialer = Dialer::new(control.clone(), planes, SocketAddr::from(([0, 0, 0, 0], 0)));
     let keep = async {
         if let Some(dir) = dir {
@@ -302,9 +311,9 @@ async fn run(
     }
 }
 
-/// While the control plane is unreachable, discards the health check results received from it once
-/// they are too old. Nothing else would replace them, because this process runs no health checks of
-/// its own.
+/// Discards health check results that came from the control plane once they are too old, which
+/// happens while the control plane is unreachable. Stale results would otherwise stay in effect,
+/// because this process runs no health checks of its own.
 async fn expire_findings(control: &Shared) {
     loop {
         sleep(LOOK).await;

@@ -1,5 +1,5 @@
-//! Waits for the response headers. A call that takes too long is counted as slow while it is still
-//! waiting, so that a hanging backend is detected.
+//! Defines the future that waits for a call's response headers. A call that takes too long is
+//! counted as slow even before it completes, so that a hanging backend is detected.
 
 use std::{
     pin::Pin,
@@ -19,8 +19,8 @@ pub(crate) type Outcome<B> = Result<Response<ResponseBody<B>>, BoxError>;
 pin_project! {
     /// The response future of a [`FleetService`](crate::FleetService).
     ///
-    /// Dropping the future does not count as a backend failure. However, the call counts as slow if
-    /// it had already waited for at least a second, and for much longer than similar calls normally
+    /// Dropping the future does not count as a backend failure. However, a dropped call counts as
+    /// slow if it had waited for at least a second and for much longer than similar calls normally
     /// take.
     pub struct ResponseFuture<F, B> {
         #[pin]
@@ -34,13 +34,16 @@ pin_project! {
         Sent {
             #[pin]
             inner: F,
-            // `None` if the request was passed through unchanged and is not tracked.
+            // The handle for recording the call's outcome, or `None` if the request was passed
+            // through unchanged and is not tracked.
             call: Option<Call>,
-            // The timer that fires when the call may have become overdue.
+            // A timer that fires when it is time to check whether the unanswered call should count
+            // as slow.
             #[pin]
             overdue: Option<Sleep>,
         },
-        // The call is queued or delayed before it is sent. This is rare, so the future is boxed.
+        // The call has not been sent yet, because it is queued or a drill delays it. This state is
+        // rare, so boxing its future costs little.
         Waiting { rest: Pin<Box<dyn Future<Output = Outcome<B>> + Send>> },
         Refused { refusal: Option<BoxError> },
     }

@@ -1,4 +1,5 @@
-//! The tower layer and service, which admit each call to a region and send it there.
+//! Defines the tower layer and service, which pick a region that can accept each call and send the
+//! call to that region.
 
 use std::{
     sync::{
@@ -27,16 +28,17 @@ use crate::{
     route::Route,
 };
 
-/// A layer that applies the fleet's circuit breaking and failover to a client of one service. See
-/// [`Fleet::layer`].
+/// A layer that applies the fleet's circuit breaking and failover to a client of one service.
+/// Create it with [`Fleet::layer`].
 ///
-/// Put timeouts inside this layer, so that they count as backend failures. Put retries outside it,
-/// so that each attempt goes through admission.
+/// Put timeouts inside this layer, so that they count as backend failures. Put retries outside this
+/// layer, so that the breaker can admit or reject each attempt.
 #[derive(Debug, Clone)]
 pub struct FleetLayer(Arc<Shared>);
 
-/// A client that applies the fleet's circuit breaking and failover. It fails with a [`Refusal`] or
-/// with an error from the inner client. Calls need a tokio runtime with timers enabled.
+/// A client wrapper that applies the fleet's circuit breaking and failover. A call fails with a
+/// [`Refusal`] if it is rejected without being sent, or with the wrapped client's error. Calls need
+/// a tokio runtime with timers enabled.
 #[derive(Debug, Clone)]
 pub struct FleetService<S> {
     inner: S,
@@ -95,8 +97,9 @@ impl Routed {
 }
 
 impl Shared {
-    /// Returns the current thread's gate. A gate's counters are atomic, so threads can share a gate
-    /// and a call can finish on another thread.
+    /// Returns the gate, which admits and counts calls, that is assigned to the current thread. A
+    /// gate's counters are atomic, so threads can share a gate and a call can finish on another
+    /// thread.
     fn gate(&self) -> &CoreGate {
         static THREADS: AtomicUsize = AtomicUsize::new(0);
         thread_local!(static THREAD: usize = THREADS.fetch_add(1, Relaxed));
@@ -141,8 +144,9 @@ where
                 send(&mut self.inner, route, (request, grpc), permit, now)
             }
             admitted @ (Ok(_) | Err(Denied::Full(_))) => {
-                // Move the client that `poll_ready` prepared into the future, and keep a fresh
-                // clone.
+                // The call will be sent later from a future. Move the inner client into that
+                // future, because only this instance was made ready by `poll_ready`, and keep a
+                // clone for later calls.
                 let clone = self.inner.clone();
                 let ready = std::mem::replace(&mut self.inner, clone);
                 ResponseFuture::waiting(wait_and_send(
@@ -162,7 +166,8 @@ where
     }
 }
 
-/// Releases whatever the inner client reserved in `poll_ready` for a call that is not sent.
+/// Replaces the inner client with a clone, to release whatever the client reserved in `poll_ready`.
+/// This is needed when a call is rejected instead of sent.
 fn release<S: Clone>(inner: &mut S) {
     *inner = inner.clone();
 }
@@ -193,7 +198,8 @@ fn send<S: Service<Request<RequestBody>> + Clone, RequestBody, B>(
     )
 }
 
-/// Handles a call that must wait in the queue, or that a drill delays or fails.
+/// Handles a call that cannot be sent immediately. Waits in the queue if necessary, applies any
+/// delay or failure that a drill injects, and then sends the call unless it was rejected or failed.
 async fn wait_and_send<S, RequestBody, B>(
     mut inner: S,
     gate: CoreGate,
@@ -215,8 +221,8 @@ where
                 .and_then(|value| classify::grpc_timeout(value.to_str().ok()?));
             let deadline =
                 timeout.and_then(|timeout| tokio::time::Instant::now().checked_add(timeout));
-            // Pass a body size of 0. The application holds the body in memory anyway, so it should
-            // not count towards the queue's byte limit.
+            // Queue the request with a body size of 0, so that its body does not count towards the
+            // queue's byte limit. The application holds the body in memory anyway.
             let waiter = Waiter::new(&route.service, &info, deadline).with_request(&head, Some(0));
             let waited = gate.wait_in_queue(waiter, full, &|_| false).await;
             waited.map_err(|denied| Refusal::of(denied, route.service.name.as_str()))?

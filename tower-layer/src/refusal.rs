@@ -5,8 +5,8 @@ use std::{error::Error, fmt, time::Duration};
 use fleet_client::admit::refusal::{Denied, RefusalReason};
 use tonic::Status;
 
-/// The retry delay for a service that has no backend in any of this POP's regions. Only a change to
-/// the fleet file can fix that.
+/// The retry delay suggested to the application when a service has no backend in any of this POP's
+/// regions. The delay is long because only a change to the fleet file can fix the problem.
 const WITHOUT_REGION: Duration = Duration::from_secs(10);
 
 /// The error for a call that the layer rejected without sending it. tonic clients report it as
@@ -18,7 +18,8 @@ pub struct Refusal {
     pub reason: Reason,
     /// The time to wait before retrying. It is at least one second, and varies between calls.
     pub retry_after: Duration,
-    /// The gRPC status, exposed as this error's source because tonic looks for it there.
+    /// The gRPC status for this rejection. The status is exposed through `Error::source`, because
+    /// tonic searches an error's sources for a status.
     status: Status,
 }
 
@@ -37,18 +38,19 @@ pub enum Reason {
     Shed,
     /// The service's quota is exceeded.
     Quota,
-    /// Too many calls are in flight.
+    /// The limit on concurrent calls to the backend is reached.
     Limit,
     /// An operator has forced the breaker open.
     Override,
     /// The service has no backend in any of this POP's regions.
     NoRegion,
-    /// A drill failed the call deliberately.
+    /// A drill, which injects faults to test failover, made the call fail deliberately.
     Drill,
 }
 
 impl Refusal {
-    /// Returns the `Refusal` that `error` is or was caused by, if there is one.
+    /// Searches `error` and its chain of sources for a `Refusal`, and returns the first one found.
+    /// Use this to tell a call that the layer rejected from other errors.
     pub fn find<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a Self> {
         causes(error).find_map(|cause| cause.downcast_ref())
     }

@@ -25,8 +25,8 @@ use http_body::Body;
 pub(crate) struct Route {
     pub(crate) service: Arc<Service>,
     ranking: Ranking,
-    /// A random key that identifies this process as the client. It takes the place of the client's
-    /// IP address, which in-process calls do not have.
+    /// A random key that identifies this process as the client when calls are chosen for load
+    /// shedding. The key replaces the client's IP address, which in-process calls do not have.
     caller: ShedKey,
     /// The usable endpoints of each backend, in the order of the service's regions.
     endpoints: Box<[ArcSwap<Endpoints>]>,
@@ -35,7 +35,8 @@ pub(crate) struct Route {
 /// The endpoints of one backend that may receive calls.
 #[derive(Debug)]
 struct Endpoints {
-    /// The value of the backend's address change counter when this list was built.
+    /// The number of changes to the backend's addresses at the time `list` was built. The list is
+    /// rebuilt when the backend's current count differs.
     changes: u64,
     list: Vec<Arc<Endpoint>>,
 }
@@ -51,7 +52,8 @@ pub(crate) struct Endpoint {
 }
 
 impl Route {
-    /// Builds the route for the service `name`. Returns `None` if the service is not configured.
+    /// Looks up the regions and endpoints of the service `name` in the configuration `table`.
+    /// Returns `None` if the service is not configured.
     pub(crate) fn new(table: &Snapshot, name: &str, caller: ShedKey) -> Option<Self> {
         let settings = table.config.as_ref()?.services.get(name)?;
         let service = table.services.get(name)?.clone();
@@ -68,7 +70,8 @@ impl Route {
     }
 
     pub(crate) fn info(&self, request: &Request<impl Body>, grpc: bool) -> RequestInfo {
-        // gRPC bodies declare no length but are usually small, so classify them as empty.
+        // Requests are classified partly by body size. Treat gRPC bodies as empty, because they
+        // declare no length and are usually small.
         let size = if grpc {
             Some(0)
         } else {
@@ -80,8 +83,8 @@ impl Route {
             .info(request.headers(), kind, idempotent, || self.caller)
     }
 
-    /// Picks a random endpoint of a backend. Ejected endpoints are used only if all endpoints are
-    /// ejected.
+    /// Picks a random endpoint of the backend `index`. Endpoints that were temporarily ejected for
+    /// failing are used only if all endpoints are ejected.
     pub(crate) fn pick(&self, index: BackendIndex, now: Instant) -> Option<Arc<Endpoint>> {
         let mut regions = self.service.regions.iter().zip(&self.endpoints);
         let (backend, known) = regions.find(|(backend, _)| backend.index == index)?;
@@ -106,8 +109,8 @@ impl Route {
 }
 
 impl Endpoints {
-    /// Lists a backend's endpoints, leaving out drained and unhealthy ones unless none would
-    /// remain.
+    /// Lists the endpoints of a backend that may receive calls. Drained and unhealthy endpoints are
+    /// left out, unless that would leave the list empty.
     fn of(service: &Service, backend: &Arc<Backend>) -> Self {
         let addresses = &backend.shared.addresses;
         let (changes, unhealthy) = (addresses.changes(), addresses.unhealthy());
@@ -143,7 +146,7 @@ impl Endpoint {
         parts
             .path_and_query
             .get_or_insert(PathAndQuery::from_static("/"));
-        // This cannot fail, because the scheme, authority and path are all set.
+        // `Uri::from_parts` cannot fail here, because the scheme, authority and path are all set.
         *uri = Uri::from_parts(parts).unwrap_or_default();
     }
 }

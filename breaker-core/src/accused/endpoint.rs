@@ -1,8 +1,8 @@
 //! Detects when a single endpoint causes a backend's failures, so that the breaker stays closed.
 //!
 //! For compatibility, agents report a failing endpoint in the same format as a failing client, with
-//! a marker in its hash. An older control plane takes it for a client, so it also stores and
-//! forwards the entry and keeps the breaker closed.
+//! a marker in its hash. An older control plane treats the entry as a failing client, so it still
+//! stores and forwards the entry and keeps the breaker closed.
 
 use super::{Accused, AccusedKind, Blamed, LEAST_SHARED};
 use crate::{
@@ -15,15 +15,16 @@ use crate::{
 /// The marker in the upper 32 bits of a hash that identifies an endpoint instead of a client.
 const MARK: u64 = u32::from_be_bytes(*b"endp") as u64;
 
-/// Thresholds at which one failing endpoint is no longer the sole cause of a backend's failures.
-/// The other endpoints together must have at least `SIBLINGS_FAIL` failures. They must also have
-/// one for every `OWN_FOR_ONE` failures of the failing endpoint: for example, 5 if it has 20.
+/// Thresholds for deciding that a whole backend is failing, and not just one of its endpoints. The
+/// remaining endpoints together must have at least `SIBLINGS_FAIL` failures. They must also have
+/// one failure for every `OWN_FOR_ONE` failures of the worst endpoint: for example, 5 if the worst
+/// endpoint has 20.
 const SIBLINGS_FAIL: u64 = 2;
 const OWN_FOR_ONE: u64 = 4;
 
 impl Accused {
-    /// Creates an entry for the `failures` of one of a backend's several endpoints. `key`
-    /// identifies the endpoint and is the same at every agent.
+    /// Creates an entry that tracks one endpoint's `failures`, to check whether that endpoint alone
+    /// causes the backend's failures. `key` identifies the endpoint and is the same at every agent.
     pub fn endpoint(key: ShedKey, failures: Window) -> Self {
         Self {
             kind: AccusedKind::Caller,

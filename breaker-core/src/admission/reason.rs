@@ -1,23 +1,27 @@
-//! The reasons why a gateway rejects a request instead of forwarding it to a backend.
+//! The reasons why an agent rejects a request instead of forwarding it to a backend.
 
-/// The reason why a gateway rejected a request to a backend.
+/// The reason why an agent rejected a request instead of forwarding it to a backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum RefusalReason {
-    /// The fleet's or the POP's breaker is OPEN.
+    /// The backend's breaker is OPEN, either for the whole fleet or for this point of presence
+    /// (POP).
     Open,
-    /// The breaker is HALF_OPEN, and this request is not a trial request.
+    /// The breaker is HALF_OPEN, and this request is not one of the trial requests that test for
+    /// recovery.
     HalfOpen,
-    /// The request is beyond the share that the recovery ramp admits.
+    /// Traffic is being restored gradually after a recovery, and this request is outside the share
+    /// admitted so far.
     Ramp,
     /// The agent's local breaker rejected the request.
     Local,
-    /// `limits.max_concurrency` requests are in flight.
+    /// The backend already has the maximum number of requests in flight (`limits.max_concurrency`).
     Limit,
     /// The request waited for `limits.queue_timeout` without getting a concurrency slot.
     QueueTimeout,
     /// An operator's override blocks the backend.
     Override,
-    /// The request is beyond the share that the fleet's throttle admits.
+    /// The backend is being throttled because it is overloaded, and this request is outside the
+    /// admitted share.
     Throttle,
 }
 

@@ -8,18 +8,20 @@ use std::time::Duration;
 use super::{RefusalReason, Shares};
 use crate::{breaker::Ramp, time::Timestamp};
 
-/// The minimum period over which `Retry-After` values are spread, used even without a ramp.
+/// The minimum period over which `Retry-After` values are randomly spread, so that rejected clients
+/// do not all retry together.
 const SPREAD: Duration = Duration::from_secs(1);
 
-/// The minimum `Retry-After`.
+/// The shortest delay that a `Retry-After` header asks a client to wait.
 const LEAST: Duration = Duration::from_secs(1);
 
-/// The time that the admitted share of requests takes to rise from 0 to 100 %. This assumes 10 %
-/// per second, which is how fast a throttle is relaxed and how fast traffic returns after a
-/// failover.
+/// The assumed time for the admitted share of requests to rise from 0 to 100 %, used to compute
+/// `Retry-After`. The value corresponds to 10 % per second, which is how fast a throttle is relaxed
+/// and how fast traffic returns after a failover.
 const RISE: Duration = Duration::from_secs(10);
 
-/// Returns the `Retry-After` for a request that could be admitted at any moment.
+/// Returns a short `Retry-After` delay, for a rejected request whose retry could be admitted at any
+/// moment.
 pub fn soon(dice: f64) -> Duration {
     spread(Duration::ZERO, dice).max(LEAST)
 }
@@ -30,7 +32,8 @@ pub fn without_room(refused: f64, dice: f64) -> Duration {
     spread(RISE.mul_f64(refused.clamp(0.0, 1.0)), dice).max(LEAST)
 }
 
-/// Returns the `Retry-After` for a request rejected by a ramp or the throttle in `shares`.
+/// Returns the `Retry-After` for a request that was rejected because only a share of traffic is
+/// admitted, during either a recovery ramp or overload throttling.
 pub fn over_share(shares: &Shares, reason: RefusalReason, now: Timestamp, dice: f64) -> Duration {
     if reason == RefusalReason::Throttle {
         return without_room(1.0 - shares.throttle.unwrap_or(1.0), dice);
@@ -40,8 +43,9 @@ pub fn over_share(shares: &Shares, reason: RefusalReason, now: Timestamp, dice: 
     spread(longest.unwrap_or_default(), dice).max(LEAST)
 }
 
-/// Returns the `Retry-After` while a backend accepts only trial requests: the time until the next
-/// trial, plus a random part of the ramp that follows.
+/// Returns the `Retry-After` for a request to a blocked backend. The delay is `until_trial`, the
+/// time until the backend is next tested for recovery, plus a random part of `ramp`, the period
+/// over which traffic is then restored.
 pub fn while_shut(until_trial: Duration, ramp: Duration, dice: f64) -> Duration {
     (until_trial + spread(ramp, dice)).max(LEAST)
 }
@@ -51,7 +55,7 @@ fn spread(wait: Duration, dice: f64) -> Duration {
     (wait + SPREAD).mul_f64(dice)
 }
 
-/// Time until a ramp reaches full admission.
+/// Returns the time left until `ramp`, a gradual increase of traffic, admits all requests.
 fn left(ramp: &Ramp, now: Timestamp) -> Duration {
     let rise = ramp.duration.mul_f64((1.0 - ramp.from).clamp(0.0, 1.0));
     now.until(ramp.from_at + rise)

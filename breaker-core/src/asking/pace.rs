@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::reporting;
 
-/// The interval between an agent's reports in steady state.
+/// The interval between an agent's reports to the control plane while there is no fault.
 pub const CALM_REPORTS: Duration = reporting::CALM;
 
 /// The shortest interval between an agent's reports during a fault.
@@ -17,8 +17,9 @@ const HOT_REPORTS: Duration = reporting::HOT;
 /// agents. The interval grows with the fleet because an opening breaker makes all agents report.
 const HOT_FOR_EACH: Duration = Duration::from_micros(500);
 
-/// The fleet size from which acknowledgements are spread over time. In smaller fleets, agents
-/// acknowledge decisions immediately.
+/// With at least this many agents, their acknowledgements of a decision are spread over time, so
+/// that they do not all reach the control plane at once. In smaller fleets, agents acknowledge
+/// immediately.
 const PACED_FROM_AGENTS: u32 = 100;
 
 /// The time allowed for acknowledging a decision is this duration times the number of agents: for
@@ -29,7 +30,8 @@ const ACKNOWLEDGE_FOR_EACH: Duration = Duration::from_micros(200);
 /// because the first agents to connect get a value computed while the fleet still looks small.
 const ACKNOWLEDGE_LEAST: Duration = Duration::from_millis(200);
 
-/// The maximum time allowed for acknowledgements. Agents do not accept a longer value.
+/// The longest time that agents may be given to acknowledge a decision of the control plane. Agents
+/// do not accept a longer value.
 const ACKNOWLEDGE_MOST: Duration = Duration::from_secs(5);
 
 /// Determines how long an agent that is sending reports waits for a message from the control plane
@@ -39,7 +41,8 @@ const HEARTBEAT_FOR_EACH: Duration = Duration::from_millis(1);
 const HEARTBEAT_LEAST: Duration = Duration::from_millis(2500);
 const HEARTBEAT_MOST: Duration = Duration::from_secs(8);
 
-/// Returns the interval between an agent's reports during a fault.
+/// Returns the interval between an agent's reports during a fault. The interval grows with the
+/// number of `agents`, so that a large fleet does not flood the control plane.
 pub fn hot_reports(agents: usize) -> Duration {
     for_each(HOT_FOR_EACH, agents).clamp(HOT_REPORTS, CALM_REPORTS)
 }

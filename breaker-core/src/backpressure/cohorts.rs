@@ -21,10 +21,11 @@ pub(super) const NOISE: f64 = 0.2;
 const SIZE: f64 = 20.0;
 const LEAST_SIZE: f64 = 5.0;
 
-/// A pending request is assumed to take this many times as long as it has waited so far.
+/// When latency is estimated, a request that has no response yet is assumed to take this many times
+/// as long as it has waited so far.
 const UNANSWERED: f64 = 1.3;
 
-/// The number of time steps kept, which covers two minutes.
+/// The number of 100 ms time steps for which request counts are kept, which covers two minutes.
 const KEPT: u64 = 1200;
 
 /// Returns one response's contribution to [`Step::speed`], roughly the inverse of its latency. Fast
@@ -40,17 +41,20 @@ pub fn speed(seconds: f64) -> f64 {
 pub struct Step {
     /// The number of requests sent in this time step.
     pub sent: f64,
-    /// The number of sent requests that the backend served.
+    /// The number of requests sent in this time step that the backend has served.
     pub answered: f64,
     /// The sum of the [speeds](speed) (inverse latencies) of the served requests.
     pub speed: f64,
-    /// The number of served requests whose clients had already disconnected.
+    /// The number of requests that the backend served in vain, because their clients had already
+    /// disconnected.
     pub wasted: f64,
     /// The number of requests that were cancelled or failed after a long wait.
     pub lost: f64,
-    /// The sum of the speeds (inverse latencies) of the `lost` requests.
+    /// The sum of the inverse latencies of the requests that were cancelled or failed after a long
+    /// wait.
     pub lost_speed: f64,
-    /// The number of requests that ended in any other way, which says nothing about queueing.
+    /// The number of requests that ended without being served and without a long wait. They are
+    /// left out of latency measurements because they say nothing about queueing.
     pub ignored: f64,
     /// The number of requests that ended in this time step, regardless of when they were sent.
     pub ended: f64,
@@ -74,7 +78,7 @@ impl AddAssign for Step {
 pub(super) struct Cohort {
     /// The time at which the cohort's first request was sent, in seconds.
     pub(super) began: f64,
-    /// The number of requests in the cohort that have ended.
+    /// The number of ended requests in this cohort (a group of consecutively sent requests).
     pub(super) count: f64,
     /// The mean number of requests in flight when the cohort's requests were sent.
     pub(super) in_flight: f64,
@@ -84,7 +88,8 @@ pub(super) struct Cohort {
 }
 
 impl Cohort {
-    /// Returns whether almost all clients in this cohort went without a response.
+    /// Returns whether the backend's work on this group of requests was wasted, because over 90 %
+    /// of the clients got no response.
     pub(super) fn is_wasted(&self) -> bool {
         self.in_vain > 0.9
     }
@@ -96,12 +101,13 @@ impl Cohort {
 pub(super) struct Cohorts {
     steps: BTreeMap<u64, Step>,
     first: u64,
-    /// A lower bound, in seconds, on the latency of recent requests that have not completed in
-    /// sufficient numbers to be measured.
+    /// A lower bound, in seconds, on the latency of the most recent requests. It is used while too
+    /// few of those requests have completed for a proper measurement.
     pub(super) at_least: f64,
 }
 
-/// Running totals over the time steps that make up one cohort of requests.
+/// Running totals over consecutive time steps, from which the latency of the requests sent in those
+/// steps (a cohort) is computed.
 #[derive(Default)]
 struct Sums {
     began: Option<f64>,
@@ -141,8 +147,8 @@ impl Cohorts {
             if span >= 0.5 && sums.count() >= (SIZE / span.max(1.0)).max(LEAST_SIZE) {
                 if let Some(cohort) = sums.cohort() {
                     known.push(cohort);
-                    // If none of this cohort's last requests has completed, leave them for the next
-                    // cohort, because they may be the first sign of a slowdown.
+                    // Requests sent after the last completed one are carried over to the next group
+                    // to be measured, because they may be the first sign of a slowdown.
                     (self.first, self.at_least) = (last_ended + 1, 0.0);
                 } else {
                     self.at_least = self.at_least.max(sums.latency(1.0));
@@ -173,8 +179,8 @@ impl Sums {
         self.pending_speed += pending * speed(now - sent_at);
     }
 
-    /// Returns the completed cohort, or `None` if pending requests could still change its latency
-    /// significantly.
+    /// Turns these totals into a latency measurement for the group of requests (cohort). Returns
+    /// `None` if pending requests could still change the latency significantly.
     fn cohort(&self) -> Option<Cohort> {
         let Step {
             sent,
@@ -197,8 +203,8 @@ impl Sums {
         })
     }
 
-    /// Returns the cohort's latency, assuming that unanswered requests take `times` as long as they
-    /// have waited so far.
+    /// Returns the latency of this group of requests in seconds. A request without a response is
+    /// assumed to take its waiting time so far multiplied by `times`.
     fn latency(&self, times: f64) -> f64 {
         let Step {
             answered,

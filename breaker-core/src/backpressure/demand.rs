@@ -18,7 +18,8 @@ const NEED_SPAN: f64 = 0.4;
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 #[non_exhaustive]
 pub struct Sample {
-    /// The number of requests destined for the backend since the last sample.
+    /// The number of requests that the agent wanted to send to the backend since the last sample,
+    /// for each priority.
     pub wanted: [f64; 4],
     /// The number of requests that the backend served since the last sample.
     pub answered: f64,
@@ -37,15 +38,15 @@ pub struct Sample {
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 #[non_exhaustive]
 pub struct Demand {
-    /// The requests per second destined for the backend, by rank (priority, then normal before
-    /// failover traffic).
+    /// The requests per second that agents want to send to the backend. There are two entries for
+    /// each priority: first normal traffic, then failover traffic.
     pub wanted: [f64; RANKS],
     /// The requests per second that the backend serves.
     pub answered: f64,
     /// The requests per second that are rejected or abandoned after queueing.
     pub unserved: f64,
-    /// The number of concurrency slots needed to serve the demand, by rank (priority, then normal
-    /// before failover traffic).
+    /// The number of concurrent requests that the backend would have to accept to serve the demand.
+    /// There are two entries for each priority: first normal traffic, then failover traffic.
     pub need: [f64; RANKS],
     /// The number of requests currently in flight.
     pub in_flight: f64,
@@ -79,7 +80,8 @@ impl AddAssign for Demand {
     }
 }
 
-/// Turns one agent's samples into a smoothed [`Demand`].
+/// Smooths one agent's periodic request counts into moving averages ([`Demand`]), from which the
+/// agent's share of a concurrency limit is computed.
 #[derive(Debug, Clone, Default)]
 pub struct Meter {
     last: Sample,
@@ -88,7 +90,8 @@ pub struct Meter {
 }
 
 impl Meter {
-    /// Adds a sample taken at `now`.
+    /// Adds the request counts in `sample`, taken at `now`, to the moving averages of the agent's
+    /// demand.
     pub fn add(&mut self, sample: Sample, now: f64) {
         self.demand(now);
         self.last = sample;

@@ -40,16 +40,17 @@ const STAYS: f64 = 5.0;
 /// queue timeout, so that the limit is lifted before it rejects requests.
 const LONG_POLL: f64 = 9.0;
 
-/// The time until agents enforce a new limit, in seconds.
+/// The assumed delay, in seconds, between deciding on a new concurrency limit and agents enforcing
+/// that limit.
 const TAKES_EFFECT: f64 = 0.3;
 
 /// The factor by which a backend's real throughput may exceed its measured response rate. The
 /// measurement lags behind while the concurrency limit rises.
 const RATE_LAG: f64 = 1.3;
 
-/// The lower and upper quantiles of the model's probability distribution for the ideal concurrency
-/// limit. The limit is changed only when it falls outside this range, so that it does not follow
-/// uncertain estimates.
+/// The ideal concurrency limit is estimated as a probability distribution. The actual limit is
+/// changed only when it falls outside these two quantiles of the distribution, so that it does not
+/// follow uncertain estimates.
 const BETWEEN: [f32; 2] = [0.4, 0.7];
 
 /// Caps each adjustment of the concurrency limit. The limit is raised to at most this multiple of
@@ -61,15 +62,16 @@ const MOST_CHANGE: f64 = 4.0;
 /// estimate. This is the time constant of that rise, in seconds.
 const RISES_WITHIN: f64 = 4.0;
 
-/// A queueing delay below this share of the allowed delay is treated as no delay.
+/// Responses count as fast if they queued in the backend for less than this share of the allowed
+/// queueing delay.
 const QUICK: f64 = 1.0 / 3.0;
 
 /// Controls a periodic increase of the concurrency limit, which checks whether an unusually slow
-/// backend has spare capacity. A constant limit would never reveal that.
+/// backend has spare capacity. A constant limit would never reveal spare capacity.
 ///
-/// The increase is switched on and off in turns, each about `SWINGS_EVERY` times as long as a
-/// request takes. It enlarges the part of the limit that allows for queueing by the share `SWING`.
-/// In a mild overload, it enlarges the whole limit by that share.
+/// The increase is alternately on and off, each time for about `SWINGS_EVERY` response times.
+/// `SWING` is the size of the increase. It is a share of the whole limit in a mild overload, and
+/// otherwise a share of the slots that exceed what the backend can process in parallel.
 const SWING: f64 = 0.5;
 const SWINGS_EVERY: f64 = 3.0;
 
@@ -79,9 +81,9 @@ const SWINGS_EVERY: f64 = 3.0;
 const TESTED_EVERY: f64 = 40.0;
 const TESTED_WITH: f64 = 0.6;
 
-/// Sets the rate of requests sent beyond the concurrency limit to detect when an unresponsive
-/// backend recovers. The rate is this number divided by the time without a response: for example, 2
-/// per second after 2 s.
+/// Sets how many requests per second are sent beyond the concurrency limit to detect when an
+/// unresponsive backend recovers. The rate is this constant divided by the seconds without a
+/// response: for example, 2 per second after 2 s.
 const PROBES: f64 = 4.0;
 
 /// What the limit algorithm ([`Law`]) has learned about a backend. Another replica or agent can
@@ -101,27 +103,32 @@ pub struct Memory {
 #[derive(Debug, Clone, Copy, Default)]
 #[non_exhaustive]
 pub struct Terms {
-    /// The demand from the agents whose requests this copy of the limit algorithm measures.
+    /// The demand for the backend from the agents whose requests this replica or agent measures
+    /// itself.
     pub own: Demand,
-    /// The demand of the agents connected to other replicas.
+    /// The demand for the backend from the agents that are connected to other control-plane
+    /// replicas.
     pub others: Demand,
-    /// The maximum delay of agents' reports, in seconds.
+    /// The longest time, in seconds, that agents take to report a request. Newer requests are not
+    /// evaluated yet, because their reports may still be missing.
     pub lag: f64,
-    /// The longest recent latency seen by at least two agents, if two use the backend. Requiring
-    /// two keeps one broken network path from looking like a queue.
+    /// The longest recent latency that at least two agents have seen, or `None` if fewer than two
+    /// agents use the backend. Measured latencies are capped at this value, so that one agent's
+    /// broken network path does not look like a queue in the backend.
     pub confirmed: Option<f64>,
-    /// The service's `breaker.latency_target`.
+    /// The latency, in seconds, that responses should stay below (the service's
+    /// `breaker.latency_target`), if one is configured.
     pub target: Option<f64>,
     /// The time after which most clients give up, in seconds, if that has been observed.
     pub patience: Option<f64>,
     /// The Unix time in seconds. It serves as a shared clock, so that all replicas and agents that
     /// limit a backend raise or lower their limits for a test at the same time.
     pub unix: f64,
-    /// Whether the backend may also get requests from agents that this copy of the limit algorithm
-    /// cannot see.
+    /// Whether the backend may also get requests from agents whose traffic is not reported to this
+    /// replica or agent.
     pub is_partial: bool,
-    /// The limit decided elsewhere, such as by another replica. If set, this copy of the algorithm
-    /// adopts that limit instead of computing its own.
+    /// A concurrency limit that was decided elsewhere, such as by another replica. If set, that
+    /// limit is adopted instead of computing a new one.
     pub leader: Option<Memory>,
 }
 
@@ -151,13 +158,15 @@ pub struct Law {
     model: Option<Box<Model>>,
     backend: Estimate,
     overload: Overload,
-    /// The most recently evaluated cohort of requests.
+    /// The most recently measured cohort (a group of consecutively sent requests), which gives the
+    /// backend's current latency.
     last: Cohort,
     places: f64,
-    /// The time at which the limit was last needed, or `None` if the limit is not active.
+    /// The last time, in seconds, at which the backend needed a concurrency limit. `None` if no
+    /// limit is active.
     needed_at: Option<f64>,
-    /// The time at which the backend last showed queueing, or `None` if it has not since the limit
-    /// became active.
+    /// The last time at which requests were seen queueing inside the backend. `None` if no queueing
+    /// has been seen while the current concurrency limit has been active.
     queued_at: Option<f64>,
     /// The estimated latency without queueing at the start of the last test. A test briefly lowers
     /// the concurrency limit to check this estimate.
@@ -167,8 +176,9 @@ pub struct Law {
     test_since: Option<f64>,
     /// Whether the limit is temporarily raised to look for spare capacity.
     is_swung: bool,
-    /// The time since which requests have been pending without any response. `None` if nothing is
-    /// pending, or if a response has arrived since the last call to `decide`.
+    /// The time at which the backend's current silence began, meaning that requests are pending and
+    /// no response arrives. `None` if nothing is pending, or if a response has arrived after the
+    /// last call to `decide`.
     answered_at: Option<f64>,
     /// The time of the last call to `decide`, in seconds.
     at: f64,
@@ -229,8 +239,8 @@ impl Law {
             {
                 self.needed_at = None;
             }
-            // Keep the limit at one slot or more. The algorithm may have resumed from one agent's
-            // share of the fleet's limit, which can be a fraction of a slot.
+            // Keep the concurrency limit at 1 or more. The limit may have been initialised from one
+            // agent's share of the fleet's limit, and that share can be less than 1.
             None if self.is_needed(latency, &all, terms) => {
                 (self.needed_at, self.places) = (Some(now), self.places.max(1.0));
             }
@@ -278,7 +288,8 @@ impl Law {
         terms.allowed(self.backend.base)
     }
 
-    /// Returns the rate at which the last cohort of requests was served. The rate is capped so that
+    /// Returns the requests per second that the backend recently served, estimated as requests in
+    /// flight divided by latency. The estimate is capped near the measured response rate, so that
     /// long polls in flight do not inflate it.
     fn rate(&self, all: &Demand) -> f64 {
         (self.last.in_flight / self.last.latency).min(RATE_LAG * all.answered)
@@ -326,18 +337,21 @@ impl Law {
         is_due && is_settled && self.is_exploring() && TESTED_WITH * workers > NO_QUEUE_IN_FLIGHT
     }
 
-    /// Returns whether the capacity estimate is doubtful enough to test by varying the limit. This
-    /// is so during a sustained overload, if the estimated latency without queueing is well above
-    /// the baseline or there is no baseline yet.
+    /// Returns whether to vary the concurrency limit in order to test the estimate of the backend's
+    /// capacity. Both of these must hold:
+    ///
+    /// - The backend is in a sustained overload.
+    /// - Its estimated latency without queueing is well above normal, or its normal latency is not
+    ///   known yet.
     fn is_exploring(&self) -> bool {
         let is_unusual = !self.usual.is_known()
             || self.backend.base + NOISE > 1.4 * (self.usual.latency + NOISE);
         is_unusual && self.overload.is_lasting && self.model.is_some()
     }
 
-    /// Switches on or off the periodic increase of the limit that looks for spare capacity. A mild
-    /// overload may be caused by the limit itself. In that case each increase also makes the model
-    /// give more weight to the backend having idle workers.
+    /// Starts or ends the periodic increase of the concurrency limit that checks the backend for
+    /// spare capacity. A mild overload may be caused by the limit itself, so in a mild overload
+    /// each increase also makes the capacity model less certain that the backend is full.
     fn follow_swing(&mut self) {
         let is_up = self.is_exploring() && self.turn(SWINGS_EVERY, self.unix).is_multiple_of(2);
         let was_up = std::mem::replace(&mut self.is_swung, is_up);
@@ -414,11 +428,12 @@ impl Law {
         }
     }
 
-    /// Returns whether no limit is active and the last cohort's latency was close to the baseline.
+    /// Returns whether the backend is in steady state: no concurrency limit is active, and the
+    /// latest measured latency is close to normal.
     fn is_calm(&self, terms: &Terms) -> bool {
         let delay = self.last.latency - self.usual.latency;
-        // Tolerate less extra latency when more requests are in flight than normal. Otherwise a
-        // slowly growing queue would be learned as the baseline.
+        // Tolerate less extra latency when more requests are in flight than normal. Otherwise the
+        // delay from a slowly growing queue would be learned as the backend's normal latency.
         let may_queue = self.last.in_flight > 1.5 * self.usual.in_flight;
         let share = if may_queue { QUICK } else { 1.0 };
         self.needed_at.is_none() && delay <= share * terms.allowed(self.usual.latency)
@@ -465,16 +480,22 @@ impl Law {
         let [least, most] = model.places(BETWEEN, |base| terms.allowed(base));
 
         let has_queue = in_flight > self.backend.workers;
-        // A queue counts as harmful only if it was harmful before, the limit is nearly reached, the
-        // backend falls behind the demand, or responses come too late.
+        // A queue inside the backend is a reason to lower the concurrency limit if at least one of
+        // these holds:
+        //
+        // - Harmful queueing was already seen under the current limit.
+        // - The limit is nearly reached.
+        // - Requests arrive faster than the backend serves them.
+        // - Responses are too late for clients or for the latency target.
         let is_harmful = has_queue
             && (self.queued_at.is_some()
                 || in_flight > NEAR * self.places
                 || all.rate() * cohort.latency > RATE_LAG * in_flight
                 || self.is_too_late(terms));
-        // The backend still serves most of the demand, so it may just be slower: that also raises
-        // the number of requests in flight, without any queue. Make the model less certain of a
-        // queue. The latency under the lowered limit will show which explanation is right.
+        // The backend still serves most of the demand, so it may just have slowed down. A slowdown
+        // also raises the number of requests in flight, without any queue, so make the model less
+        // certain that there is a queue. The latency measured after the concurrency limit is
+        // lowered will show which explanation is right.
         if is_harmful
             && all.answered > NEAR * all.rate()
             && most < NEAR * self.places
@@ -494,8 +515,9 @@ impl Law {
                 .max(NO_QUEUE_IN_FLIGHT);
         } else {
             let wanted = (2.0 * all.rate() * self.backend.base).min(MOST_CHANGE * in_flight);
-            // Add slots for old requests that newer ones have overtaken, such as long polls. Do so
-            // only if recent responses were fast, which shows that the old requests delay nobody.
+            // Raise the concurrency limit by the number of long-running requests, such as long
+            // polls. Do so only if recent responses were fast, which shows that the long-running
+            // requests are not delaying other requests.
             let is_quick = cohort.latency < self.backend.base + QUICK * self.allowed(terms);
             let higher = (least + f64::from(is_quick && !has_queue) * overtaken)
                 .min(wanted.max(self.generous(all, terms)))

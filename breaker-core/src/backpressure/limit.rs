@@ -9,14 +9,16 @@ use super::{Demand, Memory, Meter, demand::RANKS};
 pub struct Limit {
     /// The size of the concurrency limit, and the learned state that it is based on.
     pub memory: Memory,
-    /// The demand according to which the limit is divided.
+    /// The combined demand of all agents for the backend, which determines each agent's share of
+    /// the concurrency limit.
     pub demand: Demand,
     /// The latency of the most recent requests in seconds, excluding time queued at agents.
     pub latency: f64,
     /// The share of the demand that is served. This stays 1 until requests are rejected or clients
     /// give up.
     pub share: f64,
-    /// The requests per second allowed beyond the limit while the backend is not responding.
+    /// The requests per second allowed beyond the concurrency limit, to detect when an unresponsive
+    /// backend recovers.
     pub(super) probes: f64,
     /// The share of the concurrency slots reserved for fast requests.
     pub(super) reserve: f64,
@@ -25,7 +27,8 @@ pub struct Limit {
     pub(super) capacity: f64,
 }
 
-/// One agent's share of a [`Limit`]. Arrays are indexed by priority.
+/// One agent's share of a backend's concurrency limit ([`Limit`]). Arrays are indexed by request
+/// priority.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 #[non_exhaustive]
 pub struct Grant {
@@ -36,14 +39,16 @@ pub struct Grant {
     /// For each priority, the probability that a request may be sent when the agent's share of the
     /// limit is less than one slot. Such an agent sends only one request at a time.
     pub chance: [f64; 4],
-    /// The share of requests that will be served if they queue. This is below 1 only during a
-    /// sustained overload.
+    /// For each priority, the share of requests that can expect to be served if they wait in the
+    /// agent's queue. This is below 1 only during a sustained overload.
     pub served: [f64; 4],
-    /// The requests per second that the agent may send beyond its concurrency slots.
+    /// The requests per second that the agent may send beyond its concurrency limit, to detect when
+    /// an unresponsive backend recovers.
     pub probes: f64,
-    /// See [`Limit::latency`].
+    /// The latency of the backend's most recent requests in seconds, excluding time queued at
+    /// agents. Copied from [`Limit::latency`].
     pub latency: f64,
-    /// See [`Memory::base`].
+    /// The backend's latency without queueing, in seconds. Copied from [`Memory::base`].
     pub base: f64,
 }
 
@@ -55,8 +60,9 @@ impl Limit {
             .into_iter()
             .zip(own.need)
             .map(|(share, need)| share * need);
-        // Divide the spare slots by the square root of the number of agents, which gives each more
-        // than an equal share. This is safe because few agents have a burst at the same time.
+        // Give each agent the unused concurrency slots divided by the square root of the number of
+        // agents, which is more than an equal share. This is safe because few agents have a burst
+        // at the same time.
         let spare = (places - all.need.iter().sum::<f64>()).max(0.0) / all.agents.max(1.0).sqrt();
         // Compute the request rate that the limit allows: the current throughput, plus enough to
         // fill the free slots within one response time (at least one second).

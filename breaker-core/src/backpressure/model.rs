@@ -15,15 +15,17 @@ use super::{
     usual::Usual,
 };
 
-/// The spacing of the logarithmic probability grid, about 15 % per step. The grid covers base
-/// latencies from 5 ms to 80 s and from half a worker to a million workers, and takes 29 KB.
+/// The logarithmic spacing, about 15 % per step, of the grid of candidate values for a backend's
+/// latency without queueing and its number of parallel workers. The grid covers 5 ms to 80 s and
+/// half a worker to a million workers, and takes 29 KB.
 const STEP: f64 = 0.14;
 pub(super) const LEAST_BASE: f64 = 0.005;
 const BASES: usize = 70;
 const LEAST_WORKERS: f64 = 0.5;
 const WORKERS: usize = 104;
 
-/// The number of subdivisions per grid step at which latencies are predicted.
+/// Predicted latencies are computed at this many times the resolution of the model's grid of
+/// candidate latencies.
 const PARTS: usize = 4;
 
 /// The probabilities that a backend's latency without queueing changes during one response time.
@@ -34,18 +36,20 @@ const BASE_DRIFTS: f32 = 0.05;
 
 /// The model's assumptions about how likely a backend is to change during one response time.
 pub(super) struct Changes {
-    /// The probabilities that the number of workers jumps to any new value, or drifts to each
-    /// neighbouring grid value.
+    /// The probabilities that the number of requests the backend can process in parallel changes.
+    /// `workers_jump` is for a sudden change to any value, and `workers_drift` is for a move to
+    /// each adjacent value on the model's grid.
     workers_jump: f32,
     workers_drift: f32,
     /// The strength of the model's bias towards lower latencies, which reflects that slowdowns end.
-    /// Each update removes this share of a grid cell's probability, multiplied by the cell's
-    /// latency index. Without the bias, the latency estimate would drift upwards while the limit is
-    /// constant.
+    /// Each update reduces a candidate latency's probability by this share times the candidate's
+    /// index, so higher latencies lose more. Without the bias, the latency estimate would drift
+    /// upwards while the concurrency limit is constant.
     fades: f32,
 }
 
-/// The assumptions used when the limit algorithm sees all of the backend's requests.
+/// How likely a backend's capacity is assumed to change when the concurrency-limit algorithm sees
+/// all of the backend's requests.
 pub(super) const WHOLE: Changes = Changes {
     workers_jump: 0.0015,
     workers_drift: 0.02,
@@ -75,7 +79,8 @@ const BEND: i32 = 4;
 const ERROR: f64 = 0.12;
 const FREEDOM: f64 = 8.0;
 
-/// The model's estimate of a backend's base latency and number of workers.
+/// The model's estimate of a backend's latency without queueing, and of how many requests the
+/// backend can process in parallel.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Estimate {
     /// The backend's latency without queueing, in seconds.
@@ -86,25 +91,27 @@ pub(super) struct Estimate {
 
 #[derive(Debug, Clone)]
 pub(super) struct Model {
-    /// The probability of each combination, indexed by number of workers and then by base latency.
+    /// The probability of each candidate description of the backend. The outer index selects the
+    /// number of parallel workers, and the inner index selects the latency without queueing.
     cells: Vec<[f32; BASES]>,
-    /// The probability distributions of the base latency and the number of workers after a sudden
-    /// change.
+    /// How likely each candidate value is after a sudden change in the backend: `new_base` for the
+    /// latency without queueing, and `new_workers` for the number of parallel workers.
     new_base: [f32; BASES],
     new_workers: [f32; WORKERS],
-    /// The probability that the base latency changed suddenly just before the last cohort of
-    /// requests.
+    /// The probability that the backend's latency without queueing changed suddenly just before the
+    /// latest measurement.
     has_jumped: f32,
     variance: f64,
 }
 
 impl Model {
-    /// Creates a model from `estimate` if its number of workers is known. Otherwise starts from the
-    /// steady-state baseline `usual` and the current request `rate`.
+    /// Creates a model of a backend's capacity. The model starts from `estimate` if that includes
+    /// the number of parallel workers. Otherwise it starts from the backend's normal behaviour
+    /// (`usual`) and the current request `rate`.
     pub(super) fn new(usual: &Usual, estimate: Estimate, rate: f64) -> Self {
         let latency = usual.latency.max(LEAST_BASE);
-        // Once a baseline is known, give little prior weight to the backend being faster, or having
-        // fewer workers, than the baseline implies.
+        // Once the backend's normal behaviour is known, treat it as unlikely that the backend is
+        // faster, or has fewer parallel workers, than that behaviour implies.
         let unlikely = if usual.is_known() { 0.03 } else { 1.0 };
         let new_base = distribution(|at| {
             let times = base_at(at) / latency;
@@ -151,8 +158,8 @@ impl Model {
         }
     }
 
-    /// Updates the probabilities from a cohort of requests that was sent `seconds` after the
-    /// previous cohort.
+    /// Updates the model's probabilities by Bayes' rule from the latency measured for `cohort`, a
+    /// group of requests. `seconds` is the time between the previous group and this one.
     pub(super) fn learn(&mut self, cohort: &Cohort, seconds: f64, changes: &Changes) {
         let latencies = (seconds / (cohort.latency + NOISE)).clamp(0.1, 1.0) as f32;
         let base_jumps = latencies * BASE_JUMPS + CHANGES_AGAIN * self.has_jumped;
@@ -187,8 +194,8 @@ impl Model {
             .for_each(|cell| *cell /= total);
     }
 
-    /// Shifts a tenth of the probability to the hypothesis that the backend served this cohort
-    /// without queueing.
+    /// Makes the model less certain that the backend is full, by shifting a tenth of the
+    /// probability to the hypothesis that the requests in `cohort` were served without queueing.
     pub(super) fn doubt_queue(&mut self, mut usual: Usual, cohort: &Cohort) {
         (usual.latency, usual.in_flight) = (cohort.latency, cohort.in_flight);
         let other = Self::new(&usual, Estimate::default(), 0.0).cells;
@@ -197,7 +204,8 @@ impl Model {
         }
     }
 
-    /// Returns the median base latency and the median number of workers.
+    /// Returns the model's median estimates of the backend's latency without queueing and of its
+    /// number of parallel workers.
     pub(super) fn estimate(&self) -> Estimate {
         Estimate {
             base: base_at(quantile(self.by_base(), 0.5)),
@@ -226,9 +234,9 @@ impl Model {
         })
     }
 
-    /// Returns the ratio of the mean processing time to the model's base latency. The base latency
-    /// mostly reflects fast requests, so it must be scaled by this ratio to predict how long a
-    /// queue takes to clear.
+    /// Returns the ratio of the backend's mean processing time to its modelled latency without
+    /// queueing. The modelled latency mostly reflects fast requests, so it must be scaled by this
+    /// ratio to predict how long a queue takes to clear.
     fn unevenness(&self) -> f64 {
         self.variance.exp().min(2.0)
     }
@@ -258,19 +266,22 @@ fn workers_at(index: f64) -> f64 {
     LEAST_WORKERS * (STEP * index).exp()
 }
 
-/// Returns a bell curve that peaks at a ratio of 1 and is one grid step wide.
+/// Returns a weight that is 1 when `ratio` is 1 and falls off on both sides as a bell curve, one
+/// step of the model's grid wide. Used to concentrate probability around an expected value.
 fn near_one(ratio: f64) -> f64 {
     (-0.5 * (ratio.ln() / STEP).powi(2)).exp()
 }
 
-/// Normalises the weight of each index into a probability distribution in which no entry is 0.
+/// Returns a probability distribution over `N` indices, each in proportion to `weight(index)`. No
+/// probability is exactly 0, so that no value is ruled out for good.
 fn distribution<const N: usize>(weight: impl Fn(f64) -> f64) -> [f32; N] {
     let weights: [f64; N] = std::array::from_fn(|at| weight(at as f64).max(1e-9));
     let sum: f64 = weights.iter().sum();
     weights.map(|weight| (weight / sum) as f32)
 }
 
-/// Returns the fractional index at which the cumulative probability reaches `below`.
+/// Returns a quantile of the probability distribution `shares`: the fractional index at which the
+/// cumulative probability reaches `below`.
 fn quantile(shares: impl IntoIterator<Item = f32>, mut below: f32) -> f64 {
     let mut index = -0.5;
     for share in shares {

@@ -3,10 +3,10 @@
 
 use super::{Demand, NO_QUEUE_IN_FLIGHT, blend};
 
-/// The seconds for which a backlog must persist, in addition to the baseline latency, before an
-/// overload counts as sustained. This applies when demand is at least twice the capacity, and a
-/// milder overload takes up to twice as long. A sustained overload ends after this same time
-/// without a backlog.
+/// An overload counts as sustained once requests have been queueing for this many seconds plus the
+/// backend's normal latency. If demand is less than twice the capacity, the wait is up to twice as
+/// long. A sustained overload ends after this many seconds plus the normal latency without a
+/// backlog.
 const LASTS_AFTER: f64 = 4.0;
 
 /// With more than this many queued requests per agent, an overload is declared sustained sooner,
@@ -14,25 +14,27 @@ const LASTS_AFTER: f64 = 4.0;
 /// about a second.
 const LARGE: f64 = 250.0;
 
-/// The share of a backend's throughput that is treated as safe capacity. While demand is below it,
-/// any backlog shrinks. During an overload, the priorities that fit within it are certain to be
-/// served.
+/// The share of a backend's throughput that is treated as safe capacity. While demand stays below
+/// the safe capacity, any backlog shrinks. During an overload, the most important requests are
+/// certain to be served, up to the safe capacity.
 const FITS: f64 = 0.9;
 
 /// If more than this share of requests is rejected or abandoned after queueing, even a short queue
-/// counts as a backlog. Those losses are what keeps the queue short.
+/// counts as a sign of overload, because the queue is short only as a result of those losses.
 const SOME: f64 = 0.03;
 
-/// The number of responses over which rates are averaged during a sustained overload.
+/// During a sustained overload, request and response rates are averaged over about this many
+/// responses.
 const ANSWERS: f64 = 20.0;
 
-/// The smallest change of the served share that is published. Every change is a decision that must
-/// be sent to the whole fleet.
+/// The published share of requests that an overloaded backend serves is updated only when it
+/// changes by at least this much, because every update must be sent to the whole fleet.
 const SHARE_STEP: f64 = 0.1;
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct Overload {
-    /// The time for which the backlog has persisted, in seconds.
+    /// How long, in seconds, agents have had a backlog of requests for the backend. This determines
+    /// whether the overload counts as sustained.
     stood: f64,
     pub(super) is_lasting: bool,
     /// The current demand, with rates smoothed further during a sustained overload.
@@ -69,8 +71,8 @@ impl Overload {
                 blend(rate, before, kept);
             }
         }
-        // Report unserved demand outside a sustained overload too, if many requests are lost. This
-        // happens when clients give up during a stall.
+        // Even without a sustained overload, report part of the demand as unserved if many requests
+        // are rejected or abandoned. This happens when clients give up on a stalled backend.
         let is_losing = self.is_lasting
             || (loses(if self.unserved > 0.0 {
                 SHARE_STEP
@@ -86,7 +88,8 @@ impl Overload {
         }
     }
 
-    /// Whether more than half of the demand is served.
+    /// Returns whether the overload is mild, meaning that the backend serves more than half of the
+    /// demand.
     pub(super) fn is_mild(&self) -> bool {
         self.demand.rate() < 2.0 * self.demand.answered
     }

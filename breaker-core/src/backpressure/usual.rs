@@ -3,15 +3,17 @@
 
 use super::{blend, cohorts::Cohort, model::LEAST_BASE};
 
-/// The time, in seconds, after which the baseline has moved two thirds of the way to a changed
-/// value.
+/// The time constant, in seconds, of the moving averages that track a backend's normal behaviour.
+/// After this time, an average has moved two thirds of the way to a changed value.
 const USUAL_AFTER: f64 = 120.0;
 
-/// The number of steady-state cohorts (groups of requests) needed before the baseline is trusted.
+/// The number of latency measurements in steady state that are needed before the backend's learned
+/// normal behaviour is trusted.
 const KNOWN_FROM: f64 = 4.0;
 
-/// `VARIANCE` is the assumed variance of the logarithm of latency, until it has been measured.
-/// `MOST_WEIGHT` caps the weight of one new measurement in that running average.
+/// `VARIANCE` is the value assumed for the variance of log(latency) until that variance has been
+/// measured. `MOST_WEIGHT` caps how much one new measurement can move the running average of the
+/// variance.
 const VARIANCE: f64 = 0.3;
 const MOST_WEIGHT: f64 = 0.1;
 
@@ -22,7 +24,8 @@ const HEADROOM: f64 = 1.25;
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Usual {
     pub(super) latency: f64,
-    /// The baseline number of requests in flight, or 0 if nothing has been measured yet.
+    /// The number of requests that the backend normally has in flight, or 0 if nothing has been
+    /// measured yet.
     pub(super) in_flight: f64,
     /// The variance of the logarithm of a single request's latency.
     pub(super) variance: f64,
@@ -31,8 +34,8 @@ pub(super) struct Usual {
 }
 
 impl Usual {
-    /// Initialises the baseline from these values if there is none yet. The values may include
-    /// queueing.
+    /// Takes `latency` and `in_flight` as a first guess at the backend's normal values, unless it
+    /// already has such values. The guess may include queueing.
     pub(super) fn guess(&mut self, latency: f64, in_flight: f64) {
         if self.in_flight == 0.0 {
             (self.latency, self.in_flight, self.variance) = (latency, in_flight, VARIANCE);
@@ -51,19 +54,22 @@ impl Usual {
         (HEADROOM * self.in_flight + peaks).max(1.0)
     }
 
-    /// Updates the baseline from a steady-state cohort of requests that was sent over `seconds`.
+    /// Updates the backend's normal latency, concurrency and request rate from `cohort`, a group of
+    /// requests that was sent over `seconds` while the backend was in steady state.
     pub(super) fn learn(&mut self, cohort: &Cohort, rate: f64, seconds: f64) {
         self.cohorts += 1.0;
         let weight = self.cohorts.recip().max(seconds / USUAL_AFTER);
         let error = ((cohort.latency + LEAST_BASE) / (self.latency + LEAST_BASE)).ln();
-        // Cap the sample size, because the latencies within a large cohort are not independent.
+        // Count at most 20 samples when estimating the variance, because requests that are sent
+        // together do not have independent latencies.
         let variance = (cohort.count.min(20.0) * error * error).clamp(0.1, 2.0);
         blend(&mut self.variance, variance, weight.min(MOST_WEIGHT));
         blend(&mut self.rate, rate, weight);
         self.move_to(cohort, weight);
     }
 
-    /// Slowly adapts the baseline to a cohort of requests that was slow without queueing.
+    /// Slowly moves the backend's normal latency and concurrency towards those of `cohort`, a group
+    /// of requests that was slow even though it did not queue.
     pub(super) fn adapt(&mut self, cohort: &Cohort, seconds: f64) {
         self.move_to(cohort, (seconds / USUAL_AFTER).min(MOST_WEIGHT));
     }

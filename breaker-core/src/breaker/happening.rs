@@ -11,66 +11,73 @@ use crate::{
     vantage::Verdict,
 };
 
-/// The outcome of a trial request.
+/// The outcome of a trial request, which is sent while a breaker is half-open to test whether the
+/// backend has recovered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TrialOutcome {
     /// The backend served the trial request.
     Succeeded,
     /// The trial request failed.
     Failed,
-    /// The trial request was never sent, or its client disconnected.
+    /// The trial request has no result, because it was never sent or its client disconnected. The
+    /// permission to send it is given back.
     Returned,
 }
 
 /// An input that may change a breaker.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Input<'a> {
-    /// Time has passed, or the evidence has changed.
+    /// Re-evaluates the breaker, because time has passed or new request outcomes have been
+    /// reported.
     Tick {
         /// The result of evaluating the recent request outcomes.
         verdict: &'a Verdict,
-        /// The backend's own Retry-After, at most 300 s.
+        /// The `Retry-After` delay that the backend itself sent, if any, capped at 300 s.
         retry_after: Option<Duration>,
-        /// A uniform random number in [0, 1), used to jitter the open period.
+        /// A uniform random number in [0, 1), used to vary how long the breaker stays open.
         jitter: f64,
-        /// Whether the limit on how many breakers may open per minute allows another trip.
+        /// Whether this breaker may open without exceeding the cap on how many breakers open per
+        /// minute.
         may_open: bool,
         /// The demand for the backend and the number of requests it accepted. If `None`, the
         /// throttle stays unchanged.
         load: Option<&'a Load>,
     },
-    /// Grants a trial lease to the agent that the calling code selected with
-    /// [`choose_trial`](crate::trial::choose_trial).
+    /// Gives one agent permission (a lease) to send a trial request. The calling code selects the
+    /// agent with [`choose_trial`](crate::trial::choose_trial).
     Grant {
-        /// The POP whose circuit is to be tried, or `None` for the fleet-wide circuit.
+        /// The point of presence (POP) whose breaker the trial request tests, or `None` for the
+        /// fleet-wide breaker.
         pop: Option<PopId>,
-        /// The trial lease to grant.
+        /// The permission to send one trial request, which names the agent and an expiry time.
         lease: TrialLease,
     },
     /// A trial request has ended.
     Trial {
-        /// The ID of the trial's lease.
+        /// The ID of the permission (lease) under which the trial request was sent.
         lease: &'a str,
         /// The outcome of the trial request.
         outcome: TrialOutcome,
         /// The `Retry-After` that the backend sent with a failed response, if any.
         retry_after: Option<Duration>,
-        /// A uniform random number in [0, 1), used to jitter the open period.
+        /// A uniform random number in [0, 1), used to vary how long the breaker stays open if the
+        /// trial failed.
         jitter: f64,
     },
-    /// A trial request was served, but much more slowly than the baseline. This counts as a failure
-    /// if the breaker opened because of latency.
+    /// A trial request was served, but much more slowly than is normal for the backend. This counts
+    /// as a failure if the breaker opened because of latency.
     SlowTrial {
-        /// The ID of the trial's lease.
+        /// The ID of the permission (lease) under which the trial request was sent.
         lease: &'a str,
-        /// A uniform random number in [0, 1), used to jitter the open period.
+        /// A uniform random number in [0, 1), used to vary how long the breaker stays open if it
+        /// reopens.
         jitter: f64,
     },
-    /// No agent has had a request for the backend since the circuit became HALF_OPEN. The circuit
-    /// closes so that the next request is not rejected, and real traffic then shows whether the
-    /// backend has recovered.
+    /// Closes a HALF_OPEN breaker because no agent has had a request to use as a trial. The next
+    /// request is then forwarded instead of rejected, and shows whether the backend has recovered.
     Unwanted {
-        /// The POP whose circuit is to close, or `None` for the fleet-wide circuit.
+        /// The point of presence (POP) whose breaker is to close, or `None` for the fleet-wide
+        /// breaker.
         pop: Option<PopId>,
     },
     /// The backend is slow because it is overloaded, so only a share of its requests should be let
@@ -78,14 +85,15 @@ pub enum Input<'a> {
     Meter {
         /// The share of the demand to admit, from 0 to 1.
         admission: f64,
-        /// Demand for the backend, and what it served.
+        /// The recent demand for the backend, and how many of those requests the backend served.
         load: &'a Load,
     },
     /// A health check succeeded while no agent had a request to use as a trial. The check counts as
     /// a successful trial instead. At most one check counts per `interval`, measured from when the
-    /// circuit became HALF_OPEN.
+    /// breaker became HALF_OPEN.
     Probe {
-        /// The POP whose circuit the health check applies to, or `None` for the fleet-wide circuit.
+        /// The point of presence (POP) whose breaker the health check counts for, or `None` for the
+        /// fleet-wide breaker.
         pop: Option<PopId>,
         /// The time at which the health check succeeded.
         succeeded: Timestamp,
@@ -94,74 +102,84 @@ pub enum Input<'a> {
     },
     /// An operator sets or clears the override.
     Override(Option<Override>),
-    /// Closes every circuit, for example after a drill, whose failures were injected on purpose.
+    /// Closes the breaker for the fleet and for every point of presence. Used, for example, after a
+    /// drill, whose failures were injected on purpose.
     Reset,
 }
 
 /// An event produced by one step of the breaker's state machine.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Happening {
-    /// A circuit changed its state.
+    /// The breaker moved between the closed, open and half-open states.
     Transition {
-        /// The POP whose circuit changed, or `None` for the fleet-wide circuit.
+        /// The point of presence (POP) whose breaker changed state, or `None` for the fleet-wide
+        /// breaker.
         pop: Option<PopId>,
         /// The state before the transition.
         from: StateName,
         /// The state after the transition.
         to: StateName,
-        /// The reason why the circuit opened, if it did.
+        /// The reason why the breaker opened, if this transition opened it.
         reason: Option<TripReason>,
-        /// The evidence that caused the circuit to open.
+        /// The failure statistics that caused the breaker to open, if any.
         evidence: Option<Evidence>,
-        /// The time of the circuit's next scheduled change, such as the end of the open period.
+        /// The time of the breaker's next scheduled change, such as the end of the open period.
         next: Option<Timestamp>,
     },
     /// An agent was granted a lease to send a trial request.
     TrialGranted(TrialLease),
-    /// A trial lease ended with the given outcome.
+    /// A trial request ended. Holds the permission (lease) under which it was sent, and its
+    /// outcome.
     TrialEnded(TrialLease, TrialOutcome),
-    /// A trial lease expired without a result.
+    /// An agent's permission (lease) to send a trial request expired before a result was reported.
     TrialLost(TrialLease),
     /// A successful health check was counted as a trial request.
     ProbeSucceeded {
-        /// The POP whose circuit was tried, or `None` for the fleet-wide circuit.
+        /// The point of presence (POP) whose breaker the health check counted for, or `None` for
+        /// the fleet-wide breaker.
         pop: Option<PopId>,
     },
     /// New failures reduced the share of requests admitted during a recovery ramp.
     RampCut {
-        /// The POP whose ramp was reduced, or `None` for the fleet-wide ramp.
+        /// The point of presence (POP) whose recovering traffic was reduced, or `None` for the
+        /// whole fleet.
         pop: Option<PopId>,
         /// The new share of admitted requests, from 0 to 1.
         admission: f64,
     },
     /// A recovery ramp finished, so all requests are admitted again.
     RampFinished {
-        /// The POP whose ramp finished, or `None` for the fleet-wide ramp.
+        /// The point of presence (POP) whose traffic is fully restored, or `None` for the whole
+        /// fleet.
         pop: Option<PopId>,
     },
-    /// A circuit would have opened, but SHADOW mode or the blast-radius limit prevented it.
+    /// The breaker would have opened, but was kept closed either by SHADOW mode (a dry run) or by
+    /// the cap on how many breakers may open per minute.
     ShadowTrip {
-        /// The POP whose circuit would have opened, or `None` for the fleet-wide circuit.
+        /// The point of presence (POP) whose breaker would have opened, or `None` for the
+        /// fleet-wide breaker.
         pop: Option<PopId>,
-        /// The reason why the circuit would have opened.
+        /// The reason why the breaker would have opened.
         reason: TripReason,
-        /// The evidence that would have opened the circuit.
+        /// The failure statistics that would have opened the breaker.
         evidence: Evidence,
-        /// Whether the blast-radius limit, and not SHADOW mode, kept the circuit closed.
+        /// True if the breaker was kept closed by the cap on how many breakers may open per minute.
+        /// False if it was kept closed by SHADOW mode.
         limited: bool,
     },
-    /// The throttle was set, or changed significantly.
+    /// Throttling of an overloaded backend began, or the share of requests that the throttle admits
+    /// changed significantly.
     ThrottleSet {
-        /// Share of the demand let through, 0 to 1.
+        /// The share of requests that the throttle lets through to the backend, from 0 to 1.
         admission: f64,
         /// The requests per second that the backend accepted.
         accepted: f64,
-        /// The requests per second that gateways wanted to send.
+        /// The requests per second that agents wanted to send to the backend.
         wanted: f64,
     },
     /// The throttle was removed after being active for the given duration.
     ThrottleEnded(Duration),
-    /// The override was set.
+    /// An operator set a manual override of the breaker's mode.
     OverrideSet(Override),
     /// The override ended. The flag is true if it expired, and false if an operator cleared it.
     OverrideEnded(Override, bool),
@@ -176,6 +194,7 @@ pub struct Step {
     /// The events that this step produced, in order. If the breaker did not change (`next` is
     /// `None`), the only possible event is `ShadowTrip`.
     pub happenings: Vec<Happening>,
-    /// The latest time at which the breaker must be stepped again, even without new evidence.
+    /// The deadline by which the breaker must be evaluated again, even if no new request outcomes
+    /// arrive.
     pub wake_at: Option<Timestamp>,
 }

@@ -16,7 +16,8 @@ use crate::{
 /// measured.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct InFlight {
-    /// Past samples, oldest first and at least [`HOT`] apart.
+    /// Past samples of the number of requests in flight, each with its time. The samples are oldest
+    /// first and at least [`HOT`] apart.
     earlier: VecDeque<(Timestamp, u32)>,
     latest: u32,
 }
@@ -24,7 +25,8 @@ pub(super) struct InFlight {
 impl InFlight {
     pub(super) fn record(&mut self, requests: u64, now: Timestamp) {
         self.latest = requests.try_into().unwrap_or(u32::MAX);
-        // The clock may have jumped back.
+        // Drop samples that are too old, and samples dated in the future, which exist if the clock
+        // has jumped back.
         self.earlier
             .retain(|(at, _)| *at <= now && now.since(*at) <= LONGEST);
         let is_due = |(at, _): &(Timestamp, u32)| now.since(*at) >= HOT;

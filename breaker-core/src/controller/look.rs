@@ -42,8 +42,8 @@ pub struct Look<'a> {
     /// The number of changes to the breaker that this stage of the evaluation may still propose,
     /// including retries.
     attempts_left: usize,
-    /// The circuits that this stage of the evaluation has yet to process, once each. `None` is the
-    /// fleet-wide circuit.
+    /// The breakers that the current step of the evaluation has yet to process, once each. An entry
+    /// names a point of presence (POP), or is `None` for the fleet-wide breaker.
     circuits: VecDeque<Option<PopId>>,
     /// The share of the demand that can be admitted without overloading the backend's queue.
     share: f64,
@@ -59,8 +59,8 @@ pub struct Look<'a> {
 pub struct Decision<'a> {
     /// The input to apply to the breaker. The calling code commits any resulting change.
     pub input: Input<'a>,
-    /// Whether to ask agents for immediate reports first. The breaker opens if the reports show no
-    /// recent successes.
+    /// Whether to ask agents for immediate reports before applying this decision. The backend is
+    /// failing, and its breaker will open if those reports show no recent successes.
     pub wants_reports: bool,
 }
 
@@ -68,15 +68,15 @@ pub struct Decision<'a> {
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub struct Conclusion {
-    /// The verdict on the evidence. Slow calls caused by a traffic spike or a brief pause do not
-    /// count as a reason to open the breaker.
+    /// Whether the recent request outcomes justify opening the breaker. Slow calls caused by a
+    /// traffic spike or a brief pause do not count as a reason to open.
     pub verdict: Verdict,
     /// The time of the breaker's next scheduled change, such as the end of the open period.
     pub wake_at: Option<Timestamp>,
     /// The time until the next evaluation, unless a failure is reported sooner.
     pub next_look: Duration,
-    /// Whether the next report may open the breaker. If so, the next evaluation should not wait for
-    /// [`SPACING`](super::SPACING).
+    /// Whether the next report from an agent may be enough to open the breaker. If so, the next
+    /// evaluation should not wait for the usual minimum interval ([`SPACING`](super::SPACING)).
     pub is_about_to_open: bool,
     /// Whether any [`Decision`] in this evaluation asked for immediate reports from agents.
     pub wanted_reports: bool,
@@ -95,7 +95,8 @@ enum Stage {
     Done,
 }
 
-/// A proposed breaker input, without the data that the final `Input` borrows from the evaluation.
+/// A change that the evaluation proposes for the breaker. It is turned into an `Input` later, by
+/// adding references to data that the evaluation owns.
 enum Proposal {
     Input(Input<'static>),
     EndTrial,
@@ -167,8 +168,8 @@ impl<'a> Look<'a> {
         }
     }
 
-    /// Finishes the evaluation, updates the baseline, and returns the verdict and when to evaluate
-    /// next.
+    /// Finishes the evaluation of a backend and updates its learned normal failure rates. Returns
+    /// whether the backend is failing and when to evaluate it next.
     pub fn finish(mut self, breaker: &Breaker, now: Timestamp) -> Conclusion {
         let verdict = self.verdict.take();
         let verdict = verdict.unwrap_or_else(|| self.judge(breaker, &(), now));
@@ -177,8 +178,8 @@ impl<'a> Look<'a> {
         if let (Some(second), Some(own)) = (second, self.observed.own_view) {
             self.controller.learn(own, breaker, evidence, second);
         }
-        // Keep evaluating frequently after a limit is lifted, because the queue often builds up
-        // again.
+        // Keep evaluating the backend frequently for a while after an overload, because its queue
+        // often builds up again once traffic is no longer limited.
         let is_full =
             self.controller.queue().is_full || self.controller.limiter.was_overloaded(now);
         let interval = schedule::interval(breaker, evidence, is_full, self.observed);
@@ -249,15 +250,16 @@ impl<'a> Look<'a> {
         };
     }
 
-    /// Queues these circuits for the current stage of the evaluation, with one commit attempt each.
-    /// Work that is left undone because another replica committed first waits for the next
-    /// evaluation.
+    /// Sets the breakers (fleet-wide or per point of presence) that the current step of the
+    /// evaluation will process, with one commit attempt each. If another replica commits first, the
+    /// change waits for the next evaluation.
     fn visit(&mut self, circuits: Vec<Option<PopId>>) {
         self.attempts_left = circuits.len();
         self.circuits = circuits.into();
     }
 
-    /// Returns the current stage's next proposal, or `None` if the stage is finished.
+    /// Returns the next change that the current step of the evaluation proposes for the breaker, or
+    /// `None` if that step has nothing more to propose.
     fn propose(
         &mut self,
         breaker: &Breaker,
@@ -277,9 +279,9 @@ impl<'a> Look<'a> {
                 let share = share_to_commit(self.share, breaker);
                 let admission = share.filter(|_| around.meters())?;
                 let mut load = self.observed.load(&[], breaker.evidence_since(), now)?;
-                // Use the request rate measured by the queue monitor if it is higher. The outcome
-                // counts omit requests that are still queued, so the event would otherwise
-                // understate the demand.
+                // Use the demand from the queue measurements if it is higher than the demand
+                // counted from request outcomes. Outcomes omit requests that are still queued, so
+                // the throttle event shown to operators would otherwise understate the demand.
                 let wanted = self.queue().wanted * load.span.as_secs_f64();
                 load.wanted = load.wanted.max(wanted as u64);
                 self.load = Some(load);
@@ -443,8 +445,8 @@ impl<'a> Look<'a> {
     }
 }
 
-/// Returns `share` if it differs enough from the current throttle to justify sending an update to
-/// every agent. A share of 1 removes the throttle.
+/// Returns `share`, the new share of requests to admit, if it differs enough from the current
+/// throttle to justify an update to every agent. A share of 1 removes the throttle.
 fn share_to_commit(share: f64, breaker: &Breaker) -> Option<f64> {
     let held = breaker.throttle.map_or(1.0, |held| held.admission);
     let differs = (share - held).abs() >= held / SHARE_PARTS;

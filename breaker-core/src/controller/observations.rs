@@ -20,45 +20,52 @@ use crate::{
 /// this size is enough to find an agent in a POP that has not sent a trial yet.
 pub const CANDIDATES_TOLD: usize = 8;
 
-/// One backend's statistics, over all agents that the calling code knows about.
+/// The statistics from which the controller makes decisions about one backend, combined over all
+/// known agents.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Observations<'a> {
     /// The recent request outcomes, by POP.
     pub view: &'a FleetView,
-    /// A uniform random number in [0, 1), used to jitter the open period.
+    /// A uniform random number in [0, 1), used to vary how long the breaker stays open.
     pub jitter: f64,
-    /// The part of `view` reported by this replica's own agents. If `None`, no baseline is learned.
+    /// The request outcomes reported by this replica's own agents, from which the backend's normal
+    /// failure rates are learned. If `None`, nothing is learned.
     pub own_view: Option<&'a FleetView>,
-    /// The requests rejected by the throttle, the ramp and agents' limits, as passed to
-    /// [`Load::of`]. If `None`, the backend is never throttled.
+    /// The requests that agents rejected themselves because of the throttle, a recovery ramp or
+    /// their own limits. [`Load::of`] needs these to compute the full demand. If `None`, the
+    /// backend is never throttled.
     pub metered: Option<&'a Window>,
     /// The demand that the failover plan sends to this backend, in requests per second.
     pub directed: ByPriority,
     /// The requests per second destined for the backend. If unknown (`None`), only trial requests
     /// can close the breaker.
     pub demand: Option<f64>,
-    /// The agents that have requests for the backend, at most [`CANDIDATES_TOLD`] per replica.
+    /// The agents that have requests for the backend and could therefore send a trial request. Each
+    /// replica lists at most [`CANDIDATES_TOLD`] agents.
     pub wanting: &'a [TrialCandidate],
-    /// The longest `Retry-After` that any agent received from the backend, and the longest that any
-    /// other agent received. The second value is used to confirm the first.
+    /// The two longest `Retry-After` delays that the backend sent, longest first, each reported by
+    /// a different agent. The second is used to confirm the first, because a single agent's value
+    /// may be wrong.
     pub retry_after: [Option<Duration>; 2],
     /// The number of agents whose local breakers are open.
     pub open_locally: u32,
     /// The request latencies observed since the last evaluation, or `None` if the queue is not
     /// measured.
     pub waits: Option<&'a Waits>,
-    /// The queue state as measured by another controller, supplied instead of `waits`.
+    /// The state of the backend's queue, if it has already been measured elsewhere. Supply either
+    /// this or the raw latencies in `waits`.
     pub queue: Option<QueueState>,
-    /// The latency beyond which requests are rejected. If `None`, the target is learned from how
-    /// long clients wait before giving up.
+    /// The latency that the backend should stay below. Requests are rejected as needed to meet this
+    /// target. If `None`, the target is learned from how long clients wait before giving up.
     pub latency_target: Option<Duration>,
-    /// The share of the demand that is served under a [learned limit](crate::backpressure).
+    /// The share of requests that the backend serves under its [learned concurrency
+    /// limit](crate::backpressure), from 0 to 1.
     pub served_share: f64,
     /// Whether some agents do not support the learned concurrency limit. Those agents need a
     /// throttle to keep the backend's queue short.
     pub needs_share: bool,
-    /// The state of the service's other regions.
+    /// The state of the service's other regions, to which this backend's traffic could fail over.
     pub elsewhere: Elsewhere,
     /// The interval between health checks of the endpoints, or `None` without health checks.
     pub check_interval: Option<Duration>,
@@ -119,19 +126,20 @@ impl<'a> Observations<'a> {
     }
 }
 
-/// Facts that the controller queries on demand, because it rarely needs them and they may require a
-/// pass over all agents or backends. The implementation for `()` has no agents and no other
-/// backends.
+/// Facts about agents and other backends that the breaker's controller queries only when needed,
+/// because they are rarely used and can be expensive to compute. The implementation for `()` has no
+/// agents and no other backends.
 pub trait Surroundings {
-    /// Returns the connected agents that have requests for the backend and can be sent a trial
-    /// lease. Agents whose last request was several seconds ago have a demand of 0.
+    /// Returns the connected agents that could be chosen to send a trial request, because they have
+    /// requests for the backend. An agent whose last request was several seconds ago is listed with
+    /// a demand of 0.
     fn trial_candidates(&self, now: Timestamp) -> Vec<TrialCandidate>;
 
-    /// Returns a unique ID for a new trial lease.
+    /// Returns a unique ID for a new lease, which is a permission to send one trial request.
     fn lease_id(&self) -> String;
 
-    /// Returns the length of time for which the agent has reported no requests in flight, counting
-    /// only the time after `since`.
+    /// Returns how long the agent has been reporting no requests in flight, counting only the time
+    /// after `since`. Used to withdraw permission to send a trial request from an idle agent.
     fn idle_for(&self, _agent: &AgentId, _since: Timestamp) -> Duration {
         Duration::ZERO
     }
@@ -141,12 +149,14 @@ pub trait Surroundings {
         None
     }
 
-    /// Whether health checks find every endpoint unhealthy for a POP.
+    /// Returns whether the health checks at the given point of presence (POP) find every endpoint
+    /// of the backend unhealthy.
     fn is_unhealthy_at(&self, _pop: &PopId) -> bool {
         false
     }
 
-    /// Whether the [blast-radius limit](crate::blast) lets one more backend open.
+    /// Returns whether one more breaker may open without exceeding the [cap on recently opened
+    /// breakers](crate::blast).
     fn may_open(&self, _now: Timestamp) -> bool {
         true
     }
@@ -163,7 +173,8 @@ pub trait Surroundings {
         false
     }
 
-    /// Returns whether the breaker's current state was caused by a drill that has since ended.
+    /// Returns whether the breaker's current state was caused by a drill (an exercise with injected
+    /// faults) that has now ended. Such a breaker is reset.
     fn is_left_by_drill(&self, _breaker: &Breaker, _now: Timestamp) -> bool {
         false
     }
@@ -179,8 +190,8 @@ pub trait Surroundings {
         false
     }
 
-    /// Returns whether this replica sets the throttle. Only one replica may do so, or the replicas
-    /// would keep correcting each other.
+    /// Returns whether this replica is the one that sets the backend's throttle. Only one replica
+    /// may set it, because several would keep undoing each other's changes.
     fn meters(&self) -> bool {
         true
     }

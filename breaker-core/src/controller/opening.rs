@@ -30,7 +30,8 @@ pub(super) struct Opening<'a> {
 }
 
 impl Opening<'_> {
-    /// Removes from the verdict any decision to open a circuit that would not help clients.
+    /// Returns `verdict` without any decision to open a breaker that would not help clients, for
+    /// example because the backend has already recovered.
     pub(super) fn restrict(&self, mut verdict: Verdict, now: Timestamp) -> Verdict {
         let (for_fleet, for_pops) = match verdict.evidence.rule {
             TripReason::SlowCallRate => self.if_slow(&verdict.evidence, now),
@@ -44,14 +45,15 @@ impl Opening<'_> {
         verdict
     }
 
-    /// Returns whether slow calls may open the breaker, as (fleet-wide, for single POPs).
+    /// Returns two flags: the first says whether slow calls may open the fleet-wide breaker, and
+    /// the second whether they may open the breaker of a single point of presence (POP).
     ///
     /// Opening does not help in a traffic spike, which would overload the next region too, or in a
-    /// brief pause, which ends by itself. Throttling handles both better, because it moves only the
-    /// requests that would have to wait.
+    /// brief pause, which ends by itself. Throttling handles spikes and pauses better, because it
+    /// moves only the requests that would have to wait.
     ///
-    /// A single POP's circuit opens only if `slow_call_duration` is configured. Otherwise that
-    /// POP's agents avoid the slow region on their own.
+    /// A single POP's breaker opens only if `slow_call_duration` is configured. Without that
+    /// setting, the POP's agents avoid the slow region on their own.
     fn if_slow(&self, evidence: &Evidence, now: Timestamp) -> (bool, bool) {
         let is_learned = self.policy.slow_call_duration.is_none();
         let may_be_pause = is_learned && now.since(evidence.overall.onset) < PAUSE;
@@ -67,33 +69,37 @@ impl Opening<'_> {
         (!is_crowded && !may_be_pause, !is_crowded && !is_learned)
     }
 
-    /// Returns whether the breaker may open although no other region can serve, as (fleet-wide, for
-    /// single POPs). Opening then rejects clients, so both require that the backend is down right
-    /// now.
+    /// Decides whether the breaker may open when no other region can serve. Returns two flags: the
+    /// first for the fleet-wide breaker, and the second for the breakers of single points of
+    /// presence. With no other region, an open breaker rejects clients, so both flags require that
+    /// the backend is down right now.
     fn if_alone(&self, verdict: &Verdict) -> (bool, bool) {
         let evidence = &verdict.evidence;
         let is_down = !self.takes_requests(evidence) && !self.is_undecided(verdict);
         if evidence.rule != TripReason::OverloadRate || !self.policy.overload_throttle {
+            // Open the breaker of one point of presence (POP) only if the other POPs are healthy.
             // When several POPs get errors, one of them will have many consecutive failures by
-            // chance. Open a POP's circuit only if the other POPs are healthy.
+            // chance.
             let is_path = evidence.is_calm_without_worst_witness();
             return (is_down && !fails_in_part(verdict), is_down && is_path);
         }
-        // Open only fleet-wide, never for one POP or agent. The overload responses may be aimed at
-        // one heavy client. Opening at its gateway would reject that gateway's other clients too,
-        // and they have no other region to go to.
+        // Let overload responses open only the fleet-wide breaker, never that of one point of
+        // presence or agent. The responses may be aimed at one heavy client. Opening the breaker at
+        // that client's agent would also reject the agent's other clients, which have no other
+        // region to go to.
         (is_down && self.sees_fleet, false)
     }
 
-    /// Returns whether to throttle the backend instead of opening its breaker, because it is
-    /// rejecting requests due to a full queue. Always returns false if the fleet file changes
-    /// `overload_rate_threshold` and another region can serve.
+    /// Returns whether the backend should be throttled instead of having its breaker opened. That
+    /// is the case when the backend rejects requests because its queue is full. Always returns
+    /// false if another region can serve and the fleet file overrides `overload_rate_threshold`.
     fn throttle_is_enough(&self) -> bool {
         let policy = self.policy;
         let default = BreakerPolicy::default().overload_rate_threshold;
         let is_overloaded = match (policy.is_alone, policy.overload_rate_threshold == default) {
-            // A recently full queue is enough here. The backend may still be working on requests
-            // whose clients have disconnected, which gateways no longer see.
+            // Treat the backend as overloaded even if its queue was only recently full. It may
+            // still be working on requests whose clients have disconnected, and agents no longer
+            // see those requests.
             (true, true) => self.queue.was_full,
             (true, false) | (false, true) => self.is_busy(),
             (false, false) => false,
@@ -121,13 +127,17 @@ impl Opening<'_> {
     /// Returns whether to wait for pending requests before opening the breaker. A backend that
     /// resumes after a stall returns its errors before its successes, so it briefly looks dead.
     ///
-    /// This is assumed if most failures are from the last second and pending requests outnumber the
-    /// failures. It is not assumed if most failures are timeouts or connection errors, which show
-    /// that the backend has not resumed.
+    /// The backend is assumed to be resuming if all of these hold:
+    ///
+    /// - Its queue is full, and pending requests outnumber the failures.
+    /// - Most failures are from the last second.
+    /// - At most half of the failures are timeouts or connection errors.
     fn is_undecided(&self, verdict: &Verdict) -> bool {
         let bad = verdict.evidence.overall.bad as f64;
         let kinds = &verdict.evidence.failures;
-        // A local breaker does not track kinds of failure, so all of these counts are 0 there.
+        // Check that the backend is responding, meaning that error responses are at least as common
+        // as timeouts and connection errors. This always passes for an agent's local breaker, where
+        // all of these counts are 0.
         let goes_on = kinds.http_5xx + kinds.grpc + kinds.reset >= kinds.timeout + kinds.connect;
         goes_on
             && self.is_busy()

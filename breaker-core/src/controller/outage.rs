@@ -33,8 +33,9 @@ const SERVED_REQUESTS: u64 = 10;
 const SERVED_WITHIN: Duration = Duration::from_secs(5);
 
 impl Controller {
-    /// Returns the policy for the next evaluation. `is_alone` is true if no other region can serve:
-    /// see [`is_alone`](crate::health::is_alone).
+    /// Returns the breaker policy for the next evaluation, adjusted for any current outage.
+    /// `is_alone` is true if no other region can serve (see [`is_alone`](crate::health::is_alone)),
+    /// in which case trial requests are sent sooner.
     pub fn policy<'a>(
         &mut self,
         (configured, tuning): (&'a BreakerPolicy, Tuning),
@@ -57,8 +58,8 @@ impl Controller {
     }
 }
 
-/// Returns whether agents have gone back to using the backend successfully although its fleet-wide
-/// circuit is still open. This can happen while they have no control plane. If the fleet has
+/// Returns whether agents are using the backend successfully again although its fleet-wide breaker
+/// is still open. Agents may do so while they cannot reach the control plane. If the fleet has
 /// several agents, at least two must be using the backend.
 pub(super) fn is_over_for_agents(
     breaker: &Breaker,
@@ -83,14 +84,16 @@ pub(super) fn is_over_for_agents(
         && bad <= seen.requests / SERVED_REQUESTS
 }
 
-/// Returns whether the circuit closed after a trip, but requests have been failing ever since.
+/// Returns whether the breaker has closed after an outage, but no period of successful traffic has
+/// confirmed the recovery yet.
 fn is_unproven(circuit: &Circuit) -> bool {
     matches!(circuit, Circuit::Closed { trips: 1.., served, .. } if served.is_zero())
 }
 
 impl BreakerPolicy {
-    /// Returns the [active policy](Self::in_force) for an outage of the given age. Settings from
-    /// the fleet file are never changed.
+    /// Returns the [active policy](Self::in_force) for an outage that has lasted `age`. If no other
+    /// region can serve (`is_alone`), the defaults are adjusted to detect a recovery sooner.
+    /// Settings made in the fleet file are never changed.
     pub fn during_outage(&self, tuning: Tuning, is_alone: bool, age: Duration) -> Cow<'_, Self> {
         if !is_alone {
             return Cow::Borrowed(self);

@@ -28,8 +28,8 @@ const START_SHARE: f64 = 0.2;
 const START_REFUSALS: u64 = 20;
 const START_WITHIN: Duration = Duration::from_millis(2400);
 
-/// Rejections concentrated on at most this many URLs or clients are attributed to them, and not to
-/// an overloaded backend.
+/// If a backend's overload responses are concentrated on at most this many URLs or clients, those
+/// URLs or clients are taken as the cause, and the backend does not count as overloaded.
 const MAX_OUTLIERS: usize = 6;
 
 /// The time until a throttle change shows in agents' reports. The periods over which its effect is
@@ -40,8 +40,9 @@ const LAG: Duration = Duration::from_millis(400);
 /// rejections, as a log-likelihood ratio in nats.
 const DECIDES: f64 = 3.0;
 
-/// The maximum time spent measuring whether a tighter throttle helps, counted from when it takes
-/// effect. After that, a decision is made even if there were very few requests.
+/// The maximum time spent measuring whether a tighter throttle reduces a backend's overload
+/// responses, counted from when the throttle takes effect. After this time, the question is decided
+/// even if there were very few requests.
 const LONGEST_TEST: Duration = Duration::from_millis(1500);
 
 /// Tightening the throttle counts as unhelpful if the backend's throughput then drops below this
@@ -72,10 +73,11 @@ const LATER_PAUSE: Duration = Duration::from_secs(30);
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(super) struct Refusals {
     state: State,
-    /// Whether a traffic spike has occurred since throttling began.
+    /// Whether a traffic spike has been seen while the current throttle has been active. If so, the
+    /// throttle is removed once the spike is over.
     has_surged: bool,
-    /// The time at which the backend was last throttled, and its rejection rate and throughput
-    /// then.
+    /// The last time at which the backend was throttled, with its rejection rate and throughput at
+    /// that time. Used to detect whether removing the throttle made things worse.
     throttled: Option<(Timestamp, Before)>,
 }
 
@@ -109,16 +111,18 @@ struct Before {
     refused: f64,
     /// The requests per second that the backend served.
     accepted: f64,
-    /// How long to suspend throttling if this test fails.
+    /// How long to suspend throttling if tightening the throttle turns out not to help.
     pause: Duration,
 }
 
-/// The statistics that the throttle test uses in one evaluation.
+/// The current statistics from which the controller judges whether throttling reduces a backend's
+/// overload responses.
 pub(super) struct Figures<'a> {
     pub(super) view: &'a FleetView,
     pub(super) metered: &'a Window,
     pub(super) suspects: &'a [Suspect],
-    /// The backend's load over the throttle's own measurement period.
+    /// The backend's recent demand and accepted requests, measured over the period that the
+    /// throttle normally uses.
     pub(super) load: Load,
     pub(super) in_flight: &'a InFlight,
     pub(super) queue: QueueState,
@@ -136,8 +140,8 @@ impl Figures<'_> {
         self.in_flight.as_sent(ended, self.now)
     }
 
-    /// Returns the load statistics with `confirmed` set to false. The throttle is removed when it
-    /// is updated with such statistics.
+    /// Returns the load statistics, marked to say that overload is not confirmed as the cause of
+    /// the backend's rejections. Updating the throttle with these statistics removes it.
     fn not_by_load(&self) -> Load {
         Load {
             confirmed: false,
@@ -145,7 +149,8 @@ impl Figures<'_> {
         }
     }
 
-    /// Returns the load of the shortest recent period that satisfies `is_enough`.
+    /// Looks back over longer and longer periods that end now, and returns the backend's load
+    /// statistics for the first period that satisfies `is_enough`.
     fn latest(&self, is_enough: impl Fn(&Load) -> bool) -> Option<Load> {
         let spans = (1..).map(|steps| LAG * steps);
         let spans = spans.take_while(|span| *span < self.load.span + LAG);
@@ -154,8 +159,8 @@ impl Figures<'_> {
             .find(is_enough)
     }
 
-    /// Returns the load since the backend's last overload response, if there has been none for a
-    /// while.
+    /// Returns the backend's load statistics for the latest period without any overload response,
+    /// or `None` if there was such a response very recently.
     fn calm(&self) -> Option<Load> {
         let spans = (3..=8).map(|steps| self.since(self.now - SPACING * steps));
         spans.take_while(|load| load.overloads() == 0).last()
@@ -190,8 +195,8 @@ impl Figures<'_> {
     }
 
     fn others_fare_better(&self, accused: &[Accused]) -> bool {
-        // Compare only the period since these URLs or clients were first rejected, because their
-        // requests were not tracked before that.
+        // Compare these URLs or clients with the remaining traffic only from their first rejection
+        // onwards, because their requests were not tracked before then.
         let first = accused.iter().filter_map(|one| one.window.slots().next());
         let first = first.map(|(slot, _)| slot_start(slot)).min();
         let from = first.unwrap_or_default().max(self.now - self.load.span);
@@ -219,8 +224,8 @@ impl Refusals {
         self.has_surged = queue.is_surging() || (self.has_surged && admission < 1.0);
         let is_too_deep = admission < DEEP && figures.calm().is_some();
         // Remove the throttle, because the traffic spike or burst of rejections that caused it is
-        // over. Then suspend throttling briefly, because the rejected clients will retry and that
-        // looks like another spike.
+        // over. Also suspend throttling briefly, because the retries of rejected clients would look
+        // like another spike.
         if is_too_deep || (self.has_surged && !queue.is_in_demand) {
             self.state = State::paused(figures.now + FIRST_PAUSE, &figures.load);
             self.throttled.take_if(|_| self.has_surged);
@@ -310,7 +315,8 @@ impl State {
             {
                 Some(not_by_load)
             }
-            // Another replica set this throttle, so keep it without first testing whether it helps.
+            // A throttle is active that this replica did not set, so another replica set it. Keep
+            // the throttle without first testing whether it helps.
             Self::Free | Self::Paused { .. } if is_cut => {
                 *self = Self::untested(0.0);
                 Some(figures.load)
@@ -318,8 +324,9 @@ impl State {
             _ => match figures.overload() {
                 Some(load) => self.start(load, figures),
                 None => {
-                    // Remember that throttling did not help for as long as the backend keeps
-                    // rejecting requests, even if the rejection rate dips briefly.
+                    // If throttling recently failed to help, keep remembering that failure while
+                    // the backend still rejects any requests, so that a brief dip in the rejection
+                    // rate does not erase it.
                     let has_failed =
                         matches!(*self, Self::Paused { until, .. } if now < until + LATER_PAUSE);
                     if !has_failed || figures.load.overloads() == 0 {
@@ -391,8 +398,8 @@ impl Before {
         LAG.div_f64((1.0 - self.refused).max(0.25))
     }
 
-    /// Returns whether the rejection rate has fallen since the throttle was tightened `age` ago, or
-    /// `None` if it is too early to tell.
+    /// Returns whether tightening the throttle has reduced the backend's rejection rate, or `None`
+    /// if it is too early to tell. `age` is how long ago the throttle was tightened.
     fn helps(&self, after: &Load, age: Duration) -> Option<bool> {
         let fallen = (self.refused / 2.0).min(2.0 * (MARGIN - 1.0));
         let nats = self.nats_for(fallen, after);
@@ -408,7 +415,8 @@ impl Before {
             && after.refused() >= HELD * START_SHARE
     }
 
-    /// Returns whether the rejection rate has risen by more than chance can explain.
+    /// Returns whether the backend's rejection rate in `after` exceeds the earlier rate in `self`
+    /// by more than chance can explain.
     fn has_worsened(&self, after: &Load) -> bool {
         after.overloads() >= START_REFUSALS
             && HELD * after.refused() > self.refused

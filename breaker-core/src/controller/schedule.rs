@@ -50,8 +50,8 @@ pub(super) fn next_look(
     interval.min(wake).max(SPACING)
 }
 
-/// Returns whether a closed backend has just begun to fail, and only reports from more agents are
-/// needed to open its breaker.
+/// Returns whether a backend has just begun to fail and its breaker is still closed, so that only
+/// reports from more agents are needed to open the breaker.
 pub(super) fn is_about_to_open(breaker: &Breaker, evidence: &Evidence, now: Timestamp) -> bool {
     let score = &evidence.overall;
     breaker.fleet.state() == StateName::Closed

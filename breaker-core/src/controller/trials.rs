@@ -1,10 +1,10 @@
-//! Tests whether the backend of a HALF_OPEN circuit has recovered. One agent gets a lease, which is
-//! permission to send a trial request. If no agent has requests, health checks are used instead,
-//! where configured.
+//! Tests whether a backend has recovered while its breaker is HALF_OPEN. One agent gets a lease,
+//! which is permission to send a trial request. If no agent has requests, health checks are used
+//! instead, where configured.
 //!
 //! Leases are stored with the breaker, so the policy's limit on trials holds even if a process
-//! crashes. Each replica grants leases to its own agents. If two replicas do so at once, only one
-//! commit succeeds.
+//! crashes. Each replica grants leases to its own agents. If two replicas grant a lease at once,
+//! only one commit succeeds.
 
 use std::time::Duration;
 
@@ -18,14 +18,17 @@ use crate::{
     trial::choose_among,
 };
 
-/// An agent loses its trial lease after this long without any request in flight.
+/// An agent loses its permission (lease) to send a trial request after this long without any
+/// request in flight, so that an idle agent does not keep the breaker open.
 pub const IDLE_FOR: Duration = Duration::from_secs(5);
 
-/// When no other region can serve, trial leases go to more agents until those agents together get
-/// this many requests per second. This ensures that a trial request is sent soon.
+/// When no other region can serve, more agents are permitted to send a trial request, until those
+/// agents together receive this many requests per second. This ensures that a trial request is sent
+/// soon.
 const TRIAL_DEMAND: f64 = 3.0;
 
-/// The result of a trial request, identified by its lease.
+/// The result of a trial request, with the ID of the permission (lease) under which the request was
+/// sent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TrialResult {
     lease: String,
@@ -34,8 +37,8 @@ pub struct TrialResult {
 }
 
 impl TrialResult {
-    /// Creates the result for the lease with this ID. `slow` is true if the request took much
-    /// longer than the baseline.
+    /// Creates the result of a trial request. `lease` is the ID of the permission under which the
+    /// request was sent. `slow` is true if the request took much longer than normal.
     pub const fn new(lease: String, outcome: TrialOutcome, slow: bool) -> Self {
         Self {
             lease,
@@ -58,8 +61,9 @@ impl TrialResult {
     }
 }
 
-/// Returns results that revoke the trial leases of idle agents. An unused lease would keep a
-/// recovered backend's breaker open until the lease expires.
+/// Withdraws the permissions (leases) to send a trial request from idle agents, by returning a
+/// `Returned` result for each. An unused lease would keep a recovered backend's breaker open until
+/// the lease expires.
 pub(super) fn unused_leases(
     breaker: &Breaker,
     around: &impl Surroundings,
@@ -86,12 +90,12 @@ pub(super) fn accepted(
 ) -> Option<TrialResult> {
     let may_close = policy.tries_side_by_side() && policy.half_open_successes == 1 && !breaker.slow;
     let waited = queue.outlasts_failures.filter(|_| may_close)?;
-    // Only the fleet-wide circuit qualifies, because the queue statistics do not show which POP a
-    // request came from.
+    // Count a pending request as a successful trial only for the fleet-wide breaker, because the
+    // queue statistics do not show which point of presence a request came from.
     let Circuit::HalfOpen { since, leases, .. } = &breaker.fleet else {
         return None;
     };
-    // Ignore a pending request that was sent before the circuit became HALF_OPEN, because it cannot
+    // Ignore a pending request that was sent before the breaker became HALF_OPEN, because it cannot
     // be the trial request.
     let lease = leases
         .first()
@@ -100,8 +104,8 @@ pub(super) fn accepted(
     Some(TrialResult::new(lease.id.clone(), outcome, false))
 }
 
-/// Returns an input that grants one more trial lease, if a circuit needs a trial and an agent can
-/// send it.
+/// Returns a breaker input that permits one more agent to send a trial request, or `None` if no
+/// trial is needed or no agent can send one.
 pub(super) fn grant(
     breaker: &Breaker,
     around: &impl Surroundings,
@@ -131,9 +135,9 @@ pub(super) fn grant(
     })
 }
 
-/// Chooses an agent to send another trial request while earlier trial leases are outstanding.
-/// Returns `None` if the agents with recent leases have enough traffic to use them soon. A lease
-/// counts as recent for the length of one open period.
+/// Chooses an additional agent to send a trial request while other agents still hold permissions
+/// (leases) to send one. Returns `None` if the agents with recent leases have enough traffic to
+/// send their trials soon. A lease counts as recent for as long as the breaker normally stays open.
 fn beside_others<'a>(
     breaker: &Breaker,
     pop: Option<&PopId>,
@@ -163,7 +167,8 @@ fn spares_unhealthy(circuit: &Circuit, policy: &BreakerPolicy, now: Timestamp) -
     }
 }
 
-/// Returns an input that counts the circuit's last successful health check as a trial.
+/// Returns a breaker input that counts the last successful health check as a trial request, or
+/// `None` if no check has succeeded.
 pub(super) fn probe_as_trial(
     pop: Option<PopId>,
     interval: Duration,

@@ -1,8 +1,9 @@
-//! Handles HALF_OPEN circuits with too little demand for trial leases ("unwanted" circuits).
+//! Handles HALF_OPEN breakers whose backends get too little traffic for trial requests. The code
+//! calls these breakers "unwanted".
 //!
 //! With little traffic, nobody can predict which agent gets the next request. Health checks then
-//! serve as trials. Without health checks the circuit closes, and the next request acts as the
-//! trial: if it fails, the circuit opens again.
+//! serve as trials. Without health checks the breaker closes, and the next request acts as the
+//! trial: if that request fails, the breaker opens again.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -15,19 +16,19 @@ use crate::{
     vantage::run::QUIET,
 };
 
-/// How long a HALF_OPEN circuit with little traffic waits for a trial request. After that, health
-/// checks count as trials, or the circuit closes if there are none. The time only counts while at
-/// least half of the agents are reporting.
+/// How long a HALF_OPEN breaker with little traffic waits for a trial request. After this time,
+/// health checks count as trials. If the backend has no health checks, the breaker closes instead.
+/// The time only counts while at least half of the agents are reporting.
 const UNWANTED_FOR: Duration = Duration::from_secs(10);
 
-/// The time since which each HALF_OPEN circuit has had too little demand for trial leases. The key
-/// `None` is the fleet-wide circuit.
+/// For each HALF_OPEN breaker with too little traffic for trial requests, the time at which that
+/// shortage began. The key is the point of presence (POP), or `None` for the fleet-wide breaker.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct Unwanted(BTreeMap<Option<PopId>, Timestamp>);
 
 impl Unwanted {
-    /// Updates which HALF_OPEN circuits have too little demand. Missing reports, for example after
-    /// a restart, do not count as low demand.
+    /// Updates which HALF_OPEN breakers have too little traffic for trial requests. Missing reports
+    /// from agents, for example after a restart, do not count as low traffic.
     pub(super) fn update(
         &mut self,
         breaker: &Breaker,
@@ -49,8 +50,9 @@ impl Unwanted {
             .collect();
     }
 
-    /// Returns the circuits for which successful health checks count as trials. Real requests are
-    /// preferred, because a passing check does not prove that requests succeed.
+    /// Returns the breakers that have so little traffic that successful health checks count as
+    /// trial requests. Real requests are preferred where possible, because a passing check does not
+    /// prove that requests succeed.
     pub(super) fn tried_by_probes(
         &self,
         breaker: &Breaker,
@@ -65,7 +67,8 @@ impl Unwanted {
         }
     }
 
-    /// Returns the low-traffic circuits that should close without a trial request.
+    /// Returns the HALF_OPEN breakers that should close without a trial request, because they have
+    /// too little traffic and no health checks.
     pub(super) fn to_close(
         &self,
         breaker: &Breaker,
@@ -95,9 +98,10 @@ impl Unwanted {
     }
 }
 
-/// Returns whether a circuit gets enough requests for one of them to be used as a trial soon. For a
-/// POP's circuit, an agent in that POP must also have requests. If the list of agents with requests
-/// is full, it may omit that agent, so one is assumed to exist.
+/// Returns whether a HALF_OPEN breaker gets enough requests for one to be used as a trial soon. The
+/// breaker of a point of presence (POP) also needs an agent in that POP that has requests. If the
+/// list of agents with requests is at its size limit, such an agent may have been left out, so one
+/// is assumed to exist.
 fn is_wanted(pop: Option<&PopId>, observed: &Observations<'_>) -> bool {
     let wanting = observed.wanting;
     let is_among =

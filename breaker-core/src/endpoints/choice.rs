@@ -12,8 +12,8 @@ use crate::shed::ShedKey;
 pub struct Usable {
     /// The indexes of the usable endpoints in the backend's full list.
     pub indexes: Vec<usize>,
-    /// The time until an ejection expires and this list must be recomputed, or `None` if the list
-    /// does not expire.
+    /// The time until an ejected endpoint may get requests again, at which point the list of usable
+    /// endpoints must be recomputed. `None` if no endpoint is due to return.
     pub holds_for: Option<Duration>,
 }
 
@@ -21,9 +21,9 @@ impl Usable {
     /// Selects the endpoints that may get requests: those that are healthy, not ejected, and not
     /// awaiting their first health check.
     ///
-    /// If there are none, selects all healthy endpoints, or failing that, all endpoints. The list
-    /// is never left empty, because only the breaker may cut off a whole backend. `ejected_for`
-    /// returns an endpoint's remaining ejection time.
+    /// If no endpoint qualifies, selects all healthy endpoints. If no endpoint is healthy, selects
+    /// all endpoints. The list is never left empty, because only the breaker may cut off a whole
+    /// backend. `ejected_for` returns an endpoint's remaining ejection time.
     pub fn of<T>(
         endpoints: &[T],
         is_healthy: impl Fn(&T) -> bool,
@@ -57,8 +57,9 @@ pub fn cheaper_of_two<T>(candidates: &[T], cost: impl Fn(&T) -> Cost, roll: u64)
     let first = roll % count;
     let second = (first + 1 + (roll >> 32) % (count - 1)) % count;
     let (first, second) = (&candidates[first as usize], &candidates[second as usize]);
-    // Derive a second random value from `roll`. These bits barely affected which two candidates
-    // were drawn, so the value is nearly independent of that choice.
+    // Take a second random number from the middle bits of `roll`, for choosing between the two
+    // candidates. These bits barely affected which candidates were drawn, so the number is nearly
+    // independent of the draw.
     let luck = f64::from((roll >> 16) as u16) / 65536.0;
     Some(match cost(first).wins(cost(second), luck) {
         true => first,
@@ -78,7 +79,8 @@ pub fn for_key<T>(candidates: &[T], salt: impl Fn(&T) -> ShedKey, key: ShedKey) 
 }
 
 /// Picks a random untried endpoint for a retry. Prefers the endpoints whose indexes are in
-/// `usable`, but falls back to the others, since an ejected endpoint may have recovered.
+/// `usable`, but falls back to the remaining endpoints, because an ejected endpoint may have
+/// recovered.
 pub fn untried<'a, T>(
     endpoints: &'a [T],
     usable: &[usize],

@@ -22,9 +22,9 @@ const LEAST_SHARE: f64 = 0.1;
 /// Equally healthy endpoints reach it by chance less than once in ten million requests.
 const CERTAIN: f64 = 17.0;
 
-/// The number of excess failures at the remaining endpoints that ends an ejection early, because
-/// ejecting has not helped. Failures are excess if they go beyond half of the ejected endpoint's
-/// error rate.
+/// An endpoint's ejection is ended early, as not helping, once the remaining endpoints have this
+/// many excess failures. Excess failures are those beyond half of the ejected endpoint's error
+/// rate.
 const TOLERATED: f64 = 5.0;
 
 /// After an ejection, the remaining endpoints count as overloaded if `QUEUED_ANSWERS` consecutive
@@ -38,7 +38,8 @@ const QUEUED_FACTOR: f64 = 1.5;
 /// ejected endpoint.
 const QUICK: Duration = Duration::from_millis(250);
 
-/// Counts of completed requests.
+/// Counts of completed and unsuccessful requests, used to compare the error rates of a backend's
+/// endpoints.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Totals {
     requests: u64,
@@ -47,7 +48,7 @@ pub struct Totals {
 }
 
 impl Totals {
-    /// Returns the totals with one more request added.
+    /// Returns these request counts plus one request that ended as described by `ending`.
     #[inline]
     #[must_use]
     pub const fn with(self, ending: Ending) -> Self {
@@ -82,7 +83,8 @@ impl Totals {
 /// default value has not started.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Comparison {
-    /// The whole backend's request totals when the comparison started.
+    /// The whole backend's request counts when this comparison of endpoints started. They are
+    /// subtracted from later counts, so that all endpoints are compared over the same period.
     before: Totals,
     own: Totals,
     failed: u64,
@@ -93,13 +95,16 @@ pub struct Comparison {
 }
 
 impl Comparison {
-    /// Whether the endpoint is being compared.
+    /// Returns whether the endpoint's error rate is currently being compared with that of the
+    /// backend's other endpoints. A comparison starts when the endpoint has an error.
     #[inline]
     pub const fn has_begun(&self) -> bool {
         self.own.requests > 0
     }
 
-    /// Records a request to this endpoint. `all` holds the backend's totals before that request.
+    /// Records how a request to this endpoint ended. An error starts a comparison with the
+    /// backend's other endpoints, and the comparison stops once this endpoint is no longer clearly
+    /// worse. `all` holds the whole backend's request counts before this request.
     #[inline]
     pub fn add(&mut self, ending: Ending, all: Totals) {
         if self.has_begun() {
@@ -129,8 +134,8 @@ impl Comparison {
         }
     }
 
-    /// Returns this endpoint's totals, counting only errors as lost. Abandoned requests are
-    /// excluded because clients also give up on an endpoint that pauses briefly, and the load
+    /// Returns this endpoint's numbers of requests and of errors. Abandoned requests do not count
+    /// as errors, because clients also give up on an endpoint that pauses briefly, and the load
     /// balancer already avoids such an endpoint for as long as needed.
     const fn errors(&self) -> Totals {
         Totals {
@@ -143,8 +148,9 @@ impl Comparison {
         all.without(self.before).without(self.own)
     }
 
-    /// Returns the reason to eject the endpoint, if there is one. At least `consecutive_failures`
-    /// errors are required, although they need not be consecutive.
+    /// Returns a reason to eject the endpoint if it has errors significantly more often than the
+    /// backend's other endpoints. The endpoint must have at least as many errors as the
+    /// `consecutive_failures` setting, but the errors need not be consecutive.
     pub fn verdict(&self, all: Totals, settings: &Ejection) -> Option<EjectionReason> {
         let (own, siblings) = (self.errors(), self.siblings(all));
         let least = u64::from(settings.consecutive_failures);
@@ -177,8 +183,8 @@ impl Comparison {
         )
     }
 
-    /// Creates the review that checks whether a new ejection helps. If no comparison was running,
-    /// the endpoint is assumed to fail every request.
+    /// Creates a `Review`, which checks whether ejecting this endpoint helps. If the endpoint's
+    /// error rate was not being measured, the endpoint is assumed to fail every request.
     pub fn review(&self) -> Review {
         let errors = match self.has_begun() {
             true => self.errors().share(),
@@ -207,8 +213,8 @@ pub struct Review {
     /// The latency above which a response is assumed to have waited in a queue.
     queued: Duration,
     queued_in_a_row: u32,
-    /// The number of failed requests beyond the `allowed` share. The value never goes below 0, so
-    /// healthy periods build up no credit.
+    /// The number of failures at the remaining endpoints beyond the share that is tolerated after
+    /// an ejection. The value never goes below 0, so healthy periods build up no credit.
     excess: f64,
 }
 
@@ -221,9 +227,10 @@ impl Review {
     /// Records a request to one of the endpoints that were not ejected, and returns whether the
     /// ejection still helps.
     ///
-    /// `in_flight` is the number of pending requests sent since the ejection. They count as
-    /// successes, because errors return immediately while successes take longer. They do not count
-    /// if the ejected endpoint was serving some requests, since it might have served these sooner.
+    /// `in_flight` is the number of requests that were sent after the ejection and are still
+    /// pending. Pending requests count as successes, because errors return immediately while
+    /// successes take longer. Pending requests are ignored if the ejected endpoint was still
+    /// serving some requests, because that endpoint might have served them sooner.
     #[inline]
     pub fn add(&mut self, ending: Ending, in_flight: u64) -> bool {
         let lost = f64::from(u8::from(ending.is_lost()));

@@ -9,9 +9,8 @@ use std::time::Duration;
 
 use super::{Ending, MORE_OFTEN, peak_ewma::PeakEwma};
 
-/// The lower bound on the traffic reduction for a failing or new endpoint. It still gets at least
-/// this share of the requests that load balancing would normally give it, which is enough to notice
-/// a recovery or to warm it up.
+/// A failing or new endpoint still gets at least this share of the requests that load balancing
+/// would normally give it. That is enough to notice a recovery, or to warm up a new endpoint.
 const LEAST_PART: f64 = 1.0 / 16.0;
 
 /// An endpoint is assumed to have a queue if it has this many times as many requests in flight as
@@ -38,7 +37,8 @@ pub struct Misses {
 }
 
 impl Misses {
-    /// Returns the state with one more request recorded.
+    /// Returns the endpoint's counts of recent unsuccessful requests, updated for one more request
+    /// that ended as described by `ending`.
     #[inline]
     #[must_use]
     pub fn with(self, ending: Ending) -> Self {
@@ -104,13 +104,15 @@ pub struct Cost {
     latency: PeakEwma,
     misses: Misses,
     in_flight: u32,
-    /// The progress of the endpoint's slow start, where 1 means fully warmed up.
+    /// How far a new endpoint has progressed through slow start, the period in which its traffic is
+    /// gradually increased. 1 means fully warmed up.
     warmth: f64,
     is_needed: bool,
 }
 
 impl Cost {
-    /// Creates the cost of an endpoint from its latency, recent errors and requests in flight.
+    /// Collects the measurements by which the load balancer compares an endpoint with others: its
+    /// latency, recent errors and requests in flight.
     #[inline]
     pub const fn new(latency: PeakEwma, misses: Misses, in_flight: u32) -> Self {
         Self {
@@ -157,9 +159,9 @@ impl Cost {
     fn times(self, other: Self) -> f64 {
         let times = self.latency.times(other.latency);
         let quicker = if times < 1.0 { self } else { other };
-        // Ignore latency during slow start, because a cold endpoint stays slow unless it gets
-        // requests. Also ignore it if the faster endpoint is failing, because its measurement is
-        // out of date.
+        // Ignore latency if either endpoint is still warming up, because a cold endpoint stays slow
+        // unless it gets requests. Also ignore latency if the faster endpoint is failing, because
+        // its latency measurement is then out of date.
         match self.warmth < 1.0 || other.warmth < 1.0 || quicker.misses.in_a_row > 0 {
             true => 1.0,
             false => times,
@@ -175,9 +177,9 @@ impl Cost {
     /// `other`. The result is below 1 if this endpoint is failing or still warming up.
     #[inline]
     fn part_beside(self, other: Self) -> f64 {
-        // Slow start holds back a new endpoint only once it has its fair share of the requests in
-        // flight, given how warm it is. Below that share it takes requests freely, which relieves
-        // endpoints that have a queue.
+        // Reduce the traffic of a new endpoint only if it already has more requests in flight than
+        // its warm-up progress warrants. Below that level the endpoint takes requests freely, which
+        // relieves endpoints that have a queue.
         let has_its_part = self.load() * other.warmth > other.load() * self.warmth;
         let started = match has_its_part {
             true => (self.warmth / other.warmth).min(1.0),

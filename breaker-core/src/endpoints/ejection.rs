@@ -40,7 +40,8 @@ impl Default for Ejection {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum EjectionReason {
-    /// The endpoint reached [`Ejection::consecutive_failures`].
+    /// The endpoint failed as many requests in a row as [`Ejection::consecutive_failures`]
+    /// specifies.
     FailuresInARow,
     /// The endpoint fails clearly more often than the backend's other endpoints.
     FailsMoreOften,
@@ -61,21 +62,22 @@ impl EjectionReason {
 }
 
 impl Ejection {
-    /// Returns whether the health of the backend's other endpoints is considered before ejecting an
-    /// endpoint for this reason. It always is, with one exception: if the fleet file changes the
-    /// default ejection settings, consecutive failures alone are enough.
+    /// Returns whether an endpoint is ejected for `reason` only after comparing it with the
+    /// backend's other endpoints. The comparison is skipped in one case: the reason is consecutive
+    /// failures, and the fleet file changes the default ejection settings.
     pub fn heeds_siblings(&self, reason: EjectionReason) -> bool {
         reason != EjectionReason::FailuresInARow || *self == Self::default()
     }
 
     /// Returns whether another endpoint's `last_failure` is recent enough to suggest a fault that
-    /// affects the whole backend. Any endpoint may then have consecutive failures by chance, so one
-    /// is ejected only if it fails significantly more often than the others.
+    /// affects the whole backend. During such a fault any endpoint may have consecutive failures by
+    /// chance, so an endpoint is ejected only if it fails significantly more often than the rest.
     pub fn shares_trouble(&self, last_failure: Duration, now: Duration) -> bool {
         now < last_failure + self.base_ejection_time
     }
 
-    /// Returns whether a failure counts towards the endpoint's consecutive failures.
+    /// Returns whether a new failure counts towards ejecting the endpoint. It does not count if
+    /// ejection is disabled or the endpoint is already ejected.
     pub fn counts_failure(&self, record: EjectionRecord, now: Duration) -> bool {
         self.consecutive_failures > 0 && !record.is_ejected(now)
     }
@@ -91,9 +93,10 @@ impl Ejection {
         self.consecutive_failures.saturating_sub(1)
     }
 
-    /// Returns permission to eject one more of a backend's `endpoints`, or `None` if the limit
-    /// forbids it. At the limit, the endpoint that was ejected first is restored in exchange, since
-    /// it may have recovered.
+    /// Returns permission to eject one more of a backend's `endpoints`, or `None` if too many are
+    /// already ejected. When the maximum number is ejected, permission may still be given in
+    /// exchange for restoring the longest-ejected endpoint, because that endpoint may have
+    /// recovered.
     pub fn room<'a, T>(
         &self,
         endpoints: &'a [T],
@@ -123,16 +126,18 @@ pub struct Room<'a, T> {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct EjectionRecord {
-    /// The start of the last ejection.
+    /// The time at which the endpoint was last ejected from load balancing.
     pub since: Duration,
-    /// The end of the last ejection.
+    /// The time at which the endpoint's last ejection from load balancing ends or ended.
     pub until: Duration,
-    /// The number of consecutive ejections.
+    /// The number of times in a row that the endpoint has been ejected. A higher count lengthens
+    /// the next ejection.
     pub times: u32,
 }
 
 impl EjectionRecord {
-    /// Creates a record from its fields.
+    /// Creates the record of an endpoint that has been ejected `times` times in a row, most
+    /// recently from `since` to `until`.
     pub const fn new(since: Duration, until: Duration, times: u32) -> Self {
         Self {
             since,
@@ -163,9 +168,9 @@ impl EjectionRecord {
         Self::new(now, now + base * times, times)
     }
 
-    /// Returns whether a passing health check ends the ejection early. It does not if `vouched` is
-    /// true, meaning that a health check ended the previous ejection but no request succeeded
-    /// afterwards. The checks are then evidently unreliable.
+    /// Returns whether a passing health check ends the endpoint's ejection early. Returns false if
+    /// `vouched` is true, which means that a health check ended the previous ejection but no
+    /// request succeeded afterwards. The health checks are then evidently unreliable.
     pub fn ends_by_check(self, vouched: bool, now: Duration) -> bool {
         self.is_ejected(now) && !vouched
     }

@@ -16,7 +16,8 @@ use super::SLOWER;
 /// to remember a slow endpoint between two requests, and short enough to notice its recovery soon.
 const DECAY: Duration = Duration::from_secs(5);
 
-/// Lower bound of measured latencies.
+/// Measured latencies below this value are rounded up to it before they enter an endpoint's
+/// average.
 const FLOOR: Duration = Duration::from_millis(1);
 
 /// The latency of one endpoint, as measured by one load balancer. The default value has no
@@ -57,12 +58,14 @@ impl PeakEwma {
         }
     }
 
-    /// Returns the ratio of this latency to `other` if one is much slower, and 1 otherwise. Small
-    /// differences are ignored, or one slow response would move all traffic.
+    /// Returns the ratio of this endpoint's latency to that of `other`, or 1 if neither is much
+    /// slower. Small differences are ignored, because a single slow response would otherwise move
+    /// all traffic.
     #[inline]
     pub(super) fn times(self, other: Self) -> f64 {
         let differ = |a: f64, b: f64| a > SLOWER * b || b > SLOWER * a;
-        // This is the common case, and returning early avoids computing an exponential.
+        // Usually a latency is unknown or the two latencies are similar. Return early in that case,
+        // to avoid computing an exponential.
         if self.seconds == 0.0 || other.seconds == 0.0 || !differ(self.seconds, other.seconds) {
             return 1.0;
         }
@@ -74,8 +77,9 @@ impl PeakEwma {
         }
     }
 
-    /// Returns this latency in seconds, blended towards `other` according to how much older this
-    /// measurement is.
+    /// Returns this endpoint's latency in seconds, moved towards the latency of `other` if this
+    /// measurement is the older one. The greater the age gap, the further it moves, so that a
+    /// once-slow endpoint is eventually tried again.
     fn aged_beside(self, other: Self) -> f64 {
         let weight = weight(other.at.saturating_sub(self.at));
         self.seconds * weight + other.seconds * (1.0 - weight)

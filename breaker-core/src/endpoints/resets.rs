@@ -17,8 +17,8 @@ const ANSWERS_PER_RESET: u8 = 6;
 const MAX_ANSWERS_OWED: u8 = 18;
 
 /// The minimum time for which connections must keep breaking before a region is avoided. The delay
-/// ignores a restart, which breaks many connections in one instant. Under heavy traffic, the
-/// circuit breaker reacts to a real fault sooner than this anyway.
+/// prevents a reaction to a restart, which breaks many connections in one instant. Under heavy
+/// traffic, the breaker reacts to a real fault sooner than this anyway.
 const LASTING: Duration = Duration::from_secs(1);
 
 /// Tracks one endpoint's recently broken connections. They are forgotten once the endpoint has sent
@@ -40,7 +40,8 @@ impl Resets {
         }
     }
 
-    /// Records a response with any status code.
+    /// Records that the endpoint sent a response, with any status code. Enough responses cause its
+    /// earlier broken connections to be forgotten.
     #[inline]
     #[must_use]
     pub const fn answered(mut self) -> Self {

@@ -7,9 +7,10 @@ use std::time::Duration;
 use super::{Rule, Score};
 use crate::window::slot_start;
 
-/// A suspected fault is compared with the traffic just before it. That traffic must cover at least
-/// `SHORT_SPAN` and `SHORT_VOLUME` requests. A smaller sample could consist of a dying backend's
-/// last responses, and make it seem that the backend had always failed some requests.
+/// The failure rate during a suspected fault is compared with that of the traffic just before. The
+/// earlier traffic must span at least `SHORT_SPAN` and contain at least `SHORT_VOLUME` requests. A
+/// smaller sample could consist of a dying backend's last responses, and make it seem that the
+/// backend had always failed some requests.
 const SHORT_SPAN: Duration = Duration::from_millis(500);
 const SHORT_VOLUME: u64 = 8;
 
@@ -19,10 +20,11 @@ const SHORT_VOLUME: u64 = 8;
 const BEYOND_THRESHOLD: f64 = 5.5;
 
 impl Rule {
-    /// Returns the strongest score, counting as failing only those scores at whose start time the
-    /// failure rate really changed. `best` is the strongest score without that condition. For each
-    /// time slot, newest first, `sums` holds the numbers of all requests and of failed requests
-    /// from that slot until now.
+    /// Tries every time slot as the start of a fault, and returns the strongest evidence score. A
+    /// score counts as failing only if the failure rate really changed at its start time.
+    ///
+    /// `best` is the strongest score without that condition. For each time slot, newest first,
+    /// `sums` holds the numbers of all requests and of failed requests from that slot until now.
     pub(super) fn strongest_change(
         &self,
         best: Score,

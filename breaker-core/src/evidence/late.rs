@@ -10,9 +10,9 @@ use crate::{
     window::{SLOT, slot_start},
 };
 
-/// The number of rejections needed to open the breaker before all agents have reported their
-/// successes. One in [`HEARD_SHARE`] of the agents without failures must have reported. With this
-/// many rejections, a backend that accepts half of its requests has only a 0.3 % chance of looking
+/// With at least this many overload responses, the breaker may open before all agents have reported
+/// their successes. It is enough that one in [`HEARD_SHARE`] of the agents without failures has
+/// reported. A backend that accepts half of its requests then has only a 0.3 % chance of looking
 /// dead in that sample.
 const PARTLY_HEARD_VOLUME: u64 = 20;
 
@@ -24,13 +24,12 @@ const LATE: Duration = Duration::from_millis(1500);
 /// simultaneous.
 const APART: u64 = 2;
 
-/// The maximum number of extra time slots after the first rejection in which successes may still
-/// appear without showing that the backend is alive. This allows for successes that are reported
-/// late.
+/// A backend can still count as down if successes appear for up to this many extra time slots after
+/// its first overload response. This allows for successes that are reported late.
 ///
-/// Each extra slot requires one more rejection to open the breaker. For a backend that accepts half
-/// of its requests, the slot doubles the risk of a wrong trip, and the extra rejection halves it
-/// again.
+/// Each extra slot requires one more overload response to open the breaker. For a backend that
+/// accepts half of its requests, the extra slot doubles the risk of opening wrongly, and the extra
+/// response halves that risk again.
 const LATER: u64 = 3;
 
 /// A rejection is treated as isolated noise if more than this many requests were served after it. A
@@ -43,8 +42,9 @@ const STRAY: u64 = 16;
 /// for the rest of each second.
 const ROW: u64 = 2;
 
-/// Rejections count as consecutive if at most `ROW_SERVED` requests were served between them. In
-/// addition, each of their time slots must have a rejection rate above one in `ROW_SHARE`.
+/// Define when a backend's overload responses count as one consecutive series. At most `ROW_SERVED`
+/// requests may be served between two of the responses, and in each of their time slots more than
+/// one in `ROW_SHARE` requests must be rejected.
 const ROW_SERVED: u64 = 4;
 const ROW_SHARE: u64 = 5;
 
@@ -59,8 +59,8 @@ const LATE_VOLUME: u64 = 50;
 pub(super) struct Late {
     forgives: bool,
     newest: Option<u64>,
-    /// The number of consecutive failed requests, and the number of requests served just before
-    /// them.
+    /// Two counts that track a series of failures: first the number of consecutive failed requests,
+    /// then the number of requests served just before the series.
     row: (u64, u64),
     onset: u64,
     requests: u64,
@@ -100,7 +100,9 @@ impl Late {
         }
     }
 
-    /// Returns the number of consecutive failed requests that start in this time slot.
+    /// Extends the current series of consecutive failures backwards by one time slot, which has
+    /// `here` requests of which `bad_here` failed. Returns the length of the series, or 0 if this
+    /// slot is not part of a series.
     fn in_row(&mut self, here: u64, bad_here: u64) -> u64 {
         if bad_here == 0 {
             self.row.1 = self.row.1.saturating_add(here);

@@ -19,7 +19,8 @@ pub fn happening(name: &str, happening: &Happening, now: Timestamp) -> String {
             evidence,
             next,
         } => {
-            // A closed circuit has a next scheduled change only while it is ramping up.
+            // Traffic is ramping up if a further change is scheduled (`next`), because the end of
+            // the ramp is the only scheduled change of a closed breaker.
             let ramps = next.is_some() && *reason != Some(TripReason::Override);
             let what = format!(
                 "{name} {} {}",

@@ -9,7 +9,8 @@ use crate::{
     text::whole,
 };
 
-/// A region's admitted share is mentioned only if it is below this value.
+/// The description of a failover plan mentions the share of requests that a region admits only if
+/// the share is below this value. Higher shares would be shown as 100 %.
 const FULL: f64 = 0.995;
 
 /// Describes one change to a service's failover plan, drains or drill.
@@ -79,7 +80,8 @@ fn at_home(plan: &Plan, reduced: bool) -> String {
     let homes = homes(plan).into_iter();
     let used = homes.filter(|(_, home)| home.demand >= 0.5);
     let used: Vec<&str> = used.map(|(name, _)| name.as_str()).collect();
-    // The list can be empty if the traffic is spread thinly over many regions.
+    // Name the regions in use only if there are any. The list omits regions with under 0.5 requests
+    // per second, so it can be empty when traffic is spread thinly.
     if reduced && !used.is_empty() {
         text = format!("{text}, {}", used.join(" or "));
     }
@@ -106,7 +108,8 @@ pub fn region(plan: &Plan, revision: u64, region: &RegionName) -> Option<String>
     let homes = homes(plan);
     let mut parts = Vec::new();
     if let Some(home) = homes.get(region).filter(|home| home.left() >= 0.5) {
-        // Rounding must not show "-0 %".
+        // Compute the percentage of traffic that stays in the region. Clamp it at 0, so that a
+        // floating-point error is not shown as "-0 %".
         let stays = (1.0 - home.left() / home.demand).max(0.0) * 100.0;
         let demand = whole(home.demand);
         parts.push(format!("gets {stays:.0} % of its {demand} requests/s"));
@@ -147,7 +150,8 @@ fn moves(plan: &Plan) -> Vec<String> {
     homes(plan).into_iter().filter_map(sentence).collect()
 }
 
-/// The traffic that has one region as its first choice, in requests per second.
+/// The traffic that has one region as its first choice, in requests per second: the total, the part
+/// that is rejected, and the parts sent to each other region.
 #[derive(Default)]
 struct Home<'a> {
     demand: f64,

@@ -10,7 +10,8 @@
 //! a fault that the fleet does not. Such requests are spread over the other regions' spare capacity
 //! in the same way, so that no region is overloaded.
 
-/// Rounding error of a sum of shares that should be 1.
+/// The tolerance for floating-point error when checking whether the regions' traffic shares add up
+/// to 1.
 const ROUNDING: f64 = 1e-9;
 
 /// The failover plan for one group of POPs, in a form that is quick to apply. Each request has a
@@ -27,8 +28,9 @@ pub struct Band {
     pub share: f64,
     /// The additional share of the demand that this region could accept, from 0 to 1.
     pub headroom: f64,
-    /// The start and end of this region's range of request positions. An end of 1 is stored as
-    /// infinity, so that rounding errors cannot leave a request outside every range.
+    /// The region gets the requests whose position is between `from` and `to`. Positions run from 0
+    /// to 1, most important requests first. An end of 1 is stored as infinity, so that rounding
+    /// errors cannot leave a request without a region.
     from: f64,
     to: f64,
 }
@@ -38,14 +40,15 @@ pub struct Band {
 pub struct Placed {
     /// The index of the region in the order of preference.
     pub region: usize,
-    /// The request's position within the region's share, in [0, 1). Lower positions are rejected
-    /// last.
+    /// The request's position, in [0, 1), among the requests assigned to this region. If the region
+    /// admits only some requests, higher positions are rejected first.
     pub within: f64,
 }
 
 impl Bands {
-    /// Creates the ranges of request positions from one (share, headroom) pair per region, in order
-    /// of preference. Headroom is the additional share of the demand that the region could accept.
+    /// Prepares a failover plan for routing requests. `regions` holds one pair per region, in order
+    /// of preference: first the share of the demand that the region gets, then the additional share
+    /// that it could accept.
     pub fn new(regions: impl IntoIterator<Item = (f64, f64)>) -> Self {
         let mut from = 0.0;
         let band = |(share, headroom): (f64, f64)| {
@@ -72,13 +75,15 @@ impl Bands {
         Self::new(self.0.iter().enumerate().map(part))
     }
 
-    /// Returns each region's band, in order of preference.
+    /// Returns the part of the traffic that the failover plan assigns to each region, in order of
+    /// preference.
     #[inline]
     pub fn regions(&self) -> &[Band] {
         &self.0
     }
 
-    /// Share of the demand that is shed, 0 to 1.
+    /// Returns the share of the demand that the failover plan assigns to no region and that is
+    /// therefore rejected, from 0 to 1.
     pub fn shed(&self) -> f64 {
         let admitted: f64 = self.0.iter().map(|band| band.share).sum();
         let shed = 1.0 - admitted;
@@ -92,8 +97,9 @@ impl Bands {
         self.0.iter().position(whole)
     }
 
-    /// Returns the region for the request at position `x` in the shedding order, or `None` if the
-    /// request is shed.
+    /// Returns the region for the request at position `x`, or `None` if the request is shed.
+    /// Positions run from 0 to 1, and the most important requests have the lowest positions and get
+    /// the most preferred region.
     #[inline]
     pub fn place(&self, x: f64) -> Option<Placed> {
         let region = self.0.iter().position(|band| x < band.to)?;

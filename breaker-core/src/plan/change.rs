@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use super::{OriginPlan, Plan, RISE};
 use crate::ids::RegionName;
 
-/// The share of the demand that must move to less preferred regions, or start being shed, to
-/// justify a new plan.
+/// A new failover plan is committed if it moves at least this share of the demand to less preferred
+/// regions, or starts to shed that much.
 const OUTWARD: f64 = 0.03;
 
 /// The minimum share of the demand that must fail back, or stop being shed, to justify a new plan.
@@ -16,12 +16,12 @@ const OUTWARD: f64 = 0.03;
 /// delay.
 const INWARD: f64 = 0.01;
 
-/// The minimum decrease in a region's spare capacity, as a share of the demand, that justifies a
-/// new plan.
+/// A new failover plan is committed if a region's spare capacity falls by at least this share of
+/// the demand.
 const LESS_ROOM: f64 = 0.05;
 
-/// The minimum increase in a region's spare capacity, as a share of the demand, that justifies a
-/// new plan.
+/// A new failover plan is committed if a region's spare capacity grows by at least this share of
+/// the demand.
 const MORE_ROOM: f64 = 0.1;
 
 /// The factor by which demand must change to justify a new plan. Operators see the demand that a
@@ -33,7 +33,8 @@ const OTHER_DEMAND: f64 = 1.5;
 /// would otherwise cause constant replanning.
 const BY_CHANCE: f64 = 3.0;
 
-/// The period over which demand is measured, in seconds.
+/// The period over which demand is measured, in seconds. Used to estimate how much the measured
+/// demand varies by chance.
 const MEASURED_OVER: f64 = 3.0;
 
 /// How much a new failover plan differs from the active one.
@@ -45,8 +46,8 @@ pub enum Change {
     Headroom,
     /// Traffic moves, or the priority mix changes. Committing the new plan can wait briefly.
     Gradual,
-    /// A region has stopped admitting requests or would be overloaded, or some agents have no plan
-    /// yet.
+    /// The new plan must be committed immediately, because a region has stopped admitting requests,
+    /// a region would be overloaded, or some agents have no plan yet.
     Urgent,
 }
 

@@ -1,9 +1,10 @@
 //! Computes headroom: the spare capacity that requests may use immediately when their planned
 //! region rejects them.
 //!
-//! The capacity that a plan leaves unused is divided so that all groups of POPs can use their
-//! shares at the same time. Without this, requests would overload the next region between a breaker
-//! opening and the next plan, or when a local breaker opens.
+//! The capacity that a failover plan leaves unused is divided so that all groups of points of
+//! presence can use their shares at the same time. Without this division, rejected requests would
+//! overload the next region when a breaker opens before the plan is updated, or when an agent's
+//! local breaker opens.
 
 use std::collections::BTreeMap;
 
@@ -13,11 +14,11 @@ use super::{
 };
 use crate::ids::RegionName;
 
-/// Returns, for each group of POPs and each of its regions, the additional share of its demand that
-/// the region could accept.
+/// Returns, for each group of points of presence and each of its regions, the additional share of
+/// the group's demand that the region could accept.
 ///
 /// A region's spare capacity is divided in proportion to the demand that is not already going
-/// there, so traffic that the region already serves gets none.
+/// there, so no capacity is set aside for traffic that the region already serves.
 pub(super) fn headrooms(water: &Waterfall<'_>) -> Vec<Vec<f64>> {
     let mut could_come: BTreeMap<&RegionName, f64> = BTreeMap::new();
     for flow in &water.flows {
@@ -42,9 +43,10 @@ pub(super) fn headrooms(water: &Waterfall<'_>) -> Vec<Vec<f64>> {
 }
 
 impl Plan {
-    /// Reassigns each POP group's spare failover capacity (headroom) to the POPs that cannot reach
-    /// their preferred region. The group's other POPs are served normally and do not need it.
-    /// `cut_off` holds the share of each group's demand that comes from the affected POPs.
+    /// Within each group of points of presence (POPs), gives all spare failover capacity to the
+    /// POPs that cannot reach their preferred region. The group's other POPs are served normally
+    /// and need no spare capacity. `cut_off` holds the share of each group's demand that comes from
+    /// the affected POPs.
     pub(crate) fn give_room_to(&mut self, cut_off: &BTreeMap<RegionOrder, f64>) {
         for (order, part) in cut_off {
             let Some(origin) = self.origins.get_mut(order).filter(|_| *part > 0.0) else {

@@ -31,18 +31,21 @@ const PAIRS: [(Priority, Priority); 6] = [
     (Normal, Low),
 ];
 
-/// The maximum number of displacement rounds. More than one is needed only if a displaced request
-/// displaces another.
+/// The maximum number of rounds in which important requests displace less important ones from full
+/// regions. More than one round is needed only if a displaced request displaces another.
 const ROUNDS: usize = 64;
 
 /// An exchange of less important requests for more important ones in one region.
 struct Swap<'a> {
     region: &'a RegionName,
-    /// The requests per second that need to move into the region, summed over all groups of POPs.
+    /// The requests per second of important traffic that need room in this region, summed over all
+    /// groups of points of presence.
     wanted: f64,
-    /// The requests per second that are actually exchanged.
+    /// The requests per second of less important traffic that are actually displaced to make room
+    /// for important traffic.
     swapped: f64,
-    /// The requests per second that each group of POPs could give up in this region.
+    /// For each group of points of presence, the requests per second of less important traffic that
+    /// could be displaced from this region.
     offers: Vec<f64>,
 }
 
@@ -56,8 +59,9 @@ impl<'a> Waterfall<'a> {
                     moved |= !swaps.is_empty();
                     swaps.iter().for_each(|swap| self.swap(swap, lacks, ring));
                 }
-                // Reassign the displaced traffic, first within the limit on how fast traffic may
-                // fail back. Otherwise it could return to its preferred region ahead of schedule.
+                // Find new regions for the displaced traffic in two passes. The first pass respects
+                // the limit on how fast traffic may fail back, so that the traffic does not return
+                // to its preferred region ahead of schedule.
                 self.pour(true);
                 self.pour(false);
             }
@@ -132,8 +136,9 @@ impl Flow<'_> {
         self.mix.position(priority, 1.0) * self.demand
     }
 
-    /// Returns how many of the requests per second assigned to `region` lie beyond a cutoff. The
-    /// cutoff is after the `first` most important requests per second of this POP group.
+    /// Returns the requests per second that this group of points of presence sends to `region`,
+    /// leaving out the group's most important traffic. `first` is the amount of most important
+    /// traffic to leave out, in requests per second.
     fn behind(&self, first: f64, region: &RegionName) -> f64 {
         let mut reach = 0.0;
         for (name, outlet) in self.order().iter().zip(&self.outlets) {
@@ -149,7 +154,8 @@ impl Flow<'_> {
     /// region at index `ring` in the order of preference.
     fn lacks(&self, priority: Priority, ring: usize) -> f64 {
         let lacks = self.end(priority) - (self.demand - self.left);
-        // Treat tiny values as rounding errors.
+        // Treat a tiny amount of unserved traffic as zero, because it can only be a floating-point
+        // rounding error.
         match lacks > NOTHING * self.demand {
             true => lacks.min(self.want(ring, false)),
             false => 0.0,

@@ -1,23 +1,25 @@
-//! Derives how a gateway chooses among a service's regions from the service's failover plan and
-//! drains.
+//! Derives how an agent chooses among a service's regions, based on the service's failover plan and
+//! on which regions are drained.
 
 use super::{OriginPlan, bands::Bands};
 use crate::{steering::Steering, time::Timestamp};
 
-/// The way a gateway chooses the region for each request.
+/// The way an agent chooses the region for each request.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Strategy {
-    /// There is no failover plan. A request goes to the first of these regions, by index, that
-    /// admits it.
+    /// There is no failover plan. The list holds region indexes in order of preference, and a
+    /// request goes to the first region that admits it.
     InOrder(Box<[usize]>),
     /// Requests are distributed according to the failover plan.
     Planned(Bands),
-    /// The plan is stale. Requests go to the preferred region first, and other regions accept at
-    /// most their last planned shares.
+    /// The failover plan is stale, because the control plane has not confirmed it recently.
+    /// Requests go to the preferred region first, and other regions accept at most their last
+    /// planned shares.
     Stale {
-        /// The index of the first region that is not drained.
+        /// The index of the region that requests try first: the most preferred region that is not
+        /// drained.
         home: usize,
-        /// The shares of all regions.
+        /// The share of the requests that each region accepts while the failover plan is stale.
         bands: Bands,
     },
 }
@@ -41,7 +43,8 @@ impl Steering {
         }
     }
 
-    /// The plan for gateways with this order of regions.
+    /// Returns the part of the failover plan for agents that prefer `regions` in exactly this
+    /// order, or `None` if there is no such part.
     pub fn origin_plan(&self, regions: &[&str]) -> Option<&OriginPlan> {
         let mut origins = self.plan.iter().flat_map(|plan| &plan.origins);
         let found = origins.find(|(order, plan)| {

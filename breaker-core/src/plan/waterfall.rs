@@ -18,16 +18,17 @@ use crate::{
 /// The constraints that earlier failover plans place on a new one.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Bounds<'a> {
-    /// The earlier plan whose demand and priority mix are kept unless they have changed
-    /// significantly.
+    /// An earlier failover plan. The new plan reuses its demand and its mix of request priorities,
+    /// unless these have changed significantly.
     pub(crate) held: Option<&'a Plan>,
-    /// The earlier plan from which traffic fails back gradually. If `None`, traffic fails back
-    /// immediately.
+    /// The earlier failover plan that is the starting point for moving traffic gradually back to
+    /// its preferred regions. If `None`, traffic moves back immediately.
     pub(crate) back: Option<&'a Plan>,
-    /// A region to which traffic may return all at once instead of gradually. The same then applies
-    /// to every region after it in the order of preference.
+    /// A region to which traffic may fail back all at once instead of gradually. Traffic may also
+    /// fail back at once to every less preferred region.
     pub(crate) at_once: Option<&'a str>,
-    /// For each region order, which of its regions may be used. If `None`, all regions may be used.
+    /// The regions that the new plan may use: for each order of preference, one flag per region. If
+    /// `None`, all regions may be used.
     pub(crate) within: Option<&'a BTreeMap<RegionOrder, Vec<bool>>>,
 }
 
@@ -72,7 +73,7 @@ pub(super) struct Basin {
 /// The demand of one group of POPs while it is being distributed over regions.
 pub(super) struct Flow<'a> {
     order: &'a RegionOrder,
-    /// The total demand, in requests per second.
+    /// The total demand of this group of POPs, in requests per second.
     pub(super) demand: f64,
     pub(super) mix: Mix,
     pub(super) left: f64,
@@ -84,7 +85,8 @@ pub(super) struct Outlet {
     /// The load assigned to the region, in requests per second.
     pub(super) load: f64,
     pub(super) share: f64,
-    /// The largest share of the demand that the region's breaker admits, ignoring capacity.
+    /// The largest share of the POP group's demand that the region's breaker admits, regardless of
+    /// the region's capacity.
     pub(super) most: f64,
     /// Caps how much traffic may return during a gradual failback. The cap applies to this POP
     /// group's combined load on this region and all more preferred ones, in requests per second.
@@ -140,12 +142,14 @@ impl<'a> Waterfall<'a> {
         held_back
     }
 
-    /// Number of regions in the longest order.
+    /// Returns the number of regions in the longest order of preference of any POP group.
+    /// Distributing the demand takes one round for each position in that order.
     pub(super) fn rings(&self) -> usize {
         self.flows.iter().map(|f| f.order.len()).max().unwrap_or(0)
     }
 
-    /// Assigns each group of POPs without demand to its first region that admits requests.
+    /// Gives a region to each group of POPs that currently has no demand. The group gets its most
+    /// preferred region that admits requests, favouring regions with spare capacity.
     fn place_idle(&mut self) {
         for flow in self.flows.iter_mut().filter(|flow| flow.demand <= 0.0) {
             let open = |at: &usize| flow.outlets.get(*at).is_some_and(|o| o.most > 0.0);
@@ -328,7 +332,7 @@ fn reach(input: &PlanInput, bounds: Bounds<'_>, order: &RegionOrder, now: Timest
 }
 
 fn positive(value: f64) -> f64 {
-    // Treat NaN and infinity as 0.
+    // Treat NaN and infinity as 0, so that the result is always a finite, non-negative number.
     if value.is_finite() {
         value.max(0.0)
     } else {

@@ -13,17 +13,17 @@ use crate::{
     waits::Waits,
 };
 
-/// Until clients are seen to give up, they are assumed to wait this many seconds plus three times
-/// the baseline latency. A plain proxy waits about as long.
+/// The assumed client timeout is this many seconds plus three times the backend's baseline latency,
+/// until clients are seen to give up. A plain proxy waits about as long.
 const DEFAULT_PATIENCE: f64 = 60.0;
 
-/// The safety margin subtracted from the client timeout: `RESERVE_SHARE` of it, but at most
-/// `MAX_RESERVE_SECONDS`.
+/// A safety margin is subtracted from the client timeout to get the longest allowed queue wait. The
+/// margin is `RESERVE_SHARE` of the timeout, but at most `MAX_RESERVE_SECONDS`.
 const RESERVE_SHARE: f64 = 0.2;
 const MAX_RESERVE_SECONDS: f64 = 2.0;
 
-/// A long queue is assumed only if even the fastest responses take more than this multiple of the
-/// baseline mean latency.
+/// A backend is considered to have a long queue only if even its fastest responses take more than
+/// this multiple of its baseline mean latency.
 const QUEUED: f64 = 1.2;
 
 /// LOW priority requests may queue for only this share of the time that other requests may, so they
@@ -37,10 +37,12 @@ const WORTH_MOVING: f64 = 1.0;
 /// its baseline rate. With lower throughput, it has probably slowed down or stalled instead.
 const WORKING: f64 = 0.5;
 
-/// The period, in seconds, over which the response rate is averaged to estimate capacity.
+/// The period, in seconds, over which a backend's response rate is averaged to estimate its
+/// capacity.
 const CAPACITY_SPAN: f64 = 1.5;
 
-/// The number of requests that may always be in flight.
+/// The number of requests that may always be in flight to a backend, however tightly the backend is
+/// limited.
 const MIN_IN_FLIGHT: f64 = 2.0;
 
 /// Lower bounds on the traffic sent to a backend that is still responding, as shares of its current
@@ -63,15 +65,17 @@ const FLOOR: f64 = 0.02;
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Limiter {
     state: State,
-    /// The requests per second that the backend served while clients were still receiving its
-    /// responses.
+    /// The backend's estimated capacity: the requests per second that it served while most clients
+    /// still waited for its responses.
     capacity: f64,
-    /// A latency, in seconds, up to which the backend is not limited, because an earlier reduction
-    /// of its load did not make it faster.
+    /// The backend is not limited while its latency stays below this many seconds. The value is
+    /// raised when reducing the backend's load has failed to make it faster.
     tolerated: f64,
-    /// The time since which most clients have been giving up.
+    /// When the share of clients that give up rose above one half, or `None` if the share is not
+    /// that high now.
     leaving_since: Option<Timestamp>,
-    /// The last time that responses showed a long queue, or that a queue finished draining.
+    /// When the backend was last seen to be overloaded: either its responses showed a long queue,
+    /// or it finished working through abandoned requests.
     overloaded_at: Option<Timestamp>,
     at: Timestamp,
 }
@@ -96,7 +100,7 @@ enum State {
 #[derive(Debug, Clone, Copy, Default)]
 #[non_exhaustive]
 pub struct Terms {
-    /// The service's `breaker.latency_target`.
+    /// The latency to keep the backend within, if the service sets `breaker.latency_target`.
     pub latency_target: Option<Duration>,
     /// The state of the service's other regions.
     pub elsewhere: Elsewhere,
@@ -105,8 +109,8 @@ pub struct Terms {
 }
 
 impl Limiter {
-    /// Returns the share of the demand to admit, up to 1. `monitor` must have just observed
-    /// `waits`.
+    /// Returns the share of the backend's demand to admit so that its queue stays short, up to 1.
+    /// The caller must pass `waits` to `monitor` just before this call.
     pub fn share(
         &mut self,
         monitor: &mut QueueMonitor,
@@ -119,8 +123,8 @@ impl Limiter {
         let limit = longest_wait(&queue, patience, terms.latency_target);
         self.follow(&queue, now);
         let limit = limit.max(self.tolerated);
-        // `limit` is the queueing time at which some requests start to be too late for their
-        // clients. Compute `late`, the time at which most are.
+        // Compute `late`, the queueing time at which most requests would be answered too late for
+        // their clients. At `limit`, only some requests would be.
         let late = match (terms.latency_target, terms.mix.shares()[Priority::Low]) {
             (None, 0.0) => limit.max(patience_of(&queue, patience) - queue.usual),
             _ => limit,
@@ -150,8 +154,8 @@ impl Limiter {
                 served,
                 queued_at,
             } => self.check_effect(&queue, limit, since, served, queued_at, now),
-            // Stop draining if the backend returns errors instead of hanging, for example a
-            // maintenance page.
+            // Stop waiting for the backend's queue to drain if the backend returns errors (a
+            // maintenance page, for example) instead of hanging.
             State::Draining { .. } if waits.answered.is_empty() && queue.leaving <= 0.5 => {
                 State::Free
             }
@@ -205,8 +209,8 @@ impl Limiter {
             self.capacity = self.capacity * kept + queue.served * (1.0 - kept);
         }
         self.tolerated = match queue.leaving > NEARLY_ALL {
-            // Stop tolerating the high latency, so that limiting can start again. That risks
-            // little, because almost all clients are giving up anyway.
+            // Almost all clients are giving up, so stop tolerating the backend's high latency and
+            // let limiting start again. There is little left to lose.
             true => 0.0,
             false => self.tolerated.min(2.0 * queue.latency),
         };
@@ -221,14 +225,15 @@ impl Limiter {
         }
     }
 
-    /// Returns whether the backend was overloaded recently, so that its capacity may be below its
-    /// baseline rate.
+    /// Returns whether the backend was overloaded recently. If so, its capacity may be lower than
+    /// the rate that it normally serves.
     pub(crate) fn was_overloaded(&self, now: Timestamp) -> bool {
         self.overloaded_at
             .is_some_and(|at| now.since(at) < FULL_FOR)
     }
 
-    /// Returns whether several responses that should have arrived by now are missing.
+    /// Returns whether the backend has gone silent: at its estimated capacity, it should have
+    /// returned several responses since its last one.
     fn is_silent(&self, monitor: &QueueMonitor) -> bool {
         monitor.silent_for() * self.capacity > 2.0 * MIN_IN_FLIGHT && !monitor.is_recovering()
     }
@@ -255,7 +260,8 @@ impl Limiter {
         (queue.is_slow() && (starved || is_by_load)) || terms.latency_target.is_some()
     }
 
-    /// Lifts the limit if it does not reduce latency, or if there is no queue left.
+    /// Returns the next state of a backend that is being limited. The limit is lifted if it has
+    /// failed to reduce latency, or if the backend's queue is gone.
     fn check_effect(
         &mut self,
         queue: &QueueState,
@@ -294,9 +300,11 @@ fn patience_of(queue: &QueueState, learned: Option<f64>) -> f64 {
 /// client gives up. The result is capped at the latency `target`, if there is one.
 fn longest_wait(queue: &QueueState, patience: Option<f64>, target: Option<Duration>) -> f64 {
     let patience = patience_of(queue, patience);
-    // Keep a margin, because some requests take longer than the mean.
+    // Keep a safety margin below the client timeout, because some requests take longer than the
+    // mean.
     let reserve = (RESERVE_SHARE * patience).min(MAX_RESERVE_SECONDS) + 1.5 * queue.usual;
-    // Stay above the baseline latency, because a limit close to it would leave workers idle.
+    // Keep the allowed wait above the baseline latency, because allowing only about the baseline
+    // would leave the backend's workers idle.
     let least = (1.5 * queue.usual).min(patience.midpoint(queue.usual));
     let longest = (patience - reserve).max(patience / 2.0).max(least);
     target.map_or(longest, |target| longest.min(target.as_secs_f64()))
@@ -312,7 +320,8 @@ fn kept_busy(queue: &QueueState, target: Option<Duration>) -> f64 {
     })
 }
 
-/// Returns the request rate that brings the queueing time to `limit` seconds.
+/// Returns the requests per second to admit so that the wait in the backend's queue approaches
+/// `limit` seconds.
 fn rate_for(queue: &QueueState, limit: f64) -> f64 {
     let room = (queue.outflow() * limit).max(MIN_IN_FLIGHT) - queue.ahead();
     // Outside a traffic spike, count abandoned requests as part of the throughput. They are left
@@ -352,15 +361,16 @@ impl QueueState {
             (false, true) => self.served.max(self.usual_rate),
             (false, false) => return f64::INFINITY,
         };
-        // Do not count clients that give up as freeing capacity for others.
+        // Estimate the spare capacity as if no client gave up, so that abandoned requests do not
+        // count as freeing capacity.
         let mut queue = *self;
         (queue.served, queue.leaving) = (served, 0.0);
         rate_for(&queue, self.short_wait())
     }
 }
 
-/// Returns the share of the demand to keep in this region when the rest would be served sooner in
-/// another.
+/// Returns the share of the demand to keep in this region. The share is below 1 if this backend's
+/// queue is so long that another region would serve the excess requests sooner.
 fn kept_home(queue: &QueueState, elsewhere: Elsewhere) -> f64 {
     let limit = queue.short_wait() + elsewhere.excess;
     match elsewhere.room > 0.0 && queue.is_slow() && queue.delay > limit / 2.0 {

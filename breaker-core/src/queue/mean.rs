@@ -18,7 +18,8 @@ pub(super) struct Mean {
 }
 
 impl Mean {
-    /// Creates a mean that starts at `rate`, until real measurements replace it.
+    /// Creates a moving average of a request rate. It reports `rate` until real measurements
+    /// outweigh that initial value.
     pub(super) fn of_rate(rate: f64) -> Self {
         Self {
             sum: rate * SAMPLE_SECONDS,
@@ -34,14 +35,15 @@ impl Mean {
         }
     }
 
-    /// Scales the existing values by `kept`, then adds `sum` with the given `weight`.
+    /// Updates the moving average: multiplies the weight of all earlier values by `kept`, so that
+    /// they fade, and then adds `sum` with the given `weight`.
     pub(super) fn add(&mut self, sum: f64, weight: f64, kept: f64) {
         self.sum = self.sum * kept + sum;
         self.weight = self.weight * kept + weight;
     }
 
-    /// Adds the requests of the last `passed` seconds to a rate that is averaged over at least
-    /// `least` seconds.
+    /// Updates this moving average of a request rate with the `requests` counted in the last
+    /// `passed` seconds. The average spans at least `least` seconds.
     pub(super) fn add_rate(&mut self, requests: f64, passed: f64, least: f64) {
         let span = (SAMPLE_REQUESTS / self.get()).min(LONGEST_SAMPLE);
         // Let older values fade faster after a burst, because the burst alone has enough requests

@@ -16,37 +16,41 @@ use crate::{
 /// The quantile of recent latencies that represents a backend's fast responses.
 const QUICK: f32 = 0.2;
 
-/// Extra latency always counts as abnormal once it exceeds this share of the gap between the
-/// baseline latency and the client timeout. For example, with a baseline of 2 s and a timeout of 4
-/// s, 0.6 s extra is abnormal.
+/// A backend's extra latency always counts as abnormal once it exceeds this share of the gap
+/// between its baseline latency and the client timeout. For example, with a baseline of 2 s and a
+/// timeout of 4 s, the gap is 2 s, so 0.6 s extra is abnormal.
 const SPARE: f64 = 0.3;
 
-/// The time, in seconds, after which the baseline has moved two thirds of the way to a changed rate
-/// or latency.
+/// How slowly a backend's baseline rate and latency adapt. After this many seconds, the baseline
+/// has moved about two thirds of the way to a new value.
 const USUAL_AFTER: f64 = 120.0;
 
-/// The weight that measurements get in the baseline while the backend has a queue.
+/// The reduced weight (instead of 1) with which measurements enter a backend's baseline while the
+/// backend has a queue, so that an overload is not quickly learned as normal.
 const WHILE_FULL: f64 = 0.05;
 
-/// The number of extra requests in flight that random variation can explain.
+/// Up to this many requests in flight above a backend's normal number are put down to random
+/// variation, and not to a queue.
 const BY_CHANCE: f64 = 5.0;
 
-/// Thresholds at which a failover region is busy enough to share its traffic with other failover
-/// regions. Either its latency exceeds `LOADED_LATENCY_FACTOR` times that of other regions, or more
-/// than `LOADED_LEAVING_SHARE` of its clients give up.
+/// A failover region counts as busy, so that other failover regions should take some of its
+/// traffic, if at least one of these holds:
+///
+/// - Its latency exceeds `LOADED_LATENCY_FACTOR` times that of other regions.
+/// - More than `LOADED_LEAVING_SHARE` of its clients give up.
 const LOADED_LATENCY_FACTOR: f64 = 1.3;
 const LOADED_LEAVING_SHARE: f64 = 0.1;
 
 /// A queue is attributed to a traffic spike if it appears within this time after the spike.
 const CROWDED_FOR: Duration = Duration::from_secs(2);
 
-/// A request counts as overtaken if a request sent clearly later has been served. Clearly later
-/// means that the served request's age is below this share of the waiting request's age. The margin
-/// allows for imprecise timing.
+/// A waiting request counts as overtaken if a clearly newer request has been served: one whose age
+/// is below this share of the waiting request's age. The share is below 1 to allow for imprecise
+/// timing.
 const YOUNGER: f64 = 0.9;
 
-/// While less than this share of clients gives up, a rise in demand is not attributed to their
-/// retries.
+/// A rise in demand counts as a real traffic spike only while less than this share of clients gives
+/// up. Above that share, the rise could be those clients' retries.
 const FEW_LEAVE: f64 = 0.2;
 
 /// Measures one backend's queue.
@@ -63,13 +67,15 @@ pub struct QueueMonitor {
     newest_answered: Timestamp,
     /// A decaying histogram of the latencies of recent responses.
     latest: [f32; BUCKETS],
-    /// The weight in `latest` of the artificial zero-latency response that
-    /// [`restart`](Self::restart) adds.
+    /// The remaining weight of the artificial zero-latency response that [`restart`](Self::restart)
+    /// adds to the `latest` histogram. It is tracked so that the artificial latency is not learned
+    /// as the baseline.
     assumed_answer: f32,
     patience: Patience,
     /// The longest time that recent failed requests took, in seconds.
     fails_within: Option<f64>,
-    /// The last time that a request was served, or that no request was pending.
+    /// The last time that the backend served a request or had none pending. The backend's silence
+    /// is measured from this time.
     served_at: Timestamp,
     /// The baseline latency of the backend's fast responses, in seconds.
     usual_quick: Option<f64>,
@@ -78,7 +84,8 @@ pub struct QueueMonitor {
     usual_stay: Mean,
     /// The mean time that a request stays in flight in another region, in seconds.
     expected_stay: f64,
-    /// The minimum throughput assumed until `recovered_at`, in requests per second.
+    /// The requests per second that the backend is assumed to serve at least, just after its queue
+    /// has drained. The assumption lasts until `recovered_at`.
     assumed_capacity: f64,
     recovered_at: Timestamp,
     used_at: Timestamp,
@@ -124,8 +131,8 @@ impl QueueMonitor {
     }
 
     /// Sets the mean time, in seconds, that requests [`stay`](QueueState::stay) in flight in the
-    /// service's other regions. This serves as the baseline for a failover region, which gets many
-    /// requests before it can learn its own.
+    /// service's other regions. A failover region uses this time as its baseline, because it gets
+    /// many requests before it can learn a baseline of its own.
     pub const fn expect(&mut self, stay: f64) {
         self.expected_stay = stay;
     }
@@ -151,14 +158,14 @@ impl QueueMonitor {
         self.state.was_full || is_slower || self.state.leaving > LOADED_LEAVING_SHARE
     }
 
-    /// Returns the seconds for which requests were pending without any response, as of the last
-    /// sample.
+    /// Returns how many seconds the backend had gone without responding while requests were
+    /// pending, as of the last sample.
     pub(super) fn silent_for(&self) -> f64 {
         self.at.since(self.served_at).as_secs_f64()
     }
 
-    /// Adds the measurements since the last call, and returns the new state. Call this every 100 ms
-    /// while the backend is slow.
+    /// Records `waits`, the backend's request counts and latencies since the last call, and returns
+    /// the updated state of its queue. Call this every 100 ms while the backend is slow.
     pub fn observe(&mut self, waits: &Waits, now: Timestamp) -> QueueState {
         let passed = now.since(self.at).as_secs_f64();
         self.at = now;
@@ -168,8 +175,8 @@ impl QueueMonitor {
         let (answered, left) = (waits.answered.total() as f64, gave_up.total() as f64);
         self.wanted
             .add_rate(waits.wanted as f64, passed, SAMPLE_SECONDS);
-        // Average over a longer period for a long queue, which changes slowly and needs a precise
-        // rate to estimate.
+        // Average the response rate over a longer period if the queue is long, because such a queue
+        // changes slowly and estimating its wait needs a precise rate.
         let span = SAMPLE_SECONDS.max(self.state.delay / 2.0);
         if answered > 0.0 && self.has_stalled() {
             self.served = Mean::of_rate(self.state.usual_rate);
@@ -177,8 +184,9 @@ impl QueueMonitor {
         self.served.add_rate(answered, passed, span);
         let latest = (SAMPLE_REQUESTS / 2.0).max(SAMPLE_SECONDS * self.served.get());
         let failed = waits.failed.total() as f64;
-        // Errors say nothing about a queue, unless no other request is waiting, in which case they
-        // show that the queue is gone.
+        // Count failed requests only if no other request is still waiting, because they then show
+        // that the backend's queue is gone. While requests are waiting, failures say nothing about
+        // the queue.
         let errors = match waits.waiting.longer_than(NOISE).is_empty() {
             true => failed,
             false => 0.0,
@@ -211,7 +219,8 @@ impl QueueMonitor {
         self.state
     }
 
-    /// Counts the requests that were abandoned although a later request got a response.
+    /// Counts the requests in `gave_up` that were abandoned although a request sent later got a
+    /// response. Such requests were probably not stuck in a queue.
     fn count_overtaken(&mut self, gave_up: &Ages, waits: &Waits) -> f64 {
         if let Some(wait) = waits.answered.shortest() {
             let sent = waits.answered_at.unwrap_or(self.at) - Duration::from_secs_f64(wait);
@@ -261,7 +270,8 @@ impl QueueMonitor {
             waiting: waits.in_flight as f64,
             held: waits.held as f64,
             leaving: self.leaving.get(),
-            // Ignore the first two clients that give up, because so few prove nothing.
+            // Compute the share of requests that got no response. Leave out the first two such
+            // requests, because so few prove nothing.
             lost: (self.lost.sum - 2.0).max(0.0) / self.lost.weight.max(1.0),
             overtaken: self.overtaken.sum / (self.overtaken.weight + 1.0),
             latency: mean(self.latest.iter().copied()).max(silent),
@@ -316,8 +326,9 @@ impl QueueMonitor {
         self.state = state;
     }
 
-    /// Updates the baseline. Periods with a queue get a small weight, so that a permanently slower
-    /// backend does not count as full forever.
+    /// Updates the backend's baseline latency and request rate from the latest responses. Periods
+    /// with a queue still count, with a small weight, so that a backend that has become permanently
+    /// slower does not count as full forever.
     fn learn(&mut self, answered: &Ages, passed: f64) {
         if self.state.wanted <= 0.0 {
             return;
@@ -326,14 +337,15 @@ impl QueueMonitor {
         let (count, passed) = (weight * answered.total() as f64, weight * passed);
         let kept = (-passed / USUAL_AFTER).exp();
         let counts = answered.counts().iter().map(|count| *count as f32);
-        // Cap the latency during queueing, because waits of many seconds would outweigh all other
-        // samples.
+        // While the backend has a queue, cap the latency that enters its baseline, because waits of
+        // many seconds would outweigh all other samples.
         let latency = match self.state.is_full && self.usual_latency.weight >= SAMPLE_REQUESTS {
             true => mean(counts).min(self.state.short_wait()),
             false => mean(counts),
         };
         self.usual_latency.add(latency * count, count, kept);
-        // Exclude the time before the first response, and periods without demand.
+        // Update the baseline request rate only after the first response and while there is demand,
+        // so that idle periods do not lower it.
         if self.usual_quick.is_some() && self.wanted.sum >= 1.0 {
             self.usual_rate.add(count, passed, kept);
             let (waiting, wanted) = (self.state.waiting, self.state.wanted);
@@ -350,7 +362,8 @@ impl QueueMonitor {
     /// because some requests fail or are abandoned.
     fn usual_demand(&self) -> f64 {
         let (wanted, seconds) = (self.usual_stay.weight, self.usual_rate.weight);
-        // Before the first response this is 0 / 0, and `max` ignores the NaN.
+        // Before the first response, the division is 0 / 0. The resulting NaN is harmless, because
+        // `max` ignores it.
         (wanted / seconds).max(self.usual_rate.get())
     }
 

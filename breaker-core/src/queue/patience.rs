@@ -10,11 +10,13 @@
 use super::mean::add;
 use crate::waits::{Ages, BUCKETS, middle};
 
-/// The time, in seconds, after which a recorded request has about a third of its weight.
+/// How long past requests influence the estimate of the client timeout. After this many seconds, a
+/// request has about a third of its original weight.
 pub(super) const REMEMBERED: f64 = 600.0;
 
-/// A smoothing term: this many imaginary clients that never give up are added to every histogram
-/// bucket. One or two real clients giving up then cannot determine the estimated timeout.
+/// The number of imaginary clients that never give up, added to each waiting-time range when the
+/// client timeout is estimated. They keep one or two real clients that give up from determining the
+/// estimate.
 const DOUBT: f32 = 1.25;
 
 /// The client timeout is estimated as the wait after which only this share of requests is still
@@ -26,7 +28,8 @@ const STAYING: f32 = 1.0 / 3.0;
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Patience {
     ended: [f32; BUCKETS],
-    /// The requests in `ended` whose clients gave up.
+    /// A histogram of the requests whose clients gave up, by how long they waited. These requests
+    /// are also counted in `ended`.
     left: [f32; BUCKETS],
 }
 
@@ -40,7 +43,8 @@ impl Default for Patience {
 }
 
 impl Patience {
-    /// Adds the requests that ended in the last `passed` seconds.
+    /// Records the requests that were served (`answered`) or abandoned (`left`) in the last
+    /// `passed` seconds, and reduces the weight of older requests.
     pub(super) fn add(&mut self, answered: &Ages, left: &Ages, passed: f64) {
         let kept = (-passed / REMEMBERED).exp() as f32;
         for counts in [&mut self.ended, &mut self.left] {
@@ -58,9 +62,10 @@ impl Patience {
         add(&mut reached, waiting);
         let mut beyond = 0.0;
         for (here, left) in reached.iter_mut().zip(self.left).rev() {
-            // Count the requests that could have been abandoned in this bucket. Of those that ended
-            // here for another reason, include only a quarter, because most of them ended before
-            // any client's timeout was reached.
+            // Count the requests whose clients could have given up at this waiting time: all that
+            // waited longer, and all that were abandoned at this time. Add only a quarter of those
+            // that ended at this time for another reason, because most of them ended before any
+            // client's timeout.
             let at_risk = beyond + left + (*here - left) / 4.0;
             beyond += std::mem::replace(here, at_risk);
         }

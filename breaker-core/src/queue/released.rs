@@ -8,7 +8,7 @@ use std::{collections::VecDeque, time::Duration};
 
 use crate::time::Timestamp;
 
-/// A backend's traffic at one moment, over all agents.
+/// A snapshot of a backend's traffic, summed over all agents.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Flow {
     /// The number of requests waiting for a response.
@@ -19,7 +19,8 @@ pub struct Flow {
     pub refused: f64,
     /// The mean latency of recent responses.
     pub took: Duration,
-    /// The baseline latency of the same kinds of requests.
+    /// The latency that the same kinds of requests have when the backend is healthy, for comparison
+    /// with `took`.
     pub usual: Duration,
 }
 
@@ -48,16 +49,18 @@ pub enum Slowness {
     Load(f64),
 }
 
-/// The period over which rates are measured.
+/// The period over which a backend's response and rejection rates are measured.
 pub const SPAN: Duration = Duration::from_secs(1);
 
 /// How long a slow backend is observed before the cause is determined.
 const WATCHED: Duration = Duration::from_millis(1000);
 
-/// Requests in flight beyond this multiple of the normal number count as a queue.
+/// A backend is considered to have a queue if its requests in flight exceed this multiple of the
+/// normal number.
 const UNUSUAL: f64 = 1.7;
 
-/// The number of extra requests in flight that is ignored as random variation.
+/// Up to this many extra requests in flight are put down to random variation, and are subtracted
+/// from the estimated queue length.
 const FEW: f64 = 5.0;
 
 /// Caps the estimated queue length at this multiple of what recent latencies suggest. Latencies
@@ -69,10 +72,11 @@ const LAGS: f64 = 4.0;
 /// in the queue instead of being served.
 const LEFT: f64 = 0.05;
 
-/// The target time for draining a queue.
+/// When a backend has a queue, its load is reduced enough to drain the queue within this time.
 const RUN_OFF: Duration = Duration::from_millis(600);
 
-/// The share of the estimated capacity that is admitted once the queue is gone.
+/// The share of an overloaded backend's estimated capacity that is admitted once its queue is gone.
+/// The small margin keeps the queue from returning.
 const CAREFUL: f64 = 0.97;
 
 /// The share by which the assumed capacity is raised each second, to find out whether the backend
@@ -82,10 +86,11 @@ const MORE: f64 = 0.02;
 /// If reducing the load has not helped within this time, load is not the cause of the slowness.
 const HELPS_WITHIN: Duration = Duration::from_secs(4);
 
-/// The time for which load is not reduced again after a reduction did not help.
+/// If reducing a slow backend's load did not make it faster, the load is not reduced again for this
+/// long.
 const NOT_AGAIN: Duration = Duration::from_secs(60);
 
-/// The minimum share of the demand that is admitted.
+/// The minimum share of an overloaded backend's demand that is admitted.
 const FLOOR: f64 = 0.05;
 
 /// Finds the cause of one backend's slowness, and the share of its demand that it can serve.
@@ -117,7 +122,8 @@ enum State {
 }
 
 impl Queue {
-    /// Evaluates the current traffic. Call this at least every 100 ms while the backend is slow.
+    /// Records a sample of the backend's traffic, and returns whether the backend is slow and why.
+    /// Call this at least every 100 ms while the backend is slow.
     pub fn look(&mut self, flow: Flow, now: Timestamp) -> Slowness {
         self.seen.push_back((now, flow.in_flight));
         while self
@@ -132,7 +138,8 @@ impl Queue {
         slowness
     }
 
-    /// Takes over from another replica that is already throttling the backend.
+    /// Marks the backend as overloaded without observing it first, to continue the throttling that
+    /// another control-plane replica began.
     pub fn go_on(&mut self, flow: Flow, now: Timestamp) {
         if self.state == State::Usual {
             self.state = State::Load {
@@ -217,8 +224,8 @@ impl Queue {
         }
     }
 
-    /// Returns whether more requests arrived than were served in both halves of the observation
-    /// period.
+    /// Returns whether the backend's queue is growing steadily: more requests arrived than were
+    /// served in each half of the observation period.
     fn is_left_waiting(&self, flow: Flow) -> bool {
         let half = self.seen.len() / 2;
         let at = |nth: usize| self.seen.get(nth).map_or(0.0, |(_, waiting)| *waiting);

@@ -12,11 +12,12 @@ use crate::{
     comparison::{CERTAIN, CONFIRMING, MORE_FAILED, MORE_SLOW, Share},
 };
 
-/// The increase in the share of 4xx responses needed to blame a rollout. The value is large because
-/// clients also cause 4xx responses themselves.
+/// A new fleet file is blamed for 4xx responses only if their share of all requests rises by at
+/// least this much. The value is large because clients also cause 4xx responses themselves.
 const MORE_CLIENT_ERRORS: f64 = 0.1;
 
-/// The minimum number of requests for a comparison to be meaningful.
+/// The minimum number of requests that a group of agents needs for its results to be used as a
+/// reference during a rollout.
 const MIN_REQUESTS: f64 = 3.0;
 
 /// The time for which a problem must persist before a rollout is rolled back. The delay lets agents
@@ -77,7 +78,8 @@ pub struct Witness {
     pub pop: String,
     /// Whether the agent was given the new fleet file.
     pub has_file: bool,
-    /// Whether the agent's stream broke and its process did not reconnect.
+    /// Whether the agent lost its connection to the control plane and its process did not
+    /// reconnect.
     pub has_vanished: bool,
     /// The reason why the agent rejects the new fleet file, or empty if it does not.
     pub refusal: String,
@@ -91,13 +93,14 @@ pub struct Witness {
 pub struct ServiceEvidence {
     /// The outcomes at the agents that have the new fleet file.
     pub staged: Counts,
-    /// The outcomes at the staged agents before they got the new fleet file.
+    /// The earlier outcomes of the agents that now have the new fleet file, from before they got
+    /// it.
     pub before: Counts,
     /// The outcomes at the agents that do not have the new fleet file.
     pub others: Counts,
-    /// For each kind of problem, the highest rate seen in any POP where it increased at agents
-    /// without the new fleet file. This indicates an unrelated outage, so the file is blamed only
-    /// for clearly higher rates.
+    /// For each kind of problem, the highest share of affected requests in any POP where the
+    /// problem also grew at agents without the new fleet file. Such growth indicates an unrelated
+    /// outage, so the new file is blamed only for clearly higher shares.
     pub outage: [f64; 4],
 }
 
@@ -126,8 +129,8 @@ impl ServiceEvidence {
         }
     }
 
-    /// Returns the number of affected requests and a description, if the new fleet file harms this
-    /// service.
+    /// Checks whether the new fleet file harms this service. If so, returns the number of affected
+    /// requests and a description of the problem for operators.
     fn finding(&self, name: &str) -> Option<(f64, String)> {
         let mut both = self.others;
         both += self.before;
@@ -154,16 +157,18 @@ pub struct Evidence {
     pub services: BTreeMap<String, ServiceEvidence>,
     /// The number of agents without the new fleet file, followed by the number with it.
     pub agents: [u32; 2],
-    /// The number of agents that disconnected and did not return, in the same order as `agents`.
+    /// The number of agents that disconnected and did not return: first those without the new fleet
+    /// file, then those with it.
     pub vanished: [u32; 2],
-    /// The reason why an agent rejects the new fleet file, or empty if none does.
+    /// The reason that an agent gave for rejecting the new fleet file, or empty if no agent
+    /// rejected the file.
     pub refusal: String,
 }
 
 impl Evidence {
-    /// Recomputes the results from the agents' latest reports. Unrelated outages that were detected
-    /// earlier are remembered, because the requests that failed in them are still included in the
-    /// counts.
+    /// Recomputes the rollout stage's results from the agents' latest reports. Outages that were
+    /// found earlier to be unrelated to the rollout are remembered, because their failed requests
+    /// are still in the counts.
     pub fn update<'w>(&mut self, witnesses: impl Iterator<Item = &'w Witness>) {
         (self.agents, self.vanished) = Default::default();
         for service in self.services.values_mut() {
@@ -196,7 +201,8 @@ impl Evidence {
         }
     }
 
-    /// Merges in the results from another replica.
+    /// Adds the results that another control-plane replica collected from its own agents for this
+    /// rollout stage.
     pub fn merge(&mut self, other: Self) {
         for (name, service) in other.services {
             self.services.entry(name).or_default().merge(&service);
@@ -206,7 +212,7 @@ impl Evidence {
         self.refusal = other.refusal.max(std::mem::take(&mut self.refusal));
     }
 
-    /// Sums the results of the services selected by `is_meant`.
+    /// Returns the combined rollout results of the services for which `is_meant` returns true.
     pub fn sum(&self, is_meant: impl Fn(&str, &ServiceEvidence) -> bool) -> ServiceEvidence {
         let mut sum = ServiceEvidence::default();
         let meant = self

@@ -8,7 +8,8 @@ use crate::{
     comparison::{sane, slow_from},
 };
 
-/// The number of latency buckets: two per doubling, from 128 µs to over a minute.
+/// The number of buckets in the latency histogram that is used to evaluate rollouts. There are two
+/// buckets per doubling of latency, from 128 µs to over a minute.
 pub const LATENCY_BUCKETS: usize = 42;
 
 /// The decay time constants, in seconds, of the pre-rollout counts (`BEFORE`) and of the most
@@ -33,7 +34,8 @@ pub const fn bucket_start(bucket: usize) -> Duration {
     Duration::from_micros((64 * (2 + bucket as u64 % 2)) << (bucket / 2))
 }
 
-/// Returns the latency within which the given share of the counted responses arrived.
+/// Returns a quantile of the latency histogram `buckets`: the latency within which the given
+/// `share` of the responses arrived.
 pub fn quantile(buckets: &[f64], share: f64) -> Duration {
     let mut left = share * buckets.iter().sum::<f64>();
     let within = buckets.iter().take(LATENCY_BUCKETS).position(|count| {
@@ -47,13 +49,13 @@ pub fn quantile(buckets: &[f64], share: f64) -> Duration {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Answer {
-    /// Any response that fits none of the other classes.
+    /// The client got a normal response: not a 4xx, a 5xx or a rejection by the agent.
     Served,
     /// A 4xx response, or a gRPC status that indicates a client error.
     ClientError,
     /// A 5xx, or no response before the client disconnected.
     Failed,
-    /// The gateway rejected the request because of a breaker, a limit or a quota.
+    /// The agent rejected the request because of a breaker, a limit or a quota.
     Refused,
     /// No route matched.
     Unrouted,
@@ -82,7 +84,8 @@ impl Default for Totals {
 }
 
 impl Totals {
-    /// Applies `combine` to each pair of corresponding counts in `self` and `other`.
+    /// Returns new totals in which each count is `combine` applied to that count in `self` and in
+    /// `other`. For example, subtraction gives the requests between two readings.
     #[must_use]
     pub fn with(&self, other: &Self, combine: fn(u64, u64) -> u64) -> Self {
         Self {
@@ -103,12 +106,13 @@ pub struct Counts {
     pub client_errors: f64,
     /// The number of requests that got a 5xx or no response. See [`Answer`].
     pub failed: f64,
-    /// The number of requests that the gateway rejected. See [`Answer`].
+    /// The number of requests that the agent rejected because of a breaker, a limit or a quota
+    /// ([`Answer`] `Refused`).
     pub refused: f64,
     /// The number of requests that matched no route. See [`Answer`].
     pub unrouted: f64,
-    /// The number of requests that took three times their agent's baseline latency, or are still
-    /// pending after that time.
+    /// The number of requests that took at least three times the baseline latency at their agent,
+    /// including those still pending after that time.
     pub slow: f64,
 }
 
@@ -154,7 +158,7 @@ impl AddAssign for Counts {
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 #[non_exhaustive]
 pub struct Windows {
-    /// The counts for about the last minute before the rollout's file applied.
+    /// The request counts for about the last minute before the new fleet file was applied.
     pub before: Counts,
     /// The counts since the rollout stage began.
     pub stage: Counts,
@@ -162,17 +166,19 @@ pub struct Windows {
     pub recent: Counts,
 }
 
-/// Converts one service's cumulative totals into the periods that a rollout compares.
+/// Turns one service's cumulative request totals into counts for the three periods that a rollout
+/// compares: before the stage, during the stage, and the last few seconds.
 #[derive(Debug, Clone, Default)]
 pub struct Meter {
     windows: Windows,
-    /// The running counts from which `windows.before` is copied when a stage begins.
+    /// The decaying request counts from outside any rollout. When a rollout stage begins, they
+    /// become its baseline (`windows.before`).
     history: Counts,
     usual: Vec<f64>,
     read: Totals,
     read_at: Timestamp,
-    /// A checkpoint of the number of requests started and its time, used to detect slow requests
-    /// that are still pending.
+    /// The number of requests that had started by an earlier time, and that time. If fewer requests
+    /// have completed since, the rest are slow requests that are still pending.
     mark: (u64, Timestamp),
     /// Lower bounds on the number of slow requests still pending: now (`overdue`), and when the
     /// stage began (`overdue_before`).
@@ -181,8 +187,9 @@ pub struct Meter {
 }
 
 impl Meter {
-    /// Records the requests since the last call. `is_staged` is true if a rollout's file may have
-    /// affected them, which excludes them from the baseline.
+    /// Records the requests that were added to `totals` since the last call. `is_staged` is true if
+    /// the fleet file being rolled out may have affected these requests, in which case they are
+    /// left out of the baseline.
     pub fn observe(&mut self, totals: &Totals, is_staged: bool, now: Timestamp) {
         let new = totals.with(
             &std::mem::replace(&mut self.read, *totals),
@@ -228,7 +235,8 @@ impl Meter {
         }
     }
 
-    /// Records that the cumulative totals have been reset to 0.
+    /// Records that the agent's cumulative request totals have been reset to 0, so that the next
+    /// reading is counted from zero.
     pub fn restart(&mut self) {
         (self.read, self.mark, self.overdue) = Default::default();
     }
@@ -242,7 +250,8 @@ impl Meter {
         self.overdue_before = self.overdue;
     }
 
-    /// Returns the counts as of the last observation, with overdue requests counted as slow.
+    /// Returns the request counts from before and during the rollout stage, as of the last
+    /// observation. Requests that have been pending for too long are counted as slow.
     pub fn windows(&self) -> Windows {
         let (mut windows, overdue) = (self.windows, (self.overdue - self.overdue_before).max(0.0));
         for counts in [&mut windows.stage, &mut windows.recent] {

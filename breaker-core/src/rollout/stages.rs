@@ -27,7 +27,8 @@ pub struct Candidate {
 pub struct Stages {
     /// The names of the agents in the first stage.
     pub agents: Vec<String>,
-    /// The POP that the second stage adds, or `None` if the fleet has only one POP.
+    /// The POP whose agents get the new fleet file in the second stage, or `None` if the fleet has
+    /// only one POP.
     pub pop: Option<String>,
 }
 
@@ -61,8 +62,10 @@ impl Stages {
     }
 }
 
-/// Returns the candidates with at least half the median number of affected requests, least busy
-/// first. If no requests are affected, returns all candidates.
+/// Returns the candidates that are suitable for a rollout stage, least busy first. A candidate is
+/// suitable if the change affects at least half as many of its requests as of the median
+/// candidate's, so that a problem would show. If no requests are affected, all candidates are
+/// suitable.
 fn fitting(all: &[Candidate]) -> Vec<&Candidate> {
     let mut affected = Vec::from_iter(
         all.iter()

@@ -20,8 +20,8 @@ const STAYS: f64 = 0.1;
 const WORSE: f64 = 1.1;
 
 impl Drill {
-    /// Returns the drill's report, updated to `now`. The committed report may be older, because it
-    /// is committed only on significant changes.
+    /// Returns the drill's report, updated with the traffic `seen` up to `now`. The stored report
+    /// may be older, because it is saved only on significant changes.
     pub fn report_with(
         &self,
         seen: &DrillObservation,
@@ -65,8 +65,8 @@ impl Drill {
                 .find(|(name, _)| name.as_str() == self.backend.region());
             own.map_or(0.0, |(_, rate)| *rate)
         };
-        // A drill limited to some POPs skips the rate check, because the other POPs keep using the
-        // region.
+        // Skip the check that the region has lost its traffic if the drill covers only some POPs,
+        // because the other POPs keep using the region.
         let left = !self.pops.is_empty() || rate(&seen.rates) <= STAYS * rate(&report.before);
         left && recent(seen).is_some_and(|rate| rate >= self.success_rate)
     }
@@ -175,8 +175,9 @@ fn served(seen: &DrillObservation) -> Option<f64> {
     recent.or_else(|| seen.total.success_rate())
 }
 
-/// Returns the success rate of the last second, ignoring a single failure. The drill makes trial
-/// requests fail by design, and at low traffic one of them would decide the result.
+/// Returns the success rate of the last second of a drill, ignoring a single failure. A drill makes
+/// the breaker's trial requests fail by design, and at low traffic one failed trial would decide
+/// the drill's result.
 fn recent(seen: &DrillObservation) -> Option<f64> {
     let Callers {
         succeeded, failed, ..

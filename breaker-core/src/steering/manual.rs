@@ -12,9 +12,9 @@ use crate::{
 /// A region that gets at most this share of a POP group's demand counts as unused by that group.
 const UNUSED: f64 = 1e-6;
 
-/// The token share of traffic that a POP group keeps in a full region while its requests are being
-/// shed. The region then still counts as in use, so the group can send more there later without an
-/// operator's approval.
+/// The tiny share of its traffic that a group of POPs keeps sending to a full region while its
+/// requests are being shed. The region then still counts as in use, so the group can later send
+/// more there without an operator's approval.
 const FOOTHOLD: f64 = 2.0 * UNUSED;
 
 /// An operator is asked to approve an additional region only if it would get at least this share of
@@ -42,8 +42,9 @@ impl Stepping<'_> {
         self.propose(input);
     }
 
-    /// Proposes the plan that mode `automatic` would reach after any gradual failback, if it needs
-    /// regions that the active plan does not use.
+    /// Asks an operator to approve a new failover plan, if the best plan needs regions that the
+    /// active plan does not use. The best plan is the one that mode `automatic` would reach after
+    /// any gradual failback.
     fn propose(&mut self, input: &PlanInput) {
         let bounds = Bounds {
             held: self.next.proposed.as_ref().or(self.next.plan.as_ref()),
@@ -95,8 +96,9 @@ impl Stepping<'_> {
     }
 }
 
-/// Returns the regions that each group of POPs may use without approval: those it already uses, or
-/// its first choice if it uses none yet. If all of those are drained, every region is allowed.
+/// Returns the regions that each group of POPs may use without an operator's approval. These are
+/// the regions that the group already uses, or its first choice if it uses no region yet. If all of
+/// these regions are drained, the group may use any region.
 fn within(current: Option<&Plan>, input: &PlanInput) -> Within {
     let drained = |name: &RegionName| input.regions.get(name).is_some_and(|r| r.drained);
     let of = |order: &RegionOrder| {
@@ -116,10 +118,13 @@ fn within(current: Option<&Plan>, input: &PlanInput) -> Within {
     orders.map(|order| (order.clone(), of(order))).collect()
 }
 
-/// Adjusts a new plan so that no group of POPs loses its approved regions. If none of a group's
-/// regions admits requests, it keeps its previous shares, so that clients are rejected with the
-/// breaker's reason instead of being shed. If a group's regions are full, it keeps a token share in
-/// each.
+/// Adjusts a new failover plan so that no group of POPs loses the regions that an operator approved
+/// for it:
+///
+/// - If none of the group's regions admits requests, the group keeps its previous shares. Clients
+///   are then rejected with the breaker's reason instead of being shed.
+/// - If the group's regions are full, the group keeps a tiny share in each, so that they still
+///   count as in use.
 fn stay(plan: &mut Plan, current: Option<&Plan>, used: &Within) {
     let regions = &plan.regions;
     for (order, origin) in &mut plan.origins {
@@ -167,8 +172,9 @@ fn needs_more(wanted: &Plan, used: &Within) -> bool {
     })
 }
 
-/// Limits a newly approved plan to the first step of a gradual failback, in which only the share
-/// `part` of the demand moves. Traffic is not held back in a region that no longer admits requests.
+/// Scales back a newly approved failover plan to the first step of a gradual failback, so that only
+/// the share `part` of the demand moves at first. If the traffic's current region no longer admits
+/// requests, all of the traffic moves at once.
 fn begin(plan: &mut Plan, current: &Plan, part: f64) {
     let regions = &plan.regions;
     for (order, origin) in &mut plan.origins {

@@ -86,7 +86,8 @@ impl Stepping<'_> {
         }
     }
 
-    /// Activates `plan` and records the resulting events.
+    /// Makes `plan` the service's active failover plan, and records events for the change and for
+    /// any start or end of load shedding.
     pub(super) fn put(&mut self, plan: Plan, approved: bool) {
         let old = self.next.plan.replace(plan.clone());
         self.changed();

@@ -18,17 +18,19 @@ const DRILL_LOOK: Duration = Duration::from_millis(100);
 /// ended the drill has died.
 const AFTER_DRILL: Duration = Duration::from_secs(10);
 
-/// A learned capacity is committed when it has grown by this factor.
+/// A region's stored capacity is raised only once the newly learned capacity exceeds it by this
+/// factor, so that small changes are not committed.
 const LEARNED_MORE: f64 = 1.05;
 
-/// A lower learned capacity is stored only once it has fallen to this share of the stored value.
-/// The wide margin keeps replicas with slightly different measurements from repeatedly overwriting
-/// each other.
+/// A region's stored capacity is lowered only once the newly learned capacity falls below this
+/// share of it. The wide margin keeps replicas with slightly different measurements from repeatedly
+/// overwriting each other.
 const LEARNED_LESS: f64 = 0.8;
 
 impl Steering {
-    /// Applies one input and returns the result without modifying `self`. The calling code commits
-    /// or discards `next`.
+    /// Computes the service's next failover plan, drains and drill from one input, without
+    /// modifying `self`. The calling code commits or discards the new state, which is in the
+    /// result's `next` field.
     pub fn step(
         &self,
         input: SteeringInput<'_>,
@@ -54,8 +56,9 @@ impl Steering {
         stepping.finish()
     }
 
-    /// Returns the region of a drill that has just ended. The region was never really unhealthy, so
-    /// traffic need not return gradually.
+    /// Returns the region that a failure drill targeted, if the drill has just ended. Traffic may
+    /// return to that region at once instead of gradually, because the region was never really
+    /// unhealthy.
     pub(super) fn rehearsed(&self, now: Timestamp) -> Option<&str> {
         let ended = |drill: &&Drill| {
             drill.state != DrillState::Running && now.since(drill.ends) < AFTER_DRILL
@@ -144,7 +147,8 @@ impl Stepping<'_> {
         }
     }
 
-    /// Updates learned capacities and removes regions that are gone.
+    /// Stores each region's learned capacity if it has changed significantly, and forgets the
+    /// capacities of regions that the service no longer has.
     fn learn(&mut self, learned: &BTreeMap<RegionName, f64>, seen: &Observed) {
         let before = self.next.learned.clone();
         let known = &mut self.next.learned;

@@ -1,4 +1,5 @@
-//! Moves a circuit into a new state, and records the transition as an event.
+//! Moves a breaker into a new state, fleet-wide or for one POP, and records the transition as an
+//! event.
 
 use std::time::Duration;
 
@@ -20,14 +21,14 @@ impl Stepping<'_> {
         opening: Opening,
     ) {
         let before = self.next.circuit(pop).map_or(0, Circuit::trips);
-        // If no other region can serve, trial requests cost nothing, so a failed one does not
-        // lengthen the open period.
+        // If no other region can serve, a failed trial request does not lengthen the time that the
+        // breaker stays open, because trials then cost nothing.
         let again = self.policy.is_alone && reason == TripReason::TrialFailed;
         let trips = before.saturating_sub(u32::from(again));
         let mut until = self.now + opening.duration(self.policy, trips);
         if !self.policy.tries_side_by_side() {
-            // Stay open until all outstanding trial leases have expired, so that rounds of trials
-            // do not overlap.
+            // Keep the breaker open until every permission to send a trial request (lease) has
+            // expired, so that one round of trials does not overlap the next.
             let circuits = self.next.circuits();
             let out = circuits.flat_map(|(_, circuit)| circuit.leases());
             until = out.map(|lease| lease.expires).fold(until, Timestamp::max);
@@ -62,8 +63,9 @@ impl Stepping<'_> {
         self.next.slow = false;
         let closed = Circuit::Closed {
             since: self.now,
-            // Start the ramp at `RAMP_FLOOR`, but delay its rise by the time it would have taken to
-            // get there from zero. The ramp then still lasts `duration`.
+            // The recovery ramp admits the share `RAMP_FLOOR` from the start. Hold it there for as
+            // long as rising from zero would have taken, so that the whole ramp still lasts
+            // `duration`.
             ramp: (!duration.is_zero()).then(|| Ramp {
                 from: RAMP_FLOOR,
                 from_at: self.now + duration.mul_f64(RAMP_FLOOR),

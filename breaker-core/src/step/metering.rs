@@ -27,16 +27,16 @@ impl Stepping<'_> {
         }
     }
 
-    /// Removes a throttle that was caused by overload responses. A throttle caused by queueing
-    /// stays, because it would be set again immediately.
+    /// Removes the backend's throttle if overload responses caused it. A throttle caused by
+    /// queueing at the backend is kept, because it would be set again immediately.
     pub(super) fn unmeter(&mut self) {
         if !self.next.is_metered_for_slowness() {
             self.set_throttle(None, None);
         }
     }
 
-    /// Updates the throttle like [`meter`](Self::meter), but for a backend that queues excess
-    /// requests instead of rejecting them.
+    /// Throttles a backend to the share `admission` of its demand. This is the counterpart of
+    /// [`meter`](Self::meter) for a backend that queues excess requests instead of rejecting them.
     pub(super) fn meter_slow(&mut self, admission: f64, load: &Load) {
         let acts = matches!(self.next.mode(self.policy), Mode::Enforce | Mode::Shadow);
         let closed = self.next.fleet.state() == StateName::Closed;
@@ -60,8 +60,8 @@ impl Stepping<'_> {
                     wanted: load.per_second(load.wanted),
                 });
             }
-            // Report the end of the throttle only if the breaker is closed. If it opened instead,
-            // the transition event covers that.
+            // Record an event for the end of the throttle only if the breaker is closed. If the
+            // throttle ended because the breaker opened, the event for the opening is enough.
             (Some(before), None) if self.next.state(self.policy, None) == StateName::Closed => {
                 let lasted = self.now.since(before.since);
                 self.happened(Happening::ThrottleEnded(lasted));

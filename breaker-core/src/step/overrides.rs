@@ -39,7 +39,8 @@ impl Stepping<'_> {
             (Some(old), None) => self.happened(Happening::OverrideEnded(old.clone(), expired)),
             (None, None) => return,
         }
-        // After FORCED_OPEN the backend's health is unknown, so trials decide.
+        // When a FORCED_OPEN override ends, the backend's health is unknown, so let trial requests
+        // decide whether the breaker closes.
         let forced_open = |over: &Override| over.mode == Mode::ForcedOpen;
         if let Some(old) = old.filter(forced_open)
             && !self.next.over.as_ref().is_some_and(forced_open)
@@ -52,8 +53,8 @@ impl Stepping<'_> {
         }
     }
 
-    /// Makes the fleet-wide circuit HALF_OPEN after a FORCED_OPEN override ends. Outstanding trial
-    /// leases of POP circuits move to the fleet-wide circuit.
+    /// Makes the breaker HALF_OPEN fleet-wide after a FORCED_OPEN override ends. Trial requests
+    /// that were already granted for single POPs become trials of the fleet-wide breaker.
     fn half_open_after_forced(&mut self, created: Timestamp) {
         if let Circuit::Closed { trips, .. } = self.next.fleet {
             let out = self

@@ -10,9 +10,10 @@ use crate::{
 };
 
 impl Stepping<'_> {
-    /// Closes every circuit immediately, without a ramp, and discards all evidence and outstanding
-    /// trials. The trip count is set to zero, even if it includes trips from before the event that
-    /// caused the reset. An operator's override stays in place.
+    /// Closes the breaker immediately, fleet-wide and at every POP, without a recovery ramp. All
+    /// evidence and outstanding trial requests are discarded. The trip count is set to zero,
+    /// including trips that predate the reason for the reset. An operator's override stays in
+    /// place.
     pub(super) fn reset(&mut self) {
         let before: Vec<(Option<PopId>, StateName, bool)> = self
             .next

@@ -1,5 +1,5 @@
-//! Advances a breaker as time passes and evidence changes: opens circuits, ends open periods, and
-//! runs recovery ramps.
+//! Advances a breaker as time passes and evidence changes: opens it, ends its open periods, and
+//! ramps traffic back up after it closes.
 
 use std::time::Duration;
 
@@ -13,13 +13,14 @@ use crate::{
     vantage::Verdict,
 };
 
-/// When new failures cut back a recovery ramp, the ramp pauses so that any further cut is based on
-/// new outcomes. The pause lasts a tenth of the ramp's duration, but at least this long.
+/// The minimum pause in a recovery ramp after new failures have reduced its admitted share. The
+/// pause is normally a tenth of the ramp's duration, and ensures that any further reduction is
+/// based on new outcomes.
 const MIN_HOLD: Duration = Duration::from_secs(1);
 
-/// After a breaker closes, its trip count is cleared once requests have succeeded for as long as it
-/// was open. Progress towards that is stored in this many steps. The number is small because each
-/// update is sent to every agent.
+/// A closed breaker's trip count is cleared once requests have succeeded for as long as the breaker
+/// was open. That time of success is stored in this many increments. The number is small because
+/// each increment is sent to every agent.
 const SERVED_PARTS: u32 = 8;
 
 /// The minimum interval between stored updates of how long requests have succeeded since a breaker
@@ -58,15 +59,19 @@ impl Stepping<'_> {
     }
 
     /// Returns whether the breaker should stay closed because the backend appears to be serving a
-    /// maintenance page. The signs are that it rejects every request with a `Retry-After`, or did
-    /// until a moment ago. This applies only if no other region can serve. The backend's page is
-    /// then more useful to clients than a rejection by the gateway, and is cheap to serve.
+    /// maintenance page. Both of these must hold:
+    ///
+    /// - The backend rejects every request with a `Retry-After`, or did so until a moment ago.
+    /// - No other region can serve.
+    ///
+    /// The maintenance page is then more useful to clients than a rejection by the agent, and is
+    /// cheap to serve.
     pub(super) fn has_own_answer(&self, verdict: &Verdict, opening: Opening) -> bool {
         let (seen, recent) = (&verdict.evidence, verdict.recent);
         let all = &seen.overall;
-        // A backend that keeps serving some requests is overloaded, not in maintenance. Do not
-        // count a few successes from just before the maintenance began, or those of the last
-        // second, when it may have ended.
+        // A backend that keeps serving some requests is overloaded, not in maintenance. For this
+        // check, ignore a few successes that may predate the maintenance. Also ignore the last
+        // second's successes, because the maintenance may just have ended.
         let taken = recent.requests - recent.overloads.min(recent.requests);
         let steadily_serves = all.requests - all.bad > taken + recent.requests / 10 + 1;
         let refuses = seen.rule == TripReason::OverloadRate
@@ -106,8 +111,9 @@ impl Stepping<'_> {
         }
     }
 
-    /// Returns whether the circuit may open: it must have been closed long enough for all replicas
-    /// to be evaluating new evidence.
+    /// Returns whether the breaker may open now for `pop`, or fleet-wide if `pop` is `None`. After
+    /// an earlier trip, the breaker must have been closed long enough for all replicas to be
+    /// evaluating new evidence.
     fn may_trip(&self, pop: Option<&PopId>) -> bool {
         match self.next.circuit(pop) {
             None => true,
@@ -132,9 +138,9 @@ impl Stepping<'_> {
         }
     }
 
-    /// Returns whether a POP's circuit has fully recovered and can be removed. It is kept for the
-    /// policy's `window` after closing. Until then, its closing time is needed to keep the old
-    /// failures from counting as evidence again.
+    /// Returns whether the breaker state kept for one POP can be removed, because the backend has
+    /// fully recovered there. The state is kept for the policy's `window` after closing, because
+    /// its closing time keeps old failures from counting as evidence again.
     fn healthy(&self, pop: &PopId) -> bool {
         match self.next.pops.get(pop) {
             Some(Circuit::Closed {
@@ -173,8 +179,9 @@ impl Stepping<'_> {
         }
     }
 
-    /// Returns whether a circuit should be tried early: it got a long open period while other
-    /// regions could serve, but now none can.
+    /// Returns whether trial requests should start before the breaker's open period ends. This
+    /// happens if a long period was set while other regions could serve, and no other region can
+    /// serve now.
     fn is_long_open(&self, pop: Option<&PopId>) -> bool {
         let circuit = self.next.circuit(pop);
         let tried = circuit.and_then(|circuit| circuit.tried_at(self.policy));
@@ -186,8 +193,8 @@ impl Stepping<'_> {
         let hold = (self.policy.ramp_duration / 10).max(MIN_HOLD);
         let bad_recently = Rule::new(verdict.evidence.rule, self.policy, Baseline::default())
             .is_some_and(|rule| rule.bad_of(verdict.recent) > 0);
-        // Do not reduce the ramp for overload responses, because the throttle already handles
-        // those.
+        // Overload responses must not slow down the recovery ramp, because the throttle already
+        // reduces traffic in response to them.
         let metered =
             self.policy.overload_throttle && verdict.evidence.rule == TripReason::OverloadRate;
         let cut = bad_recently && !metered && nats >= TROUBLE_SCORE;
@@ -216,9 +223,9 @@ impl Stepping<'_> {
         }
     }
 
-    /// Adds to the time for which requests have succeeded since the circuit closed. Once that time
-    /// equals the last open period, clears the trip count. Time is added in a few large steps, each
-    /// only if the backend has traffic and currently shows no sign of failure.
+    /// Tracks how long requests have succeeded since the breaker closed, and clears the trip count
+    /// once that time equals the last open period. The time grows in a few large increments, and
+    /// only while the backend has traffic and shows no sign of failure.
     fn count_served(&mut self, pop: Option<&PopId>, verdict: &Verdict) {
         let now = self.now;
         let good = verdict.seen.requests > 0 && verdict.evidence.is_clean();
@@ -245,8 +252,8 @@ impl Stepping<'_> {
     }
 }
 
-/// Returns the step size in which a closed circuit accumulates its time of successful traffic,
-/// given the length of its last open period.
+/// Returns the increment in which a closed breaker counts up how long its requests have succeeded.
+/// The increment is a fraction of `last_open`, the length of the breaker's last open period.
 pub(crate) fn served_part(last_open: Duration) -> Duration {
     (last_open / SERVED_PARTS).max(MIN_SERVED_PART)
 }

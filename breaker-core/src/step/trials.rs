@@ -1,4 +1,5 @@
-//! Grants and expires trial leases, and applies the results of trial requests to a breaker.
+//! Grants and expires trial leases (an agent's permission to send one trial request), and applies
+//! the results of trial requests to a breaker.
 
 use std::time::Duration;
 
@@ -10,8 +11,9 @@ use crate::{
     time::Timestamp,
 };
 
-/// The maximum number of agents remembered as having had a trial lease. The oldest is dropped
-/// first. This bounds the list while a circuit stays HALF_OPEN waiting for demand.
+/// The maximum number of agents that a breaker remembers as having been chosen for a trial request.
+/// The oldest entry is dropped first. The limit bounds the list while the breaker stays HALF_OPEN
+/// for lack of requests.
 const MAX_TRIED: usize = 64;
 
 impl Stepping<'_> {
@@ -91,16 +93,17 @@ impl Stepping<'_> {
             return;
         };
         let fresh = succeeded > *since + interval.saturating_mul(*successes);
-        // Ignore health checks while a trial lease is outstanding, because a real request is better
-        // evidence.
+        // Count a successful health check towards closing the breaker only if no trial request is
+        // outstanding, because a real request is better evidence.
         if wanted && fresh && leases.is_empty() {
             self.happened(Happening::ProbeSucceeded { pop: pop.clone() });
             self.trial_succeeded(pop.as_ref());
         }
     }
 
-    /// Closes a HALF_OPEN circuit that has too little demand for trials. Waits for `open_duration`
-    /// first, because a low-traffic service may still get a request.
+    /// Closes a HALF_OPEN breaker whose backend has too few requests to run trials. The breaker
+    /// must have been HALF_OPEN for `open_duration`, because a low-traffic service may still get a
+    /// request in that time.
     pub(super) fn close_unwanted(&mut self, pop: Option<&PopId>) {
         let wanted = self.next.wants_trial(self.policy, self.now);
         if let Some(Circuit::HalfOpen { since, leases, .. }) = self.next.circuit(pop)

@@ -8,8 +8,9 @@ use crate::shed::{ByPriority, Mix};
 const MIX_STEP_CALM: f64 = 0.05;
 const MIX_STEP_SHEDDING: f64 = 0.02;
 
-/// Returns the new priority mix if it changed by more than a few percentage points, and by more
-/// than chance explains at this request volume.
+/// Returns the backend's new mix of request priorities, or `None` if the stored mix (`held`) is
+/// still close enough. A priority's share must have changed by more than a few percentage points,
+/// and by more than chance explains at this request volume.
 pub(crate) fn next_mix(held: Mix, directed: ByPriority, admission: f64) -> Option<Mix> {
     let requests = directed.total() * LONGEST.as_secs_f64();
     if requests.is_nan() || requests < 1.0 {

@@ -11,15 +11,18 @@ use crate::{
     window::{Counts, Window},
 };
 
-/// The share of requests that must still get overload responses after excluding the worst agent or
-/// POP, so that one broken network path does not throttle the others.
+/// A backend is throttled only if at least this share of requests gets overload responses even
+/// without the worst agent or POP. One agent's broken network path then cannot throttle all other
+/// agents.
 const CONFIRMED: f64 = 0.02;
 
-/// The period over which other agents must confirm an overload. Gateways that see only successes
-/// report once per second, so a shorter period could miss them.
+/// The period within which other agents must also see overload responses for an overload to count
+/// as confirmed. Agents that see only successes report once per second, so a shorter period could
+/// miss their reports.
 const CONFIRMED_WITHIN: Duration = Duration::from_millis(2500);
 
-/// Returns a POP's counts, excluding agents whose failures nobody else confirms.
+/// Returns a POP's request outcomes since `from`, without those of the `suspects`: agents whose
+/// failures no other agent confirms.
 pub(super) fn trusted(pop: &PopView, suspects: &[Suspect], from: Timestamp) -> Counts {
     let mut counts = pop.total.total_since(from);
     for witness in &pop.worst {
@@ -31,8 +34,9 @@ pub(super) fn trusted(pop: &PopView, suspects: &[Suspect], from: Timestamp) -> C
     counts
 }
 
-/// Returns whether overload responses remain after excluding the worst agent or POP. An agent that
-/// has been the backend's only user for a while needs no confirmation.
+/// Returns whether a backend's overload is confirmed, meaning that overload responses remain after
+/// the worst agent or POP is excluded. No confirmation is needed if one agent has been the
+/// backend's only user for a while.
 pub(super) fn confirmed(
     view: &FleetView,
     metered: &Window,
@@ -54,8 +58,8 @@ pub(super) fn confirmed(
     overloads > 0 && overloads as f64 >= CONFIRMED * tried as f64
 }
 
-/// Returns the total counts without the worst POP, or without the worst agent if there is only one
-/// POP.
+/// Sums the request outcomes since `from`, leaving out the POP with the most overload responses. If
+/// there is only one POP, leaves out its agent with the most overload responses instead.
 fn without_worst(pops: &[&PopView], from: Timestamp) -> Counts {
     let seen: Vec<Counts> = pops.iter().map(|p| p.total.total_since(from)).collect();
     let agents = |pop: &&PopView| -> Vec<Counts> {

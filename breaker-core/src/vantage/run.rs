@@ -18,7 +18,8 @@ use crate::{
     window::{SLOT, Window, slot_start},
 };
 
-/// The demand, in requests per second, up to which a backend counts as low-traffic.
+/// A backend counts as low-traffic up to this many requests per second. A series of consecutive
+/// failures is enough to open such a backend's breaker.
 pub(crate) const QUIET: f64 = 10.0;
 
 /// A margin added to a backend's earlier failure rate when computing how likely consecutive
@@ -26,23 +27,25 @@ pub(crate) const QUIET: f64 = 10.0;
 /// requests.
 const CHANCE: f64 = 0.05;
 
-/// The scores, in nats, at which consecutive failures open a breaker. `BY_ITSELF` normally applies,
-/// and takes 7 failures at a backend that had none before. `IN_A_REGION` applies if the backend's
-/// whole region is down, and takes 3.
+/// How improbable a series of consecutive failures must be to open a breaker, as a negative natural
+/// logarithm of its probability.
+///
+/// `BY_ITSELF` normally applies, and corresponds to 7 failures at a previously healthy backend.
+/// `IN_A_REGION` applies if the backend's whole region is down, and corresponds to 3 failures.
 const BY_ITSELF: f64 = 20.0;
 const IN_A_REGION: f64 = 8.9;
 
-/// The minimum number of failures in a consecutive series that must come from other POPs or agents
-/// than the one with the most failures.
+/// A series of consecutive failures opens a breaker only if at least this many of them come from
+/// outside the POP or agent with the most failures. One broken network path is then not enough.
 const CONFIRMING: u64 = 2;
 
-/// The minimum time that consecutive failures must span. A shorter series may be a burst, or may be
-/// missing successes that are not reported yet.
+/// A series of consecutive failures must span at least this time to open a breaker. A shorter
+/// series may be just a burst, or may lack successes that agents have not reported yet.
 const LASTS: Duration = Duration::from_millis(500);
 
-/// A series of failures counts as fully reported if it has at most this many requests fewer than
-/// the backend's request rate predicts. A larger gap could hide successes that agents have not
-/// reported yet.
+/// A series of consecutive failures counts as fully reported if it falls short of the number of
+/// requests expected in that time by at most this many. A larger shortfall could hide successes
+/// that agents have not reported yet.
 const MISSING: f64 = 2.0;
 
 /// Facts about a backend, other than its outcomes, that affect how many consecutive failures open
@@ -50,12 +53,14 @@ const MISSING: f64 = 2.0;
 pub(crate) struct Prior<'a> {
     /// The requests per second destined for the backend.
     pub(crate) demand: f64,
-    /// Whether the breaker has closed after a recent trip and is not ramping up.
+    /// Whether the breaker tripped recently, has closed again, and is not ramping up traffic. Such
+    /// a breaker reopens after fewer failures.
     pub(crate) is_on_probation: bool,
     pub(crate) is_region_down: &'a dyn Fn() -> bool,
 }
 
-/// The series of consecutive failed or slow requests at the end of a backend's outcomes.
+/// An unbroken series of failed or slow requests that extends up to a backend's most recent
+/// request.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Run {
     pub(crate) bad: u64,
@@ -84,7 +89,8 @@ impl Run {
         run
     }
 
-    /// Returns the longest current series of consecutive failed or slow requests under any rule.
+    /// Returns the backend's current series of consecutive bad requests. Failures, overload
+    /// responses and slow calls each form their own series, and the longest one is returned.
     pub(crate) fn longest(view: &FleetView) -> Self {
         let outcomes = Window::sum(view.pops.iter().map(|pop| &pop.total));
         let rules = Rule::all(&BreakerPolicy::default(), Baseline::default());
@@ -102,9 +108,9 @@ impl Run {
     }
 }
 
-/// Returns a verdict if consecutive failures after `since` justify opening the breaker. This
-/// applies only while another region can serve, because a wrong decision would otherwise reject
-/// clients.
+/// Returns a verdict to open the breaker if the consecutive failures after `since` justify that.
+/// Returns `None` if no other region can serve, because opening the breaker by mistake would then
+/// reject clients.
 pub(crate) fn judge_run(
     view: &FleetView,
     policy: &BreakerPolicy,
@@ -129,7 +135,8 @@ pub(crate) fn judge_run(
         let has_volume =
             volume == BreakerPolicy::default().min_request_volume || run.bad >= volume.into();
         // A single slow response, for example after an idle period, must not reopen a breaker that
-        // has just closed. Slow calls do so only if no request has completed at all.
+        // has just closed. Slow calls therefore reopen the breaker only if no request has completed
+        // at all.
         let is_unanswered =
             || rule.reason != TripReason::SlowCallRate || outcomes.total_since(since).requests == 0;
         let is_relapse = is_quiet && prior.is_on_probation && run.earlier == 0 && is_unanswered();
@@ -168,8 +175,8 @@ enum Scope<'a> {
 }
 
 impl<'a> Scope<'a> {
-    /// Returns whether the consecutive failures affect the whole fleet or one POP. Returns `None`
-    /// if nearly all of them come from one agent.
+    /// Decides where a series of consecutive failures should open the breaker: fleet-wide or for
+    /// one POP. Returns `None` if nearly all of the failures come from one agent.
     fn of(rule: &Rule, run: Run, pops: &[&'a PopView]) -> Option<Self> {
         let bad = |window: &Window| rule.bad_of(rule.total(window, run.onset));
         let worst = *pops.iter().max_by_key(|pop| bad(&pop.total))?;

@@ -16,8 +16,8 @@ pub(super) const REPORTED_WITHIN: Duration = Duration::from_millis(1200);
 /// The period over which a POP's request rate is measured.
 const MEASURED: Duration = Duration::from_secs(1);
 
-/// Caps the failure rate threshold when it is checked against counts that include estimated
-/// successes. The estimate is too rough to check a higher threshold.
+/// The highest failure rate that is required to open a breaker once estimated, not yet reported
+/// successes are included. The estimate is too rough to check a higher configured threshold.
 const MOST_NEEDED: f64 = 0.5;
 
 /// A correction added to the recorded time of a fault's first failure. That time can be up to
@@ -26,11 +26,11 @@ const MOST_NEEDED: f64 = 0.5;
 const ROUNDING: Duration = Duration::from_millis(25);
 const MAX_ROUNDING_SHARE: f64 = 0.7;
 
-/// Returns whether `score` would fall below its threshold after adding the successes that the
-/// agents of `pops` have probably not reported yet.
+/// Returns whether the evidence in `score` would be too weak to open the breaker after adding the
+/// successes that the agents of `pops` have probably not reported yet.
 pub(super) fn may_outweigh(rule: &Rule, score: &Score, pops: &[&PopView], now: Timestamp) -> bool {
-    // No estimate is needed with the throttle enabled, because agents are then asked for immediate
-    // reports.
+    // With the throttle enabled, there is no need to estimate unreported successes, because agents
+    // are asked to report them immediately.
     if rule.is_metered() {
         return false;
     }
@@ -46,11 +46,11 @@ pub(super) fn may_outweigh(rule: &Rule, score: &Score, pops: &[&PopView], now: T
         || rule.nats(requests, score.bad) < CONVICT_SCORE
 }
 
-/// Returns when the failures in `score` began. The time is moved later by up to [`ROUNDING`], but
-/// only if several POPs have traffic and the failures are new.
+/// Returns when the failures in `score` began. The recorded start was rounded down, so it is moved
+/// later by up to [`ROUNDING`] if several POPs have traffic and the failures are new.
 ///
-/// If the backend was already failing some requests, its recorded start may just be a time slot
-/// that looks bad by chance, so it is not corrected.
+/// The start is not corrected for a backend that was already failing some requests, because it may
+/// just be a time slot that looks bad by chance.
 fn began(rule: &Rule, score: &Score, pops: &[&PopView], end: Timestamp) -> Timestamp {
     let bad = |pop: &&PopView| rule.bad_of(rule.total(&pop.total, score.onset - MEASURED));
     let before = pops.iter().map(bad).sum::<u64>().saturating_sub(score.bad);
@@ -66,9 +66,9 @@ fn began(rule: &Rule, score: &Score, pops: &[&PopView], end: Timestamp) -> Times
     }
 }
 
-/// Estimates how many successful requests one POP has not reported yet for the period `failures`.
-/// The estimate is the number expected from the POP's rate in its last fully reported second, minus
-/// the requests already reported since `onset`.
+/// Estimates how many successful requests one POP has handled but not yet reported during the time
+/// range `failures`. The estimate is the number of requests expected at the POP's last fully
+/// reported rate, minus those already reported since the fault's start (`onset`).
 fn served(
     rule: &Rule,
     pop: &PopView,
@@ -82,8 +82,8 @@ fn served(
     let span = failures.end.since(known.max(failures.start));
     let expected = measured as f64 * span.div_duration_f64(MEASURED);
     let reported = since(known.max(onset));
-    // Scale the estimate to the agents without failures, because an agent that saw a failure has
-    // already reported all of its successes.
+    // Count unreported successes only for the estimated share of agents that saw no failure,
+    // because an agent that saw a failure has already reported all of its successes.
     let without_failure = (-(rule.bad_of(reported) as f64) / f64::from(pop.agents.max(1))).exp();
     (expected - reported.requests as f64) * without_failure
 }

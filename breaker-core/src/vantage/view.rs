@@ -12,9 +12,9 @@ use crate::{
     window::Window,
 };
 
-/// The maximum number of agents per POP that are considered when finding the one that contributes
-/// most to the evidence of failure. Each candidate requires rescoring the POP without it, so only
-/// the agents with the highest scores of their own are tried.
+/// The maximum number of agents per POP that are examined to find the agent that contributes most
+/// to the evidence of failure. Examining an agent means scoring the whole POP again without it, so
+/// only the agents with the worst results are examined.
 const COMPARED: usize = 16;
 
 /// One agent's outcomes, kept separately so that they can be subtracted from a POP's total.
@@ -35,7 +35,7 @@ pub struct Witness {
 pub struct PopView {
     /// The POP that this view covers.
     pub pop: PopId,
-    /// The number of agents with traffic in the window.
+    /// The number of the POP's agents that have recently sent requests to the backend.
     pub agents: u32,
     /// The combined outcomes of all of the POP's agents.
     pub total: Window,
@@ -43,9 +43,11 @@ pub struct PopView {
     /// `total`. Each replica adds at most one agent per rule (failures, overload, slow calls). An
     /// agent that moved between replicas has a single merged entry.
     pub worst: Vec<Witness>,
-    /// The time up to which four fifths of the POP's agents have reported: see [`PopView::heard`].
+    /// The time up to which four fifths of the POP's agents have reported their outcomes. Later
+    /// counts may be incomplete. Set by [`PopView::heard`].
     pub heard: Timestamp,
-    /// The time up to which a quarter of the POP's agents without failures have reported: see
+    /// The time up to which at least a quarter of the POP's failure-free agents have reported their
+    /// outcomes, which is enough to show whether the backend still serves requests. Set by
     /// [`PopView::partly_heard`].
     pub partly_heard: Timestamp,
     /// The number of connected agents, with or without traffic, or 0 if unknown.
@@ -57,8 +59,9 @@ pub struct PopView {
 }
 
 impl PopView {
-    /// Builds the view from every agent's window. The worst agents are picked by the evidence
-    /// since `since`, see `Breaker::evidence_since`.
+    /// Sums the request outcomes of a POP's agents, and keeps those of the worst agents separately
+    /// so that they can be excluded later. Only outcomes after `since` decide which agents are
+    /// worst (see `Breaker::evidence_since`).
     pub fn of_agents<'a>(
         pop: PopId,
         agents: impl Iterator<Item = (&'a AgentId, &'a Window)>,
@@ -71,9 +74,9 @@ impl PopView {
         Self::of_total(pop, total, agents.len(), &agents, policy, baseline, since)
     }
 
-    /// Builds the view like [`Self::of_agents`], from the precomputed `total` of all `count` agents
-    /// with traffic. `agents` only needs to list those with failed or slow requests, or the sole
-    /// agent if `count` is 1.
+    /// Builds a POP's outcome summary like [`Self::of_agents`], from the precomputed `total` of all
+    /// `count` agents with traffic. `agents` needs to list only the agents with failed or slow
+    /// requests, or the sole agent if `count` is 1.
     pub fn of_total(
         pop: PopId,
         total: Window,
@@ -104,9 +107,9 @@ impl PopView {
             .collect();
         accused.sort_by_key(|(agent, _)| *agent);
         accused.dedup_by_key(|(agent, _)| *agent);
-        // List a POP's only agent by name even if it has no failures. If it reconnects to another
-        // replica, its outcomes from both replicas can then be merged. Otherwise they would look
-        // like those of two different agents.
+        // Record a POP's only agent by name even if it has no failures. If the agent reconnects to
+        // another replica, the name lets its outcomes from both replicas be merged, instead of
+        // looking like those of two different agents.
         if let (1, &[alone]) = (count, agents) {
             accused = vec![alone];
         }
@@ -120,9 +123,9 @@ impl PopView {
         view
     }
 
-    /// Sets the times at which the POP's agents with traffic last reported. Without this call, the
-    /// view counts as complete. A fifth of the agents may be late, so that one hung agent does not
-    /// delay the verdict.
+    /// Records up to when the POP's outcomes are complete, given the `times` at which its agents
+    /// with traffic last reported. The slowest fifth of the agents is ignored, so that one hung
+    /// agent does not delay the verdict. Without this call, all outcomes count as complete.
     #[must_use]
     pub fn heard(mut self, mut times: Vec<Timestamp>) -> Self {
         let late = times.len() / 5;
@@ -131,9 +134,10 @@ impl PopView {
         self
     }
 
-    /// Sets the times at which the POP's agents with traffic and without failures last reported.
-    /// Failures are reported immediately, so a quarter of these agents is enough to show whether
-    /// requests are still served. Call this after [`heard`](Self::heard).
+    /// Records up to when enough successes have been reported to show whether the backend still
+    /// serves requests. `times` holds the last report times of the POP's agents that have traffic
+    /// but no failures. A quarter of these agents is enough, because failures are reported
+    /// immediately. Call this after [`heard`](Self::heard).
     #[must_use]
     pub fn partly_heard(mut self, mut times: Vec<Timestamp>) -> Self {
         let late = times.len() - times.len().div_ceil(HEARD_SHARE);
@@ -170,8 +174,9 @@ fn nth(times: &mut [Timestamp], earlier: usize) -> Option<Timestamp> {
     (earlier < times.len()).then(|| *times.select_nth_unstable(earlier).1)
 }
 
-/// Returns the agent whose exclusion weakens the evidence most. Ties go to the agent with the
-/// strongest evidence of its own, then to the first by name.
+/// Returns the agent that contributes most to the evidence that the backend is failing, found by
+/// scoring the POP without each agent in turn. Ties go to the agent with the worst results of its
+/// own, then to the first by name.
 fn worst_by<'a>(
     rule: &Rule,
     total: &Window,
@@ -198,7 +203,8 @@ fn worst_by<'a>(
         .map(|(_, _, agent, window)| (agent, window))
 }
 
-/// All evidence about one backend.
+/// The request outcomes that the whole fleet has reported for one backend, from which its breaker's
+/// decisions are made.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct FleetView {
     /// The outcomes reported by each POP.
@@ -220,7 +226,8 @@ impl FleetView {
         })
     }
 
-    /// Adds another replica's view.
+    /// Adds the outcomes and agent counts that another control-plane replica has collected for the
+    /// same backend.
     pub fn merge(&mut self, other: &Self) {
         for view in &other.pops {
             match self.pops.iter_mut().find(|p| p.pop == view.pop) {

@@ -11,7 +11,8 @@ use crate::time::Timestamp;
 const DOWN_FAILURES: u64 = 20;
 const DOWN_FOR: Duration = Duration::from_secs(1);
 
-/// A sample of outcomes is evaluated once it has `SAMPLE_SIZE` requests and spans `SAMPLE_TIME`.
+/// A backend's health is re-evaluated once the newly collected outcomes include `SAMPLE_SIZE`
+/// requests and span `SAMPLE_TIME`.
 const SAMPLE_SIZE: u64 = 5;
 const SAMPLE_TIME: Duration = Duration::from_secs(1);
 
@@ -23,8 +24,9 @@ const WELL: f64 = 0.9;
 const FULL_FACTOR: f64 = 2.0;
 const FULL_EXTRA_SECONDS: f64 = 0.05;
 
-/// The fractions by which the baseline latency moves towards a faster sample (`USUAL_FALLS_BY`) and
-/// towards a slower one (`USUAL_RISES_BY`).
+/// How quickly a backend's baseline latency follows new measurements. It closes the fraction
+/// `USUAL_FALLS_BY` of the gap to a faster sample, but only `USUAL_RISES_BY` of the gap to a slower
+/// one.
 const USUAL_FALLS_BY: f64 = 0.5;
 const USUAL_RISES_BY: f64 = 0.01;
 
@@ -64,8 +66,8 @@ pub struct Recent {
     /// The number of failures since the last served request, with the times of the first and the
     /// last.
     failures: (u64, Timestamp, Timestamp),
-    /// Whether a trial request has stayed pending, instead of failing immediately, since the last
-    /// served request.
+    /// Whether a trial request has stayed pending instead of failing immediately, at any time after
+    /// the last served request. If so, the backend does not count as completely down.
     keeps_waiting: bool,
     /// The outcomes that have not been evaluated yet, and the time of the first one.
     sample: (Ends, Timestamp),
@@ -152,7 +154,8 @@ impl Recent {
             .is_some_and(|(at, _)| now.since(at) < REMEMBERED_FOR)
     }
 
-    /// Returns the share of its failover traffic that the backend should currently receive.
+    /// Returns the share of its failover traffic that the backend should currently receive. The
+    /// share drops below 1 when most clients give up waiting, and then recovers gradually.
     pub(super) fn room(&self, now: Timestamp) -> f64 {
         self.overrun.map_or(1.0, |(at, room)| {
             (room + ROOM_REGAINED * now.since(at).as_secs_f64()).min(1.0)

@@ -13,8 +13,8 @@ const LATEST: u64 = 40;
 /// The maximum age of any outcome that counts as evidence.
 pub const LONGEST_REACH: Duration = Duration::from_hours(1);
 
-/// Returns the age of the oldest of a backend's `outcomes` that still counts as evidence. The
-/// result is at least `window`.
+/// Returns how far back a backend's `outcomes` count as evidence for its breaker. The result is
+/// `window`, or longer if the backend has too few requests within `window`.
 pub fn reach<'a>(
     outcomes: impl Iterator<Item = &'a Window> + Clone,
     window: Duration,

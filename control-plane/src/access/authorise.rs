@@ -33,7 +33,8 @@ impl Access {
         }
         let need = need(path);
         let who = match bearer(headers) {
-            // An invalid token is rejected even if the call does not need a token.
+            // If the client sent a token, always verify it. An invalid token is rejected even on a
+            // call that needs no token.
             Some(token) if need == Need::Envoy => self.with_join_token(token, peer, now),
             Some(token) => self.with_token(token, peer, now),
             None => match self.without_token(need, headers, peer, now) {
@@ -56,8 +57,9 @@ impl Access {
         })
     }
 
-    /// Returns whether a connection has a valid certificate, or uses plain text from a trusted
-    /// address. All other connections share a much smaller connection limit.
+    /// Returns whether a connection is trusted, meaning that it has a valid certificate or uses
+    /// plain text from an allowed address. Untrusted connections share a much smaller connection
+    /// limit.
     pub fn expects(&self, peer: &Peer) -> bool {
         match &peer.proof {
             Proof::Certificate(_) => true,
@@ -111,8 +113,8 @@ impl Access {
         Ok(())
     }
 
-    /// Returns the PKI that verifies tokens. Fails if there is none, or if the token crossed the
-    /// network in plain text.
+    /// Returns the PKI (the fleet's CA and keys) with which to verify a client's token. Fails if
+    /// the control plane runs without a PKI, or if the token crossed the network in plain text.
     fn pki_for_token(&self, peer: &Peer) -> Result<&Pki, String> {
         let Some(pki) = &self.pki else {
             return Err(
@@ -129,9 +131,10 @@ impl Access {
         Ok(pki)
     }
 
-    /// Authenticates an Envoy by its join token. Other agents exchange that token for a
-    /// certificate, but an Envoy cannot, so it sends the token with every call. The token's ID
-    /// serves as the agent name until the Envoy's node ID is known.
+    /// Authenticates an Envoy by its join token (the token that admits new agents to the fleet).
+    /// Other agents exchange the join token for a certificate. An Envoy cannot do that, so it sends
+    /// the token with every call. The token's ID serves as the agent name until the Envoy's node ID
+    /// is known.
     fn with_join_token(&self, token: &str, peer: &Peer, now: SystemTime) -> Result<Who, String> {
         let checked = JoinToken::check(token, &self.pki_for_token(peer)?.current().roots, now);
         let token = checked.map_err(|error| error.to_string())?;
@@ -215,9 +218,10 @@ impl Access {
         Ok(())
     }
 
-    /// Rejects a person or agent that has been revoked indefinitely, however new its credential is.
-    /// External issuers renew credentials automatically, so otherwise the next renewal would
-    /// restore access. Only an admin can lift such a revocation.
+    /// Rejects a person or agent that has been revoked indefinitely, even if the credential was
+    /// issued after the revocation. This is needed because external issuers renew credentials
+    /// automatically, and a renewal must not restore access. Only an admin can lift such a
+    /// revocation.
     fn check_locked_out(&self, holder: &Holder) -> Result<(), String> {
         let subject = Subject::of(holder)
             .map(|subject| subject.to_string())
@@ -233,8 +237,9 @@ impl Access {
         }
     }
 
-    /// Returns the identity that a certificate proves. A client that presents this replica's own
-    /// certificate can read the `--pki` directory, so it is treated as an admin.
+    /// Returns the identity that a client's certificate proves. A client that presents this
+    /// replica's own certificate is treated as an admin, because that client evidently has access
+    /// to the `--pki` directory.
     fn holder_of(&self, certificate: &Certificate) -> Holder {
         let is_own = self
             .pki
@@ -292,8 +297,8 @@ impl Access {
                     until: certificate.until,
                 };
                 let checked = match need {
-                    // This call renews a certificate, which is allowed even after it has expired.
-                    // So check only whether it was revoked.
+                    // The client is renewing its certificate, which is allowed even if the
+                    // certificate has expired. So check only whether the certificate was revoked.
                     Need::Certificate => self
                         .check_revoked(&known)
                         .map_err(|why| format!("the certificate was revoked by {why}")),

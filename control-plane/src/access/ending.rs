@@ -37,8 +37,9 @@ pub(super) fn until_revoked(body: Body, plane: Arc<Plane>, who: Vec<Known>) -> B
     })
 }
 
-/// Waits until a token or certificate expires or is revoked, and returns the status that says
-/// which.
+/// Waits until a client's token or certificate expires or is revoked, and returns an
+/// `UNAUTHENTICATED` status with the reason. `aliases` holds the credential once for each name that
+/// the client has.
 pub(crate) async fn until_ended(plane: &Plane, aliases: &[Known]) -> Status {
     let mut record = plane.access.record.subscribe();
     loop {
@@ -53,7 +54,9 @@ pub(crate) async fn until_ended(plane: &Plane, aliases: &[Known]) -> Status {
             who.until.duration_since(now).unwrap_or_default()
         });
         tokio::select! {
-            // `changed` cannot fail, because `plane` owns the sender.
+            // Wake up when the revocations change or the credential expires. The result of
+            // `changed` is ignored because it fails only if the sender is dropped, and `plane` owns
+            // the sender.
             _ = record.changed() => {}
             () = tokio::time::sleep(left) => {}
         }

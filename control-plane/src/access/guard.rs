@@ -53,8 +53,8 @@ where
     }
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
-        // Every connection should have a `Peer`. If it is missing anyway, treat the connection as
-        // plain text from an unknown address.
+        // Every request should carry a `Peer`, which describes the client's connection. If the
+        // `Peer` is missing, treat the connection as plain text from an unknown address.
         let peer = request.extensions().get::<Peer>().cloned();
         let peer = peer.unwrap_or(Peer {
             address: None,
@@ -75,9 +75,9 @@ where
                     .unwrap_or_default();
                 let answer = self.inner.call(request);
                 match who {
-                    // Make a person's response stream end when their credential is revoked. An
-                    // agent's stream needs no such wrapper, because it checks for revocation
-                    // itself.
+                    // If the client is a person, make the response stream end when their credential
+                    // is revoked. Streams to agents need no such wrapper, because their handlers
+                    // check for revocation themselves.
                     Who::Known(known) if matches!(known.holder, Holder::Person { .. }) => {
                         let plane = self.plane.clone();
                         Box::pin(async move {

@@ -3,8 +3,9 @@
 //!
 //! Each token's creators are stored in the access record's map of join tokens, under the key
 //! `made/ID`. The value is a set of `SECONDS SUBJECT` strings, each giving the issue time and the
-//! subject of a creator's credential. The join token map is reused because control planes of
-//! release e8bd73a preserve and merge its entries, whereas they would drop a new field.
+//! subject of a creator's credential. The join token map is used instead of a new field for
+//! compatibility: control planes of release e8bd73a preserve and merge the map's entries, but would
+//! drop a field that they do not know.
 
 use std::{
     collections::BTreeMap,
@@ -16,14 +17,16 @@ use tonic::Status;
 use super::{Known, Subject, revoking::lockout};
 use crate::store::{AccessRecord, JoinTokenUse, Revocation};
 
-/// The key prefix of the entries that record a token's creator.
+/// The key prefix of the entries that record who created a token. These entries are stored in the
+/// access record's map of join tokens, and the prefix sets them apart from real join tokens.
 pub(crate) const PREFIX: &str = "made/";
 
 /// The maximum number of tokens whose creator is recorded. It stays below 10,000, at which the
 /// access record starts to evict entries.
 const MAX_TOKENS: usize = 9000;
 
-/// Records that `maker` created the token `id`, under every name that the creator has.
+/// Records who created the token `id`, so that revoking the creator also revokes the token. `maker`
+/// holds the creator's credential once for each name that the creator has.
 pub(crate) fn note(
     record: &mut AccessRecord,
     maker: &[Known],
@@ -32,8 +35,8 @@ pub(crate) fn note(
 ) -> Result<(), Status> {
     if record.join_tokens.len() >= MAX_TOKENS {
         return Err(Status::resource_exhausted(format!(
-            "the limit of {MAX_TOKENS} unexpired tokens is reached: use shorter lifetimes, or \
-             run rampctl token create --pki"
+            "the limit of {MAX_TOKENS} unexpired tokens has been reached: use shorter lifetimes, \
+             or run rampctl token create --pki"
         )));
     }
     let mut makers = BTreeMap::new();
@@ -43,8 +46,8 @@ pub(crate) fn note(
             .into_iter()
             .chain(token.map(Subject::Token));
         makers.extend(subjects.map(|subject| (subject.to_string(), known.made)));
-        // If the creator logged in with a token, also record the people who created that token,
-        // because the new token may outlive it.
+        // If the new token's creator logged in with a token, also record the people who created
+        // that login token, because the new token may outlive the login token.
         let parent = token.and_then(|id| record.join_tokens.get(&format!("{PREFIX}{id}")));
         makers.extend(
             parent
@@ -53,8 +56,8 @@ pub(crate) fn note(
                 .map(|(person, made)| (person.to_owned(), made)),
         );
     }
-    // Check for revocation again, because the store may have revocations that this replica lacked
-    // when it authorised the call.
+    // Check again that no creator of the token has been revoked. The record from the store may
+    // contain revocations that this replica did not know when it authorised the call.
     if let Some((maker, _)) = makers
         .iter()
         .find(|(maker, made)| revocation_of(record, maker, **made).is_some())
@@ -80,8 +83,10 @@ pub(crate) fn note(
     Ok(())
 }
 
-/// Revokes every token whose creator is a revoked person. In contrast, if token A was used to
-/// create token B, revoking A leaves B valid, because that is how a script rotates its own token.
+/// Revokes every token that was created by a person who is now revoked.
+///
+/// Revoking a token, unlike revoking a person, has no such effect. If token A was used to create
+/// token B, revoking A leaves B valid, so that a script can rotate its own token.
 pub(super) fn revoke_made(record: &mut AccessRecord) {
     let revoked = valid(record).filter_map(|(id, entry)| {
         let (person, revoked) = persons(entry)
@@ -97,7 +102,8 @@ pub(super) fn revoke_made(record: &mut AccessRecord) {
     record.revocations.extend(revoked);
 }
 
-/// Returns the revocation, if any, that applies to a credential issued to `person` at `made`.
+/// Returns the revocation, if any, that invalidates a credential of `person`. `made` is the time at
+/// which the credential was issued.
 fn revocation_of<'r>(
     record: &'r AccessRecord,
     person: &str,
@@ -107,7 +113,8 @@ fn revocation_of<'r>(
     revoked.or_else(|| Some(lockout(record, person)?.1))
 }
 
-/// Returns the IDs of the unrevoked tokens that `subject`, a person or a token, created.
+/// Returns the IDs of the tokens that were created by `subject` and have not been revoked.
+/// `subject` names either a person or the token that the creator logged in with.
 pub(crate) fn made_by(record: &AccessRecord, subject: &str) -> Vec<String> {
     let made = valid(record).filter(|(_, entry)| makers(entry).any(|(maker, _)| maker == subject));
     made.map(|(id, _)| id.to_owned()).collect()

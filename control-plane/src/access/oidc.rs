@@ -17,7 +17,8 @@ pub(crate) use self::claims::MAX_NAME;
 pub use self::roles::RoleRule;
 use super::Known;
 
-/// The clock skew that is tolerated between the provider and this host.
+/// The clock difference between the identity provider and this host that is tolerated when checking
+/// a token's validity period.
 const LEEWAY: Duration = Duration::from_secs(60);
 
 /// An OpenID Connect provider, and the rules that map its tokens to roles.
@@ -25,7 +26,8 @@ pub struct Oidc {
     issuer: String,
     audience: String,
     roles: Vec<RoleRule>,
-    /// The rules that grant a role for only one owner's services, each with that owner's name.
+    /// The rules that grant a role only on the services of one owner (a team that owns services).
+    /// Each rule is paired with the owner's name.
     pub(crate) of_owners: Vec<(RoleRule, String)>,
     keys: Keys,
 }
@@ -50,7 +52,8 @@ impl Oidc {
         })
     }
 
-    /// Sets the CA file and the bearer token file that are used to fetch the provider's keys.
+    /// Sets the CA file and the bearer token file to use when fetching the identity provider's
+    /// signing keys.
     pub(crate) fn with_files(mut self, ca: Option<PathBuf>, token: Option<PathBuf>) -> Self {
         (self.keys.ca_file, self.keys.token_file) = (ca, token);
         self
@@ -71,7 +74,8 @@ impl Oidc {
         Expiry::of_authorities(file, &std::fs::read(file).ok()?)
     }
 
-    /// Returns whether `text` looks like a JWT, which is what providers issue.
+    /// Returns whether `text` looks like a JWT, the token format that OpenID Connect providers
+    /// issue. The token is not verified.
     pub fn is_token(text: &str) -> bool {
         text.starts_with("ey") && text.split('.').count() == 3
     }
@@ -132,7 +136,8 @@ impl Oidc {
         Ok(Known {
             holder: Holder::Person { role, name },
             token: Some(claims["jti"].as_str().unwrap_or_default().to_owned()),
-            // Cap the issue time at the present, because the provider's clock may be ahead.
+            // If the token's issue time (`iat`) is in the future, use the current time instead,
+            // because the identity provider's clock may be ahead of this host's.
             made: claims::time(&claims["iat"]).min(std::time::SystemTime::now()),
             until: claims::time(&claims["exp"]),
         })
@@ -153,8 +158,9 @@ impl Oidc {
         roles
     }
 
-    /// Reloads the provider's keys if none of them signed `token`. Providers start to use a new key
-    /// immediately, so the periodic reload would be too late.
+    /// Reloads the identity provider's signing keys if `token` was not signed by any known key.
+    /// Providers start to use a new key immediately, so the next periodic reload would come too
+    /// late.
     pub(super) async fn learn_key_of(&self, token: &str) {
         if matches!(
             self.verify(token),
@@ -164,7 +170,8 @@ impl Oidc {
         }
     }
 
-    /// Reloads the provider's keys periodically. Never returns.
+    /// Reloads the identity provider's signing keys periodically, to pick up key changes. Never
+    /// returns.
     pub(super) async fn keep_current(&self) {
         self.keys.keep_current().await;
     }
@@ -194,9 +201,10 @@ pub(super) fn provider_of<'p>(providers: &'p [Oidc], token: &str) -> Result<&'p 
     })
 }
 
-/// Returns one copy of `known` for each name that the token's holder has, so that every name can be
-/// checked for revocation. Only OIDC tokens have several names. Even an unverified e-mail address
-/// is included, which is safe because these names are only used to deny access.
+/// Returns one copy of the authenticated identity `known` for each name that the holder of `token`
+/// has, so that every name can be checked for revocation. Only OIDC tokens have several names. Even
+/// an unverified e-mail address is included, which is safe because these names are only used to
+/// deny access.
 pub(crate) fn aliases(known: &Known, token: Option<&str>) -> Vec<Known> {
     let mut all = vec![known.clone()];
     let claims = token

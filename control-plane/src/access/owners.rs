@@ -1,8 +1,9 @@
 //! Implements roles that apply only to the services of certain owners (teams).
 //!
-//! The rest of the code treats a client with such a role as a viewer, so its changes are denied by
-//! default. A call is allowed only if `rules.rs` lists it as open to owners. The call's handler
-//! must then check [`OnlyOwners`].
+//! The rest of the code treats a client with such a role as a viewer, so the client cannot change
+//! anything by default. The client may make a call that needs a higher role only if `rules.rs`
+//! lists the call as open to owners. The call's handler must then restrict the client to the owners
+//! in [`OnlyOwners`].
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,11 +20,13 @@ use super::{
     rules::{Need, VIEWERS_CALL, is_open_to_owners, need},
 };
 
-/// The client's role for each owner's services.
+/// Maps the name of each owner (a team that owns services) to the role that the client has on that
+/// owner's services.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct OwnerRoles(pub(crate) BTreeMap<String, Role>);
 
-/// A request extension that restricts the request to the services of these owners.
+/// A request extension that tells a call's handler to let the client act only on the services of
+/// these owners (teams).
 #[derive(Debug, Clone)]
 pub(crate) struct OnlyOwners(pub(crate) BTreeSet<String>);
 
@@ -37,8 +40,8 @@ impl OnlyOwners {
 }
 
 impl Access {
-    /// Authorises a call like [`authorise`](Self::authorise), but also admits clients that have the
-    /// required role for only some owners.
+    /// Authorises a call like [`authorise`](Self::authorise), but also admits a client that has the
+    /// required role only on the services of certain owners (teams).
     pub(super) fn authorise_with_owners(
         &self,
         path: &str,
@@ -72,8 +75,9 @@ impl Access {
         }
     }
 
-    /// Reads the per-owner roles from the request's token, without verifying it. Only
-    /// [`authorise`](Self::authorise) verifies the token.
+    /// Returns the roles that the request's token grants on the services of individual owners
+    /// (teams). This function does not verify the token, so the request must also pass
+    /// [`authorise`](Self::authorise).
     fn owner_roles(&self, headers: &HeaderMap) -> OwnerRoles {
         let token = bearer(headers).unwrap_or_default();
         OwnerRoles(match OwnerToken::unchecked(token) {

@@ -32,7 +32,8 @@ use crate::{
 /// The interval at which the PKI files are reloaded.
 const CURRENT_EVERY: Duration = Duration::from_secs(5);
 
-/// The name of the file that holds a copy of the revocations.
+/// The name of the file in the PKI directory that holds a copy of the list of revoked credentials,
+/// in case the store loses the list.
 const REVOKED: &str = "revoked";
 
 /// The host names in every control plane's certificate. Clients that verify the host name can use
@@ -67,7 +68,8 @@ pub struct Current {
 
 #[derive(Clone, PartialEq, Eq)]
 struct Files {
-    /// The file names of the CA, the certificate and the key. See [`Folder::names`].
+    /// The names of the files in the PKI directory that hold the CA, the replica's certificate and
+    /// its private key, in that order. They are chosen by [`Folder::names`].
     names: [&'static str; 3],
     authority: Option<String>,
     authority_key: Option<String>,
@@ -87,8 +89,8 @@ impl Files {
             key: folder.read(key)?,
             voucher: folder.read(VOUCHER)?,
         };
-        // Ignore a certificate that an agent left here. The replica has the CA's key, so it can
-        // sign its own.
+        // Ignore a certificate that an agent left in the PKI directory. This replica has the CA's
+        // key, so it can issue a certificate for itself.
         if files.authority_key.is_some() && files.key.is_none() {
             files.certificate.take_if(|pem| is_of_agent(pem));
         }
@@ -178,7 +180,7 @@ impl Pki {
         expiry.is_some_and(|expiry| expiry.check().is_err())
     }
 
-    /// Returns the expiry of the CA file and the certificate file that are in use.
+    /// Returns the expiry times of the loaded CA file and certificate file, for export as metrics.
     pub(super) fn expiries(&self) -> impl Iterator<Item = Expiry> {
         let current = self.current();
         let file = self.folder.path(current.files.names[0]);
@@ -239,9 +241,11 @@ impl Pki {
         (!roots.has_external()).then(|| expiry.age())
     }
 
-    /// Returns whether the directory is writable, which [`Self::keep`] requires.
+    /// Returns whether the PKI directory is writable, so that [`Self::keep`] can save the list of
+    /// revoked credentials there.
     pub(super) fn is_writable(&self) -> bool {
-        // Use a unique file name, because replicas may share the directory.
+        // Test the directory by writing and removing a file. Give the file a unique name, because
+        // several replicas may share the directory.
         let probe = format!(".probe-{}", uuid::Uuid::new_v4());
         self.folder
             .write(&probe, "")
@@ -266,9 +270,11 @@ impl Pki {
         .unwrap_or_default()
     }
 
-    /// Saves the revocations in the PKI directory.
+    /// Saves the list of revoked credentials in the PKI directory, in case the store loses the
+    /// list.
     ///
     /// # Errors
+    ///
     /// Fails if the directory is not writable, for example because it is a mounted secret.
     pub fn keep(&self, record: &AccessRecord) -> Result<(), FolderError> {
         self.folder.write(REVOKED, codec::encode_access(record))
@@ -289,7 +295,8 @@ fn create(folder: &Folder) -> Result<(), Failed> {
 }
 
 impl Current {
-    /// Returns the fingerprint of the signing CA, whether its key is here or elsewhere.
+    /// Returns the fingerprint of the CA that signs the fleet's certificates. If this replica does
+    /// not have a CA's private key, the first trusted CA is used.
     pub fn authority(&self) -> String {
         match &self.authority {
             Some(authority) => authority.public().fingerprint(),
@@ -367,7 +374,8 @@ impl Current {
     }
 }
 
-/// Checks that `own` is a valid control plane certificate, because agents would reject any other.
+/// Checks that `own`, this replica's certificate, is valid and was issued to a control plane.
+/// Agents would reject a replica that presented any other certificate.
 fn check(file: &str, own: &Own, roots: &Roots, now: SystemTime) -> Result<Certificate, String> {
     let chain = CertificateDer::pem_slice_iter(own.certificate.as_bytes());
     let chain: Vec<_> = chain.filter_map(Result::ok).collect();

@@ -16,7 +16,8 @@ const LISTED: usize = 100;
 /// How long a rejected agent stays listed after its last attempt.
 const LISTED_FOR: Duration = Duration::from_hours(1);
 
-/// The minimum time between two log lines about rejected calls.
+/// The minimum time between two log lines about rejected calls, so that unauthorised clients cannot
+/// flood the log.
 const LOG_EVERY: Duration = Duration::from_secs(1);
 
 /// A client that tried to connect as an agent and was rejected.
@@ -44,7 +45,7 @@ pub struct Refusals {
 
 #[derive(Debug, Default)]
 struct Noted {
-    /// The rejected agents, oldest first.
+    /// The clients that recently tried to connect as agents and were rejected, oldest first.
     agents: VecDeque<RefusedCaller>,
     logged: Option<Instant>,
     unlogged: u64,

@@ -1,5 +1,6 @@
-//! Shares revocations between replicas through the store. Each replica merges the stored record
-//! with its own, so a store that loses data gets the revocations back.
+//! Shares the list of revoked credentials between replicas through the store. Each replica merges
+//! the stored list with its own copy and writes the result back, so the list is restored if the
+//! store loses its data.
 
 use std::{
     collections::BTreeSet,
@@ -22,11 +23,12 @@ use crate::{
 /// The interval at which a replica polls the store for other replicas' revocations.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
 
-/// The maximum number of compare-and-set attempts for one change to the access record.
+/// How many times a replica tries to write a change to the access record (the list of revoked
+/// credentials) before giving up. An attempt fails if the stored record was changed concurrently.
 const ATTEMPTS: usize = 20;
 
-/// How long a revocation is kept. By then, every credential issued before it has expired and cannot
-/// be renewed.
+/// How long a revocation is kept. After this time, every credential that was issued before the
+/// revocation has expired and can no longer be renewed.
 pub(crate) const REVOKED_FOR: Duration = Duration::from_hours(500 * 24);
 
 /// Returns a special expiry time, in the year 9999, that marks a revocation as indefinite. An
@@ -36,8 +38,9 @@ pub(crate) fn until_lifted() -> SystemTime {
     UNIX_EPOCH + Duration::from_secs(253_370_764_800)
 }
 
-/// Returns the indefinite revocation of `subject`, if there is one, together with its key in the
-/// record. E-mail addresses are compared case-insensitively.
+/// Looks up an indefinite revocation (one that lasts until an admin lifts it) of `subject`. Returns
+/// the revocation's key in `record` and the revocation itself. E-mail addresses are compared
+/// case-insensitively.
 pub(super) fn lockout<'r>(
     record: &'r AccessRecord,
     subject: &str,
@@ -61,14 +64,16 @@ pub(crate) fn lift(record: &mut AccessRecord, subject: &str) -> bool {
     let Some(revoked) = revoked.filter(|revoked| revoked.until == until_lifted()) else {
         return false;
     };
-    // Advance the time, because the later revocation wins when records are merged.
+    // Move the revocation's time forward slightly. The later revocation wins when replicas merge
+    // their records, so the lifted revocation then replaces the indefinite one.
     revoked.at += Duration::from_millis(1);
     revoked.until = SystemTime::now() + REVOKED_FOR;
     revoked.reason += " (since lifted)";
     true
 }
 
-/// Something that can be revoked. Its `Display` form is its key in the access record.
+/// An agent, person or token whose access can be revoked. Its `Display` form is the key under which
+/// the revocation is stored in the access record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Subject<'a> {
     /// All certificates of an agent.
@@ -80,7 +85,8 @@ pub enum Subject<'a> {
 }
 
 impl<'a> Subject<'a> {
-    /// Returns the subject that covers all credentials of `holder`. Replicas cannot be revoked.
+    /// Returns the subject to revoke in order to invalidate all credentials of `holder`. Returns
+    /// `None` for a control plane replica, because replicas cannot be revoked.
     pub fn of(holder: &'a Holder) -> Option<Self> {
         match holder {
             Holder::Agent { agent, .. } => Some(Self::Agent(agent.as_str())),
@@ -89,9 +95,10 @@ impl<'a> Subject<'a> {
         }
     }
 
-    /// Returns the revocation, if any, that invalidates a credential of this subject. `made` is the
-    /// credential's issue time. It is ignored for a token that was revoked by its ID, because the
-    /// issuing replica's clock may have been wrong.
+    /// Returns the revocation, if any, that invalidates a credential issued to this subject at the
+    /// time `made`. Normally, a revocation applies only to credentials issued before it. A token
+    /// that was revoked by its ID is invalid regardless of `made`, because the issuing replica's
+    /// clock may have been wrong.
     pub(crate) fn revocation(self, record: &AccessRecord, made: SystemTime) -> Option<&Revocation> {
         let revoked = record.revoked(&self.to_string());
         revoked.filter(|revoked| matches!(self, Self::Token(_)) || made <= revoked.at)
@@ -140,7 +147,8 @@ async fn follow(plane: &Plane) {
     }
 }
 
-/// Merges this replica's revocations with the store's, in both directions.
+/// Synchronises the list of revoked credentials with the store. Revocations that only the store has
+/// are applied on this replica, and those that only this replica has are written to the store.
 pub(crate) async fn sync(plane: &Plane) {
     let Ok(stored) = plane.look("access", plane.store.access()).await else {
         return;
@@ -153,17 +161,19 @@ pub(crate) async fn sync(plane: &Plane) {
     ours.merge(&stored);
     makers::revoke_made(&mut ours);
     if stored.merge(&ours) {
-        // If the write fails, the next sync tries again.
+        // Write the revocations that the store lacks, by making an empty change. A failure is
+        // ignored, because the next sync tries again.
         let _ = change(plane, |_| Ok(())).await;
     } else {
         take(plane, ours);
     }
 }
 
-/// Applies `edit` to the access record in the store, which makes the change visible to all
-/// replicas.
+/// Applies `edit` to the access record (the list of revoked credentials) in the store, which makes
+/// the change visible to all replicas.
 ///
 /// # Errors
+///
 /// Fails if the store is unreachable or `edit` returns an error.
 pub async fn change<T>(
     plane: &Plane,
@@ -192,8 +202,9 @@ pub async fn change<T>(
     Err(status::too_fast("the list of revocations"))
 }
 
-/// Applies `edit` to this replica's access record only. The change is written to the store once
-/// that is reachable again.
+/// Applies `edit` only to this replica's copy of the access record (the list of revoked
+/// credentials), for use while the store is unreachable. The change is written to the store when
+/// the store is reachable again.
 pub(crate) fn change_here(
     plane: &Plane,
     edit: impl FnOnce(&mut AccessRecord) -> Result<(), Status>,
@@ -204,7 +215,8 @@ pub(crate) fn change_here(
     Ok(())
 }
 
-/// Merges an access record from an agent's backup into the current one.
+/// Restores revocations from an agent's backup, by merging the backed-up access record `copy` into
+/// this replica's record.
 pub(crate) async fn restore(plane: &Plane, copy: &AccessRecord) {
     let mut next = (**plane.access.record.borrow()).clone();
     if next.merge(copy) {
@@ -214,12 +226,14 @@ pub(crate) async fn restore(plane: &Plane, copy: &AccessRecord) {
     }
 }
 
-/// Activates an access record on this replica, and disconnects the agents that it newly revokes.
+/// Makes `next` this replica's active access record (the list of revoked credentials), and
+/// disconnects any agents that are newly revoked in it.
 fn take(plane: &Plane, mut next: AccessRecord) {
     let access = &plane.access;
     let mut revoked = BTreeSet::new();
     let changed = access.record.send_if_modified(|record| {
-        // Merge again, because another change may have been applied in the meantime.
+        // Merge the active record into the new one, so that no revocation is lost if another change
+        // was applied after the new record was built.
         next.merge(record);
         next.expire(SystemTime::now());
         let newly = next.revocations.iter().filter(|(subject, revocation)| {

@@ -69,12 +69,13 @@ pub(super) fn need(path: &str) -> Need {
     }
 }
 
-/// The path of a call that requires the viewer role, used to authenticate a client as a viewer.
+/// The path of a call that requires only the viewer role. A client whose role covers only some
+/// teams' services is authenticated as if it were making this call.
 pub(super) const VIEWERS_CALL: &str = "/rampmeter.v1.FleetService/GetFleet";
 
-/// Returns whether a client whose role covers only some owners' services may make the call at
-/// `path`. The call's handler must then restrict the client to those services. A test that tries
-/// every call with every token verifies that the handlers do so.
+/// Returns whether the call at `path` is open to a client whose role covers only the services of
+/// certain owners (teams). The handler of such a call must restrict the client to those services. A
+/// test verifies this by trying every call with every kind of token.
 pub(super) fn is_open_to_owners(path: &str) -> bool {
     need(path) == Need::Role(Role::Operator) || path == "/rampmeter.v1.ConfigService/ChangeConfig"
 }

@@ -1,9 +1,10 @@
-//! The Envoy adapter. An Envoy reports through `LoadReportingService`, and receives decisions
-//! through `RuntimeDiscoveryService`.
+//! The Envoy adapter. An Envoy reports its request counts through `LoadReportingService`. It
+//! receives decisions through `RuntimeDiscoveryService`, as a runtime layer (a set of Envoy
+//! settings).
 //!
-//! Only load reports name an Envoy's clusters. The load report stream therefore computes the
-//! runtime layer, and passes it to the same Envoy's runtime stream. Both streams must reach the
-//! same replica, which they do when they share a connection.
+//! The names of an Envoy's clusters appear only in its load reports. The load report stream
+//! therefore computes the runtime layer, and passes the layer to the same Envoy's runtime stream.
+//! Both streams must reach the same replica, which is guaranteed when they share a connection.
 
 mod clusters;
 mod layer;
@@ -44,7 +45,7 @@ use crate::{
 const MESSAGE_LIMIT: usize = 1 << 20;
 
 /// The maximum number of messages per second that an Envoy may send on one stream. This is twice
-/// the fastest report rate that we request, which is used while a trial request is pending.
+/// the highest rate at which the control plane ever asks an Envoy to report.
 const MESSAGES_A_SECOND: u32 = 200;
 
 /// The maximum number of outgoing messages that are queued for one Envoy.
@@ -67,12 +68,13 @@ type PairKey = (String, Option<IpAddr>);
 /// The state that one Envoy's load report stream and runtime stream share.
 #[derive(Debug, Default)]
 struct Pair {
-    /// The remote address of whichever stream opened first.
+    /// The remote address of the first of the Envoy's two streams to open. It is used to prefer
+    /// pairing streams that share a connection.
     connection: Option<SocketAddr>,
-    /// Whether each of the two streams is open, indexed by [`Role`].
+    /// Whether the Envoy's load report stream and its runtime stream are open, indexed by [`Role`].
     is_open: [AtomicBool; 2],
-    /// The runtime layer to send. While it is `None`, the Envoy keeps its last layer until that
-    /// expires.
+    /// The runtime layer (the weights and limits) to send to the Envoy. While this is `None`,
+    /// nothing is sent, and the Envoy keeps its previous layer until that layer expires.
     layer: watch::Sender<Option<Layer>>,
 }
 
@@ -82,17 +84,18 @@ enum Role {
     Runtime,
 }
 
-/// One stream's handle to a [`Pair`]. Dropping it marks the stream as closed.
+/// A handle to the [`Pair`] that an Envoy's load report stream and runtime stream share. Each
+/// stream holds one handle, and dropping the handle marks that stream as closed.
 struct Paired(Arc<Pair>, Role);
 
 impl Envoys {
-    /// Pairs an Envoy's load report stream with its runtime stream, or the reverse. The partner
-    /// must have the same node ID. A partner on the same connection is preferred, and otherwise one
-    /// from the same IP address is used.
+    /// Links a newly opened stream to the same Envoy's other stream, so that the load report stream
+    /// and the runtime stream share their state. The two streams must have the same node ID and IP
+    /// address. If several streams qualify, one on the same connection is preferred.
     fn pair(&self, id: &str, connection: Option<SocketAddr>, role: Role) -> Paired {
         let mut pairs = self.pairs.lock().unwrap_or_else(PoisonError::into_inner);
-        // Remove the entries of closed streams whenever the map is full, so that they do not make
-        // it grow.
+        // When the map is at capacity, remove the entries of Envoys whose streams have closed, so
+        // that stale entries do not make the map grow.
         if pairs.len() == pairs.capacity() {
             pairs.retain(|_, known| known.iter().any(|pair| pair.strong_count() > 0));
         }
@@ -167,7 +170,8 @@ impl<S: Stream<Item = Result<Bytes, Status>> + Unpin> Inbound<S> {
         }
     }
 
-    /// Returns the next message, or the status with which the stream must end. Cancel safe.
+    /// Receives and decodes the Envoy's next message. If the stream has closed, or the message is
+    /// invalid or exceeds a limit, returns the status with which to end the stream. Cancel safe.
     async fn next<M: prost::Message + Default>(&mut self) -> Result<M, Status> {
         let (result, message) = match self.messages.try_next().await {
             Ok(None) => return Err(Status::ok("")),
@@ -209,7 +213,8 @@ where
             () = until_set(&plane.ending) => Status::unavailable("this replica is shutting down"),
             Err(status) = running => status,
         };
-        // If the queue is full, the Envoy is not reading and would not see the status anyway.
+        // Send the final status to the Envoy. Ignore a full queue, because the Envoy is then not
+        // reading and would not see the status anyway.
         let _ = outbound.try_send(Err(end));
     });
     ReceiverStream::new(receiver)

@@ -44,34 +44,40 @@ use crate::{
 /// The maximum number of HAProxys that one replica tracks.
 const HAPROXYS_LIMIT: usize = 2000;
 
-/// The maximum number of log lines and agent checks per second from one HAProxy. The excess is
-/// dropped, which leaves a sample of its requests.
+/// The maximum number of log lines and agent checks per second that are accepted from one HAProxy.
+/// Further lines are dropped, so only a sample of that HAProxy's requests is counted.
 const LINES_A_SECOND: u32 = 50_000;
 
-/// The maximum number of unmapped server names that are kept for each HAProxy.
+/// For each HAProxy, the maximum number of server names that are remembered because they match no
+/// backend. `rampctl agents` lists these names.
 const UNMAPPED_KEPT: usize = 100;
 
-/// The intervals over which log lines are aggregated into a report. The longer interval applies
-/// while no request has failed.
+/// The intervals at which an HAProxy's log lines are aggregated into a report. `HOT_REPORT_EVERY`
+/// applies while requests are failing or a trial request is expected, and `CALM_REPORT_EVERY` at
+/// all other times.
 const HOT_REPORT_EVERY: Duration = Duration::from_millis(20);
 const CALM_REPORT_EVERY: Duration = Duration::from_millis(200);
 
-/// The interval for removing silent HAProxys and refreshing the list of those on other replicas.
+/// The interval at which a replica forgets HAProxys that have gone silent, and refreshes its list
+/// of the HAProxys that are registered with other replicas.
 const SWEEP_EVERY: Duration = Duration::from_secs(1);
 
-/// How long an agent check for a backend counts as evidence that the HAProxy routes to that
-/// backend.
+/// After an HAProxy sends an agent check (a status query) for a backend, it is assumed to route
+/// requests to that backend for this long.
 const ASKED_FOR: Duration = Duration::from_secs(15);
 
-/// The retention time for two things: the note that an HAProxy has redispatched a request, and the
-/// state of a silent HAProxy whose weights we have changed.
+/// How long a replica keeps each of these:
+///
+/// * The warning that an HAProxy has retried (redispatched) a request at another server.
+/// * The state of an HAProxy that has gone silent after the control plane changed its weights.
 const REMEMBERED_FOR: Duration = Duration::from_hours(1);
 
 /// The request rate, in requests per second, that is assumed for an HAProxy whose real rate is
 /// unknown because its log goes to another replica.
 const ASSUMED_DEMAND: f64 = 100.0;
 
-/// The sockets for HAProxys, and the addresses that may use them.
+/// The sockets on which a replica receives HAProxy log lines and agent checks, and the addresses
+/// that may send them.
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct HaProxyOptions {
@@ -79,8 +85,8 @@ pub struct HaProxyOptions {
     pub checks: Option<TcpListener>,
     /// The UDP socket for log lines.
     pub log: Option<UdpSocket>,
-    /// The allowed address ranges. The first range that contains a sender's address determines its
-    /// POP.
+    /// The address ranges from which HAProxys may send. An HAProxy belongs to the POP of the first
+    /// range that contains its address.
     pub senders: Vec<Sender>,
 }
 
@@ -119,32 +125,39 @@ struct State {
     count: usize,
     /// The HAProxys that are registered as agents on other replicas.
     elsewhere: BTreeSet<AgentId>,
-    /// When a rejected line was last logged.
+    /// When a warning about a rejected HAProxy log line or agent check was last logged. Used to
+    /// limit the rate of these warnings.
     logged: Option<Instant>,
 }
 
 struct HaProxy {
     who: Identity,
-    /// The HAProxy's agent session, or `None` if it is not an agent of this replica.
+    /// The agent that represents this HAProxy in the fleet, or `None` if the HAProxy is not
+    /// registered with this replica.
     proxy: Option<Proxy>,
     limit: RateLimit,
     heard: Instant,
-    /// When the HAProxy's registration as an agent was last rejected.
+    /// When registering this HAProxy as an agent last failed because its name was in use. Used to
+    /// delay the next attempt.
     refused: Option<Instant>,
     /// When the HAProxy last sent an agent check for each backend.
     asked: BTreeMap<BackendName, Instant>,
     changed: changed::Changed,
     paces: pace::Paces,
     has_logged: bool,
-    /// When a log line last showed a redispatched request.
+    /// When a log line last showed that the HAProxy retried (redispatched) a request at another
+    /// server. Operators are warned about this, because the log does not name the server that
+    /// failed.
     redispatched: Option<Instant>,
     unmapped: BTreeSet<String>,
-    /// The outcomes collected since the last report, which was made at `reported`.
+    /// Each backend's request outcomes, collected from the HAProxy's log lines for the next report.
+    /// `reported` is the time of the previous report.
     counts: BTreeMap<BackendName, Outcomes>,
     reported: Instant,
 }
 
-/// The metric category and the explanation for a rejected line.
+/// The reason for rejecting an HAProxy log line or agent check: the category under which the
+/// metrics count it, and an explanation for the log.
 type Refused = (Message, String);
 
 impl HaProxys {
@@ -173,7 +186,8 @@ impl HaProxys {
         })
     }
 
-    /// Parses one log line, and counts the outcome of its request.
+    /// Parses a log line from the HAProxy at `from`, and adds the outcome of the logged request to
+    /// that HAProxy's next report.
     pub(crate) fn log(&self, from: IpAddr, line: &[u8]) {
         let taken = self.pop_of(from).and_then(|pop| {
             let mut line = LogLine::parse(line)?;
@@ -186,7 +200,8 @@ impl HaProxys {
         self.count(from, taken);
     }
 
-    /// Returns the response to one agent check, or `None` to leave the server's state unchanged.
+    /// Returns the response to an HAProxy's agent check, which asks for the state and weight of one
+    /// server. Returns `None` if HAProxy should leave the server unchanged.
     pub(crate) fn answer(&self, from: IpAddr, line: &[u8]) -> Option<String> {
         let answered = self.pop_of(from).and_then(|pop| {
             let question = Question::parse(line)?;
@@ -195,8 +210,9 @@ impl HaProxys {
                     haproxy.join(&self.plane, from);
                 }
                 let backend = haproxy.backend(fleet, question.server);
-                // Respond even if the server matches no backend. Otherwise a server that we marked
-                // down would stay down after its backend is removed from the fleet file.
+                // Respond to the agent check even if the HAProxy server matches no backend. Without
+                // a response, a server that the control plane marked as down would stay down after
+                // its backend is removed from the fleet file.
                 self.count(from, backend.as_ref().map(drop).map_err(Clone::clone));
                 let Ok(backend) = backend else {
                     return Ok(Some(question.answer(None, false)));
@@ -213,13 +229,15 @@ impl HaProxys {
         })
     }
 
-    /// Counts a line in the metrics, and logs at most one rejection every 10 seconds.
+    /// Counts an HAProxy log line or agent check in the metrics, as accepted or rejected. Also logs
+    /// a warning about a rejection, at most once every 10 seconds.
     fn count(&self, from: IpAddr, result: Result<(), Refused>) {
         let Err((message, why)) = result else {
             return self.plane.adapters.count(Kind::HaProxy, Message::Taken);
         };
         self.plane.adapters.count(Kind::HaProxy, message);
-        // Unmapped servers are not logged, because `rampctl agents` lists them.
+        // Do not log a warning about a server name that matches no backend, because
+        // `rampctl agents` already lists such names.
         if message == Message::Unmapped {
             return;
         }
@@ -276,7 +294,8 @@ impl HaProxys {
         act(haproxy, &fleet, elsewhere)
     }
 
-    /// Periodically turns the collected log lines into agent reports. Never returns.
+    /// Periodically converts the request outcomes collected from each HAProxy's log lines into an
+    /// agent report. Never returns.
     pub(crate) async fn report(&self) {
         let mut swept = Instant::now();
         loop {
@@ -383,8 +402,9 @@ impl HaProxy {
         Ok(())
     }
 
-    /// Returns a backend's weight for this HAProxy. Returns `None` if the weight is not known yet,
-    /// and `Some(None)` if the service has no weights.
+    /// Returns the routing weight that this HAProxy should give to `backend`. Returns `None` if the
+    /// weight is not known yet. Returns `Some(None)` if the control plane sets no weights for the
+    /// service, so that HAProxy's own configuration applies.
     fn weight(
         &mut self,
         plane: &Plane,
@@ -402,8 +422,9 @@ impl HaProxy {
             has: &has,
         };
         let mut steering = Steering::of(plane, fleet, service, &asker);
-        // Send no weight just after a restart. The weights depend on which regions the HAProxy has
-        // sent agent checks for, and that list is still incomplete.
+        // Send no weight just after a restart, or on the HAProxy's first agent check for this
+        // backend. The weights depend on which regions the HAProxy routes to. Those regions are
+        // learned from its agent checks, so some may still be missing.
         if !*plane.settled.borrow() || (is_new && steering.is_some()) {
             return None;
         }
@@ -443,8 +464,8 @@ impl HaProxy {
         }
     }
 
-    /// Expires old state and updates the HAProxy's notes. Returns whether the HAProxy should still
-    /// be tracked.
+    /// Removes this HAProxy's expired state, and updates the warnings that `rampctl agents` shows
+    /// for it. Returns `false` if the HAProxy has been silent for long enough to be forgotten.
     fn sweep(&mut self, fleet: &Fleet) -> bool {
         self.asked.retain(|_, at| at.elapsed() < ASKED_FOR);
         self.paces.sweep(Instant::now());
@@ -464,8 +485,8 @@ impl HaProxy {
                 self.redispatched
                     .filter(|at| at.elapsed() < REMEMBERED_FOR)
                     .map(|_| {
-                        "this HAProxy redispatches requests, and its log does not name the servers \
-                     that failed them"
+                        "this HAProxy redispatches requests, and its log does not name the \
+                         servers at which they first failed"
                             .to_owned()
                     }),
                 (!self.unmapped.is_empty())

@@ -1,5 +1,5 @@
-//! Holds a proxy's request counts for one backend, and distributes them over the time that a report
-//! covers.
+//! Holds the request counts that an Envoy or HAProxy reported for one backend, and spreads the
+//! counts evenly over the period that the report covers.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -27,7 +27,8 @@ pub(super) struct Outcomes {
     pub(super) waited: Duration,
     /// The number of responses in each bucket of a latency [histogram](breaker_core::histogram).
     pub(super) latency: BTreeMap<u32, u64>,
-    /// The counts for each endpoint, limited to the first [`ENDPOINTS_KEPT`] endpoints.
+    /// The numbers of successful and failed requests at each endpoint of the backend. Only the
+    /// first [`ENDPOINTS_KEPT`] endpoints are tracked.
     pub(super) endpoints: Vec<AtEndpoint>,
 }
 
@@ -49,7 +50,8 @@ pub(super) struct Span {
 }
 
 impl Outcomes {
-    /// Attributes successful and failed requests to the endpoint `key`.
+    /// Adds `served` successful and `failed` failed requests to the counts of the endpoint
+    /// identified by `key`.
     pub(super) fn count_at(&mut self, key: ShedKey, served: u64, failed: u64) {
         if let Some(known) = self.endpoints.iter_mut().find(|known| known.key == key) {
             (known.served, known.failed) = (known.served + served, known.failed + failed);
@@ -73,8 +75,9 @@ impl Outcomes {
         ends
     }
 
-    /// Spreads the outcomes evenly over the time slots of `span`, because their order is unknown.
-    /// Putting the failures last would look like the start of an outage.
+    /// Divides the reported period `span` into time slots, and spreads the request outcomes evenly
+    /// over the slots. The real order of the outcomes is unknown, and putting the failures last
+    /// would look like the start of an outage.
     pub(super) fn slots(&self, span: Span) -> Vec<v1::Slot> {
         let count = (span.length.as_millis() / SLOT.as_millis()).max(1) as u64;
         let slots = (0..count).map(|nth| {

@@ -26,14 +26,16 @@ use crate::{
     plane::{Plane, TrialAnswer},
 };
 
-/// The time that a proxy has to apply a zero weight. If it still sends to the backend after this,
-/// it is reported as ignoring the weights.
+/// How long an Envoy or HAProxy has to stop using a backend whose weight was set to zero. A proxy
+/// that still sends requests to the backend after this time is reported as ignoring the weights.
 const OBEYS_WITHIN: Duration = Duration::from_secs(5);
 
-/// The thresholds for concluding that a trial request is waiting for the backend rather than
-/// failing fast. It must be unfinished after `TRIAL_WAITS_AFTER`. If no report shows that it was
-/// sent, it is assumed to have been sent once `TRIAL_WAITS_REQUESTS` requests should have arrived
-/// at the proxy's current request rate.
+/// The thresholds for concluding that a trial request (which tests whether a backend has recovered)
+/// is waiting for the backend rather than failing fast.
+///
+/// * The trial request must still be unfinished after `TRIAL_WAITS_AFTER`.
+/// * It must have been sent. If no report shows this, it is assumed once the proxy should have
+///   received `TRIAL_WAITS_REQUESTS` requests at its current request rate.
 const TRIAL_WAITS_AFTER: Duration = Duration::from_secs(1);
 const TRIAL_WAITS_REQUESTS: f64 = 4.0;
 
@@ -41,8 +43,8 @@ const TRIAL_WAITS_REQUESTS: f64 = 4.0;
 /// seconds without any request cannot be chance.
 const BUSY: f64 = 3.0;
 
-/// A busy backend's traffic is reported as stopped while the time since its last request is within
-/// this range.
+/// If a proxy's heavy traffic to a backend suddenly stops, operators are warned for as long as the
+/// time since the last request is within this range.
 const STOPPED: std::ops::Range<Duration> = Duration::from_secs(10)..Duration::from_mins(10);
 
 /// An Envoy or HAProxy that is registered as an agent. Dropping this value removes the agent from
@@ -50,20 +52,22 @@ const STOPPED: std::ops::Range<Duration> = Duration::from_secs(10)..Duration::fr
 pub(super) struct Proxy {
     pub(super) plane: Arc<Plane>,
     pub(super) session: Arc<Session>,
-    /// The channel on which trial leases are granted to this agent. It is only emptied, because the
-    /// same leases are read from the decision table.
+    /// The channel on which this agent is granted trial leases (permissions to send a trial
+    /// request). Its messages are discarded, because the proxy reads the same leases from the
+    /// decision table.
     grants: mpsc::Receiver<Grant>,
     ingest: Ingest,
-    /// The backends for which the proxy accepts a weight.
+    /// The backends whose routing weight the control plane can set at this proxy.
     steerable: BTreeSet<BackendName>,
     backends: BTreeMap<BackendName, BackendUse>,
     /// The proxy's request rate for each service, per second.
     demand: BTreeMap<ServiceName, f64>,
-    /// The weights and trial leases of each service for which a decision currently affects this
-    /// proxy.
+    /// The routing weights and trial leases (permissions to send a trial request) that currently
+    /// apply to this proxy, by service. Services that no decision affects have no entry.
     pub(super) steered: BTreeMap<ServiceName, Steering>,
-    /// The configuration revision and table sequence number that `steered` was computed from.
-    /// `None` forces a full recomputation.
+    /// The configuration revision and the decision table's sequence number from which the weights
+    /// in `steered` were computed. Only later changes need processing. `None` forces all weights to
+    /// be recomputed.
     read: Option<(u64, u64)>,
     notes: Vec<String>,
 }
@@ -71,9 +75,11 @@ pub(super) struct Proxy {
 /// The state of a proxy's traffic to one backend.
 #[derive(Debug, Default)]
 struct BackendUse {
-    /// When the proxy last had demand for the backend.
+    /// When the proxy last had a request for this backend, even if that request was rejected or
+    /// sent to a fallback region.
     wanted: Timestamp,
-    /// Whether the service's request rate was at least [`BUSY`] at the time `wanted`.
+    /// Whether the service's request rate was at least [`BUSY`] when the proxy last had a request
+    /// for this backend. Used to detect traffic that stops suddenly.
     was_busy: bool,
     siblings: siblings::Siblings,
     in_flight: u64,
@@ -81,16 +87,18 @@ struct BackendUse {
     /// When the backend was last taken out of rotation.
     out_since: Timestamp,
     /// The number of requests that were in flight when the backend was taken out of rotation, and
-    /// may not have finished.
+    /// that may still be running. Their failures are ignored, so that they cannot reopen the
+    /// breaker of a recovered backend.
     stragglers: u64,
     trial: Option<Trial>,
     /// When the backend's weight became zero, or `None` while it has a weight.
     unweighted_since: Option<Timestamp>,
     /// Whether the proxy kept sending requests to the backend despite a zero weight.
     is_disobeyed: bool,
-    /// The fractions left over from rounding down two estimates: the requests moved to another
-    /// region, and the requests that would have been moved or rejected without SHADOW mode. They
-    /// are added to the next report.
+    /// The fractional remainders of two estimated request counts, which are carried over to the
+    /// next report because reports hold whole numbers. The first count is of requests moved to
+    /// another region. The second is of requests that would have been moved or rejected without
+    /// SHADOW mode.
     carried: [f64; 2],
 }
 
@@ -113,8 +121,8 @@ impl Proxy {
         if let Some(other) = plane.peers.duplicate(&plane.name, &who, now) {
             return Err(other);
         }
-        // A proxy never acknowledges decisions, and is sent every change immediately, so treat it
-        // as always in sync.
+        // Mark all decisions as acknowledged, so that the proxy always counts as in sync. Envoy and
+        // HAProxy never acknowledge decisions, and every change is passed to them immediately.
         let told = Told {
             acknowledged: u64::MAX,
             ..Told::default()
@@ -146,7 +154,8 @@ impl Proxy {
         Some(self.session.dismissed.borrow().clone()).filter(|why| !why.is_empty())
     }
 
-    /// Sets the backends for which the proxy accepts a weight.
+    /// Records the backends whose routing weight the control plane can set at this proxy. If the
+    /// set has changed, all weights are recomputed at the next refresh.
     pub(super) fn set_steerable(&mut self, backends: BTreeSet<BackendName>) {
         if self.steerable != backends {
             (self.steerable, self.read) = (backends, None);
@@ -180,8 +189,8 @@ impl Proxy {
         stopped.map(|(name, _)| name)
     }
 
-    /// Returns the proxy's request rate per second for `service`, or for all services if that is
-    /// `None`.
+    /// Returns the proxy's requests per second for `service`, or for all services together if
+    /// `service` is `None`.
     pub(super) fn demand(&self, service: Option<&str>) -> f64 {
         match service {
             Some(service) => self.demand.get(service).copied().unwrap_or_default(),
@@ -201,7 +210,8 @@ impl Proxy {
             .is_some_and(|used| began < used.out_since)
     }
 
-    /// Returns whether the proxy has been offered a trial request that it has not sent yet.
+    /// Returns whether the proxy has permission to send a trial request, which tests whether a
+    /// backend has recovered, but has not sent that request yet.
     pub(super) fn awaits_trial(&self) -> bool {
         let mut trials = self
             .backends
@@ -210,7 +220,9 @@ impl Proxy {
         trials.any(|trial| trial.sent.is_none() && !trial.is_over)
     }
 
-    /// Recomputes the weights of services whose decisions have changed, or may change over time.
+    /// Recomputes this proxy's routing weights. This covers the services whose decisions have
+    /// changed, and those already affected by a decision, because their weights can change as time
+    /// passes.
     pub(super) fn refresh(&mut self, fleet: &Fleet) {
         while self.grants.try_recv().is_ok() {}
         let since = self
@@ -264,7 +276,8 @@ impl Proxy {
             used.set_out(weight.is_some_and(|weight| weight.is_out), now);
             let is_unweighted = weight.is_some_and(|weight| weight.share <= 0.0);
             used.unweighted_since = is_unweighted.then(|| used.unweighted_since.unwrap_or(now));
-            // If the proxy holds several leases for the backend, use them one at a time.
+            // Find the proxy's lease (permission) to send a trial request to this backend. If the
+            // proxy holds several leases for the backend, they are used one at a time.
             let lease = steering
                 .iter()
                 .flat_map(|steering| &steering.leases)
@@ -287,9 +300,10 @@ impl Proxy {
                         .record_waiting_trial();
                 }
                 if trial.sent.is_none() && now.since(trial.granted) >= OFFERED_FOR {
-                    // No report shows the trial request, although a busy Envoy must have routed one
-                    // to the backend by now. Envoy does not report requests that found no healthy
-                    // host, so assume that this happened and count the trial as failed.
+                    // The time for sending the trial request is over, and no report shows that it
+                    // was sent. A busy Envoy must have routed a request to the backend by now, but
+                    // Envoy does not report requests that found no healthy host. For a busy Envoy,
+                    // therefore, assume that no host was healthy and count the trial as failed.
                     let has_vanished = self.session.kind == Kind::Envoy
                         && weight.is_some()
                         && self.steerable.contains(name)
@@ -322,7 +336,8 @@ impl Proxy {
 
 impl Drop for Proxy {
     fn drop(&mut self) {
-        // Envoy and HAProxy never send a goodbye message.
+        // Remove the agent as lost rather than as deliberately stopped, because Envoy and HAProxy
+        // never announce that they are disconnecting.
         crate::agents::stream::forget(&self.plane, &self.session, false);
         let who = &self.session.who;
         tracing::info!(agent = %who.agent, pop = %who.pop, "an agent disconnected");
@@ -337,9 +352,9 @@ impl BackendUse {
         self.is_out = is_out;
     }
 
-    /// Updates the backend's state from a report. Removes the failures of requests sent before the
-    /// backend was taken out of rotation, because they must not reopen the breaker of a recovered
-    /// backend.
+    /// Updates the state of the proxy's traffic to this backend from newly reported `outcomes`.
+    /// Failures of requests that were sent before the backend was taken out of rotation are removed
+    /// from `outcomes`, because they must not reopen the breaker of a recovered backend.
     fn record(
         &mut self,
         plane: &Plane,
@@ -363,7 +378,8 @@ impl BackendUse {
         let outcome = match outcomes.ended() {
             _ if trial.sent.is_none() => return,
             0 if outcomes.in_flight > self.stragglers => return,
-            // The trial request has no outcome, so its client must have disconnected.
+            // The trial request is no longer in flight but has no outcome, so its client must have
+            // disconnected. End the trial without a verdict.
             0 => TrialOutcome::Returned,
             ended if 2 * outcomes.served > ended => TrialOutcome::Succeeded,
             _ => TrialOutcome::Failed,
@@ -385,7 +401,8 @@ impl Trial {
     fn end(&mut self, plane: &Plane, backend: &BackendName, outcome: TrialOutcome) {
         if !self.is_over {
             let (backend, lease) = (backend.clone(), self.lease.clone());
-            // If the mailbox is full, the result is dropped and the lease expires.
+            // Pass the trial request's result on for evaluation. If the mailbox is full, the result
+            // is dropped, and the permission for this trial (the lease) simply expires.
             plane.mailbox.trial(TrialAnswer {
                 backend,
                 lease,

@@ -12,33 +12,37 @@ use fleet_config::Kind;
 
 use crate::{config::Fleet, plane::Plane};
 
-/// How long the store may be unreachable before the last decisions are dropped as stale, as they
-/// are at agents. No new decisions are made without the store.
+/// How long the store may be unreachable before Envoys and HAProxys stop getting weights. No new
+/// decisions are made without the store, so the last ones become stale. Rampmeter's own agents also
+/// drop stale decisions.
 const STALE_AFTER: Duration = Duration::from_secs(30);
 
-/// How long a proxy has to send a trial request. After that, its permission to send one (the lease)
-/// is given back.
+/// How long a proxy has to send a trial request, which tests whether a backend has recovered. After
+/// this time, the proxy's permission to send that request (the lease) is given back.
 pub(super) const OFFERED_FOR: Duration = Duration::from_secs(4);
 
-/// The maximum number of POP groups whose weights `rampctl explain` lists.
+/// The maximum number of different sets of routing weights that `rampctl explain` lists. POPs that
+/// have the same weights are listed together as one set.
 const POPS_EXPLAINED: usize = 3;
 
 /// The decisions about one service, as they apply to one proxy.
 #[derive(Debug, Clone)]
 pub(super) struct Steering {
-    /// The service's backends, in the region order of the proxy's POP.
+    /// The service's backends, in the order in which the proxy's POP prefers their regions.
     pub(super) backends: Vec<BackendName>,
     /// The weights to apply, or `None` to leave the proxy's own configuration in effect.
     pub(super) weights: Option<Weights>,
-    /// The weights that would apply if the service were not in SHADOW mode.
+    /// The routing weights that would apply if the service were not in SHADOW mode, in which
+    /// automatic decisions are reported but not applied.
     pub(super) shadowed: Option<Weights>,
-    /// The trial leases that the proxy holds.
+    /// The proxy's leases: permissions to send a trial request that tests whether a backend has
+    /// recovered.
     pub(super) leases: Vec<Lease>,
 }
 
 #[derive(Debug, Clone)]
 pub(super) struct Lease {
-    /// The backend's index in `Steering::backends`.
+    /// The backend to send the trial request to, as an index into `Steering::backends`.
     pub(super) at: usize,
     pub(super) id: String,
     pub(super) granted: Timestamp,
@@ -49,13 +53,15 @@ pub(super) struct Asker<'a> {
     pub(super) kind: Kind,
     pub(super) agent: Option<&'a AgentId>,
     pub(super) pop: &'a PopId,
-    /// Returns whether the proxy accepts a weight for the given backend.
+    /// A function that returns whether the control plane can set the given backend's routing weight
+    /// at this proxy.
     pub(super) has: &'a dyn Fn(&BackendName) -> bool,
 }
 
 impl Steering {
-    /// Computes the weights and leases of `service` for a proxy. Returns `None` if no decision
-    /// affects the proxy.
+    /// Computes the routing weights and trial leases (permissions to send a trial request) of
+    /// `service` for the proxy `asker`. Returns `None` if no decision about the service affects
+    /// that proxy.
     pub(super) fn of(
         plane: &Plane,
         fleet: &Fleet,
@@ -101,7 +107,8 @@ impl Steering {
         let (mut weights, shadowed) = match regions.iter().any(|region| region.limits.shadow) {
             false => (Weights::of(&planned, &regions, now), None),
             true => {
-                // In SHADOW mode, only operators' overrides and drains are applied.
+                // In SHADOW mode, automatic decisions are only reported. So compute the weights to
+                // apply from operators' overrides and drains alone.
                 let by_hand = Weights::of(
                     &Strategy::InOrder(steering.undrained(&names, now).into()),
                     &regions,
@@ -132,15 +139,16 @@ impl Steering {
         })
     }
 
-    /// The weight of a backend, if the service has weights.
+    /// Returns the routing weight of the backend `name`, or `None` if the control plane sets no
+    /// weights for its service.
     pub(super) fn weight(&self, name: &BackendName) -> Option<Weight> {
         let at = self.backends.iter().position(|backend| backend == name)?;
         Some(self.weights.as_ref()?.regions()[at])
     }
 
-    /// Gives a small weight to each backend for which the proxy holds a trial lease that is still
-    /// `wanted`, so that the proxy sends it a trial request. `demand` is the proxy's rate in
-    /// requests per second.
+    /// Gives a small routing weight to each backend that the proxy may send a trial request to, so
+    /// that such a request gets routed there. Only leases (trial permissions) for which `wanted`
+    /// returns `true` are used. `demand` is the proxy's rate in requests per second.
     pub(super) fn offer_trials(
         &mut self,
         wanted: impl Fn(&Lease) -> bool,
@@ -160,8 +168,9 @@ impl Steering {
     }
 }
 
-/// Returns the sentences for `rampctl explain` that count the agents by kind and give the weights
-/// of Envoys and HAProxys. Returns an empty string if all agents are gateways.
+/// Returns sentences for `rampctl explain` that state how many agents of each kind there are, and
+/// which weights Envoys and HAProxys get. Returns an empty string if the fleet has no Envoys or
+/// HAProxys.
 pub(crate) fn sentences(plane: &Plane, fleet: &Fleet, name: &BackendName) -> String {
     let (mut counts, mut pops) = (
         BTreeMap::<Kind, usize>::new(),

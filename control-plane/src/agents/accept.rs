@@ -34,15 +34,16 @@ const CONNECTIONS: u64 = 12_000;
 /// up the connections that agents need.
 const STRANGERS: usize = 1000;
 
-/// The number of file descriptors reserved for the store, the fleet file, the HTTP port and the
-/// runtime.
+/// The number of file descriptors that are not available for gRPC connections, because they are
+/// reserved for the store, the fleet file, the HTTP port and the async runtime.
 const RESERVE: u64 = 100 + 2 * READERS as u64;
 
 /// The timeout for a new connection's first bytes.
 const PREFACE_WITHIN: Duration = Duration::from_secs(5);
 
-/// The initial and maximum delay between checks of an incomplete HTTP/2 preface. Few clients send
-/// the preface in several parts.
+/// The initial and maximum delay before checking again whether the rest of a new connection's
+/// HTTP/2 preface has arrived. This is rarely needed, because most clients send the preface in one
+/// piece.
 const FIRST_PREFACE_PAUSE: Duration = Duration::from_millis(5);
 const MAX_PREFACE_PAUSE: Duration = Duration::from_secs(1);
 
@@ -52,8 +53,8 @@ const HANDSHAKE_WITHIN: Duration = Duration::from_secs(5);
 /// The preface that starts every HTTP/2 connection (RFC 9113 §3.4).
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// The delay after an accept error. An error such as running out of file descriptors would
-/// otherwise repeat in a busy loop.
+/// How long to pause after failing to accept a connection. Without the pause, a persistent error
+/// such as running out of file descriptors would cause a busy loop.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 /// An accepted connection. It counts against the connection limit until it is dropped.
@@ -97,8 +98,8 @@ pub fn accept(
     ReceiverStream::new(receiver)
 }
 
-/// Returns the connection limit that the process's open file limit allows, and warns if that is
-/// low.
+/// Returns the maximum number of gRPC connections, given the process's open file limit. Logs a
+/// warning if the file limit reduces that maximum.
 fn room() -> usize {
     let files = program::raise_open_files().unwrap_or(u64::MAX);
     let room = files.saturating_sub(RESERVE).clamp(1, CONNECTIONS);
@@ -120,8 +121,9 @@ async fn admit(
 ) {
     let speaks = timeout(PREFACE_WITHIN, preface(&stream)).await;
     let address = stream.peer_addr().ok();
-    // Disable Nagle's algorithm, so that a decision never waits for the previous one to be
-    // acknowledged. If this fails, the connection is broken, which the server will detect.
+    // Disable Nagle's algorithm, so that a decision for an agent is sent without waiting for TCP to
+    // acknowledge earlier data. An error is ignored: it means that the connection is broken, which
+    // the gRPC server will detect.
     let _ = stream.set_nodelay(true);
     let (stream, proof) = match speaks {
         Ok(Ok(Speaks::Http2)) => (Stream::Plain(stream), Proof::Plain),
@@ -135,7 +137,8 @@ async fn admit(
         },
         Ok(Ok(Speaks::Http1)) => {
             plane.metrics.turned_away.add(1);
-            // Ignore errors, because the connection is being closed anyway.
+            // Tell the HTTP/1 client that this port serves only gRPC. Ignore write errors, because
+            // the connection is being closed anyway.
             let _ = timeout(PREFACE_WITHIN, stream.write_all(NO_HTTP1)).await;
             let _ = timeout(PREFACE_WITHIN, stream.shutdown()).await;
             return;
@@ -160,7 +163,8 @@ async fn admit(
         _permit: permit,
         _strangers: place,
     };
-    // If the server has stopped, the send fails and drops the connection.
+    // Hand the connection to the gRPC server. If the server has stopped, the send fails and the
+    // connection is closed.
     let _ = sender.send(Ok(connection)).await;
 }
 
@@ -214,7 +218,8 @@ async fn preface(stream: &TcpStream) -> io::Result<Speaks> {
             return Ok(if upper { Speaks::Http1 } else { Speaks::Other });
         }
         if n == before {
-            // An incomplete preface keeps the socket readable, so sleep to avoid a busy loop.
+            // No more bytes of the HTTP/2 preface have arrived. Sleep to avoid a busy loop, because
+            // the bytes already peeked at keep the socket readable.
             tokio::time::sleep(pause).await;
             pause = (2 * pause).min(MAX_PREFACE_PAUSE);
         }

@@ -1,5 +1,6 @@
-//! Restores decisions from agents into a store that has lost them. Only decisions of the store's
-//! own fleet are restored, so that a misdirected agent cannot bring in another fleet's state.
+//! Restores decisions from the agents' copies if the store has lost its data. Only decisions of the
+//! store's own fleet are restored, so that an agent that connects to the wrong control plane cannot
+//! bring in another fleet's state.
 
 pub mod gathering;
 mod known_bytes;
@@ -30,30 +31,34 @@ use crate::{
 /// The maximum number of backends whose decisions are buffered while the store is unreachable.
 const HELD_KEPT: usize = 10_000;
 
-/// The maximum time by which the epoch of an agent's decision may be ahead of the store's clock. An
-/// epoch is the timestamp at which a store's history began, and older agents may hold one from a
-/// host with a wrong clock.
+/// How far in the future, by the store's clock, the epoch in an agent's decision may be. The epoch
+/// is the part of a decision's version that gives the time at which the store's history began. The
+/// limit is needed because agents of older releases may hold an epoch from a host with a wrong
+/// clock.
 const AHEAD: Duration = Duration::from_secs(24 * 3600);
 
-/// A buffer of the decisions that agents sent when they connected, kept until they are written to
-/// the store. It holds the newest one for each backend and service.
+/// A buffer for the decisions that agents send when they connect, which are used to restore a store
+/// that has lost its data. It keeps the newest decision for each backend and service until that
+/// decision is written to the store.
 #[derive(Debug, Default)]
 pub struct Held {
-    /// Decisions received before the fleet's identity was known.
+    /// The decisions that agents sent before this replica knew the ID of its fleet, and so could
+    /// not tell which of them to restore.
     pub gathering: Gathering,
-    /// The encoded decisions that are already known, and can be skipped when another agent brings
-    /// them.
+    /// Recognises decisions that the control plane already has by their encoded bytes, so that they
+    /// need not be decoded when another agent sends them.
     pub known: KnownBytes,
     backends: Mutex<BTreeMap<BackendName, Decision>>,
     services: Mutex<BTreeMap<ServiceName, Steering>>,
-    /// The newest version seen for each backend or service name. Most agents of a fleet bring the
-    /// same version, which then needs processing only once.
+    /// The newest decision version that any agent has sent for each backend or service. Most agents
+    /// of a fleet send the same version, which then needs to be processed only once.
     seen: Mutex<BTreeMap<String, Version>>,
 }
 
 impl Held {
-    /// Returns whether `version`, or a newer one in the same epoch, has already been seen for
-    /// `name`.
+    /// Returns whether an agent has already sent this `version`, or a newer one, of the decision
+    /// for the backend or service `name`. Only versions from the same epoch (the same history of
+    /// the store) are compared.
     pub fn has_seen(&self, name: &str, version: Version) -> bool {
         let seen = lock(&self.seen);
         seen.get(name).is_some_and(|seen| seen.includes(version))
@@ -61,7 +66,8 @@ impl Held {
 
     fn see(&self, name: &str, version: Version) {
         let mut seen = lock(&self.seen);
-        // Bound the map, because agents can send any name. A forgotten entry is merely processed
+        // Clear the map of seen versions when it is full, because agents can send any number of
+        // names. This is harmless: a decision whose version was forgotten is merely processed
         // again.
         if seen.len() >= 2 * HELD_KEPT && !seen.contains_key(name) {
             seen.clear();
@@ -69,8 +75,8 @@ impl Held {
         seen.insert(name.to_owned(), version);
     }
 
-    /// Removes the entries for which `keep` is false, and forgets their versions so that agents can
-    /// bring them again.
+    /// Removes the buffered decisions whose backend or service name fails the test `keep`. Also
+    /// forgets that their versions were seen, so that agents can send these decisions again.
     fn drop_others<Name: Ord + fmt::Display, D>(
         &self,
         held: &mut BTreeMap<Name, D>,
@@ -100,7 +106,8 @@ impl Held {
         }
     }
 
-    /// Buffers a service's decision, as [`keep`](Self::keep) does for a backend.
+    /// Buffers a service's decision until it is written to the store, unless a newer one is
+    /// buffered. [`keep`](Self::keep) does the same for a backend.
     pub fn keep_service(&self, name: ServiceName, steering: Steering) {
         let mut held = lock(&self.services);
         let newer = match held.get(&name) {
@@ -138,8 +145,9 @@ impl Held {
         held.iter().filter_map(record).collect()
     }
 
-    /// Removes the given records from the buffer, now that the store has them. Returns only those
-    /// that this call removed, so that each is logged once even if calls run concurrently.
+    /// Removes the given decisions from the buffer after they have been written to the store.
+    /// Returns the backend records that this call actually removed, so that each restored decision
+    /// is logged only once even if calls run concurrently.
     pub fn told<'a>(
         &self,
         records: &'a [(BackendName, Record)],
@@ -164,14 +172,15 @@ impl Held {
     }
 }
 
-/// Accepts the decisions that an agent brought, and writes them to the store if they belong to this
-/// fleet. While the store is unreachable, they are buffered until the next successful sync.
+/// Accepts the decisions that an agent sent when it connected, and writes them to the store if they
+/// belong to this fleet. While the store is unreachable, the decisions are buffered until the next
+/// successful sync.
 pub async fn take(plane: &Plane, agent: &AgentId, brought: Brought) {
     let identity = plane.identity.borrow().clone();
     let Some(identity) = identity else {
         plane.held.gathering.add(agent, brought);
-        // Check the fleet identity again. It may have been decided just before this agent's
-        // decisions were added, in which case nothing else would restore them.
+        // Read the fleet's ID again. If the ID was determined just before this agent's decisions
+        // were buffered, they missed the restore that ran then, so restore them now.
         let decided = plane.identity.borrow().clone();
         if let Some(identity) = decided {
             adopt(plane, &identity).await;
@@ -193,8 +202,9 @@ pub async fn take(plane: &Plane, agent: &AgentId, brought: Brought) {
     }
 }
 
-/// Reads the fleet identity from the store. Set `decide` once agents have had time to connect. A
-/// store that has no identity may then be given one.
+/// Reads the fleet identity (the ID that distinguishes this fleet from others) from the store. If
+/// `decide` is set and the store has no identity, one may be assigned. Set `decide` only after
+/// agents have had time to connect and report the identity that they know.
 pub async fn identify(plane: &Plane, decide: bool) -> Option<Arc<Identity>> {
     let known = plane.identity.borrow().clone();
     let ask = Identify {
@@ -202,15 +212,17 @@ pub async fn identify(plane: &Plane, decide: bool) -> Option<Arc<Identity>> {
         votes: plane.held.gathering.votes(),
         fresh: decide.then(|| uuid::Uuid::new_v4().simple().to_string()),
     };
-    // While the store is unreachable, the calling code keeps the identity that it has.
+    // Return `None` if the store is unreachable. The caller then keeps using the fleet identity
+    // that it already has.
     let answer = plane.look("identify", plane.store.identify(ask)).await;
     answer.ok().flatten().map(Arc::new)
 }
 
 /// Restores the decisions that were gathered from agents before the fleet's identity was known.
 pub async fn adopt(plane: &Plane, identity: &Identity) {
-    // If the identity was newly generated, most agents reported none, so restore the decisions that
-    // carry no identity. Otherwise restore only those that carry this fleet's identity.
+    // Choose which agents' decisions to restore. If the fleet's ID was newly generated, most agents
+    // reported no ID, so restore the decisions that came without one. If the ID already existed,
+    // restore only the decisions that came with that ID.
     let fleet = if identity.made { "" } else { &identity.fleet };
     let (brought, others) = plane.held.gathering.take(fleet);
     if others > 0 {
@@ -240,11 +252,12 @@ async fn keep(plane: &Plane, brought: Brought) {
     }
 }
 
-/// Makes an older agent, which sends no fleet identity, accept this fleet's decisions.
+/// Makes an agent of an older release, which does not say which fleet it belongs to, accept this
+/// fleet's decisions.
 ///
-/// If the agent holds higher decision versions than the store, they come from another fleet, so its
-/// decisions are not restored. The agent ignores any decision with a lower version than its own, so
-/// the store's versions are raised above the agent's.
+/// If the agent's decisions have higher versions than the store's, they come from another fleet and
+/// are not restored. However, the agent would ignore this fleet's decisions because of their lower
+/// versions. The store's versions are therefore raised above the agent's.
 async fn outdo(plane: &Plane, brought: &Brought) {
     let latest = (plane.clock.now() + AHEAD).as_millis();
     let is_ahead = |ours: Option<Version>, held: Version| {
@@ -263,8 +276,8 @@ async fn outdo(plane: &Plane, brought: &Brought) {
     if backends.is_empty() && services.is_empty() {
         return;
     }
-    // Read the store first, because another replica may have committed these versions without this
-    // replica having seen them.
+    // Read the current decision versions from the store before raising them. The agent's versions
+    // may be legitimate ones that another replica has committed and this replica has not seen yet.
     let request = SyncRequest {
         read: backends.keys().cloned().collect(),
         services: services.keys().map(|name| (name.clone(), None)).collect(),
@@ -282,11 +295,13 @@ async fn outdo(plane: &Plane, brought: &Brought) {
         outdo,
         ..SyncRequest::default()
     };
-    // The store's change notification makes the coordinator re-evaluate every backend.
+    // Raise the decision versions in the store. The result is not needed, because the store's
+    // change notification causes every backend to be re-evaluated.
     let _ = plane.sync(request).await;
 }
 
-/// Returns the versions held by an agent that are newer than the stored ones.
+/// Returns each backend or service for which an agent holds a newer decision version (`held`) than
+/// the store does (`stored`), together with the agent's version.
 fn ahead<'a, N: Ord + Clone + Into<About>, R, V>(
     stored: &'a [Current<N, R, V>],
     held: &'a BTreeMap<N, Version>,
@@ -339,8 +354,9 @@ fn record(decision: &Decision, policy: &BreakerPolicy, now: Timestamp) -> Record
     }
 }
 
-/// Returns the override to restore, or `None` if it has expired. Older agents do not store the
-/// actor and reason, so placeholders are filled in.
+/// Prepares an operator's override, received from an agent, for restoring to the store. Returns
+/// `None` if the override has expired. Agents of older releases do not keep the actor and the
+/// reason, so placeholders are filled in for these.
 fn lasting(over: &Override, now: Timestamp) -> Option<Override> {
     let or = |text: &str, unknown: &str| match text {
         "" => unknown.to_owned(),
@@ -356,8 +372,9 @@ fn lasting(over: &Override, now: Timestamp) -> Option<Override> {
     })
 }
 
-/// Makes a breaker safe to restore. A HALF_OPEN circuit may have outstanding trial requests, so it
-/// is restored as OPEN until they have timed out. This keeps trials within the policy's limit.
+/// Makes a breaker's state safe to restore to the store. A HALF_OPEN breaker may still have trial
+/// requests in flight, so it is restored as OPEN until those requests have timed out. This keeps
+/// the number of trial requests within the policy's limit.
 pub fn safe(mut breaker: Breaker, policy: &BreakerPolicy) -> Breaker {
     breaker.fleet = safe_circuit(breaker.fleet, policy);
     for circuit in breaker.pops.values_mut() {

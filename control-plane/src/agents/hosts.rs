@@ -1,5 +1,5 @@
-//! Records the machine that each agent runs on in the journal, so that operators can locate agents,
-//! including lost ones.
+//! Keeps a record of the machine that each agent runs on, so that operators can locate agents,
+//! including disconnected ones. The records are stored in the control plane's journal.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -44,8 +44,9 @@ impl Record for v1::Host {
     }
 }
 
-/// Records that an agent connected from `peer`, and clears its old host details. The agent sends
-/// new details afterwards, unless its version is too old to do so.
+/// Records that an agent connected from the address `peer`, and clears the stored details about the
+/// agent's machine. The agent sends new details after connecting, unless its version is too old to
+/// do so.
 pub(crate) fn connected(plane: &Plane, agent: &AgentId, peer: Option<IpAddr>) {
     change(plane, agent, |host| {
         host.peer_address = peer.map(|peer| peer.to_string()).unwrap_or_default();
@@ -126,8 +127,9 @@ pub(crate) fn replaced<'a>(
     };
     let mut arrivals = BTreeMap::<&PopId, Vec<Timestamp>>::new();
     for agent in agents {
-        // Cap the time at which an agent first appeared at the time of its last message. Its host
-        // record may be newer than that, and a lost agent would then count as its own replacement.
+        // Determine when the agent first appeared, capped at the time of its last message. The cap
+        // is needed because the agent's host record may be newer than that message, which would
+        // make a lost agent count as its own replacement.
         let came = hosts
             .get(agent.agent.as_str())
             .map(|host| time(host.create_time).min(agent.heard));
@@ -137,8 +139,9 @@ pub(crate) fn replaced<'a>(
     arrivals
         .values_mut()
         .for_each(|times| times.sort_unstable());
-    // Match the most recent loss with the most recent arrival. A new agent counts as a replacement
-    // even if it was lost later too.
+    // Keep only the lost agents that have a replacement, by pairing each POP's most recently lost
+    // agent with its most recently added one. A new agent counts as a replacement even if it was
+    // later lost too.
     lost.retain(|agent| {
         let times = arrivals.get_mut(&agent.pop);
         times.is_some_and(|times| times.pop_if(|came| *came > agent.heard).is_some())

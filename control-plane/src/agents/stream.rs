@@ -34,7 +34,7 @@ use crate::{
 pub use hello_limit::HelloLimit;
 pub(super) use writing::Writer;
 
-/// Handles a `Connect` call without checking the agent's credentials.
+/// Opens an agent's stream for a gRPC `Connect` call, without checking the agent's credentials.
 pub async fn connect(
     plane: Arc<Plane>,
     inbound: Streaming<Inbound>,
@@ -51,8 +51,8 @@ pub async fn connect(
     Ok(Response::new(ReceiverStream::new(receiver)))
 }
 
-/// Handles a `Connect` call, taking the client's address and identity from the request's
-/// `extensions`.
+/// Opens an agent's stream for a gRPC `Connect` call, and returns the messages to send to the
+/// agent. The agent's address and authenticated identity are taken from the request's `extensions`.
 pub(crate) async fn connect_from(
     plane: Arc<Plane>,
     extensions: &Extensions,
@@ -64,7 +64,8 @@ pub(crate) async fn connect_from(
     let known = extensions.get::<Who>().and_then(Who::known);
     let accepted = hello::accept(&plane, hello, first, known).await;
     if let (Err(status), Some(peer)) = (&accepted, extensions.get::<Peer>()) {
-        // An agent that is told to retry later is not listed as rejected.
+        // Add the agent to the list of rejected agents, unless the error only tells it to retry
+        // later.
         if status.get_details_retry_info().is_none() {
             let refusals = &plane.access.refusals;
             refusals.note(peer, wire::CONNECT, &hello::shown(&name), status.message());
@@ -74,8 +75,9 @@ pub(crate) async fn connect_from(
     let session = accepted.session.clone();
     let peer = extensions.get::<Peer>().and_then(Peer::ip);
     hosts::connected(&plane, &session.who.agent, peer);
-    // One queued heartbeat is enough. If another one does not fit, the response to the queued one
-    // still shows the agent that we are alive.
+    // This channel holds the agent's heartbeats until they are responded to. A capacity of one is
+    // enough: if a second heartbeat is dropped, the response to the first still shows the agent
+    // that this replica is alive.
     let (heartbeats, to_answer) = mpsc::channel(1);
     let (mut refusal, refused) = oneshot::channel();
     let (backup, handed_in) = oneshot::channel();
@@ -89,7 +91,8 @@ pub(crate) async fn connect_from(
         };
         leave(&plane, &session, &end);
         if let reading::End::Refused(status) = end {
-            // The send fails only if the agent has already disconnected.
+            // Pass the error to the stream's writing half, which sends it to the agent. A failure
+            // is ignored, because it means that the agent has already disconnected.
             let _ = refusal.send(status);
         }
     });
@@ -110,7 +113,7 @@ pub(crate) fn forget(plane: &Plane, session: &Session, goodbye: bool) {
     if goodbye {
         plane.rollouts.note_goodbye(session);
     }
-    // Keep the statistics if the agent has already opened a newer stream.
+    // Discard the agent's statistics, unless the agent has already reconnected on a newer stream.
     if plane.agents.get(&session.who.agent).is_none() {
         plane.figures.forget(&session.who.agent);
     }

@@ -1,8 +1,8 @@
 //! Holds the active decisions in one table that all agent streams read.
 //!
-//! The table is level-triggered. Each stream remembers the last sequence number that it sent and
-//! requests the changes since then, so a slow stream gets one combined message and needs no queue.
-//! A message that several streams request at the same time is encoded once and shared.
+//! Every change gets a sequence number. Each stream remembers the last sequence number that it sent
+//! and requests the changes after it, so a slow stream gets one combined message and needs no
+//! queue. A message that several streams request at the same time is encoded once and shared.
 
 mod message;
 mod urgency;
@@ -23,24 +23,27 @@ use tokio::{sync::watch, time::Instant};
 
 use self::urgency::{Urgency, is_next, tells_the_same, tells_the_same_of, urgency_of};
 
-/// How long an encoded message is reused for other streams. Its times are relative to when it was
-/// encoded, so they may be off by this much.
+/// How long an encoded message of decisions may be reused for other agents' streams. The times in
+/// the message are relative to when it was encoded, so reuse can make them wrong by up to this
+/// much.
 const SHARED_FOR: Duration = Duration::from_millis(20);
 
-/// The number of encoded messages that are cached. This is enough for both kinds of message (urgent
-/// changes and all changes), and for streams that are one message behind.
+/// The number of encoded decision messages that are cached for reuse by other agents' streams. This
+/// is enough for both kinds of message (urgent changes and all changes), and for streams that are
+/// one message behind.
 const SHARED: usize = 8;
 
-/// With more streams than this, minor changes are sent with a short delay instead of waking all
-/// streams at once. See [`urgency_of`].
+/// If more agents than this are connected, minor decision changes are sent with a short delay,
+/// because waking all the agents' streams at once is expensive. [`urgency_of`] determines which
+/// changes are minor.
 const MANY: usize = 500;
 
-/// The number of recent sequence numbers whose creation time is kept, in order to measure how long
-/// agents take to acknowledge a change. An acknowledgement takes a few milliseconds, in which far
-/// fewer sequence numbers are created.
+/// The number of recent decision changes whose creation time is kept, in order to measure how long
+/// agents take to acknowledge a change. This number is ample, because an acknowledgement takes only
+/// a few milliseconds.
 const BIRTHS_KEPT: usize = 256;
 
-/// The position in the decision table up to which a stream has been sent changes.
+/// Records how far an agent has been sent the changes in the decision table, as sequence numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Position {
     /// The sequence number of the newest urgent change that was sent.
@@ -71,11 +74,11 @@ impl Position {
     }
 }
 
-/// The kind of changes that a message contains.
+/// Selects which decision changes a message to an agent contains.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Changes {
-    /// Only the changes that agents need soon. These are the same for all streams, so they can
-    /// share one encoded message.
+    /// Only the decision changes that agents need soon. These changes are the same for all agents,
+    /// so their streams can share one encoded message.
     Urgent,
     /// All changes, including those that only update statistics.
     All,
@@ -98,13 +101,14 @@ struct Inner {
     entries: BTreeMap<BackendName, Entry>,
     /// The backends that were removed, each with the sequence number of its removal.
     removed: BTreeMap<BackendName, u64>,
-    /// The decisions about services. Removed services need no list of their own, because their
-    /// backends are listed as removed.
+    /// The active decision for each service. Removed services are not tracked separately, because
+    /// agents learn of the removal from the list of removed backends.
     services: BTreeMap<ServiceName, ServiceEntry>,
     /// Each backend's health check results, with the sequence number of their last change.
     health: BTreeMap<BackendName, (u64, v1::BackendHealth)>,
-    /// Every item, indexed by the sequence number of its last change, so that recent changes are
-    /// found without scanning thousands of entries.
+    /// The backends, services and health check results in the table, each indexed by the sequence
+    /// number of its last change. The index finds recent changes without scanning thousands of
+    /// entries.
     changes: BTreeMap<u64, Changed>,
     store_unavailable: bool,
     births: VecDeque<(u64, Instant)>,
@@ -139,8 +143,8 @@ struct ServiceEntry {
 #[derive(Debug)]
 struct EncodedMessage {
     changes: Changes,
-    /// The message contains the changes after `since`, up to `sequence`. `None` means a full
-    /// snapshot.
+    /// The message contains the decision changes with sequence numbers after `since`, up to
+    /// `sequence`. If `since` is `None`, the message contains all decisions.
     since: Option<u64>,
     sequence: u64,
     at: Timestamp,
@@ -151,7 +155,8 @@ impl Table {
     /// Creates an empty table.
     pub fn new() -> Self {
         Self {
-            // Start at 1, because an acknowledgement of 0 means that the agent has applied nothing.
+            // Start the sequence numbers at 1, because an agent that has applied no decisions
+            // acknowledges sequence number 0.
             inner: Mutex::new(Inner {
                 sequence: 1,
                 ..Inner::default()
@@ -183,12 +188,14 @@ impl Table {
         let before = inner.entries.insert(name.clone(), entry);
         let before = before.map(|entry| entry.sequence);
         inner.change(before, Changed::Backend(name.clone()));
-        // Unlock first, so that the first streams can send while the others are still being woken.
+        // Unlock the table before waking the agents' streams, so that the first streams can read
+        // and send the change while the rest are still being woken.
         drop(inner);
         self.changed.send_replace(sequence);
     }
 
-    /// Publishes a service's decision, as [`publish`](Self::publish) does for a backend.
+    /// Publishes a service's decision to all agents' streams, ignoring a decision that is older
+    /// than the current one. [`publish`](Self::publish) does the same for a backend.
     pub fn publish_service(&self, name: &ServiceName, steering: &Steering) {
         let mut inner = self.lock();
         let mut urgency = Urgency::Now;
@@ -244,24 +251,24 @@ impl Table {
         inner.entries.get(name).map(|held| held.breaker.version)
     }
 
-    /// Returns whether a backend's active decision has this version, or a newer one in the same
-    /// epoch.
+    /// Returns whether the table already has this `version`, or a newer one, of a backend's
+    /// decision. Only versions from the same epoch (the same history of the store) are compared.
     pub fn has(&self, name: &str, version: Version) -> bool {
         let inner = self.lock();
         let held = inner.entries.get(name);
         held.is_some_and(|held| held.breaker.version.includes(version))
     }
 
-    /// Returns whether a service's active decision includes this version, as [`has`](Self::has)
-    /// does for a backend.
+    /// Returns whether the table already has this `version`, or a newer one, of a service's
+    /// decision. [`has`](Self::has) does the same for a backend.
     pub fn has_service(&self, name: &str, version: Version) -> bool {
         let inner = self.lock();
         let held = inner.services.get(name);
         held.is_some_and(|held| held.steering.version.includes(version))
     }
 
-    /// Returns whether a backend's active decision was made with the breaker policy that applies
-    /// when no other region can take over its traffic.
+    /// Returns whether a backend's active decision assumed that no other region can take over the
+    /// backend's traffic. A different breaker policy applies in that case.
     pub fn is_alone(&self, name: &BackendName) -> bool {
         let inner = self.lock();
         let held = inner.entries.get(name);
@@ -310,7 +317,7 @@ impl Table {
         held.map(|held| held.steering.version)
     }
 
-    /// Removes the services for which `keep` returns false.
+    /// Removes the decisions of the services for which `keep` returns `false`.
     pub fn retain_services(&self, keep: impl Fn(&ServiceName) -> bool) {
         let mut inner = self.lock();
         inner.services.retain(|name, _| keep(name));
@@ -318,7 +325,8 @@ impl Table {
         inner.changes.retain(|_, changed| !gone(changed));
     }
 
-    /// Removes the backends for which `keep` returns false, and notifies the streams.
+    /// Removes the decisions and health check results of the backends for which `keep` returns
+    /// `false`, and notifies the agents' streams.
     pub fn retain(&self, keep: impl Fn(&BackendName) -> bool) {
         let mut inner = self.lock();
         inner.health.retain(|name, _| keep(name));
@@ -338,7 +346,7 @@ impl Table {
         self.changed.send_replace(sequence);
     }
 
-    /// Publishes whether the store is unreachable.
+    /// Tells all agents whether the control plane's store is currently unreachable.
     pub fn set_store_unavailable(&self, unavailable: bool) {
         let mut inner = self.lock();
         if inner.store_unavailable != unavailable {
@@ -348,8 +356,10 @@ impl Table {
         }
     }
 
-    /// Returns the encoded changes after the position `told`, and the stream's new position.
-    /// Returns a full snapshot if `told` is `None`, and `None` if nothing has changed.
+    /// Returns an encoded message with the decision changes that an agent has not been sent yet,
+    /// and the agent's new position in the table. `told` is the position that was sent last. If
+    /// `told` is `None`, the message contains all decisions. Returns `None` if there is nothing new
+    /// to send.
     pub fn news(
         &self,
         told: Option<Position>,
@@ -359,8 +369,9 @@ impl Table {
         let mut inner = self.lock();
         let newest = inner.newest();
         let (changes, newly_told) = match (told, changes) {
-            // This stream has not been sent the latest statistics updates, and an urgent message
-            // omits them. Do not advance `all`, so that a later message includes them.
+            // The agent has not been sent the latest statistics updates, and a message of urgent
+            // changes omits them. Leave the position `all` unchanged, so that a later message still
+            // includes those updates.
             (Some(Position { all, .. }), Changes::Urgent) if all < inner.figures => {
                 (changes, Position { all, ..newest })
             }
@@ -397,12 +408,13 @@ impl Table {
         self.changed.subscribe()
     }
 
-    /// Returns the newest sequence number.
+    /// Returns the sequence number of the newest change to the decision table.
     pub fn sequence(&self) -> u64 {
         self.lock().sequence
     }
 
-    /// Returns the time since `sequence` was created, if it is recent enough to be tracked.
+    /// Returns how long ago the decision change with this `sequence` number was made, or `None` if
+    /// its time was not recorded or is no longer kept.
     pub fn age(&self, sequence: u64) -> Option<Duration> {
         let inner = self.lock();
         let birth = inner.births.iter().find(|(s, _)| *s == sequence);
@@ -446,7 +458,8 @@ impl Inner {
         }
     }
 
-    /// Records that `what` changed at the newest sequence number, replacing its entry at `before`.
+    /// Records in the index of changes that the item `what` changed at the newest sequence number.
+    /// `before` is the sequence number of the item's previous change, whose index entry is removed.
     fn change(&mut self, before: Option<u64>, what: Changed) {
         if let Some(before) = before {
             self.changes.remove(&before);

@@ -1,5 +1,6 @@
-//! Implements `AgentService` on already encoded messages, so that each change is encoded once and
-//! shared by all streams. The generated gRPC server would encode it again for every stream.
+//! Implements the gRPC `AgentService` by hand, so that it can send already encoded messages. Each
+//! decision change is then encoded once and shared by all agents' streams, whereas the generated
+//! gRPC server would encode the change again for every stream.
 
 mod requests;
 
@@ -29,7 +30,8 @@ pub const REPORT_LIMIT: usize = 256 << 10;
 /// The length of the prefix before each gRPC message: a compression flag and the message length.
 const PREFIX: usize = 5;
 
-/// The largest message, in bytes, that is copied into one frame together with its prefix.
+/// A gRPC message of up to this many bytes is copied into one frame together with its length
+/// prefix. A larger message is sent separately from its prefix, to avoid the copy.
 const COPIED: usize = 4 << 10;
 
 /// The path of `Connect`, the only call of `AgentService`.
@@ -43,22 +45,26 @@ pub struct Inbound {
     /// The main message. If it is a `Hello`, the agent's decisions are left out, because they are
     /// decoded later.
     pub message: Option<v1::connect_request::Message>,
-    /// The requests that the agent moved or rejected outside the failover plan.
+    /// The agent's report on the requests that it rejected or moved to another region outside the
+    /// control plane's failover plan.
     pub(crate) diversions: Option<v1::DiversionsReport>,
     /// How long requests waited at each backend. Sent together with a report.
     pub(crate) waits: Vec<v1::WaitsReport>,
-    /// The agent's use of limits that the fleet shares.
+    /// The agent's report on how much of the fleet-wide limits it has used.
     pub(crate) usage: Option<v1::UsageReport>,
     /// The agent's description of its machine.
     pub(crate) host: Option<v1::HostReport>,
-    /// The agent's backup. With a `Hello`, only the backup's digest is sent.
+    /// The backup of control plane state that the agent keeps. In a `Hello` message, this holds
+    /// only the backup's digest.
     pub(crate) backup: Option<Box<v1::Backup>>,
-    /// The encoded first message of the stream, kept for [`held`](Self::held).
+    /// The encoded bytes of the stream's first message, or empty for any later message. They are
+    /// kept so that [`held`](Self::held) can extract the agent's decisions later.
     whole: Bytes,
 }
 
 impl Inbound {
-    /// Decodes a stream's first message.
+    /// Decodes the first message of an agent's stream, which should be a `Hello`. The decisions in
+    /// the `Hello` are left undecoded until the agent has been admitted.
     pub(crate) fn first(whole: Bytes) -> Result<Self, Status> {
         let first = FirstRequest::decode(&whole[..]).map_err(unreadable)?;
         let hello = first.hello.map(v1::Hello::from);
@@ -97,8 +103,9 @@ impl Inbound {
     }
 }
 
-/// The `held` and `held_services` fields of a `Hello`, with each decision still encoded. All agents
-/// of a fleet bring the same thousands of decisions, so comparing bytes avoids decoding them.
+/// The backend and service decisions that an agent sends in its `Hello` (the fields `held` and
+/// `held_services`), with each decision still encoded. All agents of a fleet send the same
+/// thousands of decisions, so known ones are recognised by their bytes instead of being decoded.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct HeldDecisions {
     #[prost(bytes = "bytes", repeated, tag = "6")]
@@ -113,7 +120,8 @@ struct FirstRequestHeld {
     hello: Option<HeldDecisions>,
 }
 
-/// A `ConnectRequest` that decodes only the small fields of its `Hello`.
+/// A reduced form of `ConnectRequest` for decoding an agent's first message cheaply. It skips the
+/// agent's decisions, which are the large part of the `Hello`.
 #[derive(Clone, PartialEq, Message)]
 struct FirstRequest {
     #[prost(message, optional, tag = "1")]
@@ -122,7 +130,8 @@ struct FirstRequest {
     backup: Option<Box<v1::Backup>>,
 }
 
-/// A `Hello` without `held` and `held_services`.
+/// An agent's `Hello` message without the decisions (`held` and `held_services`), which are large
+/// and are decoded only after the agent has been admitted.
 #[derive(Clone, PartialEq, Message)]
 struct SmallHello {
     #[prost(string, tag = "1")]
@@ -232,8 +241,9 @@ pub(crate) fn response(
     response
 }
 
-/// A response body that frames gRPC messages and ends with the status. It keeps no buffer between
-/// messages, whereas tonic's encoder keeps one as large as the largest message for each agent.
+/// A response body that frames gRPC messages and ends with the gRPC status. It replaces tonic's
+/// encoder to save memory: that encoder keeps a buffer as large as the largest message for each
+/// agent, whereas this body keeps no buffer between messages.
 struct Answer<S> {
     outbound: S,
     /// A large message whose prefix has been sent, and whose content is sent next.
@@ -274,14 +284,16 @@ impl<S: Stream<Item = Outbound> + Unpin> Body for Answer<S> {
     }
 }
 
-/// Adds the gRPC prefix to a message. A large message is returned separately from its prefix, so
-/// that it is shared with other streams instead of being copied.
+/// Adds the gRPC length prefix to a message. A small message is copied behind the prefix, and the
+/// second value is `None`. For a large message, the prefix and the message are returned as two
+/// values, so that the message stays shared with other streams instead of being copied.
 fn framed(message: Bytes) -> (Bytes, Option<Bytes>) {
     let size = message.len();
     let copied = size <= COPIED;
     let mut first = BytesMut::with_capacity(PREFIX + if copied { size } else { 0 });
     first.put_u8(0);
-    // No message comes near the `u32` limit.
+    // Write the message's length. The fallback value is never used, because no message comes near 4
+    // GiB.
     first.put_u32(u32::try_from(size).unwrap_or(u32::MAX));
     match copied {
         true => {

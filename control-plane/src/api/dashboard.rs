@@ -29,7 +29,8 @@ use crate::{
 /// The path of the event stream from which the page reads updates.
 const FEED: &str = "/dashboard/feed";
 
-/// The gRPC call whose permissions also apply to the feed.
+/// The gRPC call that requests for the dashboard's update feed are authorised as. A client that may
+/// make this call may also read the feed.
 const AS_FEED: &str = "/rampmeter.v1.FleetService/WatchBackends";
 
 /// The handler for the dashboard's files, feed and JSON calls.
@@ -41,7 +42,8 @@ pub struct Dashboard {
 }
 
 impl Dashboard {
-    /// Creates the dashboard for this replica, and starts its feed.
+    /// Creates the dashboard for this control plane replica, and starts the task that sends updates
+    /// to open pages.
     pub fn new(plane: Arc<Plane>) -> Self {
         let files = Files::new();
         Self {
@@ -61,8 +63,9 @@ impl Dashboard {
         }
     }
 
-    /// Handles a dashboard request. `lease` is the connection's deadline, which the update feed
-    /// keeps extending for as long as the client reads it.
+    /// Handles a request for the dashboard's files, update feed or JSON calls. `lease` holds the
+    /// deadline at which the connection is closed. The update feed keeps extending that deadline
+    /// while the client is reading.
     pub async fn answer(
         &self,
         request: Request<Incoming>,
@@ -119,7 +122,8 @@ impl Dashboard {
         answer.headers_mut().insert(header::CONTENT_TYPE, kind);
         let never = HeaderValue::from_static("no-store");
         answer.headers_mut().insert(header::CACHE_CONTROL, never);
-        // Without this header, nginx would buffer the events.
+        // Turn off buffering in nginx, which would otherwise delay the events if it is a proxy in
+        // front of the dashboard.
         answer
             .headers_mut()
             .insert("x-accel-buffering", HeaderValue::from_static("no"));

@@ -10,9 +10,10 @@ use crate::{
     backup::losses, endpoint_drains, metrics::STATES, outages, plane::Plane, quota, splits,
 };
 
-/// The label names of per-backend metrics. Agents' metrics have the same `region` and
-/// `backend_name` labels. The `backend` label differs, because agents set it to the full
-/// `SERVICE/REGION` name.
+/// The label names of the control plane's per-backend metrics.
+///
+/// `region` and `backend_name` have the same values as in the agents' metrics. `backend` does not:
+/// it is only the region here, whereas agents set it to the full `SERVICE/REGION` name.
 const BACKEND: [&str; 4] = ["service", "backend", "region", "backend_name"];
 
 /// Returns the current values of all metrics.
@@ -60,7 +61,7 @@ fn replica(plane: &Plane, all: &mut Families) {
         "Endpoints that operators have drained.",
     )
     .set(endpoint_drains::in_force(plane).len());
-    let help = "Whether decisions were lost within the last hour and could not be restored.";
+    let help = "Whether stored decisions were lost within the last hour and could not be restored.";
     all.gauge("rampmeter_control_decisions_lost", help)
         .set(!losses::sentences(plane).is_empty());
     let splits = splits::all(plane).into_iter();
@@ -70,8 +71,8 @@ fn replica(plane: &Plane, all: &mut Families) {
             split.rolled_back,
         )
     });
-    let help =
-        "Whether a split is rolled back. Its target gets no requests until the split is resumed.";
+    let help = "Whether a traffic split is rolled back. Its target gets no requests until the split is \
+         resumed.";
     all.gauge("rampmeter_control_split_rolled_back", help)
         .by(&["service", "target"], splits);
 }
@@ -176,7 +177,8 @@ fn add_outages(plane: &Plane, all: &mut Families) {
         .by(&with(&["fate"]), requests);
 }
 
-/// Returns the per-backend label names, followed by `more`.
+/// Returns the label names that all per-backend metrics have, followed by the extra label names in
+/// `more`.
 fn with(more: &[&'static str]) -> Vec<&'static str> {
     [&BACKEND, more].concat()
 }

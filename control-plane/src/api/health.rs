@@ -78,7 +78,8 @@ fn response(status: WireStatus) -> HealthCheckResponse {
     }
 }
 
-/// Updates each service's health status as the store comes and goes, until the process shuts down.
+/// Updates the health status of each gRPC service whenever the store becomes reachable or
+/// unreachable. Runs until the process shuts down.
 pub async fn run(plane: Arc<Plane>, reporter: HealthReporter) {
     let mut store_up = plane.store_up.subscribe();
     loop {

@@ -30,15 +30,15 @@ use crate::{
     plane::{Plane, until_set},
 };
 
-/// The maximum number of concurrent connections. This is twice the dashboard limit, so that
-/// scrapers and health checks can always connect.
+/// The maximum number of concurrent connections to the HTTP port. It is twice the maximum number of
+/// open dashboards, so that dashboards leave room for metrics scrapers and health checks.
 const CONNECTIONS: usize = 2 * READERS;
 
 /// The timeout for a request's headers.
 const HEAD_WITHIN: Duration = Duration::from_secs(5);
 
-/// The maximum lifetime of a connection that is not streaming the dashboard feed. Other clients
-/// simply reconnect.
+/// The maximum lifetime of an HTTP connection, unless it is streaming updates to a dashboard. A
+/// client whose connection is closed simply reconnects.
 const CONNECTION_LIMIT: Duration = Duration::from_secs(60);
 
 /// The time allowed for the last response on a connection that is being closed.
@@ -99,7 +99,8 @@ pub async fn serve(plane: Arc<Plane>, listener: TcpListener) {
                 .header_read_timeout(HEAD_WITHIN)
                 .serve_connection(TokioIo::new(stream), service);
             let mut connection = pin!(connection);
-            // Connection errors are the client's problem, so they are ignored.
+            // Serve the connection until it ends or reaches its deadline. Connection errors are
+            // ignored, because they affect only that client.
             tokio::select! {
                 _ = &mut connection => {}
                 () = lease.over() => {
@@ -145,8 +146,9 @@ fn answer(plane: &Plane, peer: &Peer, request: &Request<Incoming>) -> Response<F
     }
 }
 
-/// Responds to `/readyz`. A replica is ready once it can send decisions. It stays ready while the
-/// store is unreachable, because its last decisions are better for agents than none.
+/// Responds to `/readyz`. A replica is ready once it has a configuration and can send decisions to
+/// agents. It stays ready while the store is unreachable, because agents are better off with its
+/// last decisions than with no decisions.
 fn ready(plane: &Plane) -> Response<Full<Bytes>> {
     let configured = plane.fleet().is_some();
     let settled = *plane.settled.borrow();

@@ -34,8 +34,9 @@ use self::{
 };
 use crate::plane::Plane;
 
-/// The maximum size of an operator's request: the largest fleet file, plus room for the actor and
-/// reason. tonic's default of 4 MiB is slightly too small.
+/// The maximum size in bytes of an operator's gRPC request. It fits the largest allowed fleet file,
+/// plus the name of the person making the change and their reason. tonic's default of 4 MiB is
+/// slightly too small for that.
 pub const OPERATOR_MESSAGE: usize = fleet_config::MAX_FILE_BYTES + (64 << 10);
 
 /// Returns the routes of all gRPC services for people and scripts.

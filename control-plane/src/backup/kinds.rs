@@ -1,5 +1,6 @@
-//! Defines the kinds of decisions that a backup contains, and how each is saved and restored. New
-//! journal tables are included without any change here.
+//! Defines the kinds of decisions that a backup contains, and how each is saved and restored. A
+//! table of decisions that is added to the journal is backed up automatically, without any change
+//! here.
 
 use std::{fmt, time::SystemTime};
 
@@ -18,16 +19,17 @@ use crate::{
 pub(super) enum Kind {
     /// The active configuration, without the candidate configuration.
     Config,
-    /// The journal table with this name.
+    /// The records in the named table of the journal, which holds the decisions that replicas
+    /// share, such as endpoint drains and rollouts.
     Journal(&'static str),
-    /// The revocations. Token uses and creators are omitted, because they change whenever an agent
-    /// joins.
+    /// The revocations of agents, people and tokens. The records of who used or created each token
+    /// are not backed up, because they change whenever an agent joins.
     Revocations,
 }
 
 impl Kind {
-    /// Returns all kinds in the order of restoring. The configuration comes first, because journal
-    /// records refer to it.
+    /// Returns all kinds of decisions in a backup, in the order in which they are restored. The
+    /// configuration comes first, because other decisions refer to it.
     pub(super) fn all(plane: &Plane) -> Vec<Self> {
         let mut all = vec![Self::Config];
         all.extend(
@@ -49,8 +51,8 @@ impl Kind {
         }
     }
 
-    /// Encodes this replica's decisions of this kind. Replicas with the same state produce the same
-    /// bytes.
+    /// Encodes this replica's decisions of this kind as one part of a backup. Replicas with the
+    /// same state produce the same bytes.
     pub(super) fn save(self, plane: &Plane) -> v1::BackupPart {
         let mut part = v1::BackupPart::default();
         self.name().clone_into(&mut part.kind);
@@ -78,8 +80,8 @@ impl Kind {
         }
     }
 
-    /// Merges the decisions of this kind from `backup`. They reach the store in the same way as
-    /// this replica's own changes.
+    /// Merges the decisions of this kind from `backup` into this replica's state. They are then
+    /// written to the store like any change made on this replica.
     pub(super) async fn restore(self, plane: &Plane, backup: &v1::Backup) {
         match self {
             Self::Config => {
@@ -120,9 +122,11 @@ pub(super) fn config_of(backup: &v1::Backup) -> Option<ConfigRecord> {
     record.filter(config::is_plausible)
 }
 
-/// Returns the backup's configuration, with the digests of its rollouts' files added to the
-/// history. This is used to recognise the backup as this fleet's, because a restarted replica may
-/// have started from one of those files on its disk.
+/// Returns the configuration in `backup`, after adding the digests of the files of the backup's
+/// rollouts to its list of known fleet files.
+///
+/// That list is used to recognise the backup as this fleet's. The rollouts' files are included
+/// because a restarted replica may have loaded one of them from its disk.
 pub(super) fn config_with_staged(backup: &v1::Backup) -> Option<ConfigRecord> {
     let (mut record, rollouts) = (
         config_of(backup)?,

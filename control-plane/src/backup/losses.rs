@@ -15,11 +15,12 @@ use crate::{
 /// How long agents and other replicas have to restore an empty store before a loss is reported.
 pub(super) const RESTORED_WITHIN: Duration = Duration::from_secs(15);
 
-/// If the fleet's CA is older than this, the fleet has run before, so an empty store indicates data
-/// loss rather than a first start.
+/// The CA age above which the fleet is assumed to have run before. An empty store then indicates
+/// data loss rather than a first start.
 const OLD_AUTHORITY: Duration = Duration::from_hours(1);
 
-/// The key of the loss record for a store that lost all its data.
+/// The key under which the loss of all of the store's data is reported. A loss of only one kind of
+/// decision uses that kind's name as its key.
 const EVERYTHING: &str = "everything";
 
 impl Record for Loss {
@@ -37,21 +38,24 @@ impl Record for Loss {
     }
 }
 
-/// Returns one sentence for each loss within the last hour.
+/// Returns one sentence for each loss of stored decisions within the last hour, for
+/// `rampctl status`.
 pub(crate) fn sentences(plane: &Plane) -> Vec<String> {
     let losses = &plane.journal.lock().losses;
     let texts = losses.all().map(|loss| loss.text.clone());
     texts.filter(|text| !text.is_empty()).collect()
 }
 
-/// Reports a loss, unless a loss with this key is already being shown.
+/// Reports that decisions were lost, with `text` as the description. Does nothing if a loss with
+/// the same `key` is already being reported.
 pub(crate) async fn report(plane: &Plane, key: &str, text: String) {
     if set(plane, key, &text) {
         super::report(plane, text).await;
     }
 }
 
-/// Starts showing a loss, or clears it if `text` is empty. Returns whether that changed anything.
+/// Records `text` as the description of the data loss `key`, which `rampctl status` then shows. An
+/// empty `text` clears the loss. Returns whether the loss was newly recorded or cleared.
 fn set(plane: &Plane, key: &str, text: &str) -> bool {
     let losses = &mut plane.journal.lock().losses;
     let mut loss = losses.get(key).cloned().unwrap_or_default();
@@ -64,13 +68,14 @@ fn set(plane: &Plane, key: &str, text: &str) -> bool {
     is_news
 }
 
-/// Reports a loss if the store started empty and nothing has restored it, and clears the report if
-/// it is restored later.
+/// Reports data loss if the store started empty and no agent or replica has restored its contents.
+/// Clears the report if the contents are restored later.
 pub(crate) async fn run(plane: Arc<Plane>) {
     let has_old_authority = plane.access.pki.as_ref().and_then(Pki::age) > Some(OLD_AUTHORITY);
     let mut is_reported = false;
     while pause(&plane, journal::EVERY).await {
-        // If agents supplied the fleet's identity, the fleet existed before.
+        // If the fleet's identity came from agents instead of being newly created, the fleet
+        // existed before, so its store should not have been empty.
         let is_remembered = plane
             .identity
             .borrow()
@@ -91,14 +96,17 @@ pub(crate) async fn run(plane: Arc<Plane>) {
     }
 }
 
-/// Records that this replica gave an empty store its first configuration.
+/// Records when this replica wrote the first configuration to an empty store. The time is later
+/// used to report data loss if nothing restores the store's contents.
 pub(crate) fn note_beginning(plane: &Plane, applied: Timestamp) {
     plane.backups.state().began = Some(applied);
 }
 
 /// Returns the time since this replica wrote the first configuration to an empty store. Returns
-/// `None` if it did not, or if the configuration history no longer starts with that change, which
-/// is the case after any restore.
+/// `None` in two cases:
+///
+/// - This replica did not write the first configuration.
+/// - The configuration history no longer starts with that write, which happens after any restore.
 fn age_of_new_history(plane: &Plane) -> Option<Duration> {
     let began = plane.backups.state().began?;
     (plane.fleet()?.changes.last()?.applied == began).then(|| plane.clock.now().since(began))

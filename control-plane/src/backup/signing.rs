@@ -8,11 +8,12 @@ use ring::digest::{Context, SHA256};
 
 use crate::{access::Access, status};
 
-/// The maximum number of parts in a backup, far more than the number of kinds that exist.
+/// The maximum number of parts that a valid backup may have. A backup has one part for each kind of
+/// decision, and far fewer kinds exist.
 const MOST_PARTS: usize = 64;
 
-/// The maximum length of the reason for rejecting a signature, which may quote a certificate sent
-/// by the agent.
+/// The maximum length of the error text for a backup's invalid signature. The text is limited
+/// because it may quote a certificate that the agent sent.
 const REASON_LIMIT: usize = 200;
 
 /// Fills in the backup's digests, and signs it if `--pki` is set.
@@ -34,8 +35,8 @@ pub(super) fn sign(access: &Access, backup: &mut v1::Backup) {
     }
 }
 
-/// Checks that `backup` is unmodified and, with `--pki`, was signed by a control plane under this
-/// CA.
+/// Checks that `backup` is unmodified. With `--pki`, also checks that it was signed by a control
+/// plane whose certificate comes from this fleet's CA.
 pub(super) fn check(access: &Access, backup: &v1::Backup) -> Result<(), String> {
     let is_whole = backup.parts.len() <= MOST_PARTS
         && backup.digest == of_whole(backup)

@@ -27,24 +27,26 @@ const HELD_BACK: Duration = Duration::from_secs(10);
 /// because the agents ahead of it may never respond.
 const QUEUED: Duration = Duration::from_secs(3);
 
-/// An instruction from the backup exchange to the writing half of the stream.
+/// An instruction from the backup exchange to the task that writes messages to the agent.
 pub(crate) enum Step {
     Send(Bytes),
-    /// Decisions may be sent to the agent from now on.
+    /// Stop withholding decisions from the agent, because its backup has been merged or the wait
+    /// for that has ended.
     Release,
 }
 
 /// The backup exchange with one agent.
 pub(crate) struct Exchange {
-    /// Whether decisions are withheld until [`Step::Release`], because the agent's backup may be
-    /// newer than this replica's state.
+    /// Whether decisions are withheld from the agent until [`Step::Release`]. They are withheld
+    /// while the agent may hold a backup that is newer than this replica's state.
     pub(crate) holds_back: bool,
     pub(crate) steps: BoxStream<'static, Step>,
 }
 
 impl Exchange {
-    /// Starts the exchange. `digest` comes from the agent's `Hello`, and is `None` if the agent
-    /// keeps no backups. The reading half delivers the uploaded backup through `answer`.
+    /// Starts the backup exchange with an agent. `digest` identifies the backup that the agent
+    /// announced in its `Hello`, and is `None` if the agent keeps no backups. If the agent uploads
+    /// its backup, the task that reads the agent's messages delivers it through `answer`.
     pub(crate) fn new(
         plane: &Arc<Plane>,
         agent: &AgentId,
@@ -63,8 +65,8 @@ impl Exchange {
         }
         let (plane, agent) = (plane.clone(), agent.clone());
         let (sender, steps) = mpsc::channel(1);
-        // Merge in a separate task, because the stream is not polled while the agent is not
-        // reading.
+        // Request and merge the agent's backup in a separate task, because the stream of steps is
+        // not polled while the agent is not reading from its connection.
         let merging = tokio::spawn(async move {
             let handed_in = tokio::select! {
                 biased;
@@ -114,8 +116,9 @@ async fn ask<'a>(
     Some((answer.await.ok()?, turn.ok().and_then(Result::ok)))
 }
 
-/// Streams the newest backup and every later one. The first is sent even if the agent has it,
-/// because its signature is more recent.
+/// Streams the newest backup and every later one to an agent, omitting the contents of parts that
+/// the agent already holds. The newest backup is sent even if the agent has it, so that the agent
+/// gets a more recent signature.
 fn updates(plane: &Plane, mut held: Outline) -> BoxStream<'static, Step> {
     let newest = WatchStream::new(plane.backups.newest.subscribe()).filter_map(ready);
     let update = move |backup: Arc<v1::Backup>| {

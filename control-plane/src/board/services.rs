@@ -24,8 +24,9 @@ pub struct SeenService {
 }
 
 impl SeenService {
-    /// Of the requests whose first-choice region is `region`, returns how many per second the
-    /// failover plan moves to other regions, and how many it sheds.
+    /// Returns two rates, in requests per second, for the requests whose first-choice region is
+    /// `region`. The first is the rate that the failover plan moves to other regions, and the
+    /// second is the rate that the plan sheds (rejects).
     pub(crate) fn moved_and_shed(&self, region: &str) -> (f64, f64) {
         let (mut moved, mut shed) = (0.0, 0.0);
         for (order, origin) in self.steering.plan.iter().flat_map(|plan| &plan.origins) {
@@ -61,7 +62,8 @@ impl Services {
         services.insert(name.clone(), Arc::new(SeenService { steering, figures }));
     }
 
-    /// Updates a service's decision, unless it is older than the current one.
+    /// Updates a service's cached failover plan, drains and drill, unless the cache already holds a
+    /// newer version.
     pub fn show(&self, name: &ServiceName, steering: &Steering) {
         let mut services = self.0.write().unwrap_or_else(PoisonError::into_inner);
         let held = services.get(name);
@@ -99,13 +101,15 @@ pub fn traffic(figures: &ServiceView) -> v1::ServiceTraffic {
     }
 }
 
-/// Kept for compatibility. Use `views.into_iter().sum()` instead.
+/// Adds up several replicas' statistics for a service. Kept only for compatibility: use
+/// `views.into_iter().sum()` instead.
 #[doc(hidden)]
 pub fn merge(views: impl IntoIterator<Item = ServiceView>) -> ServiceView {
     views.into_iter().sum()
 }
 
-/// Kept for compatibility. Use [`ServiceView::demand`] instead.
+/// Returns the demand for a service, by request priority. Kept only for compatibility: use
+/// [`ServiceView::demand`] instead.
 #[doc(hidden)]
 pub fn demand(figures: &ServiceView) -> breaker_core::ByPriority {
     figures.demand()

@@ -14,7 +14,7 @@ use crate::{
     },
 };
 
-/// The interval at which `--wait-for-pki` checks the PKI directory.
+/// How often `--wait-for-pki` checks whether the `--pki` directory contains valid certificates yet.
 const WAIT_EVERY: Duration = Duration::from_millis(500);
 
 /// All flags of `control-plane`.
@@ -120,8 +120,8 @@ impl Flags {
     /// # Errors
     /// Fails if a flag or a file is invalid.
     pub async fn access(&self, name: &str) -> Result<Access, StartError> {
-        // Check this conflict here, because clap would silently let a flag override the environment
-        // variable.
+        // Check here that `--require-tls` and `--insecure` are not both set. If clap checked this,
+        // it would silently let a flag override the other setting's environment variable.
         if self.newer.require_tls && self.args.insecure {
             let why =
                 "--require-tls (RAMPMETER_REQUIRE_TLS) and --insecure cannot be used together";
@@ -198,8 +198,8 @@ impl Flags {
 async fn wait_for(dir: &Path) {
     let mut logged = String::new();
     while let Err(why) = Pki::check_filled(dir) {
-        // Ignore digits when comparing errors, because the age of an expired certificate changes
-        // constantly.
+        // Log the error only when it changes. Ignore digits in the comparison, because the message
+        // for an expired certificate contains an age that changes constantly.
         let kind = why.replace(char::is_numeric, "");
         if std::mem::replace(&mut logged, kind) != logged {
             tracing::warn!("waiting for --pki {}: {why}", dir.display());

@@ -41,8 +41,8 @@ pub(super) struct Providers {
 }
 
 impl Providers {
-    /// Adds the newer OIDC flags to `command`, and lets the released ones accept lists. `Args`
-    /// receives only the first value of each list.
+    /// Adds the newer OIDC flags to `command`, and changes the `--oidc-…` flags of earlier releases
+    /// to accept several values. The `Args` struct receives only the first value of each such flag.
     pub(super) fn augment(command: Command) -> Command {
         let several = |arg: Arg| arg.action(ArgAction::Append).value_delimiter(',');
         let first = |text: &str| {
@@ -88,8 +88,9 @@ impl Providers {
     }
 
     fn open_one(&self, issuer: &str) -> Result<Oidc, String> {
-        // A value without an issuer applies only to the first provider, because users of another
-        // provider could give their groups any name.
+        // A flag value without an `ISSUER#` prefix applies only to the first identity provider.
+        // Applying it to all providers would be unsafe, because users of another provider could
+        // give their groups any name.
         let own = |value: &str| {
             let (of, rest) = self.split(value);
             (of.unwrap_or(&self.issuers[0]) == issuer).then(|| rest.to_owned())

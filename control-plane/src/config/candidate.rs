@@ -22,11 +22,12 @@ use crate::{
     store::{self, ConfigRecord, PutConfig},
 };
 
-/// The maximum number of backends that one error names.
+/// The maximum number of missing or added backends that the error names when a candidate's backends
+/// differ from those of the active configuration.
 const NAMED: usize = 5;
 
-/// Sets the candidate configuration, replacing any previous one. `expected` is the revision that
-/// must be active, or 0 for any.
+/// Sets the candidate configuration, which is evaluated but not enforced, and replaces any previous
+/// candidate. Fails unless revision `expected` is active; pass 0 to skip that check.
 pub async fn set_candidate(
     plane: &Plane,
     yaml: &str,
@@ -113,9 +114,9 @@ pub async fn drop_candidate(plane: &Plane, caller: &Caller) -> Result<(), ApplyE
     put(plane, &live, None, event).await
 }
 
-/// Stores or removes the candidate configuration. The revision does not change, so nothing is sent
-/// to agents. If several such calls run concurrently, the last one wins. If a new fleet file is
-/// applied at the same moment, that change wins instead.
+/// Stores the candidate configuration, or removes it if `candidate` is `None`. The revision does
+/// not change, so nothing is sent to agents. If several calls run concurrently, the last one wins.
+/// If a new fleet file is applied at the same moment, this call fails with a conflict.
 async fn put(
     plane: &Plane,
     live: &InForce,
@@ -138,8 +139,8 @@ async fn put(
     }
 }
 
-/// Checks that the candidate has exactly the live backends, because it is evaluated on their
-/// traffic.
+/// Checks that the candidate configuration has exactly the same backends as the active one, because
+/// the candidate is evaluated on those backends' traffic.
 fn check_backends(live: &model::Fleet, candidate: &model::Fleet) -> Result<(), ApplyError> {
     let names = |config: &model::Fleet| -> BTreeSet<BackendName> {
         config

@@ -16,26 +16,28 @@ use super::{
 };
 use crate::{events::Caller, plane::Plane, rollouts, store::StoreError, traffic};
 
-/// The maximum number of retries after a conflict. Each conflict means that another change
-/// succeeded.
+/// The maximum number of times that a configuration change is retried because another change was
+/// committed first.
 const ATTEMPTS: usize = 20;
 
 /// A request to apply configuration files.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Change {
     pub(crate) files: Vec<File>,
-    /// Whether the files are an earlier revision. If so, they replace the active configuration
-    /// instead of being merged with it.
+    /// Whether `files` holds an earlier revision that is being restored. Such files replace the
+    /// active configuration instead of being merged with it.
     pub(crate) is_earlier: bool,
     pub(crate) source: String,
     /// Who makes the change. The actor is empty for files on a control plane's disk.
     pub(crate) caller: Caller,
-    /// The revision that must be active, or 0 for any.
+    /// The revision that must be active for this change to be applied, or 0 to apply the change on
+    /// top of any revision.
     pub(crate) expected: u64,
     pub(crate) is_dry_run: bool,
     /// Whether to roll the change out in stages, or `None` to follow the file's `rollout` setting.
     pub(crate) staged: Option<bool>,
-    /// The owners to which the client is limited, or `None` if it may change anything.
+    /// The owners (teams) whose services the client may change, or `None` if the client may change
+    /// anything.
     pub(crate) only: Option<BTreeSet<String>>,
 }
 
@@ -76,8 +78,9 @@ pub(super) fn digest_of_parts(files: &[File]) -> String {
 }
 
 impl Change {
-    /// Applies the change. If another change is committed first and this one consists of teams'
-    /// partial files, they are merged with the new configuration and applied again.
+    /// Applies the configuration change. If the change consists of teams' partial files and another
+    /// change is committed first, the files are merged with the new configuration and applied
+    /// again.
     pub(crate) async fn make(self, plane: &Plane) -> Result<Changed, ChangeError> {
         // Process one change at a time, to leave CPU for this replica's other work. Dry runs have
         // their own lock, so they never delay real changes.
@@ -135,8 +138,9 @@ impl Change {
         })
         .await?;
         refreshed?;
-        // Check again whether the file found at start-up is out of date. The store's history may
-        // have been restored since the first check, and may now show that the file was replaced.
+        // Check again whether the fleet file that this replica found on disk at start-up is out of
+        // date. The store's configuration history may have been restored since the first check, and
+        // may now show that a later revision replaced the file.
         let is_old = |live: &InForce| {
             next.is_on_disk()
                 && self.caller.reason == merge::AT_START
@@ -250,9 +254,9 @@ impl Change {
         })
     }
 
-    /// Prevents the removal of a service that still has traffic, unless `break_glass` is set. A
-    /// file from a replica's disk is not rejected for this. It is applied, but the service stays in
-    /// the configuration.
+    /// Rejects a change that removes a service that still has traffic, unless the operator
+    /// overrides this check with `break_glass`. A file from a replica's disk is applied instead of
+    /// being rejected, but the service stays in the configuration.
     async fn guard_services(
         &self,
         plane: &Plane,
@@ -300,8 +304,9 @@ fn has_envoys(plane: &Plane) -> bool {
             .any(|(_, agent)| is_envoy(&agent.version))
 }
 
-/// Returns whether a change can affect clients. Changes to comments, owners, new POPs and `rollout`
-/// itself cannot, so they need no staged rollout.
+/// Returns whether changing the configuration from `live` to `next` can affect clients' requests. A
+/// change that only edits comments, owners or the `rollout` setting, or only adds POPs, cannot
+/// affect them and so needs no staged rollout.
 fn concerns_callers(live: &model::Fleet, next: &model::Fleet) -> bool {
     let differs = |name| {
         let [old, new] = [live, next].map(|fleet| {

@@ -32,7 +32,8 @@ pub(crate) struct Revision {
     pub(crate) caller: Caller,
 }
 
-/// Returns the phrase that follows "was applied": "by ACTOR" or "from SOURCE on REPLICA".
+/// Returns the words that follow "was applied" in the event for a configuration change: "by ACTOR"
+/// for an operator's change, or "from SOURCE on REPLICA" for a file on disk.
 pub(super) fn by(plane: &Plane, source: &str, caller: &Caller) -> String {
     match (caller.actor.as_str(), caller.reason.as_str()) {
         ("", _) => format!("from {source} on {}", plane.name),
@@ -46,8 +47,8 @@ impl Revision {
         self.caller.actor.is_empty()
     }
 
-    /// Replaces the active configuration `in_force`, and returns the new revision number. Fails if
-    /// another change was committed first.
+    /// Stores this fleet file in place of the active configuration (`in_force`), and returns the
+    /// new revision number. Fails if another change was committed first.
     pub(crate) async fn commit(
         self,
         plane: &Plane,
@@ -91,8 +92,9 @@ impl Revision {
         Ok(expected + 1)
     }
 
-    /// Returns the event summary of a change, with its revision, its actor, and any manual change
-    /// that it replaces.
+    /// Returns the summary for the event that records this configuration change. It names the new
+    /// revision and who applied it. If a file on disk replaces an operator's manual change, the
+    /// summary says so.
     fn summary(&self, plane: &Plane, current: Option<&Fleet>, next: &ConfigRecord) -> String {
         let digest = next.digests.first().map(String::as_str);
         let before = current.zip(digest);
@@ -155,7 +157,8 @@ impl Revision {
             applied,
             source: source.clone(),
             digests: history::with_disk_files(&digests, &on_disks),
-            // Drop the candidate if it is the file that is being applied.
+            // Keep the candidate configuration, unless it is the very file that is now becoming the
+            // active configuration.
             candidate: beside.filter(|candidate| candidate.yaml != *text),
             changes,
             backends_since: history::backends_since(current, file, applied),

@@ -13,11 +13,12 @@ use breaker_core::Timestamp;
 use super::history::input_digest;
 use crate::store::ConfigChange;
 
-/// The prefix of the entry in `digests` that lists the files. `DIGEST@MILLISECONDS,…` follows it.
+/// The prefix that marks the list of files applied from disk among a configuration record's
+/// `digests`. The list follows the prefix in the form `DIGEST@MILLISECONDS,…`.
 const PREFIX: &str = "on-disk:";
 
-/// The maximum number of files in the list. A running replica adds its own file again if it was
-/// dropped.
+/// The maximum number of fleet files that are remembered as applied from disk. If a running
+/// replica's file is dropped from the list, the replica adds the file again.
 const KEPT: usize = 256;
 
 /// The digests of the fleet files that replicas have applied from their disks, each with the time
@@ -31,7 +32,8 @@ pub(super) fn is_list(entry: &str) -> bool {
 }
 
 impl DiskFiles {
-    /// Reads the lists among a record's `digests`. An older control plane may have left more than one.
+    /// Parses the list of files applied from disk out of a configuration record's `digests`. An
+    /// older control plane may have left several such lists, which are then combined.
     pub(super) fn read(digests: &[String]) -> Self {
         let mut files = Self::default();
         let lists = digests
@@ -63,15 +65,16 @@ impl DiskFiles {
         }
     }
 
-    /// Adds the files of the changes that came from a replica's disk.
+    /// Adds the fleet file of each change that a replica applied from its own disk. Such changes
+    /// have no actor.
     pub(super) fn add_changes(&mut self, changes: &[ConfigChange]) {
         for change in changes.iter().filter(|change| change.actor.is_empty()) {
             self.add(input_digest(change), change.applied);
         }
     }
 
-    /// Returns the entry for `digests` that lists the most recent files, or `None` if there are no
-    /// files.
+    /// Encodes the most recently applied files as one entry for a configuration record's `digests`.
+    /// Returns `None` if there are no files.
     pub(super) fn entry(&self) -> Option<String> {
         let mut files = Vec::from_iter(&self.0);
         files.sort_by_key(|(_, at)| Reverse(**at));

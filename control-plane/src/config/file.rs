@@ -38,11 +38,11 @@ use crate::{
     store::{About, ConfigChange, ConfigRecord, FileStanding},
 };
 
-/// The interval at which the file is checked for changes.
+/// The interval at which the fleet file on disk is checked for changes.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// The number of file checks between polls of the store's configuration. Polling is only a fallback
-/// for lost change notifications.
+/// The configuration in the store is polled once per this many checks of the fleet file. Polling is
+/// only a fallback for lost change notifications.
 const REFRESH_EVERY: u32 = 5;
 
 /// The fleet file, or directory of files, that `--config` names.
@@ -50,7 +50,8 @@ const REFRESH_EVERY: u32 = 5;
 pub struct ConfigFile {
     path: PathBuf,
     files: Vec<File>,
-    /// The digest of the files, or empty if they are invalid.
+    /// The digest that identifies `files` in the configuration history, or empty if the files are
+    /// invalid.
     digest: String,
 }
 
@@ -122,7 +123,8 @@ pub async fn watch(plane: &Plane, file: Option<ConfigFile>) {
             file.look(plane).await;
         }
         if looks.is_multiple_of(REFRESH_EVERY) {
-            // Ignore the error, because `ask` already logs that the store is unreachable.
+            // Ignore a failed refresh, because the store call already logs that the store is
+            // unreachable.
             let _ = refresh(plane).await;
         }
         looks = looks.wrapping_add(1);
@@ -139,12 +141,13 @@ struct WatchedFile {
     seen: Result<Vec<File>, String>,
     /// Whether the file's current content has been applied or permanently rejected.
     settled: bool,
-    /// Whether start-up is over, so that any new content is a deliberate change.
+    /// Whether the replica has finished starting up. From then on, new content in the file counts
+    /// as a deliberate change.
     started: bool,
-    /// Whether the fleet runs this file or has run it before.
+    /// Whether this file is the fleet's active configuration or was at some earlier time.
     has_run: bool,
-    /// The time at which the newest file seen on this replica's disk became the active
-    /// configuration.
+    /// When the newest file seen on this replica's disk became the active configuration. Used to
+    /// recognise a file that reaches this disk late.
     reached: Option<Timestamp>,
     /// The change that this replica made by writing its file to an empty store. It is provisional,
     /// because a configuration restored from an agent's backup may still replace it.
@@ -153,8 +156,8 @@ struct WatchedFile {
     waits_for: Option<String>,
     /// The reason why the file was rejected, or empty if it was not. Each reason is reported once.
     refused: String,
-    /// The services that the file removes but that stayed in the configuration because they have
-    /// traffic, and the revision in which that happened.
+    /// The revision that this file was applied as, and the services that were kept in that revision
+    /// because they still had traffic, although the file omits them.
     kept: (u64, InUse),
     /// The cached result of comparing the file with the active configuration: the file's digest,
     /// the revision it was compared with, and whether the two are equivalent apart from formatting.
@@ -189,10 +192,11 @@ impl WatchedFile {
         let mut problem = None;
         if let Some(fleet) = plane.in_force() {
             self.follow_backup(plane, &fleet);
-            // Record that the fleet has run this file from disk. If applying it changed nothing, no
-            // revision records it, and it would be mistaken for a new file after a restart.
+            // Remember in the store that this file has been applied from disk. A file that changed
+            // nothing creates no revision, so it would otherwise be mistaken for a new file after a
+            // restart.
             if self.has_run && !fleet.has_run_from_disk(&self.file.digest) {
-                // If this fails, the next check tries again.
+                // Ignore a failed write, because the next check of the file tries again.
                 let _ = sync::remember_disk_file(plane, &self.file.digest).await;
             }
             problem = self.problem(plane, &fleet).await;
@@ -278,8 +282,8 @@ impl WatchedFile {
                 let is_news = !kept.is_empty() && self.kept.1.names().ne(kept.names());
                 if is_news {
                     let text = format!(
-                        "{} removes {kept}, which clients still use, so that was kept and the \
-                         rest of the file was applied. A kept service is removed once it has no \
+                        "{} removes {kept}, which clients still use. The rest of the file was \
+                         applied, and the removal is postponed until the service has no \
                          traffic or its regions are drained, or immediately with `rampctl apply \
                          --break-glass`",
                         self.file.source()
@@ -296,23 +300,24 @@ impl WatchedFile {
                 self.has_run = false;
                 self.refuse(plane, error.to_string()).await;
             }
-            // The next check tries again. `ask` has already logged that the store is unreachable.
+            // Any other error is retried at the next check of the file. The store call has already
+            // logged it if the store is unreachable.
             Err(error) => tracing::debug!(%error, "the configuration is not applied yet"),
         }
     }
 
-    /// Returns whether to apply the file again because it can now remove a service that had to stay
-    /// while it had traffic. Returns false if the configuration has changed since the service was
-    /// kept.
+    /// Returns whether to apply the file again to finish removing services. That is the case if a
+    /// service that was kept because of its traffic can now be removed, and the configuration has
+    /// not changed since the service was kept.
     fn may_have_all(&self, plane: &Plane) -> bool {
         let (revision, kept) = &self.kept;
         let fleet = plane.in_force().filter(|fleet| fleet.revision == *revision);
         fleet.is_some_and(|fleet| kept.may_one_go(plane, &fleet.file))
     }
 
-    /// Returns whether this file had already been active before this replica started, or before the
-    /// file reached this disk. If it has been replaced since, that is logged and recorded as an
-    /// event.
+    /// Returns whether the file must be skipped because the fleet had already applied it before
+    /// this replica started, or before the file reached this disk. If another configuration has
+    /// replaced the file since, this also logs a warning and records an event.
     async fn is_old(&mut self, plane: &Plane) -> bool {
         // If the store is unreachable, use the configuration that this replica already has.
         let _ = refresh(plane).await;
@@ -352,8 +357,8 @@ impl WatchedFile {
         let Some(change) = missed.find(|change| input_digest(change) == self.file.digest) else {
             return false;
         };
-        // If this file has become active again since then, this disk may never get the files that
-        // were active in between, so treat it as up to date.
+        // If the late file is the active configuration again, consider this disk fully caught up,
+        // because the disk may never receive the files that were active in between.
         let is_in_force = fleet.digests.first() == Some(&change.digest);
         self.reached = Some(if is_in_force {
             fleet.applied
@@ -364,8 +369,8 @@ impl WatchedFile {
         true
     }
 
-    /// Returns why the file differs from the active configuration, as a phrase that follows the
-    /// file's name.
+    /// Explains why the file on disk is not the active configuration, in a phrase that follows the
+    /// file's name. Returns `None` if there is no problem to report.
     async fn problem(&mut self, plane: &Plane, fleet: &InForce) -> Option<String> {
         let (revision, kept) = &self.kept;
         if !self.refused.is_empty() {
@@ -373,8 +378,8 @@ impl WatchedFile {
         }
         if *revision == fleet.revision && !kept.is_empty() {
             return Some(format!(
-                "removes {kept}, which was kept because clients still use it: drain it first, or \
-                 run `rampctl apply --break-glass`"
+                "removes {kept}, but the removal is postponed because clients still use it: drain \
+                 it first, or run `rampctl apply --break-glass`"
             ));
         }
         if fleet.digests.first() == Some(&self.file.digest) || self.means(fleet).await {

@@ -20,7 +20,8 @@ use crate::{
     store::{ConfigChange, ConfigRecord},
 };
 
-/// The actor and the source of the change that merges a fork.
+/// The actor and the source that the configuration history records for a change that merges two
+/// diverged histories.
 const ACTOR: &str = "control-plane";
 const SOURCE: &str = "merge";
 
@@ -33,16 +34,17 @@ const NAMED: usize = 5;
 pub(super) struct Fork {
     later: ConfigRecord,
     earlier: ConfigRecord,
-    /// The applied changes that `later` lacks, newest first. There is at least one.
+    /// The changes that operators applied to `earlier` and that `later` lacks, newest first. Never
+    /// empty.
     missing: Vec<ConfigChange>,
-    /// The digest of the file from which both copies descend, if that is known.
+    /// The digest of the last fleet file that the two copies shared before they diverged, if known.
     base: Option<String>,
 }
 
-/// The result of merging a fork.
+/// The result of merging two diverged copies of the configuration.
 #[derive(Debug)]
 pub(super) struct Joined {
-    /// A new revision with both histories.
+    /// The merged configuration, as a new revision whose history has the changes of both copies.
     pub(super) record: ConfigRecord,
     /// A message that describes the changes that could not be merged into `record`, if any.
     pub(super) loss: Option<String>,
@@ -54,9 +56,9 @@ pub(super) fn is_merge(change: &ConfigChange) -> bool {
 }
 
 impl Fork {
-    /// Compares two copies of the configuration, and returns `None` if the later copy has every
-    /// change that an operator applied to the earlier one. Changes that came from a replica's disk
-    /// need no merge, because that replica reports it if its file is not active.
+    /// Checks whether two copies of the configuration have diverged. Returns `None` if the later
+    /// copy has every change that an operator applied to the earlier copy. Changes that came from a
+    /// replica's disk need no merge, because a replica itself reports when its file is not active.
     pub(super) fn find(first: &ConfigRecord, second: &ConfigRecord, disks: Disks) -> Option<Self> {
         let (later, earlier) = merge::later_first(first, second, disks);
         if later.yaml == earlier.yaml || replaces_everything(later, earlier) {
@@ -68,8 +70,8 @@ impl Fork {
             .iter()
             .take_while(|change| is_missing(change))
             .count();
-        // Search the whole history, because the changes from the two sides of an earlier merge are
-        // interleaved.
+        // If one of the missing changes is itself a merge, search the whole history for more
+        // missing changes, because a merge interleaves the changes of its two sides.
         if changes[..end].iter().any(is_merge) {
             end = changes.iter().rposition(is_missing)? + 1;
         }
@@ -90,13 +92,13 @@ impl Fork {
         format!("config-{}", self.missing[0].applied.as_millis())
     }
 
-    /// Returns the combined size of both files, in bytes.
+    /// Returns the combined size, in bytes, of the two fleet files that are to be merged.
     pub(super) fn size(&self) -> usize {
         self.later.yaml.len() + self.earlier.yaml.len()
     }
 
-    /// Returns the revisions under which the store may hold the file from which both copies
-    /// descend.
+    /// Returns the revision numbers of the common ancestor, which is the last fleet file that the
+    /// two copies shared. The store may hold that file under any of these numbers.
     pub(super) fn base_revisions(&self) -> Vec<u64> {
         let changes = self.later.changes.iter().chain(&self.earlier.changes);
         let same = changes.filter(|change| Some(&change.digest) == self.base.as_ref());
@@ -106,13 +108,15 @@ impl Fork {
         revisions
     }
 
-    /// Returns whether `yaml` is the file from which both copies descend.
+    /// Returns whether `yaml` is the last fleet file that the two copies shared before they
+    /// diverged.
     pub(super) fn is_base(&self, yaml: &str) -> bool {
         self.base == Some(history::digest(yaml))
     }
 
-    /// Merges the two copies. `base` is the file from which both descend. If it is `None`, the
-    /// changes that only the earlier copy has cannot be reapplied and are lost.
+    /// Merges the two diverged copies of the configuration. `base` is the last fleet file that they
+    /// shared. Without `base`, the changes that only the earlier copy has cannot be reapplied and
+    /// are lost.
     pub(super) fn join(self, base: Option<&str>, now: Timestamp) -> Joined {
         let changes = named(self.missing.iter().rev().map(describe));
         let base = base.or(Some(self.later.yaml.as_str()).filter(|yaml| self.is_base(yaml)));
@@ -153,8 +157,8 @@ impl Fork {
         }
     }
 
-    /// Builds the merged revision. Its history includes the changes of both copies, so that neither
-    /// counts as a fork if it arrives again.
+    /// Builds the record of the merged configuration. Its history includes the changes of both
+    /// diverged copies, so that a copy is not merged a second time if it arrives again.
     fn into_record(self, yaml: String, summary: String, now: Timestamp) -> ConfigRecord {
         let Self { later, earlier, .. } = self;
         let revision = later.revision.max(earlier.revision) + 1;
@@ -185,9 +189,9 @@ impl Fork {
     }
 }
 
-/// Returns whether every change in `later` is a file that a replica found on its disk when it
-/// started with an empty store. No merge is needed then, because such a file is new and would have
-/// replaced the earlier configuration even without the data loss.
+/// Returns whether `later` can replace `earlier` without a merge. That is the case if `later`
+/// consists only of new files that replicas found on disk when they started with an empty store.
+/// Such files would have replaced `earlier` even if the store had kept its data.
 fn replaces_everything(later: &ConfigRecord, earlier: &ConfigRecord) -> bool {
     let mut changes = later.changes.iter();
     changes.all(|change| merge::is_at_start(change) && !has(earlier, change))
@@ -200,7 +204,7 @@ fn has(record: &ConfigRecord, change: &ConfigChange) -> bool {
 }
 
 /// Returns whether the history of `later` includes `change`, which comes from `earlier`. Also
-/// returns true if that history has been truncated and may once have included it.
+/// returns true if `change` is so old that it may have been dropped from the history of `later`.
 fn contains(later: &ConfigRecord, earlier: &ConfigRecord, change: &ConfigChange) -> bool {
     let same_file = Vec::from_iter(
         later
@@ -208,11 +212,12 @@ fn contains(later: &ConfigRecord, earlier: &ConfigRecord, change: &ConfigChange)
             .iter()
             .filter(|own| own.digest == change.digest),
     );
-    // The change counts as included if both sides applied the same file separately, for example
-    // because each completed the same rollout.
+    // `later` is considered to include the change if both copies applied the same file
+    // independently, for example because each completed the same rollout.
     let is_repeated = same_file.iter().any(|own| !has(earlier, own));
-    // The change also counts as included if only its digest remains. That happens when a revision
-    // is renumbered, which drops changes from the history but keeps their digests.
+    // `later` is also considered to include the change if it remembers only the change's digest.
+    // Renumbering a revision causes this, because it drops changes from the history but keeps their
+    // digests.
     let was_dropped = same_file.is_empty() && later.digests.contains(&change.digest);
     let is_before =
         |own: &ConfigChange| change.applied < own.applied && change.revision < own.revision;

@@ -15,13 +15,13 @@ use crate::{
     store::{ConfigChange, ConfigRecord, MAX_VERSION},
 };
 
-/// The maximum number of entries in a configuration's `digests`, one of which is the list of
-/// [`DiskFiles`]. Once a file's digest has been dropped, the file counts as new again unless it is
-/// in that list.
+/// The maximum number of entries in a configuration's `digests`, which identify the fleet files
+/// that have been active. One entry holds the [`DiskFiles`] list. A file whose digest has been
+/// dropped counts as new again, unless that list has the file.
 const DIGESTS_KEPT: usize = 32;
 
-/// The number of changes kept with the active configuration, which equals the number of earlier
-/// files that are stored.
+/// The number of changes in the active configuration's history. It equals the number of earlier
+/// fleet files that the store keeps.
 pub(super) const CHANGES_KEPT: usize = crate::store::FILES_KEPT.0;
 
 /// Returns a 128-bit FNV-1a digest that identifies a file. It offers no protection against
@@ -35,16 +35,17 @@ pub(crate) fn digest(yaml: &str) -> String {
     format!("{hash:032x}")
 }
 
-/// Returns the list of digests with `new` moved or added to the front.
+/// Returns the `earlier` digests of applied fleet files, with the digest `new` moved or added to
+/// the front.
 pub(super) fn digests(new: &str, earlier: &[String]) -> Vec<String> {
     let others = earlier.iter().filter(|digest| *digest != new).cloned();
     let all = Vec::from_iter(std::iter::once(new.to_owned()).chain(others));
     with_disk_files(&all, &DiskFiles::read(earlier))
 }
 
-/// Returns `digests` with its list of files applied from disk replaced by `files`. The list is
-/// placed second, because an older control plane drops entries from the end and so keeps it longest
-/// there.
+/// Returns `digests` with its list of files applied from disk replaced by `files`. The list becomes
+/// the second entry, so that it survives as long as possible when an older control plane drops
+/// entries from the end.
 pub(super) fn with_disk_files(digests: &[String], files: &DiskFiles) -> Vec<String> {
     let mut plain = digests
         .iter()
@@ -58,15 +59,16 @@ pub(super) fn with_disk_files(digests: &[String], files: &DiskFiles) -> Vec<Stri
         .collect()
 }
 
-/// Returns whether `record` is within the limits that a control plane writes. Longer histories
-/// would take too long to compare.
+/// Returns whether a control plane could have written `record`, judging by its revision number and
+/// the length of its history. A longer history would take too long to compare with another.
 pub(crate) fn is_plausible(record: &ConfigRecord) -> bool {
     record.revision <= MAX_VERSION.revision
         && record.digests.len() <= DIGESTS_KEPT
         && record.changes.len() <= CHANGES_KEPT
 }
 
-/// Combines the digests of two histories without duplicates, preferring those in `first`.
+/// Combines two lists of fleet file digests without duplicates. If they do not all fit, the digests
+/// in `first` take precedence.
 pub(super) fn all_digests(first: &[String], second: &[String]) -> Vec<String> {
     let others = second
         .iter()
@@ -109,13 +111,13 @@ pub(super) fn change(
     }
 }
 
-/// The separator before the digest of the submitted files, which is appended to a change's
-/// `reason`. That field is used because changes from disk have no reason of their own, and older
-/// control planes preserve it.
+/// The separator between a change's `reason` and the digest of the submitted files, which is
+/// appended to the reason. The digest is stored there because changes from disk have no reason of
+/// their own, and older control planes preserve that field.
 const INPUT: &str = "; input ";
 
-/// Records the digest of the files on disk that caused a change, if they were only part of the
-/// resulting fleet file.
+/// Appends `digest`, which identifies the files on disk that caused `change`, to the change's
+/// reason. This is only needed if those files were just a part of the resulting fleet file.
 pub(super) fn set_input_digest(change: &mut ConfigChange, digest: &str) {
     if change.digest != digest {
         change.reason.extend([INPUT, digest]);
@@ -154,9 +156,10 @@ impl Fleet {
         since.copied().unwrap_or(self.applied)
     }
 
-    /// Returns whether this history lists `record`'s revision number only with files other than
-    /// `record`'s. That happens when a store has restarted its revision numbers. All entries for
-    /// the revision are checked, because it can have had two files during a partition.
+    /// Returns whether `record` reuses a revision number that this fleet's history knows only for
+    /// other files. That happens when a store has restarted its revision numbers. Every history
+    /// entry with that number is checked, because one number can be given to two files during a
+    /// partition.
     pub(crate) fn contradicts(&self, record: &ConfigRecord) -> bool {
         let digest = digest(&record.yaml);
         let all = self.changes.iter();

@@ -13,8 +13,8 @@ use rampmeter_api::v1::{RequestSample, RouteTraffic};
 
 use super::in_words;
 
-/// The minimum ratio of a timeout to the p99 latency. Lowering a timeout below this causes a
-/// warning.
+/// The smallest safe ratio of a route's timeout to its p99 latency. A new fleet file that lowers a
+/// timeout below this ratio causes a warning.
 const MARGIN: u32 = 2;
 
 /// Returns warnings about requests that `next` would route differently or time out. `routes` has
@@ -25,7 +25,8 @@ pub(super) fn warnings(
     routes: &BTreeMap<u64, RouteTraffic>,
 ) -> Vec<String> {
     let [before, after] = [live, next].map(|fleet| Router::of(fleet, Some));
-    // Maps each effect to the affected routes and their requests per second.
+    // Maps each predicted effect, such as "would match no route", to the affected routes and their
+    // requests per second.
     let mut found = BTreeMap::<String, BTreeMap<String, f64>>::new();
     // Skip removed services, which `leaving.rs` checks separately.
     for old in live
@@ -59,7 +60,7 @@ pub(super) fn warnings(
                 (Some(new), Some(p99)) if time_out(new) < time_out(old).min(MARGIN * p99) => {
                     name += &format!(", whose p99 is {},", show_duration(p99));
                     format!(
-                        "would get a timeout of {}, which is below or near their latency",
+                        "would get a timeout of {}, which is below or near their p99 latency",
                         show_duration(time_out(new))
                     )
                 }
@@ -86,8 +87,9 @@ pub(super) fn warnings(
     sentences.collect()
 }
 
-/// Finds the route that a sampled request would match. Samples record no headers or query, so the
-/// request is given exactly those that its original route, `of`, requires.
+/// Finds the route in `router` that a sampled request would match. Samples record no headers or
+/// query, so the request is assumed to have exactly the headers and query that `of`, its original
+/// route, requires.
 fn route<'f>(
     router: &Router<RouteEntry<'f>>,
     of: &Route,

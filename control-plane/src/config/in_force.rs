@@ -1,5 +1,5 @@
-//! Combines the active configuration's internal model with the released [`Fleet`] type, and caches
-//! data that is derived from it.
+//! Holds the active configuration in two forms, the internal model and the public [`Fleet`] type,
+//! and caches data that is derived from it.
 
 use std::{
     collections::HashSet,
@@ -21,11 +21,12 @@ use crate::{
 pub(crate) struct InForce {
     pub(crate) fleet: Arc<Fleet>,
     pub(crate) file: Arc<model::Fleet>,
-    /// The candidate configuration's model, which is empty if there is no candidate.
+    /// The parsed candidate configuration, which is being evaluated beside the active one. Empty if
+    /// there is no candidate.
     pub(crate) candidate_file: Arc<model::Fleet>,
     pub(crate) route_keys: Arc<HashSet<u64>>,
-    /// For each feature level, the fleet file without the services that agents of that level cannot
-    /// serve.
+    /// Reduced fleet files for older agents, indexed by the agent's feature level. Each file omits
+    /// the services that agents of that level cannot serve.
     for_older_agents: Arc<[Option<String>]>,
     /// The index of Envoy cluster names, built when the first Envoy needs it.
     clusters: Arc<OnceLock<ClusterIndex>>,
@@ -73,8 +74,8 @@ impl InForce {
         }
     }
 
-    /// Returns the reduced fleet file for an agent of this version, or `None` if it can use the
-    /// full file.
+    /// Returns the fleet file without the services that an agent of this version cannot serve, or
+    /// `None` if the agent can use the full file.
     pub(crate) fn file_for(&self, version: &str) -> Option<&str> {
         self.for_older_agents
             .get(features::level_of(version))?
@@ -96,7 +97,8 @@ impl InForce {
         self.candidate_file.service(name.service()).tuning
     }
 
-    /// Returns whether the candidate configuration has different breaker settings for a backend.
+    /// Returns whether a backend's breaker settings differ between the candidate configuration and
+    /// the active one.
     pub(crate) fn candidate_differs(&self, name: &BackendName) -> bool {
         let policy = self.candidate.as_ref().and_then(|c| c.config.policy(name));
         let live = (self.config.policy(name), self.tuning(name));
@@ -104,8 +106,8 @@ impl InForce {
     }
 }
 
-/// Parses a stored candidate leniently, because another replica, possibly a newer one, has already
-/// validated it.
+/// Parses a candidate configuration from the store. Parsing is lenient, because another replica,
+/// possibly a newer one, has already validated the candidate.
 fn read_candidate(record: store::Candidate) -> Option<(store::Candidate, Arc<model::Fleet>)> {
     match model::Fleet::parse_lenient(&record.yaml, &record.source) {
         Ok(file) => Some((record, Arc::new(file))),

@@ -17,8 +17,9 @@ use crate::plane::Plane;
 pub struct InUse(Vec<(ServiceName, f64)>);
 
 impl InUse {
-    /// Returns the services with traffic that `next` removes. A renamed service that keeps all its
-    /// routes does not count.
+    /// Returns the services that still have traffic in `live` but are missing from the new
+    /// configuration, `next`. A service that is only renamed and keeps all its routes is not
+    /// included.
     pub(super) fn dropped(plane: &Plane, live: &model::Fleet, next: &model::Fleet) -> Self {
         let keys: HashSet<_> = next.routes().map(|entry| entry.route.key()).collect();
         let dropped = live.services.iter().filter(|(name, service)| {
@@ -50,8 +51,9 @@ impl InUse {
         self.0.iter().any(|(name, _)| !is_used(name))
     }
 
-    /// Returns `next` with these services copied in from the active configuration, or `None` if
-    /// they conflict with it.
+    /// Copies these still-used services from the active configuration into the new revision,
+    /// `next`, so that they are not removed. Returns `None` if they conflict with the rest of
+    /// `next`.
     pub(super) fn kept_in(&self, next: Revision, live: &Fleet) -> Option<Revision> {
         let names = Vec::from_iter(self.0.iter().map(|(name, _)| name.as_str()));
         let text = fleet_config::with_services_of(&next.text, &live.yaml, &names)?;
@@ -81,8 +83,8 @@ impl fmt::Display for InUse {
     }
 }
 
-/// Returns a service's demand in requests per second over the last ten seconds, or `None` if it has
-/// none or all its regions are drained.
+/// Returns a service's demand in requests per second over the last ten seconds. Returns `None` if
+/// the service can be removed safely, because it has no traffic or all its regions are drained.
 fn wanted(plane: &Plane, name: &ServiceName, service: &Service) -> Option<f64> {
     let seen = plane.board.services.get(name.as_str())?;
     let drains = &seen.steering.drains;

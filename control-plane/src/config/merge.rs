@@ -15,8 +15,8 @@ use super::{
 };
 use crate::store::{ConfigChange, ConfigRecord};
 
-/// The marker for a change that a replica makes at start-up. It is stored as the change's reason,
-/// which older control planes preserve.
+/// Marks a configuration change that a replica made by applying its fleet file at start-up. The
+/// marker is stored as the change's reason, because older control planes preserve that field.
 pub(super) const AT_START: &str = "found at the start";
 
 /// The marker for the first file written to an empty store, if that file has a `rollout` or
@@ -25,8 +25,8 @@ pub(super) const AT_START: &str = "found at the start";
 /// stages and keeps the services that teams added.
 pub(super) const PROVISIONAL: &str = "found at the start, provisional";
 
-/// The time limit for recognising a backup as this fleet's although its fleet identity differs. It
-/// runs from the moment that a store which lost its data gets its first fleet file.
+/// How long a store that lost its data accepts a backup with a different fleet identity as its own
+/// fleet's. The period starts when the emptied store gets its first fleet file.
 const RECOGNISED_WITHIN: Duration = Duration::from_mins(10);
 
 /// Whether one replica or several may have a fleet file on disk.
@@ -39,8 +39,9 @@ pub(super) enum Disks {
     Several,
 }
 
-/// Returns the winning copy of the configuration, followed by the other one. `first` wins if the
-/// copies differ only in their candidate.
+/// Orders two copies of the configuration, and returns the one that should be active followed by
+/// the one that it replaces. `first` wins if the copies differ only in their candidate
+/// configuration.
 pub(super) fn later_first<'r>(
     first: &'r ConfigRecord,
     second: &'r ConfigRecord,
@@ -60,8 +61,9 @@ pub(super) fn later_first<'r>(
     }
 }
 
-/// Merges two copies of the configuration. Returns `first` if they differ only in their candidate.
-/// The result has a higher revision than a copy that it replaces.
+/// Returns whichever of two copies of the configuration should be active, with the file digests of
+/// the losing copy added. If necessary, the result is renumbered to a higher revision than the copy
+/// it replaces. `first` wins if the copies differ only in their candidate configuration.
 pub(super) fn merge(first: &ConfigRecord, second: &ConfigRecord, disks: Disks) -> ConfigRecord {
     let (later, replaced) = later_first(first, second, disks);
     let mut merged = later.clone();
@@ -78,9 +80,9 @@ pub(super) fn merge(first: &ConfigRecord, second: &ConfigRecord, disks: Disks) -
     merged
 }
 
-/// Returns whether two copies of the configuration belong to the same fleet, although their stores
-/// have different fleet identities. This can happen after a store loses its data, because it gets a
-/// new identity if the first agent to connect does not know the old one.
+/// Returns whether two copies of the configuration belong to the same fleet even though their
+/// stores have different fleet identities. The identities can differ after a data loss, because the
+/// emptied store gets a new identity if the first agent to connect does not know the old identity.
 pub(super) fn is_same_fleet(own: &ConfigRecord, other: &ConfigRecord, now: Timestamp) -> bool {
     let began_anew = decided(own, other, Disks::Several).is_none()
         && other.applied < own.applied
@@ -104,10 +106,12 @@ pub(super) fn is_provisional(change: &ConfigChange) -> bool {
     change.actor.is_empty() && change.reason.starts_with(PROVISIONAL)
 }
 
-/// Returns the time of the last deliberate change in `one`. A file applied at start-up is not
-/// deliberate if the history of `other` shows that it had been active before.
+/// Returns when the configuration `one` was last changed deliberately. A file that a replica
+/// applied at start-up is not a deliberate change if the history of `other` shows that the file had
+/// been active before.
 fn decided(one: &ConfigRecord, other: &ConfigRecord, disks: Disks) -> Option<Timestamp> {
-    // Records from the first release have no change history.
+    // Records written by Rampmeter's first release have no change history, so use the time when the
+    // record was applied.
     if one.changes.is_empty() {
         return Some(one.applied);
     }
@@ -119,8 +123,8 @@ fn decided(one: &ConfigRecord, other: &ConfigRecord, disks: Disks) -> Option<Tim
         .map(|change| change.applied)
 }
 
-/// Returns whether a replica made `change` at start-up. Older control planes store no marker, so
-/// revision 1 counts too.
+/// Returns whether a replica made `change` by applying its fleet file at start-up. Older control
+/// planes do not mark such changes, so revision 1 is also assumed to be one.
 pub(super) fn is_at_start(change: &ConfigChange) -> bool {
     change.actor.is_empty() && (change.reason.starts_with(AT_START) || change.revision == 1)
 }

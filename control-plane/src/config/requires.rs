@@ -10,8 +10,8 @@ use crate::plane::Plane;
 /// The maximum number of agents or services that one message names.
 const NAMED: usize = 20;
 
-/// Rejects a file that newly requires a feature while a control plane that cannot enforce it is
-/// running.
+/// Rejects the new configuration, `next`, if it starts to require a feature that a running control
+/// plane is too old to enforce.
 pub(super) fn check(
     plane: &Plane,
     live: Option<&InForce>,
@@ -30,8 +30,8 @@ pub(super) fn check(
     }
 }
 
-/// Returns one warning for each required feature that some agents lack, and one if any control
-/// planes are too old.
+/// Returns warnings about processes that are too old for the features that `fleet` requires: one
+/// warning per feature that some agents lack, and one more if any control plane is too old.
 pub(crate) fn unmet(plane: &Plane, fleet: &Fleet) -> Vec<String> {
     let users = users(fleet);
     let needed = BTreeSet::from_iter(needs(fleet).into_iter().map(|(feature, _)| feature));
@@ -41,8 +41,8 @@ pub(crate) fn unmet(plane: &Plane, fleet: &Fleet) -> Vec<String> {
     if users.is_empty() {
         return Vec::from_iter(old);
     }
-    // Include this replica's live sessions, which may be more recent than the agent list that it
-    // shared.
+    // Add the agents that are connected to this replica now, because the agent lists that replicas
+    // share may be out of date.
     let (own, all) = (plane.agents.connected(), plane.peers.agents());
     let own = own
         .iter()
@@ -71,8 +71,8 @@ pub(crate) fn unmet(plane: &Plane, fleet: &Fleet) -> Vec<String> {
 }
 
 /// Returns the features that every control plane must support, each paired with the part of the
-/// fleet file that uses it. Traffic splits are listed here although they are not required of
-/// agents, because an agent without support simply sends no traffic to a split's target.
+/// fleet file that uses the feature. Traffic splits are included. Agents need not support splits,
+/// because an older agent simply sends no traffic to a split's target.
 fn needs(fleet: &Fleet) -> BTreeSet<(String, String)> {
     let splits = fleet.splits().into_keys();
     let mut needs = BTreeSet::from_iter(

@@ -1,4 +1,5 @@
-//! Derives a service's failover settings and region orders from the configuration.
+//! Reads from the configuration how a service fails over: its failover settings, and the order in
+//! which each POP prefers its regions.
 
 use std::collections::BTreeSet;
 
@@ -29,8 +30,8 @@ impl Fleet {
         pop.region_order.iter().filter(has).cloned().collect()
     }
 
-    /// Returns the distinct region orders of all POPs for a service. POPs that use none of its
-    /// regions are left out.
+    /// Returns each distinct order in which POPs prefer the regions of a service. POPs that use
+    /// none of the service's regions are left out.
     pub fn orders(&self, service: &ServiceName) -> BTreeSet<RegionOrder> {
         let pops = self.config.pops.keys();
         let orders = pops.map(|pop| self.order(pop, service));

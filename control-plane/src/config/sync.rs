@@ -23,12 +23,12 @@ use crate::{
     store::{ConfigRecord, PutConfig, StoreError},
 };
 
-/// The maximum number of attempts to sync. Each failed attempt means that another task or replica
-/// made progress.
+/// The maximum number of attempts to sync the configuration with the store. An attempt is repeated
+/// only because another task or replica changed the configuration first.
 const ATTEMPTS: usize = 20;
 
-/// Adopts a configuration that another replica has applied, or writes this replica's back to a
-/// store that has lost it.
+/// Syncs the configuration with the store. This replica adopts a configuration that another replica
+/// has applied, or writes its own configuration back if the store has lost it.
 pub async fn refresh(plane: &Plane) -> Result<(), StoreError> {
     for _ in 0..ATTEMPTS {
         let before = plane.fleet();
@@ -57,7 +57,8 @@ pub async fn refresh(plane: &Plane) -> Result<(), StoreError> {
     Err(StoreError::Repairing)
 }
 
-/// Reads the file from which both sides of a fork descend, if the store still has it.
+/// Reads the last fleet file that two diverged copies of the configuration shared, which is needed
+/// to merge them. Returns `None` if the store no longer has that file.
 async fn common_file(plane: &Plane, fork: &Fork) -> Result<Option<String>, StoreError> {
     for revision in fork.base_revisions() {
         let kept = plane.store.earlier_config(revision);
@@ -81,7 +82,9 @@ async fn join(plane: &Plane, fork: Fork, base: Option<String>) -> ConfigRecord {
     joined.record
 }
 
-/// Records that the fleet has run the file on this replica's disk. The revision stays the same.
+/// Records in the store that the fleet file with this digest has been applied from a replica's
+/// disk, so that the file is not mistaken for a new one after a restart. This creates no new
+/// revision.
 pub(super) async fn remember_disk_file(plane: &Plane, digest: &str) -> Result<(), StoreError> {
     let Some(mut record) = plane.look("config", plane.store.config()).await? else {
         return Ok(());
@@ -104,9 +107,9 @@ pub(crate) fn lacks(plane: &Plane, copy: &ConfigRecord) -> bool {
     })
 }
 
-/// Merges the configuration from an agent's backup. It is activated even while the store is
-/// unreachable, which is safe because it had already been committed to a store before it was backed
-/// up.
+/// Merges `copy`, the configuration from an agent's backup, into the active configuration. The
+/// result is activated even while the store is unreachable. That is safe because `copy` had been
+/// committed to a store before it was backed up.
 pub(crate) async fn restore(plane: &Plane, copy: &ConfigRecord) {
     for _ in 0..ATTEMPTS {
         let before = plane.fleet();
@@ -129,11 +132,12 @@ pub(crate) async fn restore(plane: &Plane, copy: &ConfigRecord) {
             break;
         }
     }
-    // If this fails, the configuration watcher tries again.
+    // Ignore a failed sync with the store, because the configuration watcher tries again.
     let _ = refresh(plane).await;
 }
 
-/// Returns whether `copy` belongs to this replica's fleet. See [`merge::is_same_fleet`].
+/// Returns whether the configuration `copy` belongs to this replica's fleet, judging by its history
+/// rather than by its fleet identity. [`merge::is_same_fleet`] has the rules.
 pub(crate) fn is_same_fleet(plane: &Plane, copy: &ConfigRecord) -> bool {
     plane
         .fleet()
@@ -147,8 +151,9 @@ pub(super) fn disks(plane: &Plane) -> Disks {
     }
 }
 
-/// Activates `record` if it is new and can be parsed. Returns false if `before` is no longer the
-/// active configuration.
+/// Makes `record` the active configuration, unless it is already active or cannot be parsed.
+/// Returns false if another task has replaced the configuration `before` in the meantime, so that
+/// the caller can try again.
 async fn take(plane: &Plane, before: Option<&Arc<Fleet>>, record: ConfigRecord) -> bool {
     if before.is_some_and(|own| is_known(own, &record)) {
         return true;
@@ -173,10 +178,12 @@ async fn take(plane: &Plane, before: Option<&Arc<Fleet>>, record: ConfigRecord) 
     }
 }
 
-/// Activates the configuration that this replica has just stored in place of `before`.
+/// Activates the configuration `next`, which this replica has just written to the store. If another
+/// task has replaced the previous configuration, `before`, in the meantime, this syncs with the
+/// store instead.
 pub(super) async fn stored(plane: &Plane, before: Option<&InForce>, next: InForce) {
     if !replace(plane, before.map(|before| &before.fleet), next) {
-        // If this fails, the configuration watcher tries again.
+        // Ignore a failed sync with the store, because the configuration watcher tries again.
         let _ = refresh(plane).await;
     }
 }
@@ -190,7 +197,8 @@ fn is_known(fleet: &Fleet, record: &ConfigRecord) -> bool {
     same && fleet.digests == record.digests && fleet.yaml == record.yaml && candidate
 }
 
-/// Writes `next` to a store that has lost it. Returns false if another replica wrote first.
+/// Writes the configuration `next` to a store whose own copy, `stored`, is missing or out of date.
+/// Returns false if another replica wrote first.
 async fn repair(
     plane: &Plane,
     stored: Option<ConfigRecord>,
@@ -212,8 +220,8 @@ async fn repair(
     Ok(is_done)
 }
 
-/// Activates `next`. Does nothing and returns false if `before` is no longer the active
-/// configuration.
+/// Replaces the active configuration `before` with `next`. Does nothing and returns false if
+/// another task has already replaced `before`.
 fn replace(plane: &Plane, before: Option<&Arc<Fleet>>, next: InForce) -> bool {
     let mut affected = plane
         .config_work
@@ -240,8 +248,8 @@ fn is_in_force(plane: &Plane, fleet: Option<&Arc<Fleet>>) -> bool {
     plane.fleet().as_ref().map(Arc::as_ptr) == fleet.map(Arc::as_ptr)
 }
 
-/// Returns the last revision that affected a service since this replica started, and when it was
-/// applied.
+/// Returns the last configuration revision that affected a service, and when that revision was
+/// applied. Only revisions activated since this replica started are known.
 pub(crate) fn last_change(plane: &Plane, service: &str) -> Option<(u64, Timestamp)> {
     let affected = plane.config_work.replacing.lock();
     affected

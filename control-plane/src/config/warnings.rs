@@ -11,7 +11,8 @@ use crate::{
     store::{AgentPresence, ReplicaId},
 };
 
-/// Returns all warnings about replacing `live` with `next`, one sentence each.
+/// Returns all warnings about replacing the active configuration, `live`, with the new one, `next`.
+/// Each warning is one sentence.
 pub(super) fn all(plane: &Plane, live: Option<&InForce>, next: &Fleet) -> Vec<String> {
     let agents = plane.peers.agents();
     let mut warnings = stranded(&agents, next);
@@ -24,8 +25,8 @@ pub(super) fn all(plane: &Plane, live: Option<&InForce>, next: &Fleet) -> Vec<St
     warnings
 }
 
-/// Warns about connected agents whose POP is missing from `next`, because they would be
-/// disconnected.
+/// Warns about connected agents whose POP is missing from the new configuration, `next`, because
+/// applying it would disconnect those agents.
 fn stranded(agents: &[(ReplicaId, AgentPresence)], next: &Fleet) -> Vec<String> {
     let mut pops = BTreeMap::<&PopId, usize>::new();
     for (_, agent) in agents {
@@ -43,8 +44,9 @@ fn stranded(agents: &[(ReplicaId, AgentPresence)], next: &Fleet) -> Vec<String> 
     warnings.collect()
 }
 
-/// Warns about new backends in a drained region. A drain applies only to the services that it was
-/// set for, not to added or renamed ones.
+/// Warns about new backends in a region that an operator has drained, because they would get
+/// requests. A drain covers only the services that it was set for, not services that are added or
+/// renamed later.
 fn undrained(plane: &Plane, live: &Fleet, next: &Fleet) -> Vec<String> {
     let services = plane.board.services.all();
     let drains: BTreeMap<_, _> = services
@@ -95,8 +97,9 @@ fn too_small(plane: &Plane, live: &Fleet, next: &Fleet) -> Vec<String> {
     shrunk.collect()
 }
 
-/// Warns about services whose new quota is below their current demand. For a per-client quota this
-/// works only if its key is unchanged, because rates are measured only for the active key.
+/// Warns about services whose new quota is below their current demand. A per-client quota is
+/// checked only if the key that identifies clients stays the same, because per-client rates are
+/// measured only for the key in use.
 fn over_quota(plane: &Plane, live: &Fleet, next: &Fleet) -> Vec<String> {
     let lowered = next.services.iter().filter_map(|(name, service)| {
         let before = live.service(name.as_str()).quota.as_ref();

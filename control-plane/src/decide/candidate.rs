@@ -37,7 +37,8 @@ pub struct Candidates(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
-    /// When the candidate that these breakers belong to was set.
+    /// When the candidate configuration that is being simulated was set. A different time means a
+    /// new candidate, which restarts the simulation.
     set: Timestamp,
     backends: BTreeMap<BackendName, Beside>,
 }
@@ -51,10 +52,11 @@ pub struct Episode {
     pub closed: Option<Timestamp>,
     /// The rule that would have opened the breaker.
     pub reason: TripReason,
-    /// The number of requests that would have been rejected, because no other region had capacity
-    /// for them.
+    /// The number of requests that would have been rejected while the breaker was open, because no
+    /// other region had capacity for them.
     pub rejected: f64,
-    /// The highest rate, in requests per second, that would have moved to other regions.
+    /// The peak traffic, in requests per second, that would have failed over to other regions while
+    /// the breaker was open.
     pub moved: f64,
 }
 
@@ -63,13 +65,14 @@ pub struct Episode {
 pub struct Beside {
     breaker: Breaker,
     controller: Controller,
-    /// The backend's queue, as measured by the live controller.
+    /// The state of the request queue at the backend, copied from the controller of the live
+    /// breaker.
     queue: QueueState,
     looked: Timestamp,
-    /// The most recent episodes, oldest first.
+    /// The most recent periods during which the simulated breaker was open, oldest first.
     episodes: VecDeque<Episode>,
-    /// The number of episodes that were dropped from the list, and their total of rejected
-    /// requests.
+    /// Totals for the old episodes (periods with an open breaker) that were dropped from
+    /// `episodes`: how many there were, and how many requests they would have rejected.
     forgotten: (usize, f64),
 }
 
@@ -78,17 +81,19 @@ pub struct Beside {
 pub struct Samples<'a> {
     /// The backend's statistics, summed over all replicas.
     pub figures: &'a ReplicaView,
-    /// Whether the live breaker admits requests. Without requests there is no evidence to evaluate.
+    /// Whether the live breaker admits requests to the backend. If it does not, there are no
+    /// request outcomes for the simulated breaker to evaluate.
     pub flowing: bool,
-    /// The spare capacity of the other regions, in requests per second.
+    /// The spare capacity, in requests per second, that the service's other regions have for taking
+    /// over this backend's traffic.
     pub room: f64,
     /// A uniform random number in [0, 1), for jitter.
     pub jitter: f64,
 }
 
 impl Candidates {
-    /// Evaluates one backend under the candidate configuration, if its breaker settings differ
-    /// there.
+    /// Advances the simulation of one backend's breaker under the candidate configuration. Does
+    /// nothing if the candidate has the same breaker settings as the active configuration.
     pub fn look(&self, plane: &Plane, live: &Breaker, name: &BackendName, figures: &ReplicaView) {
         let Some(fleet) = plane.in_force() else {
             return;
@@ -125,15 +130,16 @@ impl Candidates {
         beside.look(&samples, &policy, now);
     }
 
-    /// Returns a backend's simulated state for the candidate set at `set`, or `None` before its
-    /// first evaluation.
+    /// Returns a backend's simulated breaker state under the candidate configuration that was set
+    /// at the time `set`. Returns `None` if the backend has not been evaluated under that candidate
+    /// yet.
     pub fn get(&self, set: Timestamp, name: &BackendName) -> Option<Beside> {
         let state = self.lock();
         let of_this = state.set == set;
         state.backends.get(name).filter(|_| of_this).cloned()
     }
 
-    /// Removes the backends for which `keep` returns false.
+    /// Discards the simulated breakers of the backends for which `keep` returns false.
     pub fn retain(&self, keep: impl Fn(&BackendName) -> bool) {
         self.lock().backends.retain(|name, _| keep(name));
     }
@@ -143,15 +149,17 @@ impl Candidates {
     }
 }
 
-/// Returns when the candidate was set, and its policy for a backend. Returns `None` if that policy
-/// equals the live one or is disabled.
+/// Returns when the candidate configuration was set, and the candidate's breaker policy for a
+/// backend. Returns `None` if there is nothing to simulate, because that policy equals the live
+/// policy or disables the breaker.
 pub fn policies(fleet: &Fleet, name: &BackendName) -> Option<(Timestamp, BreakerPolicy)> {
     let differs = fleet.candidate.as_ref()?.config.policy(name) != fleet.config.policy(name);
     differs.then(|| in_shadow(fleet, name))?
 }
 
-/// Works like [`policies`], but also returns the candidate's policy if it equals the live one and
-/// only the breaker's tuning settings differ.
+/// Returns when the candidate configuration was set, and the candidate's breaker policy for a
+/// backend. Unlike [`policies`], this also returns a policy that equals the live policy, provided
+/// that the breaker's tuning settings differ.
 pub(crate) fn judged_by(fleet: &InForce, name: &BackendName) -> Option<(Timestamp, BreakerPolicy)> {
     fleet
         .candidate_differs(name)
@@ -166,7 +174,7 @@ fn in_shadow(fleet: &Fleet, name: &BackendName) -> Option<(Timestamp, BreakerPol
         let policy = BreakerPolicy {
             mode: Mode::Shadow,
             // Keep the live configuration's threshold for slow calls. Agents count slow calls by
-            // that threshold, so there is no data for any other.
+            // the live threshold, so there is no data for a different one.
             slow_call_duration: policy.slow_call_duration.and(live.slow_call_duration),
             ..policy.clone()
         };
@@ -174,8 +182,8 @@ fn in_shadow(fleet: &Fleet, name: &BackendName) -> Option<(Timestamp, BreakerPol
     })
 }
 
-/// Returns the live breaker policy with its time window extended to the candidate's, if that is
-/// longer, so that enough samples are kept to evaluate both.
+/// Returns the `live` breaker policy, with its statistics window extended if the candidate
+/// configuration uses a longer window. Enough samples are then kept to evaluate both policies.
 pub fn widened<'a>(
     fleet: &Fleet,
     name: &BackendName,
@@ -191,7 +199,7 @@ pub fn widened<'a>(
 }
 
 impl Beside {
-    /// Creates a closed breaker that has not been evaluated yet.
+    /// Creates a simulated breaker that is closed and has not been evaluated yet.
     pub fn new(now: Timestamp) -> Self {
         Self {
             breaker: Breaker::new(0, now),
@@ -203,8 +211,9 @@ impl Beside {
         }
     }
 
-    /// Counts the requests that would have been rejected since the last evaluation, and evaluates
-    /// the breaker. `policy` is in SHADOW mode, so normal traffic stands in for trial requests.
+    /// Advances the simulated breaker by one evaluation, and counts the requests that it would have
+    /// rejected since the last evaluation. `policy` is in SHADOW mode, which rejects nothing, so
+    /// normal traffic stands in for trial requests.
     pub fn look(&mut self, samples: &Samples<'_>, policy: &BreakerPolicy, now: Timestamp) {
         let figures = samples.figures;
         let demand = figures.demand_milli as f64 / 1000.0;
@@ -224,7 +233,8 @@ impl Beside {
         observed.queue = Some(self.queue);
         let look = self.controller.look(&observed, policy);
         let (conclusion, _) = look.run(&mut self.breaker, &(), now);
-        // Only opening the breaker starts an episode. Throttling does not.
+        // Start an episode (a recorded period with an open breaker) only when the simulated breaker
+        // opens, not when it merely throttles.
         match (open, self.breaker.fleet.state()) {
             (false, StateName::Open | StateName::HalfOpen) => {
                 self.episodes.push_back(Episode {
@@ -259,7 +269,7 @@ impl Beside {
         self.breaker.fleet.state()
     }
 
-    /// Returns the most recent episodes, oldest first.
+    /// Returns the most recent periods during which the simulated breaker was open, oldest first.
     pub fn episodes(&self) -> impl ExactSizeIterator<Item = &Episode> {
         self.episodes.iter()
     }
@@ -272,7 +282,8 @@ impl Beside {
         (count + self.episodes.len(), rejected + kept)
     }
 
-    /// Returns the POPs whose own breaker for this backend would not be closed.
+    /// Returns the POPs whose per-POP breaker for this backend would be open or half-open under the
+    /// candidate configuration.
     pub fn pops(&self) -> impl Iterator<Item = &PopId> {
         let pops = self.breaker.pops.iter();
         pops.filter(|(_, circuit)| circuit.state() != StateName::Closed)

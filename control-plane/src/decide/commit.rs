@@ -17,11 +17,11 @@ use crate::{
 
 pub use BackendRecord as Known;
 
-/// The maximum number of commit attempts. Each lost attempt means that another replica committed a
-/// change.
+/// The maximum number of attempts to commit one decision to the store. An attempt is repeated only
+/// because another replica committed a change first.
 pub const ATTEMPTS: usize = breaker_core::controller::ATTEMPTS;
 
-/// A backend's record, as last read from the store.
+/// A backend's breaker state and its version, as last read from the store.
 #[derive(Debug, Clone)]
 pub struct BackendRecord {
     /// The backend's name.
@@ -31,12 +31,12 @@ pub struct BackendRecord {
     pub version: Option<Version>,
     /// The breaker's state. Without a stored record, this is a breaker that has always been closed.
     pub breaker: Breaker,
-    /// The encoded event of the breaker's last state change. May be empty.
+    /// The event that describes the breaker's last state change, in encoded form. May be empty.
     pub last_transition: Bytes,
     epoch: u64,
 }
 
-/// A service's record, as last read from the store.
+/// A service's failover state and its version, as last read from the store.
 #[derive(Debug, Clone)]
 pub struct KnownService {
     /// The service's name.
@@ -44,7 +44,8 @@ pub struct KnownService {
     /// The stored version that the next compare-and-swap must match, or `None` if there is no
     /// record.
     pub version: Option<Version>,
-    /// The service's plan, drains and drill, which are empty if there is no stored record.
+    /// The service's failover plan, drained regions and failover drill. All are empty if the store
+    /// has no record for the service.
     pub steering: Steering,
     epoch: u64,
 }
@@ -61,7 +62,7 @@ pub enum Attempt<S = Step> {
 }
 
 impl BackendRecord {
-    /// Builds the record from the store's response.
+    /// Builds a backend's record from the state that the store returned for it.
     pub fn of(state: BackendState) -> Self {
         let mut known = Self {
             name: state.name,
@@ -81,14 +82,16 @@ impl BackendRecord {
                 self.last_transition = record.last_transition;
             }
             None => {
-                // Treat the breaker as closed since time zero, so that evidence of any age counts.
+                // The store has no record for this backend. Treat its breaker as closed since time
+                // zero, so that no request statistics are ignored for predating the last state
+                // change.
                 self.breaker = Breaker::new(self.epoch, Timestamp::default());
                 self.last_transition = Bytes::new();
             }
         }
     }
 
-    /// Publishes the record to agents and to the API.
+    /// Publishes the backend's breaker state to agents and to the API.
     pub fn publish(&self, plane: &Plane, policy: &BreakerPolicy) {
         // Update the API's cache (the board) first. Publishing to the table wakes the API's watch
         // streams, which then read that cache.
@@ -109,7 +112,9 @@ impl BackendRecord {
         self.attempt_by(plane, policy, input, now, None).await
     }
 
-    /// Works like [`attempt`](Self::attempt), and records the operator `caller` in the events.
+    /// Applies `input` to the breaker once, and commits and publishes any change, as
+    /// [`attempt`](Self::attempt) does. The resulting events also name `caller`, the operator who
+    /// requested the change.
     pub async fn attempt_by(
         &mut self,
         plane: &Plane,
@@ -152,7 +157,7 @@ impl BackendRecord {
 }
 
 impl KnownService {
-    /// Builds the record from the store's response.
+    /// Builds a service's record from the state that the store returned for it.
     pub fn of(state: ServiceState) -> Self {
         let mut known = Self {
             name: state.name,
@@ -174,14 +179,14 @@ impl KnownService {
         });
     }
 
-    /// Publishes the record to agents and to the API.
+    /// Publishes the service's failover state to agents and to the API.
     pub fn publish(&self, plane: &Plane) {
         plane.board.services.show(&self.name, &self.steering);
         plane.table.publish_service(&self.name, &self.steering);
     }
 
-    /// Applies `input` to the service's record once, and commits and publishes any change. `caller`
-    /// is the operator who requested it, if any.
+    /// Applies `input` to the service's failover state once, and commits and publishes any change.
+    /// `caller` is the operator who requested the change, if any.
     pub async fn attempt(
         &mut self,
         plane: &Plane,

@@ -49,14 +49,15 @@ use surroundings::Population;
 /// thousand healthy ones.
 const ROUND: usize = 16;
 
-/// The sync interval for healthy backends and services.
+/// How often a healthy backend or service is synced with the store and evaluated.
 pub const CALM: Duration = controller::CALM;
 
-/// The sync interval for backends that have failures or are not CLOSED, and for their services.
+/// How often a backend is synced with the store and evaluated while it has failures or its breaker
+/// is not CLOSED. The backend's service uses the same interval.
 pub const HOT: Duration = controller::HOT;
 
-/// The sync interval for backends and services without traffic. An agent's report makes them due
-/// sooner.
+/// How often a backend or service without traffic is synced with the store and evaluated. A report
+/// from an agent can trigger an earlier evaluation.
 pub const IDLE: Duration = Duration::from_secs(10);
 
 /// With thousands of backends, those without traffic are synced less often. Their sync interval is
@@ -67,8 +68,9 @@ const LONGEST_IDLE: Duration = Duration::from_mins(1);
 /// The minimum time between two evaluations of one backend, however many agents report.
 pub const SPACING: Duration = controller::SPACING;
 
-/// The minimum time between two evaluations of a service when they are triggered by evaluations of
-/// its backends. Without it, a failing backend would trigger one on every report.
+/// The minimum time since a service's last evaluation before the service is evaluated again
+/// together with one of its backends. Without this limit, every report about a failing backend
+/// would also trigger an evaluation of its service.
 const ALONG: Duration = Duration::from_millis(50);
 
 /// The retry delay after a failed call to the store.
@@ -81,17 +83,22 @@ pub struct Coordinator {
     due_services: Due<ServiceName>,
     memory: BTreeMap<BackendName, BackendMemory>,
     services: BTreeMap<ServiceName, ServiceSteering>,
-    /// This replica's statistics for the services in the current round.
+    /// This replica's statistics for the services that are being evaluated in the current round of
+    /// the decision loop.
     views: BTreeMap<ServiceName, Option<ServiceView>>,
     population: Population,
-    /// The cached result of [`Peers::moved`](crate::peers::Peers::moved), and when it was computed.
+    /// For each other replica, the share of its agents that have since moved to this replica, so
+    /// that they are not counted twice. This caches [`Peers::moved`](crate::peers::Peers::moved),
+    /// with the time when it was computed.
     moved: (Instant, BTreeMap<ReplicaId, f64>),
-    /// The configuration revision for which removed backends and services were last purged, and
-    /// when.
+    /// The configuration revision and the time of the last clean-up, which discards the state of
+    /// backends and services that are no longer configured.
     cleaned: (u64, Instant),
-    /// The current idle sync interval: [`IDLE`], or longer if there are many backends.
+    /// How often backends and services without traffic are currently evaluated: every [`IDLE`], or
+    /// less often if there are many backends.
     idle: Duration,
-    /// The last epoch that was logged.
+    /// The newest store epoch that this replica has logged, so that each is logged only once. The
+    /// store starts a new epoch when it loses data.
     epoch: u64,
     /// The backends whose stored records were written by a newer version and cannot be read.
     unread: BTreeSet<BackendName>,
@@ -150,7 +157,8 @@ impl Coordinator {
     }
 
     fn trial_ended(&mut self, answer: TrialAnswer, now: Instant) {
-        // Ignore unknown backends, because an agent can send any name.
+        // Ignore trial results for backends that are not configured, because an agent can send any
+        // backend name.
         let fleet = self.plane.fleet();
         if fleet.is_none_or(|fleet| fleet.config.backend(&answer.backend).is_none()) {
             return;
@@ -169,7 +177,8 @@ impl Coordinator {
             Hint::Service(name) => self.due_services.urge(name, now),
             Hint::Events => {}
             Hint::Config => {
-                // If this fails, the configuration watcher tries again.
+                // Ignore a failed sync of the configuration, because the configuration watcher
+                // tries again.
                 let _ = crate::config::refresh(&self.plane).await;
             }
             Hint::Everything => {
@@ -193,8 +202,8 @@ impl Coordinator {
             return;
         };
         self.forget_others_than(&fleet);
-        // Skip backends that are not configured, because notifications may refer to another
-        // revision.
+        // Skip backends that are not in this replica's configuration. They can become due through a
+        // notification from a replica that has a different revision.
         let due = self.due.take(start, ROUND).into_iter();
         let due = due.filter(|name| fleet.config.backend(name).is_some());
         let due: BTreeSet<_> = due.collect();
@@ -227,8 +236,8 @@ impl Coordinator {
         self.plane.metrics.decide.observe(took);
     }
 
-    /// Schedules a later retry for the backends and services that are missing from `reply`. They
-    /// are missing because their stored records can only be read by a newer version.
+    /// Schedules a later retry for the requested backends and services that the store left out of
+    /// `reply`. The store leaves out records that only a newer control plane can read.
     fn postpone_unread(
         &mut self,
         reply: &SyncReply,
@@ -323,9 +332,9 @@ impl Coordinator {
         request
     }
 
-    /// Logs, once per replica, that the store has started a new epoch because it lost data. This is
-    /// detected when a known backend's epoch changes, so the first epoch seen for a backend is not
-    /// logged.
+    /// Logs a warning, once per replica, when the store has started a new epoch (a new history
+    /// after losing data). A new epoch is detected by comparing a backend's epoch with the one seen
+    /// before, so the first epoch seen for a backend is never logged.
     async fn notice_epoch(&mut self, reply: &SyncReply) {
         let mut newest = 0;
         for state in &reply.backends {
@@ -342,7 +351,7 @@ impl Coordinator {
         self.epoch = newest;
         tracing::warn!(
             epoch = newest,
-            "a new epoch began, because the store lost or changed its history"
+            "the store lost or changed its history, so a new epoch began"
         );
         if self.plane.peers.is_first(&self.plane.name) {
             let news = vec![events::of_epoch(&self.plane, newest)];
@@ -350,8 +359,9 @@ impl Coordinator {
         }
     }
 
-    /// Evaluates everything in a sync reply. The next evaluations are scheduled from the round's
-    /// `start`, so that backends evaluated together stay together and share one store call.
+    /// Evaluates every backend and service in the store's `reply`. Their next evaluations are all
+    /// scheduled relative to `start`, so that backends that were evaluated together fall due
+    /// together again and share one store call.
     async fn decide_all(&mut self, reply: SyncReply, fleet: &Fleet, start: Instant) {
         self.notice_epoch(&reply).await;
         self.count_moved();
@@ -366,12 +376,14 @@ impl Coordinator {
             }
             let decided = self.decide(state, fleet).await;
             let next = decided.unwrap_or_else(|error| {
-                // `ask` has already logged that the store is unreachable.
+                // Log only at debug level, because the store call has already logged that the store
+                // is unreachable.
                 tracing::debug!(backend = %name, %error, "could not commit a decision");
                 wait_after(&error)
             });
-            // Update the plan before evaluating the next backend, because agents need new routes as
-            // soon as a breaker opens.
+            // If this backend's breaker has changed, update its service's failover plan before
+            // evaluating the next backend, because agents need new routes as soon as a breaker
+            // opens.
             if let Some(service) = self.unsettled(&name) {
                 services.remove(&service);
                 self.steer_at(service, fleet, start).await;
@@ -411,7 +423,8 @@ impl Coordinator {
     }
 }
 
-/// Waits until `at`. If that time has passed, skips the timer, which would add up to a millisecond.
+/// Waits until `at`. If that time has already passed, no timer is used, because a timer would add
+/// up to a millisecond of delay.
 async fn reach(at: Instant) {
     match at > Instant::now() {
         true => tokio::time::sleep_until(at).await,
@@ -420,7 +433,7 @@ async fn reach(at: Instant) {
 }
 
 fn policy<'a>(fleet: &'a Fleet, name: &BackendName) -> &'a BreakerPolicy {
-    // The lookup succeeds, because the calling code only passes configured backends.
+    // The policy lookup cannot fail, because this function is only called for configured backends.
     fleet
         .config
         .policy(name)

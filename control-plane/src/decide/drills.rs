@@ -1,5 +1,5 @@
-//! Measures a drill's effect across all replicas, and finds the breakers that must be reset after
-//! it ends.
+//! Measures the effect of a failover drill (a simulated outage of one region) across all replicas,
+//! and finds the breakers that must be reset after the drill ends.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -21,22 +21,23 @@ use crate::{
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// The delay after which all reports about a given moment have arrived, while agents report once
-/// per second. This applies before a drill starts.
+/// How long it takes for all agents' reports about a given moment to arrive before a failover drill
+/// starts, when agents report only once per second.
 const CALM_DELAY: Duration = Duration::from_secs(2);
 
-/// During a drill, all reports about a given moment have arrived after one report interval plus
-/// this margin.
+/// A margin for late reports during a failover drill. All agents' reports about a given moment are
+/// assumed to have arrived after one report interval plus this margin.
 const HOT_DELAY: Duration = Duration::from_millis(150);
 
 /// The minimum number of requests needed to compute a p99 latency.
 const SLOWEST_OF: u64 = 20;
 
-/// How long after a drill ends its breaker may still be reset. After that, the breaker has
-/// recovered by itself.
+/// How long after a failover drill ends the control plane may still reset the breaker that the
+/// drill opened. Later, the breaker will have recovered by itself.
 const UNDONE_WITHIN: Duration = Duration::from_secs(10);
 
-/// How long after a drill ends the requests that it delayed can still fail and reopen the breaker.
+/// How long after a failover drill ends the breaker can still be reopened by the failures of
+/// requests that the drill delayed.
 const STRAGGLERS: Duration = Duration::from_secs(2);
 
 /// Measures the current effect of a running drill. `figures` are the service's statistics, summed
@@ -65,8 +66,8 @@ pub fn observe(
     }
 }
 
-/// Returns a service's most recent drill. If it is still running, its report is updated to the
-/// present.
+/// Returns a service's most recent failover drill. If the drill is still running, its report is
+/// updated with the current measurements.
 pub fn shown(plane: &Plane, fleet: &Fleet, seen: &SeenService) -> Option<Drill> {
     let steering = &seen.steering;
     let Some(drill) = steering.running_drill() else {
@@ -80,9 +81,9 @@ pub fn shown(plane: &Plane, fleet: &Fleet, seen: &SeenService) -> Option<Drill> 
     Some(drill)
 }
 
-/// Returns whether a drill has just ended and its backend's breaker still needs a reset. A second
-/// reset may be needed if the drill's last failing requests reopened the breaker. The result
-/// depends only on stored state, so any replica can do the reset.
+/// Returns whether a failover drill has just ended and left its backend's breaker in need of a
+/// reset. This can be true a second time if the drill's last failing requests reopen the breaker.
+/// The result depends only on stored state, so any replica can do the reset.
 pub fn left_behind(drill: &Drill, breaker: &Breaker, now: Timestamp) -> bool {
     let ended = drill.state != DrillState::Running && now.since(drill.ends) < UNDONE_WITHIN;
     ended
@@ -94,7 +95,8 @@ pub fn left_behind(drill: &Drill, breaker: &Breaker, now: Timestamp) -> bool {
         })
 }
 
-/// Returns whether the breaker admits no requests from any of the POPs that the drill covers.
+/// Returns whether the breaker of the drill's backend rejects all requests from every POP that the
+/// drill covers.
 fn is_open(plane: &Plane, fleet: &Fleet, drill: &Drill) -> bool {
     let (Some(seen), Some(policy)) = (
         plane.board.get(&drill.backend),
@@ -126,8 +128,8 @@ fn latency_p99(latency: &[(u32, u32)]) -> Option<Duration> {
     Some(Duration::from_micros(micros))
 }
 
-/// Returns the number of requests that each region of the service received in the second starting
-/// at `from`, including those that the drill failed.
+/// Returns how many requests each region of the drill's service received in the second that starts
+/// at `from`. Requests that the drill deliberately made fail are included.
 fn rates(
     plane: &Plane,
     fleet: &Fleet,

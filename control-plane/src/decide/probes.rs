@@ -43,7 +43,8 @@ impl Assignment {
         Self(targets)
     }
 
-    /// Returns the parsed backend name if this assignment includes the given backend and endpoint.
+    /// Returns the parsed name of `backend` if the agent is assigned to health-check `endpoint` of
+    /// that backend, or `None` if it is not.
     pub fn backend_of(&self, backend: &str, endpoint: &str) -> Option<&BackendName> {
         let wanted = (backend, endpoint);
         let at = self
@@ -52,7 +53,8 @@ impl Assignment {
         at.ok().map(|at| &self.0[at].0)
     }
 
-    /// Converts the assignment to the message that is sent to the agent.
+    /// Converts this list of endpoints to the message that tells the agent which health checks to
+    /// run.
     pub fn wire(&self) -> v1::ProbeAssignment {
         let target = |(backend, endpoint): &(BackendName, String)| v1::ProbeTarget {
             backend: backend.as_str().to_owned(),
@@ -64,8 +66,8 @@ impl Assignment {
     }
 }
 
-/// The endpoints to check and the agents available to check them. The assignment is recomputed only
-/// when these change.
+/// The endpoints that need health checks, and the agents that are available to run the checks. The
+/// checks are reassigned only when one of these lists changes.
 #[derive(Debug, Default, PartialEq)]
 struct Survey {
     endpoints: Vec<Probed>,
@@ -139,8 +141,9 @@ fn live(plane: &Plane) -> BTreeMap<PopId, BTreeSet<AgentId>> {
     pops
 }
 
-/// Sends each agent its assignment if the assignment has changed or the agent's stream is new. An
-/// empty assignment is also sent, because the agent may still have an old one.
+/// Tells each connected agent which endpoints to health-check, if its list has changed or its
+/// stream is new. An empty list is also sent, so that the agent stops any checks that it was
+/// assigned earlier.
 fn send(plane: &Plane, assigned: &BTreeMap<AgentId, Arc<Assignment>>) {
     for session in plane.agents.connected() {
         let theirs = assigned.get(&session.who.agent).cloned();
@@ -191,8 +194,8 @@ pub fn unhealthy(
     merge(findings.filter(|finding| configured.contains(finding.endpoint)))
 }
 
-/// Returns the endpoints for which only some of the resolved addresses fail their health check,
-/// each with its error message.
+/// Returns the endpoints whose host name resolves to several addresses, of which only some fail
+/// their health check. Each endpoint is mapped to its error message.
 pub(crate) fn partly_failing(figures: &ReplicaView) -> BTreeMap<&str, &str> {
     let views = figures.endpoints.iter();
     let views = views.filter(|view| {

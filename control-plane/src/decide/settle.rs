@@ -16,11 +16,13 @@ use crate::{
     store::SyncRequest,
 };
 
-/// How long to wait for agents before an empty store is trusted.
+/// How long a starting replica waits for agents to hand back earlier decisions before it treats an
+/// empty store as new.
 const WAIT_FOR_FIRST: Duration = Duration::from_secs(1);
 
-/// How long to wait for more agents after the first one has connected. The first agent alone is not
-/// trusted, because it may belong to another fleet.
+/// How long a starting replica waits for more agents after the first one has connected, before it
+/// settles on a fleet identity. The first agent alone is not trusted, because it may belong to
+/// another fleet.
 const WAIT_FOR_OTHERS: Duration = Duration::from_millis(500);
 
 /// The interval between attempts to read the store.
@@ -43,16 +45,16 @@ pub async fn run(plane: &Plane) {
         if let Some(identity) = &identity {
             adoption::adopt(plane, identity).await;
         }
-        // If agents have handed back decisions but the fleet identity is still unknown, wait for
-        // more agents to connect.
+        // If agents have handed back the decisions that they hold, but the fleet identity is still
+        // unknown, publish nothing yet and wait for more agents to connect.
         let waiting = identity.is_none() && !plane.held.gathering.votes().is_empty();
         let settled = *plane.settled.borrow();
         if (!settled || identity.is_some()) && !waiting && publish(plane, waited).await {
             plane.settled.send_replace(true);
             if let Some(identity) = identity {
                 plane.identity.send_replace(Some(identity.clone()));
-                // Restore agents' decisions again, to include those from agents that connected
-                // since the first call.
+                // Restore the decisions that agents have handed back once more, because further
+                // agents may have connected since the earlier call to `adopt`.
                 adoption::adopt(plane, &identity).await;
                 return;
             }
@@ -120,9 +122,9 @@ async fn publish(plane: &Plane, believe_empty: bool) -> bool {
     true
 }
 
-/// Writes the fleet identity back to a store that has lost it. If the store holds a different
-/// identity, this replica adopts that one, because the other replicas agreed on it while this
-/// replica could not reach the store.
+/// Writes the fleet identity back to a store that has lost it. If the store already holds a
+/// different identity, this replica adopts the store's identity, because the other replicas agreed
+/// on it while this replica was cut off from the store.
 pub async fn remember_identity(plane: &Plane) {
     let known = plane.identity.borrow().clone();
     let Some(known) = known else { return };

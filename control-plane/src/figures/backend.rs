@@ -25,46 +25,52 @@ use crate::store::ReplicaView;
 /// How long a `Retry-After` value from a backend is taken into account after an agent saw it.
 const RETRY_AFTER_SPAN: Duration = Duration::from_secs(10);
 
-/// The minimum interval between removals of old data. Removing it on every evaluation would be slow
-/// with thousands of agents.
+/// The minimum interval between clean-ups of a backend's expired statistics. Cleaning up on every
+/// evaluation would be slow with thousands of agents.
 const FORGET_EVERY: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Default)]
 pub(super) struct BackendFigures {
     pub(super) agents: IndexMap<AgentId, AgentFigures>,
-    /// Every POP that has reported since the backend was last idle.
+    /// The statistics of each POP that has reported on this backend since the backend was last
+    /// idle.
     pub(super) pops: Vec<PopFigures>,
-    /// The demand of all agents, including agents that have since disconnected.
+    /// The number of requests for this backend in each recent second, summed over all agents,
+    /// including those that have since disconnected.
     pub(super) rates: Rates,
-    /// The parameters of the most recent compaction of the per-POP totals.
+    /// When old request outcomes were last dropped from the per-POP totals, and how much history
+    /// was kept.
     pub(super) compacted: Compaction,
     pub(super) refusals: Refusals,
     pub(super) latency: Latency,
     /// The time of the last report that contained requests.
     pub(super) used_at: Timestamp,
-    /// The wait times of requests reported since the last evaluation.
+    /// How long the requests reported since the last evaluation waited for the backend's response.
+    /// Used to estimate the backend's queue.
     pub(super) waits: Waits,
 }
 
 #[derive(Debug)]
 pub(super) struct PopFigures {
     pub(super) name: PopId,
-    /// The sum of the outcome windows of the POP's agents. `None` means that the sum is recomputed
-    /// at the next evaluation.
+    /// The recent request outcomes of all agents in this POP, summed. `None` means that the sum
+    /// must be recomputed at the next evaluation.
     pub(super) total: Option<Window>,
     /// Failure causes and latencies of the POP's requests, including those of agents that have
     /// since disconnected.
     pub(super) how: How,
 }
 
-/// The arguments of [`Window::compact`].
+/// The parameters for dropping old request outcomes with [`Window::compact`]: the time of the
+/// clean-up, and how much history to keep.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Compaction {
     at: Timestamp,
     keep: Duration,
 }
 
-/// Sums over all agents of a backend.
+/// The current values that agents report for one backend, such as requests in flight and requests
+/// queued, summed over all agents.
 #[derive(Debug, Default)]
 struct Sums {
     waiting: u64,
@@ -78,16 +84,17 @@ struct Sums {
 pub(super) struct AgentFigures {
     /// The index of the agent's POP in `BackendFigures::pops`.
     pub(super) pop: usize,
-    /// The agent's recent request outcomes. Call [`compact`](Self::compact) before using it. A
-    /// window without failed or slow requests is compacted only on demand, so its time slots may
-    /// not match those of the POP's total.
+    /// The agent's recent request outcomes. Call [`compact`](Self::compact) before using them. A
+    /// window without failed or slow requests is not cleaned up regularly, so until that call its
+    /// time slots may not match those of the POP's total.
     pub(super) window: Window,
     /// Whether `window` contains a failed or slow request.
     pub(super) has_trouble: bool,
     /// The time of the agent's most recent request outcome.
     pub(super) newest: Timestamp,
-    /// Requests rejected by the throttle, the ramp or the agent's own limit. Rejections by the
-    /// agent's limit are stored in the `overloads` count.
+    /// The requests that this agent recently rejected because of the backend's throttle, the
+    /// ramp-up after a recovery, or the agent's own limit. Rejections caused by the agent's own
+    /// limit are stored in the `overloads` count.
     pub(super) metered: Window,
     pub(super) lately: Lately,
     /// The remaining number of requests that will be accepted in this agent's reports, and the time
@@ -102,18 +109,18 @@ pub(super) struct AgentFigures {
     /// Whether the agent's local breaker is open.
     pub(super) is_open: bool,
     pub(super) last_report: Timestamp,
-    /// The one-way network delay from the backend through the agent to this replica. Outcomes
-    /// happened this much earlier than their reported ages suggest.
+    /// The one-way network delay from the backend through the agent to this replica. It is added to
+    /// the reported age of each request outcome to find when the outcome really happened.
     pub(super) flight: Duration,
     pub(super) retry_after: Option<(Timestamp, Duration)>,
     pub(super) accused: Vec<Accused>,
-    /// The time of the last compaction applied to `window`.
+    /// When old request outcomes were last dropped from this agent's `window`.
     pub(super) compacted: Timestamp,
 }
 
 impl AgentFigures {
-    /// Resets the gauges of an agent that has been silent for a long time, so that only its request
-    /// outcomes still count.
+    /// Resets an agent's current values, such as requests in flight, after the agent has been
+    /// silent for a long time. Only its past request outcomes then still count.
     fn forget_gauges(&mut self) {
         (
             self.in_flight,
@@ -124,8 +131,9 @@ impl AgentFigures {
         ) = Default::default();
     }
 
-    /// Compacts the agent's window to the same time slots as its POP's total, so that the window
-    /// can be subtracted from the total.
+    /// Drops the agent's old request outcomes with the same parameters, `like`, that were used for
+    /// its POP's total. The time slots then match, so that the agent's outcomes can be subtracted
+    /// from the total.
     pub(super) fn compact(&mut self, like: Compaction) {
         if std::mem::replace(&mut self.compacted, like.at) != like.at {
             self.window.compact(like.at, like.keep);
@@ -134,12 +142,14 @@ impl AgentFigures {
     }
 }
 
-/// The data about one POP's agents that is needed to build a snapshot.
+/// The data about one POP's agents that is collected in order to summarise the POP's request
+/// outcomes for a backend's breaker.
 #[derive(Default)]
 struct PopAgents<'a> {
     /// The agents that saw failed or slow requests, with their outcome windows.
     witnesses: Vec<(&'a AgentId, &'a Window)>,
-    /// Any one agent that has traffic. This is used when the POP has only one such agent.
+    /// An arbitrary agent of this POP that has traffic, with its request outcomes. Used only if no
+    /// other agent of the POP has traffic.
     any: Option<(&'a AgentId, &'a Window)>,
     /// The time of the last report from each agent with traffic. `heard_well` lists only the agents
     /// without failed or slow requests.
@@ -179,16 +189,17 @@ impl BackendFigures {
     /// uses as evidence.
     pub(super) fn forget(&mut self, span: Duration, since: Timestamp, now: Timestamp) {
         let before = self.compacted;
-        // Skip the work if it was done recently, unless the clock has jumped backwards.
+        // Skip the clean-up of old statistics if the last one was recent, unless the clock has
+        // jumped backwards.
         if now >= before.at && now.since(before.at) < FORGET_EVERY {
             return;
         }
         self.sum_missing();
         let keep = self.reach(span, now).min(now.since(since)).max(span);
         self.compacted = Compaction { at: now, keep };
-        // An agent's window may have missed the previous compaction. That does no harm if this
-        // compaction discards everything that the previous one did, which is the case unless this
-        // one keeps older outcomes.
+        // Check whether this clean-up (compaction) discards everything that the previous one did.
+        // If so, an agent's window that skipped the previous clean-up need not catch up on it
+        // first.
         let includes = now > before.at && now - keep >= before.at - before.keep;
         for pop in &mut self.pops {
             pop.how.forget(now);
@@ -219,7 +230,8 @@ impl BackendFigures {
         self.latency.forget(now);
     }
 
-    /// Recomputes the total for each POP that is new or has lost an agent.
+    /// Recomputes the sum of request outcomes for each POP that has no valid sum, because the POP
+    /// is new or has lost an agent.
     fn sum_missing(&mut self) {
         if self.pops.iter().all(|pop| pop.total.is_some()) {
             return;
@@ -298,8 +310,9 @@ impl BackendFigures {
         }
     }
 
-    /// Sums the gauges of all agents. This uses a single pass because it runs on every evaluation
-    /// and there may be thousands of agents.
+    /// Sums the current values that agents report, such as requests in flight and requests queued.
+    /// A single pass is used, because this runs on every evaluation and there may be thousands of
+    /// agents.
     fn sums(&self) -> Sums {
         let mut sums = Sums::default();
         for agent in self.agents.values() {
@@ -312,7 +325,8 @@ impl BackendFigures {
         sums
     }
 
-    /// Returns a snapshot of each POP that has agents, sorted by POP name.
+    /// Summarises the backend's request outcomes for each POP that has agents. The result is sorted
+    /// by POP name.
     fn pop_views(
         &self,
         policy: &BreakerPolicy,
@@ -376,8 +390,8 @@ impl BackendFigures {
         pops
     }
 
-    /// Returns up to `at_most` agents that have recent requests for the backend, highest demand
-    /// first.
+    /// Returns up to `at_most` agents that could send a trial request, because they have had recent
+    /// requests for the backend. Agents with the highest demand come first.
     pub(super) fn candidates(&self, now: Timestamp, at_most: usize) -> Vec<TrialCandidate> {
         let span = rates::LATELY.as_secs_f64();
         let lately = self.agents.iter().map(|(id, agent)| {

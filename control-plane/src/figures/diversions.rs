@@ -17,12 +17,13 @@ use rampmeter_api::v1;
 use super::{Intake, SPAN, seconds};
 use crate::store::{DiversionView, REPLICA_TTL};
 
-/// The maximum number of requests that one agent may report per second for one backend and reason.
-/// This equals the limit on reported outcomes.
+/// The maximum number of rerouted or rejected requests that one agent may report per second for one
+/// backend and reason. It equals the limit on reported request outcomes.
 pub(super) const SECOND_LIMIT: u64 = 1_000_000;
 
-/// The maximum number of entries shared with other replicas. The busiest entries are kept, and they
-/// take at most 300 KiB.
+/// The maximum number of rates of rerouted and rejected requests (one per backend, reason and POP)
+/// that this replica shares with other replicas. The highest rates are shared, and take at most 300
+/// KiB.
 const MAX_SHARED: usize = 2000;
 
 /// Counts of the requests that agents reroute or reject outside the failover plan, for all
@@ -30,28 +31,31 @@ const MAX_SHARED: usize = 2000;
 #[derive(Debug, Default)]
 pub(crate) struct Diversions {
     own: Mutex<HashMap<BackendName, Groups>>,
-    /// The counts from other replicas, and the time at which they were read from the store.
+    /// When the other replicas' rates of rerouted and rejected requests were read from the store,
+    /// and those rates.
     others: Mutex<(Timestamp, Vec<DiversionView>)>,
 }
 
 type Groups = BTreeMap<(v1::DiversionReason, PopId), Group>;
 
-/// The agents of one POP that reroute or reject a backend's requests for the same reason. Running
-/// totals are kept so that a snapshot does not have to visit thousands of agents.
+/// The counts of one backend's requests that the agents of one POP reroute or reject for one
+/// reason. Running totals are kept, so that computing the rates does not have to visit thousands of
+/// agents.
 #[derive(Debug, Default)]
 struct Group {
-    /// For each agent, the second of its last report and the number of requests that it reported in
-    /// that second.
+    /// For each agent, the Unix time in seconds of its last report, and the number of requests that
+    /// it reported in that second. Used to cap implausible counts.
     agents: HashMap<AgentId, (u64, u64)>,
     /// The number of rerouted and rejected requests in each second, including those of agents that
     /// have since disconnected.
     counts: BTreeMap<u64, [f64; 2]>,
-    /// The second in which old counts were last removed.
+    /// The Unix time, in seconds, at which expired counts were last removed.
     pruned: u64,
 }
 
 impl Diversions {
-    /// Records one agent's report, received at `now`.
+    /// Records one agent's report of the requests that it rerouted or rejected on its own. `now` is
+    /// when the report arrived.
     pub(crate) fn record(
         &self,
         agent: &AgentId,
@@ -74,7 +78,8 @@ impl Diversions {
                 continue;
             };
             let groups = backends.entry(name).or_default();
-            // Reasons that only newer agents know are all counted as `Unspecified`.
+            // A newer agent may report a reason for rerouting or rejecting that this control plane
+            // does not know. All such reasons are counted as `Unspecified`.
             let group = groups.entry((wire.reason(), pop.clone())).or_default();
             let said = [wire.moved, wire.refused];
             let kept = group.limit(agent, said, now);
@@ -105,8 +110,8 @@ impl Diversions {
         views
     }
 
-    /// Stores the counts read from other replicas. They expire after the same time as they would in
-    /// the store.
+    /// Caches the other replicas' rates of rerouted and rejected requests. The cached rates expire
+    /// after the same time as they would in the store.
     pub(crate) fn set_others(&self, views: Vec<DiversionView>, now: Timestamp) {
         *self.others.lock().unwrap_or_else(PoisonError::into_inner) = (now, views);
     }
@@ -144,8 +149,8 @@ impl Diversions {
             .sum()
     }
 
-    /// Stops counting an agent that has disconnected, because another replica may count it from now
-    /// on.
+    /// Removes a disconnected agent from the number of agents that reroute or reject requests,
+    /// because another replica may count that agent from now on.
     pub(super) fn forget(&self, agent: &AgentId) {
         for group in self.lock().values_mut().flat_map(Groups::values_mut) {
             group.agents.remove(agent);
@@ -162,8 +167,8 @@ impl Diversions {
     }
 }
 
-/// Removes the groups that have no agents left, and returns a snapshot of each remaining group of
-/// the backend.
+/// Returns a backend's rates of rerouted and rejected requests, with one entry per reason and POP.
+/// Entries for which no agent reports any more are removed from `groups`.
 fn view(name: &BackendName, groups: &mut Groups, now: Timestamp) -> Vec<DiversionView> {
     groups.retain(|_, group| {
         group.prune(now);

@@ -15,11 +15,11 @@ use super::{
     seconds,
 };
 
-/// The maximum number of time slots accepted for one URL or client in a report. This equals the
-/// limit for a whole backend.
+/// The maximum number of time slots of request outcomes that a report may contain for one URL or
+/// client. It equals the limit for a whole backend.
 const SLOTS_LIMIT: usize = 501;
 
-/// The cap on the sample size, in requests, from which an agent says it estimated a URL's or
+/// The largest sample size, in requests, that an agent may claim for its estimate of a URL's or
 /// client's share of traffic. It equals the number of requests that an agent with 16 cores
 /// remembers.
 const SHARED_LIMIT: u64 = 1024;
@@ -35,8 +35,8 @@ pub(super) struct How(VecDeque<(u64, Second)>);
 #[derive(Debug, Clone, Copy, Default)]
 struct Second {
     failures: FailureCounts,
-    /// The total latency of the requests in microseconds, their total baseline latency in
-    /// microseconds, and their number.
+    /// Three totals for the requests in this second: their actual latency, their normal (baseline)
+    /// latency, and the number of requests. Latencies are in microseconds.
     took: [u64; 3],
 }
 
@@ -76,8 +76,8 @@ impl How {
         sum
     }
 
-    /// Returns the total latency of recent requests, their total baseline latency (both in
-    /// microseconds), and their number.
+    /// Returns three totals for recent requests: their actual latency, their normal (baseline)
+    /// latency, and the number of requests. Latencies are in microseconds.
     pub(super) fn took(&self, now: Timestamp) -> [u64; 3] {
         let oldest = seconds(now).saturating_sub(TOOK_SPAN.as_secs());
         let recent = self.0.iter().filter(|(second, _)| *second > oldest);

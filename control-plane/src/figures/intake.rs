@@ -29,17 +29,20 @@ pub(super) const BUDGET: u64 = 5_000_000;
 /// requests per second.
 pub(super) const COUNT_LIMIT: u64 = 10_000_000;
 
-/// The maximum age of a time slot that is accepted in a report, in milliseconds.
+/// The maximum age, in milliseconds, of request outcomes that are accepted in an agent's report.
+/// Older time slots are ignored.
 pub(super) const AGE_LIMIT_MS: u32 = 10_000;
 
 /// The maximum number of time slots per backend in one report, which is enough for every slot
 /// within the age limit.
 const SLOTS_LIMIT: usize = AGE_LIMIT_MS as usize / SLOT.as_millis() as usize + 1;
 
-/// The cap on a round-trip time. Longer round trips are caused by stalls rather than by distance.
+/// The longest round-trip time that is used to estimate how long an agent's report was under way.
+/// Longer times are capped, because they are caused by stalls rather than by distance.
 const LONGEST_ROUND_TRIP: Duration = Duration::from_millis(400);
 
-/// The result of accepting a report.
+/// The result of recording an agent's report: the backends that now need evaluating, and the
+/// problems that were found in the report.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Intake {
     /// Backends that had no recent traffic from this replica's agents before this report.
@@ -47,7 +50,8 @@ pub struct Intake {
     /// Backends with failed or slow requests, which must be evaluated immediately.
     pub urgent: Vec<BackendName>,
     /// The backends in `urgent` that are rejecting requests as overloaded and may need a throttle.
-    /// Setting a throttle also requires reports from the other agents.
+    /// The other agents are asked to report on these backends, because setting a throttle requires
+    /// their reports too.
     pub overloaded: Vec<BackendName>,
     /// Reported backend names that are not in the configuration.
     pub unknown: Noted,
@@ -55,8 +59,8 @@ pub struct Intake {
     pub cut: Noted,
 }
 
-/// A count of problems of one kind. Only the first problem's text is kept, because a report can
-/// contain thousands.
+/// Counts the problems of one kind that were found in an agent's report. Only the first problem's
+/// text is kept, because a report can contain thousands.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Noted {
     /// The number of problems.
@@ -83,7 +87,8 @@ pub(crate) struct Reporter<'a> {
 }
 
 impl Figures {
-    /// Records one agent's report, received at `now`.
+    /// Adds one agent's report, received at `now`, to the statistics of the backends that it
+    /// covers.
     pub fn record(
         &self,
         agent: &AgentId,
@@ -100,9 +105,10 @@ impl Figures {
         self.record_with_waits(reporter, report, Some(&[]), known, now)
     }
 
-    /// Records one agent's report together with its round-trip time and the request wait times for
-    /// each backend, which older agents do not send. `waits` is `None` if the agent does not time
-    /// requests, in which case its demand is not used to estimate the backend's queue.
+    /// Adds one agent's report to the backends' statistics, together with the agent's round-trip
+    /// time and `waits`, the times that requests waited for each backend. Older agents send no wait
+    /// times. `waits` is `None` if the agent does not time requests at all, in which case its
+    /// demand is not used to estimate a backend's queue.
     pub(crate) fn record_with_waits(
         &self,
         reporter: Reporter<'_>,
@@ -154,8 +160,8 @@ fn flight(to_agent: Duration, waits: Option<&v1::WaitsReport>) -> Duration {
 }
 
 impl BackendFigures {
-    /// Records the report's overload responses, and returns whether the backend sends more of them
-    /// than the few that occur in normal operation.
+    /// Counts the overload responses (such as 503 or 429) in a report. Returns whether the backend
+    /// is sending more than the few that occur in normal operation.
     fn refuses(&mut self, wire: &v1::BackendReport, now: Timestamp) -> bool {
         let overloads = wire.slots.iter().map(|slot| slot.overloads);
         let overloads = overloads.fold(0, u32::saturating_add);
@@ -173,8 +179,8 @@ impl BackendFigures {
         cut: &mut Noted,
     ) -> bool {
         let index = self.agents.get_index_of(reporter.agent);
-        // Try the agent's previous POP first, because searching by name causes a CPU cache miss for
-        // every POP.
+        // To find the index of the agent's POP, try the index from its previous report first,
+        // because searching by name causes a CPU cache miss for every POP.
         let last_pop = index.map(|index| self.agents[index].pop);
         let same_pop = last_pop.filter(|pop| self.pops[*pop].name == *reporter.pop);
         let pop = same_pop.unwrap_or_else(|| self.pop(reporter.pop));
@@ -233,7 +239,7 @@ impl AgentFigures {
         let sent = wire.max_retry_after.as_ref();
         let wait = match duration_up_to("max_retry_after", sent, MAX_RETRY_AFTER) {
             Ok(wait) => wait,
-            // The value exceeds the maximum, so cap it.
+            // The reported `Retry-After` value exceeds the maximum, so use the maximum instead.
             Err(_) if sent.is_some_and(|d| d.seconds > 0) => MAX_RETRY_AFTER,
             Err(_) => return,
         };
@@ -243,8 +249,8 @@ impl AgentFigures {
         self.retry_after = held.or((!wait.is_zero()).then_some((now, wait)));
     }
 
-    /// Returns how many more requests the agent may report. The allowance refills at a rate of
-    /// [`BUDGET`] per [`SPAN`].
+    /// Returns how many more requests this agent may report before its counts are capped as
+    /// implausible. The allowance refills at a rate of [`BUDGET`] per [`SPAN`].
     pub(super) fn left(&mut self, now: Timestamp) -> u32 {
         let (left, at) = self.budget;
         let earned = now.since(at).as_millis() as u64 * BUDGET / SPAN.as_millis() as u64;
@@ -301,7 +307,8 @@ impl AgentFigures {
     }
 }
 
-/// Converts a reported time slot, capping its counts at plausible values.
+/// Reads the request outcomes in one time slot of an agent's report, and caps implausible counts.
+/// `left` is how many more requests the agent may report.
 pub(super) fn seen(backend: &str, slot: &v1::Slot, left: u32, cut: &mut Noted) -> Seen {
     let requests = slot.requests.min(SLOT_LIMIT).min(left);
     let failures = slot.failures.min(requests);

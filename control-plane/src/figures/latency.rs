@@ -8,15 +8,17 @@ use rampmeter_api::convert::histogram::Buckets;
 
 use super::{SPAN, intake::COUNT_LIMIT, seconds};
 
-/// A histogram as (bucket index, count) pairs, sorted by bucket.
+/// A latency histogram that omits empty buckets. It consists of (bucket index, request count)
+/// pairs, sorted by index.
 type Sparse = Vec<(u32, u32)>;
 
-/// One histogram for each second of [`SPAN`], newest last.
+/// A backend's latency histograms, one for each second of the last [`SPAN`], newest last.
 #[derive(Debug, Default)]
 pub(super) struct Latency(VecDeque<(u64, Sparse)>);
 
 impl Latency {
-    /// Adds a histogram that has already been validated to the current second.
+    /// Adds a reported latency histogram to the totals for the current second. The histogram must
+    /// already have been validated.
     pub(super) fn add(&mut self, buckets: Buckets, now: Timestamp) {
         if self.0.back().is_none_or(|(at, _)| *at < seconds(now)) {
             self.forget(now);

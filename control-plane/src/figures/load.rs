@@ -23,9 +23,9 @@ pub(super) fn accepted<'a>(windows: impl Iterator<Item = &'a Window>, now: Times
 }
 
 impl BackendFigures {
-    /// Returns the requests that agents rejected because of the throttle, the ramp or their own
-    /// limits. If there are several agents, the one that rejected the most at its own limit is
-    /// treated as an outlier, and those rejections are left out.
+    /// Returns the requests that agents rejected because of the backend's throttle, the ramp-up
+    /// after a recovery, or their own limits. If there are several agents, the one with the most
+    /// rejections at its own limit is treated as an outlier, and those rejections are left out.
     pub(super) fn metered(&self) -> Window {
         let limited =
             |agent: &AgentFigures| agent.metered.total_since(Timestamp::default()).overloads;
@@ -54,9 +54,9 @@ fn without_limited(metered: &Window) -> Window {
 }
 
 impl AgentFigures {
-    /// Records the requests rejected by the throttle, the ramp and the agent's own limit. They are
-    /// all attributed to `now`, because agents report ten times per second while any of these is
-    /// active.
+    /// Records the requests that an agent rejected because of the backend's throttle, the ramp-up
+    /// after a recovery, or its own limit. All are counted as happening at `now`, which is accurate
+    /// enough because an agent then reports ten times per second.
     pub(super) fn record_metered(
         &mut self,
         wire: &v1::BackendReport,
@@ -101,7 +101,8 @@ pub(super) fn directed(wire: &v1::BackendReport, wanted: u64, cut: &mut Noted) -
         return all;
     };
     match from_by_priority("directed", sent) {
-        // Allow a small tolerance, because the counts are summed as floating-point numbers.
+        // Accept the counts by priority if they add up to no more than the total demand. The
+        // tolerance of 0.1% allows for floating-point rounding.
         Ok(directed) if directed.total() <= wanted as f64 * 1.001 => directed,
         Ok(directed) => {
             let total = directed.total();

@@ -20,8 +20,8 @@ use crate::{
     store::{EndpointView, ReplicaView},
 };
 
-/// The maximum number of health checks of one endpoint that a report may claim. This many fit into
-/// [`SPAN`] at the shortest interval.
+/// The maximum number of health checks of one endpoint that an agent's report may claim. No more
+/// can run within [`SPAN`], even at the shortest health check interval.
 const PROBES_LIMIT: u32 = 100;
 
 /// The maximum number of characters kept of a failed health check's error message.
@@ -80,8 +80,8 @@ impl Probes {
         news
     }
 
-    /// Adds the current health check results to a backend's snapshot, creating the snapshot if
-    /// there are results but `view` is `None`.
+    /// Adds the current health check results to `view`, this replica's statistics for a backend. If
+    /// `view` is `None` but there are results, returns statistics that contain only those results.
     pub fn join(
         &self,
         view: Option<ReplicaView>,
@@ -142,8 +142,9 @@ impl ProbeFinding {
         }
     }
 
-    /// Stores this result in place of the same agent's previous one. Returns whether the endpoint's
-    /// health changed, or whether this is the first result and the endpoint is unhealthy.
+    /// Stores this health check result in place of the same agent's previous one. Returns whether
+    /// the endpoint's health has changed. An endpoint without a previous result is assumed to have
+    /// been healthy.
     fn take_place(
         mut self,
         prober: &Identity,

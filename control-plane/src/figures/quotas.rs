@@ -17,26 +17,26 @@ use super::{
 };
 use crate::usage::QuotaCounts;
 
-/// The time constant with which rates decay; about 90% of a change shows within two seconds. This
-/// is short enough for quota grants to follow a shift in demand quickly, and long enough that
-/// steady-state reports (one per second) do not make an agent's share jump.
+/// The time constant of the moving averages of quota demand. About 90% of a change shows within two
+/// seconds. That is fast enough for each agent's share of a quota to follow a shift in demand, and
+/// slow enough that the share does not jump with each once-per-second report.
 const FORGET: Duration = Duration::from_secs(1);
 
-/// The longest period that a report is assumed to cover, unless the report states a longer one.
-/// Agents with demand normally report at least once per second.
+/// The longest period over which the requests in a quota report are assumed to have arrived, unless
+/// the report states a longer period. Agents with demand normally report at least once per second.
 const COVERS: Duration = Duration::from_secs(1);
 
-/// The shortest period that a report is assumed to cover, even if it arrives sooner than this after
-/// the previous one.
+/// The shortest period over which the requests in a quota report are assumed to have arrived, even
+/// if the report follows the previous one more quickly.
 const COVERS_LEAST: Duration = Duration::from_millis(20);
 
-/// The time without reported demand after which an agent's rate starts to decay: one steady-state
-/// report interval plus a margin for network delay.
+/// How long an agent may report no requests for a quota before its measured rate starts to decay.
+/// This is the normal report interval of one second, plus a margin for network delay.
 const DUE: Duration = Duration::from_millis(1_200);
 
 /// The maximum number of (agent, quota key) pairs tracked for one service. Each pair costs a few
-/// hundred bytes and one grant per second. Keys beyond the limit are admitted at the fallback rate
-/// that agents use without a control plane.
+/// hundred bytes, and an update of the agent's share every second. For keys beyond the limit,
+/// agents admit requests at the fallback rate that they use without a control plane.
 const KEYS: usize = 10_000;
 
 /// The maximum number of quota keys tracked for one agent and service, so that a single agent
@@ -49,7 +49,8 @@ const NOTHING: f64 = 0.01;
 /// The highest demand accepted from one agent, in requests per second.
 const RATE_LIMIT: f64 = (BUDGET / SPAN.as_secs()) as f64;
 
-/// All quotas with demand at this replica.
+/// The request rates that this replica's agents report for each service's quota (fleet-wide rate
+/// limit).
 #[derive(Debug, Default)]
 pub struct Quotas(Mutex<HashMap<ServiceName, QuotaDemand>>);
 
@@ -73,7 +74,8 @@ pub struct Rates {
     pub admitted: f64,
     /// The time at which the rates were last updated.
     at: Timestamp,
-    /// The number of requests since the demand was last read.
+    /// The requests that the agent has reported for this quota key since `Quotas::demand` was last
+    /// called.
     pub(crate) unread: QuotaCounts,
 }
 
@@ -81,8 +83,8 @@ pub struct Rates {
 pub type OfKey = BTreeMap<AgentId, Rates>;
 
 impl Quotas {
-    /// Records one agent's report, received at `now`. `known` must return true for services that
-    /// have a quota.
+    /// Records the quota usage in one agent's report, received at `now`. `known` must return true
+    /// for services that have a quota.
     pub fn record(
         &self,
         agent: &AgentId,
@@ -93,8 +95,8 @@ impl Quotas {
         let mut cut = Noted::default();
         for wire in report.services.iter().filter(|s| !s.quotas.is_empty()) {
             let Some(name) = ServiceName::new(&wire.service).ok().filter(&known) else {
-                // Either the service's quota was just removed, or the name is already counted as
-                // unknown elsewhere.
+                // Skip this service without noting a problem. Either its quota was just removed, or
+                // its name is unknown, which is already counted elsewhere.
                 continue;
             };
             let mut services = self.lock();
@@ -104,9 +106,9 @@ impl Quotas {
         cut
     }
 
-    /// Returns each agent's demand on each quota key of a service. `last_message` returns the time
-    /// of an agent's last message, which is the time that its rates are computed for. If it returns
-    /// `None`, the agent is removed.
+    /// Returns each agent's demand on each quota key of a service. An agent's rates are computed as
+    /// of its last message, whose time `last_message` supplies. Agents for which `last_message`
+    /// returns `None` are removed.
     pub fn demand(
         &self,
         service: &ServiceName,
@@ -198,8 +200,8 @@ impl Rates {
                 )
             });
         }
-        // First decay the rates over the gap between this key's previous report and the start of
-        // this report's period, because the key had no requests then.
+        // Before adding this report, decay the rates over the time between the quota key's previous
+        // report and the start of this report's period, because the key had no requests then.
         self.fade(now.since(self.at).saturating_sub(covers));
         let weight = 1.0 - faded(covers);
         let blend = |rate: &mut f64, count: u64| {
@@ -208,8 +210,8 @@ impl Rates {
         blend(&mut self.wanted, wanted);
         blend(&mut self.admitted, admitted);
         self.at = now;
-        // Count only the recent share of a delayed report, so that its requests do not look like a
-        // burst.
+        // If a delayed report covers a long period, count only the share of its requests that are
+        // recent, so that they do not look like a burst.
         let recent = REPORTED_WITHIN.div_duration_f64(covers).min(1.0);
         self.unread += QuotaCounts {
             wanted: recent * wanted as f64,
@@ -232,7 +234,8 @@ impl Rates {
     }
 }
 
-/// Returns the fraction of a rate that remains after the time `over` without requests.
+/// Returns the fraction to which a moving average of the request rate decays if there are no
+/// requests for the duration `over`.
 fn faded(over: Duration) -> f64 {
     (-over.as_secs_f64() / FORGET.as_secs_f64()).exp()
 }

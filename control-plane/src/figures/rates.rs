@@ -86,7 +86,8 @@ impl Rates {
         self.0.retain(|(second, _)| *second > oldest);
     }
 
-    /// Returns the total demand over the last `span`, in whole seconds.
+    /// Returns the backend's request counts, summed over the last `span`. `span` is rounded down to
+    /// whole seconds.
     pub(super) fn over(&self, span: Duration, now: Timestamp) -> Demand {
         let oldest = seconds(now).saturating_sub(span.as_secs());
         let mut sum = Demand::default();
@@ -97,8 +98,8 @@ impl Rates {
     }
 }
 
-/// How recently an agent must have had demand to be a candidate for a trial request. This spans two
-/// steady-state reports.
+/// How recently an agent must have had requests for a backend to be chosen to send it a trial
+/// request. This spans two of the reports that agents send once per second.
 pub(super) const LATELY: Duration = Duration::from_secs(2);
 
 /// One agent's request counts for a backend in two consecutive seconds: the most recent second that
@@ -106,7 +107,8 @@ pub(super) const LATELY: Duration = Duration::from_secs(2);
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Lately {
     second: u64,
-    /// The number of all requests and of idempotent requests in each second, newest first.
+    /// A pair of counts for each second, newest second first: all requests, and the idempotent
+    /// requests among them.
     sums: [(u64, u64); LATELY.as_secs() as usize],
 }
 
@@ -116,7 +118,8 @@ impl Lately {
             return;
         }
         if second > self.second || second + SPAN.as_secs() < self.second {
-            // Start a new bucket. The second condition above covers a clock that has jumped
+            // Make `second` the newest counted second. Keep the previous counts only if they are
+            // from the second just before it. This branch also runs if the clock has jumped
             // backwards.
             self.sums = match second.wrapping_sub(self.second) {
                 1 => [(0, 0), self.sums[0]],
@@ -131,14 +134,15 @@ impl Lately {
         }
     }
 
-    /// Returns whether the agent had demand within the last [`SPAN`], but none within the last
-    /// [`LATELY`].
+    /// Returns whether the agent's requests for the backend have recently paused: it had some
+    /// within the last [`SPAN`], but none within the shorter [`LATELY`].
     pub(super) fn is_quiet(&self, now: Timestamp) -> bool {
         let old = seconds(now).saturating_sub(self.second);
         self.sums[0].0 > 0 && (LATELY.as_secs()..SPAN.as_secs()).contains(&old)
     }
 
-    /// Returns the number of all requests and of idempotent requests over the last [`LATELY`].
+    /// Returns two counts for the period [`LATELY`] before `now`: all of the agent's requests for
+    /// the backend, and the idempotent requests among them.
     pub(super) fn sum(&self, now: Timestamp) -> (u64, u64) {
         let old = seconds(now).saturating_sub(self.second);
         let recent = LATELY.as_secs().saturating_sub(old) as usize;

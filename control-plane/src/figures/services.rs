@@ -26,8 +26,8 @@ use crate::store::{CallerView, ServiceView};
 use claims::RecentDemand;
 use wanting::{Wanting, scaled};
 
-/// The period over which demand is averaged. It spans three steady-state reports, and is long
-/// enough to measure 100 requests per second to within 6%.
+/// The period over which a service's request rate is averaged. It spans three of the reports that
+/// agents send once per second, and is long enough to measure 100 requests per second to within 6%.
 const DEMAND_SPAN: Duration = Duration::from_secs(3);
 
 /// The interval at which agents report in steady state. An agent's first report is assumed to cover
@@ -38,12 +38,12 @@ const CALM_REPORT: Duration = Duration::from_secs(1);
 /// steady-state report intervals.
 pub(super) const REPORTED_WITHIN: Duration = Duration::from_millis(1500);
 
-/// The longest period that a report can cover. If a gateway stalls for longer, its clients have
-/// given up.
+/// The longest period that one report from an agent is allowed to cover. If an agent stalls for
+/// longer, its clients have already given up.
 const COVERS_MOST: Duration = Duration::from_secs(60);
 
-/// How soon after the first delayed report another must arrive to be treated as part of the same
-/// delayed batch.
+/// After a gap in an agent's reports, all reports that arrive within this time of the first one are
+/// assumed to have been delayed together. Their requests are spread over the whole gap.
 const TOGETHER: Duration = Duration::from_millis(250);
 
 /// The shortest period over which a report's demand is spread. Two reports can arrive in the same
@@ -53,7 +53,8 @@ const LEAST_STRETCH: Duration = Duration::from_millis(10);
 /// The width of the time slots in which request outcomes are kept, in milliseconds.
 const SLOT_MS: u64 = 100;
 
-/// The period of recent outcomes that is checked to decide whether a drill must be aborted.
+/// The period over which a service's recent request outcomes are measured to decide whether a
+/// failover drill must be aborted.
 const RECENT: Duration = Duration::from_secs(1);
 
 /// The demand and outcome statistics of all services.
@@ -74,29 +75,33 @@ struct Reporting {
     /// The start of the period covered by the agent's first report.
     since: Timestamp,
     last_report: Timestamp,
-    /// Whether the last report arrived sooner than a steady-state report would have.
+    /// Whether the agent is reporting faster than usual, meaning that its last report arrived
+    /// before the normal interval of one second was up.
     is_hot: bool,
     /// The remaining number of requests that will be accepted in this agent's reports, as of its
     /// last report. This limit protects against implausible counts.
     budget: u64,
-    /// The arrival time of the first report after a gap in reporting, and the start of that gap.
-    /// All reports that were delayed together are spread over this period.
+    /// Describes the last gap in the agent's reports: when the first report after the gap arrived,
+    /// and when the gap began. The requests in all reports that were delayed together are spread
+    /// over that gap.
     late: Option<(Timestamp, Timestamp)>,
 }
 
 #[derive(Debug, Default)]
 struct ServiceFigures {
-    /// Each agent's demand. The map is ordered so that floating-point sums of rates are the same in
-    /// every run.
+    /// Each agent's demand for this service. The map has a fixed iteration order, so that
+    /// floating-point sums of the rates are the same in every run.
     agents: IndexMap<AgentId, Wanting>,
-    /// Request outcomes per time slot, oldest first.
+    /// The outcomes that the service's clients got for their requests, per time slot, oldest first.
     callers: VecDeque<(u64, CallerView)>,
-    /// The ID of the running drill, and the request outcomes since this replica learned of it.
+    /// The ID of the running failover drill, and the service's request outcomes since this replica
+    /// learned of the drill.
     drill: Option<(String, CallerView)>,
     lately: RecentDemand,
 }
 
-/// The result of recording the per-service part of a report.
+/// The result of recording the per-service part of an agent's report: the services that now need
+/// evaluating, and the problems that were found.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Taken {
     /// Services that had no demand from this replica's agents before this report.
@@ -108,8 +113,8 @@ pub struct Taken {
 }
 
 impl Services {
-    /// Records one agent's report, received at `now`. A report that lists no services counts as
-    /// zero demand.
+    /// Records each service's demand and request outcomes from one agent's report, received at
+    /// `now`. A report that lists no services counts as zero demand.
     pub fn record(
         &self,
         agent: &AgentId,
@@ -121,9 +126,10 @@ impl Services {
         self.record_within(agent, pop, report, known, |_| None, now)
     }
 
-    /// Works like [`record`](Self::record), but caps the agent's demand so that it cannot cause
-    /// other agents' requests to be shed. `demand_of` returns a service's fleet-wide demand, or
-    /// `None` if the service never sheds load.
+    /// Records an agent's report as [`record`](Self::record) does, but caps the reported demand, so
+    /// that one agent's inflated numbers cannot cause other agents' requests to be shed.
+    /// `demand_of` returns a service's fleet-wide demand, or `None` if the service never sheds
+    /// load.
     pub fn record_within(
         &self,
         agent: &AgentId,
@@ -161,9 +167,9 @@ impl Services {
                 taken.woken.push(woken);
             }
             let demand = match all {
-                // Cap the agent's total over the whole measuring period, not each report
-                // separately. Capping each report would cut off random peaks but keep the troughs,
-                // and so underestimate demand.
+                // Apply the cap on plausible demand to the agent's total over the whole measuring
+                // period. Capping each report separately would cut off random peaks but keep the
+                // troughs, and so underestimate demand.
                 Some(all) => {
                     let since = from.min(reporting.span(now, now).0);
                     of_service.believe(agent, since, now, said, &all, &mut taken.cut)
@@ -180,9 +186,9 @@ impl Services {
         taken
     }
 
-    /// Returns this replica's snapshot of a service, which is shared with other replicas, or `None`
-    /// if the service has no activity. `order` returns the service's regions in a POP's order of
-    /// preference, and `drill` is the ID of the running drill.
+    /// Summarises this replica's statistics for a service, for sharing with other replicas. Returns
+    /// `None` if the service has no activity. `order` returns the service's regions in a POP's
+    /// order of preference, and `drill` is the ID of the running failover drill.
     pub fn view(
         &self,
         name: &ServiceName,
@@ -215,8 +221,8 @@ impl Services {
         })
     }
 
-    /// Returns an agent's accepted demand for a service in requests per second, and the fraction of
-    /// its reported demand that was discarded as implausible.
+    /// Returns two values about an agent's demand for a service: the requests per second that were
+    /// accepted as plausible, and the fraction of the reported demand that was discarded.
     pub(crate) fn believed(&self, name: &ServiceName, agent: &AgentId) -> (f64, f64) {
         let inner = self.lock();
         let wanting = inner.services.get(name).and_then(|s| s.agents.get(agent));
@@ -284,8 +290,9 @@ impl Reporting {
 }
 
 impl ServiceFigures {
-    /// Caps the demand that an agent reports, so that it cannot cause other agents' requests to be
-    /// shed. See [`claims`].
+    /// Returns the part of an agent's reported demand, `said`, that is plausible. Demand is capped
+    /// so that one agent's inflated numbers cannot cause other agents' requests to be shed.
+    /// [`claims`] explains how the cap is chosen.
     fn believe(
         &mut self,
         agent: &AgentId,
@@ -326,8 +333,9 @@ impl ServiceFigures {
         if let Some((_, counts)) = &mut self.drill {
             *counts += callers;
         }
-        // A regular report is attributed to the present. A report that covers a longer period is
-        // spread over the seconds of that period.
+        // Choose over how many seconds to spread the reported request outcomes. Those of a punctual
+        // report are all counted as happening now, whereas those of a delayed report are spread
+        // over the period that it covers.
         let seconds = match from.until(now) {
             covered if covered <= REPORTED_WITHIN => 1,
             covered => covered.as_secs().max(1),
@@ -401,8 +409,8 @@ impl ServiceFigures {
     }
 }
 
-/// Returns the length of the period that a report covers. Older agents do not state it, so the age
-/// of their oldest time slot is used.
+/// Returns the length of the period that an agent's report covers. Older agents do not state the
+/// period, so it is taken from the age of the oldest request outcomes in their report.
 pub(super) fn covers(report: &v1::Report) -> Duration {
     let oldest = report.backends.iter().map(oldest).max();
     let covers = Duration::from_millis(report.covers_ms.into()).min(COVERS_MOST);
@@ -415,8 +423,8 @@ pub(super) fn oldest(report: &v1::BackendReport) -> Duration {
     Duration::from_millis(ages.max().unwrap_or_default().min(AGE_LIMIT_MS).into())
 }
 
-/// Validates a service's reported demand, caps it at the agent's remaining `budget`, and deducts it
-/// from that budget.
+/// Validates the demand that an agent reports for a service. The demand is capped at `budget`, the
+/// number of requests that the agent may still report, and is then deducted from `budget`.
 fn demand(wire: &v1::ServiceReport, budget: &mut u64, cut: &mut Noted) -> ByPriority {
     let said = wire.demand.unwrap_or_default();
     let said = match from_by_priority("demand", &said) {

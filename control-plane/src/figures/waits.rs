@@ -11,8 +11,8 @@ use rampmeter_api::v1;
 
 use super::{AgentFigures, BackendFigures, Figures, intake::COUNT_LIMIT};
 
-/// How long an agent's longest response time is remembered. Within this period only a longer one
-/// replaces it, and afterwards any new one does.
+/// How long the longest response time that an agent has seen is remembered. During this period only
+/// a longer response time replaces the remembered one. Afterwards, any new response time does.
 const WITNESSED_FOR: Duration = Duration::from_secs(2);
 
 /// The wait times that one agent has reported for a backend.
@@ -24,8 +24,8 @@ pub(super) struct AgentWaits {
     held: u32,
     /// The agent's longest recent wait, and the time after which a shorter wait may replace it.
     longest: (Duration, Timestamp),
-    /// The time since which requests have been waiting without any response. This is used only for
-    /// older agents, which do not report wait times.
+    /// When the backend stopped responding to this agent's waiting requests. Used to estimate wait
+    /// times for older agents, which do not report them.
     silent_since: Option<Timestamp>,
 }
 
@@ -83,8 +83,9 @@ impl AgentWaits {
 }
 
 impl BackendFigures {
-    /// Returns and resets the wait times collected since the last call, together with the requests
-    /// that are waiting now.
+    /// Returns how long requests have waited for this backend, covering both the requests that
+    /// finished since the last call and those that are still waiting. The collection of finished
+    /// requests is then reset.
     fn take_waits(&mut self) -> Waits {
         let mut waits = std::mem::take(&mut self.waits);
         let mut longest = [None; 2];

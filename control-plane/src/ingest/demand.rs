@@ -20,8 +20,8 @@ pub(super) fn known(
     now: Timestamp,
 ) -> Option<Known> {
     let service = fleet.config.services.get(name)?;
-    // Most services have no capacity limit, so their state is looked up lazily, only once a limit
-    // has been found.
+    // Look up the service's state lazily, because it is only needed if the service has a capacity
+    // limit, and most services have none.
     let seen = LazyCell::new(|| plane.board.services.get(name.as_str()));
     let mut capacity = 0.0;
     for (region, backend) in &service.backends {

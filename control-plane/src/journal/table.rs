@@ -12,12 +12,12 @@ use rampmeter_api::convert::from_timestamp;
 
 use crate::store::{JournalEntry, JournalId, JournalRequest};
 
-/// The maximum number of records of one kind that an exchange writes, and also the maximum number
-/// of obsolete entries that it removes.
+/// The maximum number of records of one kind that are written in one sync of the journal with the
+/// store. The same limit applies to the obsolete entries that the sync deletes.
 const BATCH: usize = 200;
 
-/// The maximum number of store entries kept for one record. There is one for each replica that
-/// writes the record concurrently.
+/// The maximum number of entries that the store's journal keeps for one record. A record has
+/// several entries if several replicas write it concurrently, one for each replica.
 const ENTRIES_KEPT: usize = 8;
 
 /// A kind of record that can be stored in the journal and merged between replicas.
@@ -28,18 +28,22 @@ pub(crate) trait Record: Message + Default + Clone + PartialEq {
     /// ends, its record must be marked as ended rather than deleted. Otherwise merging an older
     /// copy would reinstate the decision.
     const IS_DECISION: bool = true;
-    /// The maximum number of records kept. The most recent by [`Self::time`] are retained.
+    /// The maximum number of records of this kind that the journal keeps. Beyond it, the records
+    /// with the oldest [`Self::time`] are removed.
     const MOST: usize;
-    /// How long a record is kept after its [`Self::time`].
+    /// How long the journal keeps a record of this kind, measured from the record's [`Self::time`].
     const KEPT_FOR: Duration;
 
-    /// Returns the key that identifies the record, which is the same for all its copies.
+    /// Returns the key that identifies this record in the journal. Copies of a record on different
+    /// replicas have the same key, and are merged.
     fn key(&self) -> String;
 
     /// Returns the time from which the record's age is measured.
     fn time(&self) -> Timestamp;
 
-    /// Merges another copy. The result must not depend on the order of copies.
+    /// Merges another copy of the same record into this one. By default, the newer copy wins. The
+    /// result must not depend on the order in which copies are merged, so that all replicas reach
+    /// the same record.
     fn merge_copy(&mut self, other: Self) {
         let by_bytes = || other.encode_to_vec().cmp(&self.encode_to_vec());
         if other.time().cmp(&self.time()).then_with(by_bytes).is_gt() {
@@ -62,7 +66,8 @@ pub(crate) struct Table<R> {
     /// The keys of the records that were sent in the last request to the store. If the store does
     /// not confirm that request, those records are sent again.
     unconfirmed: Vec<String>,
-    /// The store entries of removed or rewritten rows, which are waiting to be deleted.
+    /// The IDs of the store's journal entries that are waiting to be deleted, because their records
+    /// were removed or rewritten.
     obsolete: Vec<JournalId>,
     /// The number of `obsolete` entries that the last request asked the store to delete.
     removing: usize,
@@ -106,16 +111,16 @@ impl<R: Record> Table<R> {
         self.queue(key);
     }
 
-    /// Inserts or replaces a record in memory only. Use this for changes that other replicas do not
-    /// need immediately.
+    /// Inserts or replaces a record in this replica's memory, without writing it to the store. Use
+    /// this for changes that other replicas do not need immediately.
     pub(crate) fn put_here(&mut self, record: R) {
         let row = self.rows.entry(record.key()).or_default();
         row.record = record;
         self.changes += 1;
     }
 
-    /// Merges a copy of a record that did not come from the store, and queues the result to be
-    /// written if it changed.
+    /// Merges a copy of a record that came from somewhere other than the store, such as a backup.
+    /// If this changes the record, the result is queued to be written to the store.
     pub(crate) fn merge(&mut self, copy: R) {
         if let Some(merged) = self.merged(copy) {
             self.put(merged);
@@ -133,7 +138,8 @@ impl<R: Record> Table<R> {
         (merged != *own).then_some(merged)
     }
 
-    /// Removes a record here and from the store. Other replicas keep their copies until they remove them.
+    /// Removes a record from this replica's memory, and queues its deletion from the store. Other
+    /// replicas keep their copies until they remove the record themselves.
     pub(crate) fn remove(&mut self, key: &str) {
         let row = self.rows.remove(key);
         self.obsolete
@@ -158,18 +164,21 @@ pub(crate) trait AnyTable {
     fn changes(&self) -> u64;
     /// Returns all unexpired records, encoded for a backup.
     fn save(&self, now: Timestamp) -> Vec<Vec<u8>>;
-    /// Returns whether merging the encoded `records` would change this table.
+    /// Returns whether the encoded `records` from a backup contain anything that this table lacks,
+    /// so that merging them would change the table.
     fn lacks(&self, records: &[Vec<u8>], now: Timestamp) -> bool;
     /// Merges encoded records from a backup into this table.
     fn restore(&mut self, records: &[Vec<u8>], now: Timestamp);
     /// Adds the pending writes and removals to a request for the store.
     fn write(&mut self, request: &mut JournalRequest);
-    /// Records that the store accepted the last request.
+    /// Marks the writes and removals in the last request to the store as done, so that they are not
+    /// sent again.
     fn confirm(&mut self);
     /// Queues every record to be written again, because the store has started a new journal without
     /// this replica's entries.
     fn write_all_again(&mut self);
-    /// Merges a store entry if it belongs to this table and can be decoded.
+    /// Merges an entry from the store's journal into this table. Entries of other record kinds, and
+    /// entries that cannot be decoded, are ignored.
     fn read(&mut self, id: JournalId, entry: &JournalEntry);
     fn has_changes(&self) -> bool;
     /// Removes expired records, and the oldest ones if the table is over its size limit.
@@ -262,8 +271,9 @@ impl<R: Record> AnyTable for Table<R> {
             false => row.record.merge_copy(record),
         }
         self.changes += u64::from(row.record != before);
-        // Limit the list of entry IDs. It is normally cleared when this replica writes the record,
-        // so a replica that only reads it would collect the ID of every version.
+        // Keep only the newest IDs of this record's store entries, and queue the oldest entry for
+        // deletion. The ID list is cleared only when this replica writes the record, so it would
+        // grow without limit on a replica that only reads.
         if row.entries.len() >= ENTRIES_KEPT {
             self.obsolete.push(row.entries.remove(0));
         }

@@ -14,7 +14,7 @@ impl Metrics {
     }
 }
 
-/// A page in Prometheus' text format.
+/// A page of metrics that is being built, in Prometheus' text format.
 #[derive(Debug, Default)]
 pub struct Page(String);
 
@@ -44,7 +44,8 @@ impl Page {
         self.line(format_args!("{name} {}", counter.get()));
     }
 
-    /// Collects metrics by calling `add`, and appends them to the page as text.
+    /// Calls `add` to collect a set of metrics, and appends those metrics to the page in
+    /// Prometheus' text format.
     pub(crate) fn add(&mut self, add: impl FnOnce(&mut Families)) {
         let mut all = Families::default();
         add(&mut all);

@@ -12,7 +12,8 @@ use rampmeter_api::{
 use super::{end, situation::Situation, start, words};
 use crate::{figures::SPAN, journal::Record};
 
-/// If a backend fails again within this time after an outage ended, the same outage continues.
+/// If a backend fails again within this time after its outage ended, that outage's record is
+/// reopened instead of starting a new one.
 pub(super) const CONTINUES_WITHIN: Duration = Duration::from_mins(1);
 
 /// The maximum time that an outage record stays open after the backend has recovered, waiting for
@@ -20,12 +21,13 @@ pub(super) const CONTINUES_WITHIN: Duration = Duration::from_mins(1);
 /// may never get all its traffic back.
 const RETURNS_WITHIN: Duration = Duration::from_mins(1);
 
-/// The time before an outage's start that is included in its counts, to cover the failures that
-/// opened the breaker.
+/// An outage's request counts start this long before the outage itself, so that they include the
+/// failures that opened the breaker.
 const ONSET: Duration = Duration::from_secs(3);
 
-/// The longest gap between two updates over which request counts are estimated from current rates.
-/// The rest of a longer gap is reported as not counted.
+/// The longest gap between two updates of an outage record for which request counts are still
+/// estimated from the current request rates. For a longer gap, the record reports the time that the
+/// rates do not cover as "not counted".
 const LONGEST_STEP: Duration = Duration::from_secs(15);
 
 /// The interval, in milliseconds, at which a record is written to the store when only its request
@@ -66,8 +68,8 @@ impl Record for OutageRecord {
     }
 }
 
-/// Returns one replica's count of failed trial requests in the outage record, adding an entry if
-/// there is none.
+/// Returns the counter of failed trial requests that the outage record keeps for `replica`. Adds a
+/// counter at zero if the replica has none yet.
 fn trials_of<'a>(outage: &'a mut OutageRecord, replica: &str) -> &'a mut u64 {
     let all = &mut outage.failed_trials;
     let found = all.binary_search_by(|trials| trials.replica.as_str().cmp(replica));
@@ -80,9 +82,11 @@ fn trials_of<'a>(outage: &'a mut OutageRecord, replica: &str) -> &'a mut u64 {
     &mut all[at].count
 }
 
-/// Applies a backend's current `situation` to its `latest` outage, which may have ended, and
-/// returns the records that changed. `trials` is the number of failed trial requests that `replica`
-/// has committed since the last update.
+/// Opens, updates or closes a backend's outage record to match the backend's current `situation`,
+/// and returns the records that changed.
+///
+/// `latest` is the backend's most recent outage, which may have ended. `trials` is the number of
+/// failed trial requests that `replica` has committed since the last update.
 pub(super) fn advance(
     latest: Option<OutageRecord>,
     backend: &str,
@@ -98,7 +102,8 @@ pub(super) fn advance(
     let mut not_before = Timestamp::default();
     let mut current = None;
     if let Some(mut latest) = latest {
-        // A drill and a real outage never share a record.
+        // A drill (a simulated outage) and a real outage never share a record, so check whether the
+        // current outage needs a different record than the latest one.
         let is_other = is_trouble && latest.drill_id != drill;
         not_before = (start(&latest) + Duration::from_secs(1)).max(latest.time());
         match end(&latest) {
@@ -146,10 +151,12 @@ fn begin(
     outage
 }
 
-/// Adds the requests since the last update to the outage's counts. The input rates are averages
-/// over the last [`SPAN`], so they give an exact count only for a whole span. The counts therefore
-/// advance once per span. The exceptions are the outage's first and last spans, which are counted
-/// before they are complete.
+/// Adds the requests that failed, were rejected or were moved since the last update to the outage's
+/// totals.
+///
+/// The rates in `situation` are averages over the last [`SPAN`], so they give an exact count only
+/// for a whole period of that length. The failed and rejected totals therefore advance once per
+/// period, except that the outage's first and last periods are counted before they are complete.
 fn count(outage: &mut OutageRecord, situation: &Situation, now: Timestamp) {
     let step = now.since(outage.time());
     let counted = Timestamp::from_millis(outage.counted_ms);
@@ -189,8 +196,8 @@ fn follow(outage: &mut OutageRecord, situation: &Situation, last_look: Timestamp
         outage.state = OutageState::Recovering.into();
         let waited = now.since(Timestamp::from_millis(outage.unrestricted_ms));
         if !situation.is_returning || waited >= RETURNS_WITHIN {
-            // After a long gap between updates the real end time is unknown, so place it shortly
-            // after the last update.
+            // End the outage now, but at most `LONGEST_STEP` after the record's last update,
+            // because the real end time is unknown after a long gap between updates.
             let end = now.min(last_look + LONGEST_STEP).max(start(outage));
             (outage.end_ms, outage.state) = (end.as_millis(), OutageState::Ended.into());
         }
@@ -218,8 +225,8 @@ fn is_named(stored: i32) -> bool {
         .contains(&stored)
 }
 
-/// Returns whether `next` differs enough from `before` to be shared with other replicas
-/// immediately.
+/// Returns whether the updated outage record `next` differs enough from its previous version
+/// `before` to be shared with the other replicas immediately.
 pub(super) fn is_news(before: &OutageRecord, next: &OutageRecord) -> bool {
     let notable = |o: &OutageRecord| {
         (

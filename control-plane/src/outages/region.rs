@@ -133,8 +133,8 @@ async fn advance(
         ended.is_none_or(|at| now.since(at) < CONTINUES_WITHIN && latest.drill == is_drill)
     });
     let mut outage = continued.unwrap_or_else(|| {
-        // Ignore backends that have been down for a long time when determining the start of the
-        // region's outage.
+        // A region's outage starts with the earliest recent outage of one of its backends. Backends
+        // that have been down for a long time are ignored.
         let starts = records
             .iter()
             .map(start)
@@ -175,8 +175,8 @@ async fn advance(
     outage
 }
 
-/// Determines what happens to the traffic of a backend that is down or failing, such as being moved
-/// to another region or shed.
+/// Determines what happens to the traffic of a backend that is down or failing. For example, the
+/// traffic may be moved to another region, or shed (rejected).
 fn fate(plane: &Plane, fleet: &Fleet, name: &BackendName, sign: Sign) -> Fate {
     let service = fleet.config.services.get_key_value(name.service());
     let planned = service.and_then(|(service, _)| {
@@ -303,7 +303,8 @@ fn headline_and_details(outage: &RegionOutage, now: Timestamp) -> (String, Strin
     (headline, details)
 }
 
-/// Returns the lower-case name of a service's outcome (`Fate`), as used in metrics and tables.
+/// Returns the lower-case name of a `Fate` (what happened to a service's traffic in a region
+/// outage), as used in metrics and tables.
 pub(crate) fn word(fate: Fate) -> String {
     fate.as_str_name()
         .trim_start_matches("FATE_")

@@ -10,12 +10,12 @@ use rampmeter_api::{
 
 use crate::{board::Seen, config::Fleet, decide::probes, figures::SPAN, plane::Plane};
 
-/// The time allowed for a breaker to close after a drill ends. A breaker that stays open longer
-/// counts as a real outage.
+/// The time allowed for a breaker to close after a drill (a simulated outage) ends. A breaker that
+/// stays open longer counts as a real outage.
 const AFTER_DRILL: Duration = Duration::from_secs(10);
 
-/// The minimum fraction of a service's requests that a limit in the fleet file must reject for the
-/// rejections to count as an outage.
+/// If a limit set in the fleet file rejects at least this fraction of a service's requests, the
+/// rejections count as an outage.
 const REFUSED_AT_LIMIT: f64 = 0.1;
 
 /// The state of a backend at one moment, as input for its outage record.
@@ -23,13 +23,14 @@ const REFUSED_AT_LIMIT: f64 = 0.1;
 pub(super) struct Situation {
     /// The backend's outage state, or `None` if its breaker admits all requests.
     pub(super) state: Option<OutageState>,
-    /// The time at which `state` began.
+    /// The time at which the backend entered its current outage state (`state`).
     pub(super) since: Timestamp,
     /// The main cause of recent failures, or `Unspecified` if no request failed recently.
     pub(super) cause: OutageCause,
     pub(super) pops: Vec<String>,
     pub(super) is_shadow: bool,
-    /// The ID, actor and reason of a drill that is running on the backend or has just ended.
+    /// If a drill (a simulated outage) is running on the backend or has just ended: the drill's ID,
+    /// who started it, and the reason given.
     pub(super) drill: Option<[String; 3]>,
     /// The service's failed requests per second over the last [`SPAN`]. `refused` is the
     /// corresponding rate of rejected requests.
@@ -41,8 +42,9 @@ pub(super) struct Situation {
     pub(super) is_returning: bool,
 }
 
-/// Cheaply checks whether a backend might be in an outage. If this returns `false`, the backend can
-/// still be in one because of a drill, or because a limit in the fleet file rejects requests.
+/// Cheaply checks whether a backend might be in an outage, which is the case if its breaker
+/// restricts traffic or an endpoint is unhealthy. The check does not detect outages caused by a
+/// drill or by a limit in the fleet file.
 pub(super) fn may_be_in_trouble(seen: &Seen) -> bool {
     !seen.breaker.is_unrestricted() || seen.figures.endpoints.iter().any(|view| view.unhealthy > 0)
 }
@@ -66,8 +68,8 @@ pub(super) fn is_at_limit(plane: &Plane, name: &BackendName) -> bool {
 }
 
 impl Situation {
-    /// Returns a backend's current state, or `None` if this replica has not evaluated it yet. A
-    /// backend that was removed from the fleet file counts as healthy.
+    /// Returns a backend's current state, or `None` if this replica has not evaluated the backend
+    /// yet. A backend that was removed from the fleet file counts as healthy.
     pub(super) fn of(
         plane: &Plane,
         fleet: &Fleet,
@@ -160,8 +162,8 @@ fn cause(seen: &Seen, is_unhealthy: bool, now: Timestamp) -> OutageCause {
     let most = most.max_by_key(|(count, _)| *count).map(|(_, cause)| cause);
     let breaker = &seen.breaker;
     match most {
-        // If the backend is throttled for being slow, report that rather than its ordinary
-        // background errors.
+        // If the backend is throttled for being slow, report slowness as the cause rather than the
+        // backend's ordinary background errors.
         _ if breaker.is_metered_for_slowness() => OutageCause::Slow,
         None | Some(OutageCause::Abandoned) if breaker.slow && !breaker.is_steady() => {
             OutageCause::Slow

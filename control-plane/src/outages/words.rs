@@ -1,7 +1,7 @@
 //! Describes an outage for operators, as a single sentence or as a Markdown report.
 //!
-//! The dashboard and `rampctl top` match parts of the sentence: its start ("SERVICE/REGION is
-//! down") and the words "requests failed".
+//! Take care when rewording the sentence, because the dashboard and `rampctl top` search it for its
+//! start ("SERVICE/REGION is down") and for the words "requests failed".
 
 use std::{fmt::Write, time::Duration};
 
@@ -95,8 +95,8 @@ pub(crate) const fn cause(cause: OutageCause) -> &'static str {
     }
 }
 
-/// Returns the value of the metric label `cause`. Queries and alert routes match these values, so
-/// they keep their released wording.
+/// Returns the value of the metric label `cause` for an outage cause. The values must keep the
+/// wording of earlier releases, because queries and alert routes match them.
 pub(crate) const fn cause_label(of: OutageCause) -> &'static str {
     match of {
         OutageCause::Reset => "connections break",

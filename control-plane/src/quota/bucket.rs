@@ -1,9 +1,10 @@
-//! A fleet-wide token bucket for one quota. It refills at the quota's rate and is drained by the
-//! requests that agents admit.
+//! A fleet-wide token bucket for one quota. The bucket refills at the quota's rate and is drained
+//! by the requests that agents admit.
 //!
-//! While the bucket is not empty, each agent may use the whole rate and burst. Once it is empty,
-//! the rate is divided among the agents and reduced until the excess has been repaid. Tokens that
-//! overflow a full bucket are saved to pay for requests that are reported late.
+//! While the bucket is not empty, each agent may use the quota's whole rate and burst. Once the
+//! bucket is empty, the rate is divided among the agents, and lowered until the requests admitted
+//! beyond the quota have been made up for. Tokens that overflow a full bucket are saved to pay for
+//! requests that are reported late.
 
 use std::time::Duration;
 
@@ -11,38 +12,40 @@ use breaker_core::Timestamp;
 
 use crate::usage::QuotaCounts;
 
-/// The bucket's capacity in addition to the configured burst, in seconds' worth of the quota's
-/// rate. It is needed because an agent's report delivers a whole second's requests at once, which
-/// would otherwise look like a burst.
+/// The token bucket's capacity in addition to the configured burst, in seconds' worth of the
+/// quota's rate. The extra capacity is needed because an agent's report delivers a whole second's
+/// requests at once, which would otherwise look like a burst.
 const LUMP: f64 = 1.0;
 
-/// After a client has been admitted more than its quota, its rate is lowered until the excess is
-/// made up. This is the time constant of that correction, in seconds. It is about twice the time
-/// that a changed rate needs to show up in agents' reports.
+/// When a client has had more requests admitted than its quota allows, its rate is lowered until
+/// the excess is made up. This value is the time constant of that correction, in seconds: about
+/// twice the time that a changed rate needs to show up in agents' reports.
 const REPAID_IN: f64 = 1.5;
 
-/// The cap on the excess over the quota that a client must later make up for, in seconds' worth of
-/// the quota's rate.
+/// A client that exceeds its quota must make up for the excess later, through a lower rate. This
+/// value caps that debt, in seconds' worth of the quota's rate.
 const MOST_OWED: f64 = 10.0;
 
-/// The cap on the unused quota that is saved to cover requests that are reported late, in seconds'
-/// worth of the quota's rate. More is not needed, because agents discard counts older than this.
+/// Unused quota is saved to cover requests that agents report late. This value caps the savings, in
+/// seconds' worth of the quota's rate. More is not needed, because agents discard request counts
+/// older than this.
 const MOST_UNUSED: f64 = breaker_core::reporting::MAX_AGE.as_secs_f64();
 
-/// The lower and upper bounds on the sum of all leases, as multiples of the quota's rate. The upper
-/// bound is above 1 because agents do not use every lease in full.
+/// The lower and upper bounds on the total rate that is divided among the agents for a client over
+/// its quota, as multiples of the quota's rate. The upper bound is above 1 because not every agent
+/// uses its share in full.
 const MIN_FACTOR: f64 = 0.02;
 const MAX_FACTOR: f64 = 1.05;
 
-/// The time constant of the moving average of demand.
+/// The time constant of the moving average that smooths a quota's demand (requests per second).
 const FADES: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Bucket {
     /// The number of tokens (requests) missing from a full bucket.
     spent: f64,
-    /// The number of tokens missing from the reserve, which saves up to [`MOST_UNUSED`] seconds'
-    /// worth of unused quota to cover requests that are reported late. The reserve is empty while
+    /// The number of tokens missing from a full reserve. The reserve saves up to [`MOST_UNUSED`]
+    /// seconds' worth of unused quota to cover requests that agents report late, and is empty while
     /// the client is over its quota.
     lacks_unused: f64,
     /// The moving average of demand, in requests per second.
@@ -52,12 +55,14 @@ pub(super) struct Bucket {
 }
 
 impl Bucket {
-    /// Returns the seconds since `count` was last called.
+    /// Returns the seconds since the token bucket was last updated by `count`, or 0 if it has never
+    /// been updated.
     pub(super) fn elapsed(&self, now: Timestamp) -> f64 {
         self.at.map_or(0.0, |at| now.since(at).as_secs_f64())
     }
 
-    /// Updates the bucket with the fleet's requests since the last call.
+    /// Refills the token bucket for the time since the last call, and drains it by the requests
+    /// that the fleet admitted in that time. Also updates the average demand.
     pub(super) fn count(
         &mut self,
         counts: QuotaCounts,
@@ -82,8 +87,8 @@ impl Bucket {
         };
     }
 
-    /// Pays for up to `requests` late-reported requests from the reserve of unused rate, and
-    /// returns how many were covered.
+    /// Charges up to `requests` requests that an agent reported late to the reserve of unused
+    /// quota, so that they do not look like a burst. Returns how many of them the reserve covered.
     pub(super) fn take_unused(&mut self, requests: f64, quota: &fleet_config::Quota) -> f64 {
         let taken = requests
             .min(MOST_UNUSED * quota.rate - self.lacks_unused)

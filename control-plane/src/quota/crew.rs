@@ -10,17 +10,20 @@ use fleet_config::Kind;
 
 use crate::{agents::Session, plane::Plane};
 
-/// The agents that share the quotas, as of one pass of the granting loop.
+/// The agents among which the quotas are divided, as seen in one pass of the loop that grants them
+/// their shares.
 #[derive(Default)]
 pub(super) struct Crew {
     pub(super) now: Timestamp,
-    /// The agents that this replica grants leases to.
+    /// The agents to which this replica grants quota leases (time-limited shares of a quota's
+    /// rate).
     pub(super) own: BTreeMap<AgentId, Arc<Session>>,
     /// The number of agents across all replicas.
     pub(super) known: u32,
     /// Whether any other replica is alive.
     pub(super) accompanied: bool,
-    /// Whether this replica is partitioned and cannot learn what other replicas' agents use.
+    /// Whether this replica is cut off from the other replicas, and so cannot learn how much of
+    /// each quota their agents use.
     pub(super) is_apart: bool,
 }
 
@@ -37,8 +40,8 @@ impl Crew {
             .may_send(now)
             .into_iter()
             .filter(|s| s.kind.can().reads_fleet_file);
-        // Skip an agent that disconnected from this replica and reconnected to another, which now
-        // grants its leases.
+        // Skip an agent that disconnected from this replica and reconnected to another, because the
+        // other replica now grants the agent its quota shares.
         let own = own.filter(|s| !s.is_gone() || !elsewhere.contains(&s.who.agent));
         let own: BTreeMap<_, _> = own.map(|s| (s.who.agent.clone(), s)).collect();
         let others = elsewhere.iter().filter(|agent| !own.contains_key(*agent));

@@ -13,20 +13,22 @@ use breaker_core::{
 use super::shown::claim;
 use crate::store::QuotaView;
 
-/// The margin that is added to each agent's demand, as a fraction of that demand, if enough of the
-/// quota is left. Agents need it because requests do not arrive evenly.
+/// The margin that is added to each agent's demand when a quota is divided, as a fraction of that
+/// demand. The margin is granted only if enough of the quota is left. Agents need it because
+/// requests do not arrive evenly.
 const SLACK: f64 = 0.1;
 
-/// Divides `rate` minus `reserved` (both in requests per second) among the `claims`, each of which
-/// gives a demand and a number of agents. Returns the shares in the same order, and they add up to
-/// the amount divided. As long as there is anything to divide, every claim with at least one agent
-/// gets more than zero.
+/// Divides `rate` minus `reserved` (both in requests per second) fairly among the `claims`. Each
+/// claim states a demand and a number of agents.
+///
+/// Returns one share per claim, in the order of `claims`. The shares add up to the amount divided.
+/// If that amount is above zero, every claim with at least one agent gets more than zero.
 pub(super) fn split(rate: f64, reserved: f64, claims: &[Claim]) -> Vec<f64> {
     let rest = (rate - reserved).max(0.0);
     let agents = |claim: &Claim| f64::from(claim.agents);
     let all: f64 = claims.iter().map(agents).sum::<f64>().max(1.0);
-    // Give idle agents a minimum share, because their first requests will arrive before the next
-    // grant.
+    // Give even idle agents a minimum share of the quota, because their first requests will arrive
+    // before the shares are next updated.
     let least = FLOOR * rest / all;
     let need = |claim: &Claim| claim.wanted.max(0.0) * (1.0 + SLACK) + least * agents(claim);
     let needs: f64 = claims.iter().map(need).sum();
@@ -39,10 +41,12 @@ pub(super) fn split(rate: f64, reserved: f64, claims: &[Claim]) -> Vec<f64> {
     claims.iter().map(part).collect()
 }
 
-/// Returns this replica's share of `rate`, given its own demand (`own`) and that of the other
-/// replicas. Older versions divide the rate by demand alone. If any other replica does that, this
-/// replica takes no more than the older rule would give it, so that the total never exceeds the
-/// rate.
+/// Returns this replica's share of a quota's `rate`, given its own demand (`own`) and that of the
+/// other replicas.
+///
+/// Older versions divide the rate by demand alone instead of fairly. If any other replica still
+/// uses that older rule, this replica takes no more than the older rule would give it, so that the
+/// shares never add up to more than the rate.
 pub(super) fn of_replica<'a>(
     rate: f64,
     own: Claim,

@@ -1,6 +1,6 @@
-//! The loop that grants quota leases. Each pass updates every quota's token bucket from the agents'
-//! reports, computes each agent's rate, and sends only the leases that changed or are about to
-//! expire.
+//! The loop that grants quota leases. A lease permits one agent to admit a certain rate for a
+//! limited time. Each pass of the loop updates every quota's token bucket from the agents' reports,
+//! computes each agent's rate, and sends only the leases that changed or are about to expire.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -35,30 +35,31 @@ use crate::{
     usage::QuotaCounts,
 };
 
-/// The longest interval between two passes of the granting loop. With few leases the interval is
-/// shorter: [`SPACING`] plus `FOR_EACH_LEASE` per lease.
+/// The longest interval between two passes of the loop that grants quota leases to agents. With few
+/// leases the interval is shorter: [`SPACING`] plus `FOR_EACH_LEASE` per lease.
 pub(super) const EVERY: Duration = Duration::from_millis(500);
 const FOR_EACH_LEASE: Duration = Duration::from_micros(200);
 
-/// The maximum number of quota leases per service that are sent to agents without demand. Those
-/// agents need a lease too, because a client that is over its quota could otherwise switch to them
-/// and get the whole rate at each.
+/// The maximum number of quota leases (rate allowances) per service that are sent to idle agents.
+/// An idle agent needs a lease too, because a client that is over its quota could otherwise switch
+/// to that agent and get the quota's whole rate there.
 const IDLE_LEASES: usize = 20_000;
 
-/// The shortest interval between two passes of the granting loop. A pass also runs this soon after
-/// an agent connects or disconnects.
+/// The shortest interval between two passes of the loop that grants quota leases to agents. When an
+/// agent connects or disconnects, the next pass runs after this delay.
 const SPACING: Duration = Duration::from_millis(100);
 
-/// How long a lease stays valid after its agent was last heard from: two heartbeats. After that,
-/// the agent may be cut off from the control plane but still be sending requests.
+/// How long an agent's quota lease (its share of the rate) stays valid after the agent was last
+/// heard from: two heartbeat intervals. An agent that is silent for longer may be cut off from the
+/// control plane but still be sending requests.
 pub(super) const VALID: Duration = Duration::from_secs(2);
 
-/// An unchanged quota lease is renewed when it has this much time left. This leaves time for two
-/// passes of the granting loop before it expires.
+/// An agent's quota lease is renewed when it has this much time left, even if its rate has not
+/// changed. This leaves time for two passes of the granting loop before the lease expires.
 const RENEW: Duration = Duration::from_secs(1);
 
-/// The minimum relative change in a lease's rate that is sent to the agent immediately. Smaller
-/// changes wait for the lease's next renewal.
+/// If an agent's share of a quota changes by more than this fraction, the agent is sent a new lease
+/// immediately. Smaller changes wait for the lease's next renewal.
 const CHANGED: f64 = 0.01;
 
 /// The delay before a replica starts to use an increase in its share of a quota. The other replicas
@@ -66,13 +67,15 @@ const CHANGED: f64 = 0.01;
 /// leases within [`EVERY`].
 const SEEN_AFTER: Duration = Duration::from_millis(1_500);
 
-/// The maximum number of quota events for one service within [`refusing::APART`]. Without a limit,
-/// a quota with keys could produce thousands.
+/// The maximum number of quota events written for one service within the period
+/// [`refusing::APART`]. Without this limit, a quota that applies separately to each key (such as
+/// each client) could produce thousands of events.
 ///
 /// [`refusing::APART`]: super::refusing::APART
 const EVENTS: usize = 20;
 
-/// Grants quota leases to this replica's agents until the process exits.
+/// Grants quota leases (time-limited shares of each quota's rate) to this replica's agents until
+/// the process exits.
 pub async fn run(plane: Arc<Plane>) {
     let mut granting = Granting {
         plane: plane.clone(),
@@ -100,26 +103,33 @@ struct Granting {
 #[derive(Default)]
 struct ServiceGrants {
     keys: BTreeMap<u64, OfQuota>,
-    /// The times of the service's recent quota events, oldest first.
+    /// The times of the service's recent quota events, oldest first. Used to limit how many events
+    /// are written.
     events: VecDeque<Timestamp>,
 }
 
-/// The state of one quota key that is kept between passes of the granting loop.
+/// The state of the quota for one key (such as one client), kept between passes of the loop that
+/// grants agents their shares.
 #[derive(Default)]
 struct OfQuota {
-    /// The shares of the rate that this replica has recently been entitled to, oldest first.
+    /// The shares of the quota's rate that this replica has recently been entitled to, each with
+    /// its time, oldest first. The smallest one applies, so that an increase takes effect only
+    /// after a delay.
     parts: VecDeque<(Timestamp, f64)>,
     given: BTreeMap<AgentId, Given>,
     refusals: QuotaRefusals,
     bucket: Bucket,
-    /// The requests per second reserved for silent agents in the last pass.
+    /// The part of the quota, in requests per second, that the last pass reserved for silent
+    /// agents, because they may still be admitting requests at their fallback rate.
     reserved: f64,
-    /// The number of requests that each agent could have admitted under its leases. Reports are
-    /// capped at this, so that an agent cannot use up the other agents' quota by over-reporting.
+    /// For each agent, the number of requests that it could have admitted at the rates granted to
+    /// it. The agent's reported count is capped at this number, so that it cannot use up the other
+    /// agents' quota by over-reporting.
     credits: BTreeMap<AgentId, f64>,
 }
 
-/// A lease that has been sent to an agent, with the stream it was sent on and the time.
+/// A quota lease that has been sent to an agent, with the number of the stream that carried it and
+/// the time it was sent.
 #[derive(Clone, Copy)]
 struct Given {
     stream: u64,
@@ -127,10 +137,12 @@ struct Given {
     lease: Lease,
 }
 
-/// The leases produced by one pass that are waiting to be queued for each agent.
+/// The quota leases that one pass of the granting loop has produced but not yet queued for sending,
+/// grouped by agent.
 type Outbox = BTreeMap<AgentId, Vec<(QuotaName, Lease)>>;
 
-/// The demand, granted rate and reserved rate that one pass computed for a quota key.
+/// The result of one pass of the granting loop for one quota key: the demand, the rate granted to
+/// agents, and the rate reserved for silent agents.
 #[derive(Default)]
 struct QuotaPass {
     view: QuotaView,
@@ -183,8 +195,8 @@ impl Granting {
                 session.quotas.put(leases);
             }
         }
-        // Write the events concurrently. Otherwise a hanging store would delay this loop until
-        // leases expire.
+        // Write the quota events to the store concurrently. If they were written one by one, a
+        // hanging store would delay this loop until the agents' quota leases expire.
         let append = |(service, event)| plane.append(service, vec![event]);
         join_all(news.into_iter().map(append)).await;
     }
@@ -228,7 +240,9 @@ impl Granting {
                 asked,
             };
             let elsewhere = pass.uncounted(|replica| plane.usage.is_shared_by(replica));
-            // Agents that are cut off send no reports, so assume that they use their reserved rate.
+            // Add estimates for the requests that nobody has counted: those at replicas that share
+            // no exact counts, and those at agents that are cut off. A cut-off agent sends no
+            // reports, so assume that it uses the rate reserved for it.
             counted += QuotaCounts {
                 wanted: (elsewhere.wanted + of_quota.reserved) * seconds,
                 admitted: (elsewhere.admitted + of_quota.reserved) * seconds,
@@ -260,7 +274,8 @@ impl Granting {
 }
 
 impl ServiceGrants {
-    /// Returns the request counts of this replica's agents since the last pass, by quota key.
+    /// Returns the numbers of requests that this replica's agents received and admitted since the
+    /// last pass of the granting loop, by quota key.
     fn count_own(
         &mut self,
         demand: &BTreeMap<u64, OfKey>,
@@ -275,7 +290,8 @@ impl ServiceGrants {
         demand.iter().map(count).collect()
     }
 
-    /// Adds entries to `demand` for agents that need a lease even though they have no requests.
+    /// Adds empty entries to `demand` for idle agents that need a quota lease despite having no
+    /// requests. Leases are granted only to agents listed in `demand`.
     fn add_idle(
         &self,
         demand: &mut BTreeMap<u64, OfKey>,
@@ -289,8 +305,8 @@ impl ServiceGrants {
                 .entry(agent.clone())
                 .or_default();
         };
-        // Every agent needs the lease for key 0, which applies to clients that have no lease of
-        // their own.
+        // Add every agent under quota key 0, because each needs the lease for that key: it sets the
+        // rate for clients that have no lease of their own.
         crew.own.keys().for_each(|agent| add(0, agent));
         let mut room = IDLE_LEASES / crew.own.len().max(1);
         for (key, of_quota) in &self.keys {
@@ -299,8 +315,9 @@ impl ServiceGrants {
                 room -= 1;
                 crew.own.keys().for_each(|agent| add(*key, agent));
             } else if !is_split {
-                // This client is within its quota again, so include the agents that still hold a
-                // reduced lease for it. They need a new lease for the whole rate.
+                // This client is within its quota again, so add the agents whose lease still limits
+                // the client to part of the quota's rate. Those agents need a new lease for the
+                // whole rate.
                 let parts = of_quota
                     .given
                     .iter()
@@ -322,7 +339,8 @@ impl ServiceGrants {
     }
 }
 
-/// The inputs for granting one quota key in one pass.
+/// The inputs that one pass of the granting loop needs to divide the rate of one quota key among
+/// the agents.
 struct Pass<'a> {
     quota: (&'a ServiceName, u64),
     rate: f64,
@@ -338,10 +356,13 @@ impl Pass<'_> {
         alone(self.rate, self.crew.known)
     }
 
-    /// Estimates the request rates at other replicas that provide no exact counts, using the rates
-    /// that they last shared. This applies to older replicas, which share only rates, and to all
-    /// replicas while the store is unreachable. In the second case the estimate is capped, because
-    /// their agents may have moved to this replica.
+    /// Estimates the quota's demand and admitted rate at the other replicas that provide no exact
+    /// request counts, using the rates that they last shared. Exact counts are missing in two
+    /// cases:
+    ///
+    /// * The replica runs an older version, which shares only rates.
+    /// * The store is unreachable, which affects all replicas. The estimate is then capped, because
+    ///   the other replicas' agents may have moved to this replica.
     fn uncounted(&self, shares_counts: impl Fn(&ReplicaId) -> bool) -> QuotaCounts {
         let is_apart = self.crew.is_apart;
         let others = self
@@ -391,8 +412,9 @@ impl OfQuota {
         sum
     }
 
-    /// Computes the leases of this replica's agents, and puts those that are new, changed or due
-    /// for renewal into the outbox. See [`Bucket::factor`] for the meaning of `factor`.
+    /// Computes the quota leases of this replica's agents, and puts those that are new, changed or
+    /// due for renewal into the outbox. `factor` (from [`Bucket::factor`]) scales the rate that the
+    /// agents share. If `factor` is `None`, each agent may use the whole rate.
     fn grant(
         &mut self,
         pass: &Pass<'_>,
@@ -415,13 +437,13 @@ impl OfQuota {
                     wanted: rates.wanted,
                     unconfirmed: self.unconfirmed(session),
                 }),
-                // The agent has been silent for so long that its lease has expired, so reserve its
-                // fallback rate.
+                // The agent has been silent for so long that its quota lease has expired. It may
+                // still be admitting requests at its fallback rate, so reserve that rate.
                 Some(_) | None => found.reserved += pass.alone(),
             }
         }
-        // Claim at least one agent's share even without demand, so that the first requests can be
-        // admitted.
+        // If this replica has any agents for this quota, claim at least one agent's share of the
+        // rate even without demand, so that the first requests can be admitted.
         let agents = found.view.agents.max(u32::from(!demand.is_empty()));
         let part = self.part(
             pass,
@@ -440,8 +462,9 @@ impl OfQuota {
         found
     }
 
-    /// Returns the rate of the agent's last lease if the agent has sent nothing since that lease
-    /// was granted. Such an agent may be cut off from the control plane. Returns `None` otherwise.
+    /// Returns the rate of the agent's last quota lease if the agent has sent nothing since that
+    /// lease was granted, and so may be cut off from the control plane. Returns `None` if the agent
+    /// has been heard from since then, or has no lease.
     fn unconfirmed(&self, session: &Session) -> Option<f64> {
         let given = self.given.get(&session.who.agent)?;
         let confirmed = given.stream != session.number || session.heard() > given.at;
@@ -471,8 +494,9 @@ impl OfQuota {
     }
 
     /// Returns this replica's share of the quota's rate. A decrease applies immediately, but an
-    /// increase applies only after [`SEEN_AFTER`]. The share starts at the sum of the agents'
-    /// fallback rates.
+    /// increase applies only after [`SEEN_AFTER`], so that the other replicas can reduce their
+    /// shares first. The share starts at the sum of the agents' fallback rates (the rates they use
+    /// without a valid lease).
     fn part(&mut self, pass: &Pass<'_>, own: Claim) -> f64 {
         let now = pass.crew.now;
         let uncontested = match pass.crew.is_apart {
@@ -501,17 +525,19 @@ impl OfQuota {
     }
 }
 
-/// An agent that has been heard from recently enough for its lease to be valid.
+/// An agent that has been heard from recently enough for its quota lease (its share of the rate) to
+/// be valid.
 struct LiveAgent<'a> {
     session: &'a Session,
     wanted: f64,
-    /// The rate of the agent's last lease, if the agent has sent nothing since it was granted.
+    /// The rate of the agent's last quota lease if the agent has sent nothing since that lease was
+    /// granted, and so may be cut off from the control plane.
     unconfirmed: Option<f64>,
 }
 
 /// Divides `part`, this replica's share of the quota's rate, fairly among its agents. An agent that
-/// has been silent since its last lease gets no more than that lease's rate, and the remainder goes
-/// to the others.
+/// has sent nothing since it was last granted a rate gets no more than that rate, because it may be
+/// cut off. The remainder goes to the other agents.
 fn split_live(part: f64, reserved: f64, live: &[LiveAgent<'_>]) -> Vec<f64> {
     let claims: Vec<_> = live.iter().map(|l| Claim::of_agent(l.wanted)).collect();
     let mut parts = split(part, reserved, &claims);
@@ -531,8 +557,9 @@ fn split_live(part: f64, reserved: f64, live: &[LiveAgent<'_>]) -> Vec<f64> {
 }
 
 impl Given {
-    /// Returns whether the lease already sent is close enough to `next`, and valid for long enough,
-    /// that no new one is needed.
+    /// Returns whether the quota lease that the agent already has is still good enough, so that
+    /// `next` need not be sent. That requires its rates to be close to those of `next`, and its
+    /// expiry to be far enough away.
     fn will_do(&self, stream: u64, next: &Lease, now: Timestamp) -> bool {
         let close = |now: f64, next: f64| (now - next).abs() <= CHANGED * now;
         let renewed = now.until(self.lease.expires) > RENEW || self.lease.expires >= next.expires;

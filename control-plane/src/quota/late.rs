@@ -5,12 +5,13 @@ use std::{collections::BTreeMap, time::Duration};
 
 use breaker_core::{AgentId, Timestamp};
 
-/// The gap between two passes of the granting loop above which this replica is considered to have
-/// stalled. It is twice the longest regular interval.
+/// If two passes of the loop that grants quota leases are further apart than this, the replica is
+/// considered to have stalled, so agents' reports may arrive late. The value is twice the loop's
+/// longest regular interval.
 const STOOD_STILL: Duration = super::granting::EVERY.saturating_mul(2);
 
-/// The time that an agent needs to report its backlog after a stall: one and a half steady-state
-/// report intervals.
+/// The time that an agent needs after a stall to report the request counts that have piled up: one
+/// and a half normal report intervals.
 const CATCHES_UP: Duration = Duration::from_millis(1_500);
 
 #[derive(Debug, Default)]
@@ -21,8 +22,9 @@ pub(super) struct Late {
 }
 
 impl Late {
-    /// Records which agents are stalled in this pass. Each item of `agents` is an agent and whether
-    /// it is silent.
+    /// Records which agents are stalled, so that their next reports are treated as late. An agent
+    /// counts as stalled if it is silent or if this replica itself has stalled. Each item of
+    /// `agents` is an agent and whether it is silent.
     pub(super) fn look<'a>(
         &mut self,
         agents: impl Iterator<Item = (&'a AgentId, bool)>,

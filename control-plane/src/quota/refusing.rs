@@ -11,8 +11,9 @@ use crate::store::QuotaView;
 /// The minimum interval between two events about the same quota.
 pub(super) const APART: Duration = Duration::from_secs(60);
 
-/// How long to wait after rejections start before writing the event. Measured rates lag behind the
-/// requests, and the event should show the settled values.
+/// How long to wait after a quota starts rejecting requests before writing the event that reports
+/// this. The wait lets the event show settled values, because measured rates lag behind the
+/// requests.
 const SETTLED: Duration = Duration::from_secs(5);
 
 /// The minimum fraction of demand that a quota must reject to count as rejecting requests. The
@@ -31,29 +32,32 @@ pub enum News {
     Recovered {
         /// How long the quota was rejecting requests, including pauses.
         lasted: Duration,
-        /// The number of requests that the quota rejected in that time.
+        /// The total number of requests that the quota rejected before it stopped rejecting.
         refused: f64,
     },
 }
 
-/// Tracks one quota's rejections and the time of its last event.
+/// Tracks one quota's rejections and the time of its last event, in order to decide when the next
+/// event is due.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct QuotaRefusals {
     /// The time at which the quota started rejecting requests.
     since: Option<Timestamp>,
-    /// The rates at the highest demand since rejections started. This is cleared once the event has
-    /// been written.
+    /// The quota's rates at the moment of highest demand since it started rejecting requests. They
+    /// are kept for the event that reports the start of the rejections, and cleared once that event
+    /// has been written.
     most: Option<QuotaView>,
     /// The number of requests rejected since rejections started.
     refused: f64,
     last_event: Option<Timestamp>,
-    /// The time at which `look` was last called.
+    /// The time at which `look` last updated the count of rejected requests.
     looked: Timestamp,
 }
 
 impl QuotaRefusals {
-    /// Updates the state from the fleet's current rates. If an event is due, returns it together
-    /// with the rates to show in it.
+    /// Updates the quota's rejection state from `total`, its current fleet-wide rates. If an event
+    /// about the start or end of rejections is due, returns the rates to show in the event, and the
+    /// event.
     pub(super) fn look(&mut self, total: QuotaView, now: Timestamp) -> Option<(QuotaView, News)> {
         let refused = (total.wanted - total.admitted).max(0.0);
         let refusing = refused > REFUSED_RATE && refused > REFUSED_SHARE * total.wanted;
@@ -82,8 +86,8 @@ impl QuotaRefusals {
                     return None;
                 }
                 self.most = None;
-                // If the burst is already over, the current rates have decayed, so report the peak
-                // instead.
+                // If the burst of requests is already over, the current rates have decayed, so
+                // report the peak rates in the event instead.
                 (if refusing { total } else { most }, News::Exhausted)
             }
             None if refusing => return None,
@@ -97,8 +101,8 @@ impl QuotaRefusals {
         Some(news)
     }
 
-    /// Returns whether this state can be dropped: the quota is not rejecting requests and its last
-    /// event is old enough.
+    /// Returns whether this state can be dropped: the quota is not rejecting requests, and the
+    /// minimum interval between events has passed since its last event.
     pub(super) fn is_over(&self, now: Timestamp) -> bool {
         self.since.is_none() && self.last_event.is_none_or(|last| now.since(last) >= APART)
     }

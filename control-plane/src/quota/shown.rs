@@ -22,17 +22,18 @@ use crate::{
 /// Each key adds a few tens of bytes to every sync.
 const KEYS_SENT: usize = 1_000;
 
-/// The minimum demand on a quota key, as a fraction of the quota's rate, for that demand to be
-/// shared with other replicas. A replica can handle a key with less demand on its own.
+/// The demand on a quota key is shared with other replicas only if it reaches this fraction of the
+/// quota's rate. A replica can handle a key with less demand on its own.
 const SENT_FROM: f64 = 0.05;
 
 /// The maximum number of a service's quota keys that are shown to operators, busiest first.
 const KEYS_SHOWN: usize = 100;
 
-/// One replica's view of a service's quotas, by hashed key.
+/// One replica's demand and admitted rate for each of a service's quota keys, indexed by the key's
+/// hash.
 pub type Views = BTreeMap<u64, QuotaView>;
 
-/// The quotas of all services.
+/// The demand on every service's quota, at this replica and at the other replicas.
 #[derive(Debug, Default)]
 pub struct Quotas(Mutex<BTreeMap<ServiceName, ShownService>>);
 
@@ -106,7 +107,8 @@ impl Quotas {
         (of_service.own, of_service.granted, of_service.reserved) = (own, granted, reserved);
     }
 
-    /// Drops services that have no quota any more.
+    /// Drops the quota data of the services for which `keep` returns `false`, because they no
+    /// longer have a quota.
     pub(super) fn retain(&self, keep: impl Fn(&ServiceName) -> bool) {
         self.lock().retain(|name, _| keep(name));
     }
@@ -116,7 +118,8 @@ impl Quotas {
     }
 }
 
-/// Converts a replica's demand to its claim on the quota's rate.
+/// Converts a replica's view of a quota to a `Claim` (a demand and a number of agents), which is
+/// the input for dividing the quota's rate.
 pub(super) fn claim(view: &QuotaView) -> Claim {
     Claim {
         agents: view.agents,
@@ -159,8 +162,8 @@ pub fn status(plane: &Plane, fleet: &Fleet, service: &ServiceName) -> Vec<v1::Qu
             *total = sum([&*total, view].into_iter());
         }
     }
-    // For a quota with keys, key 0 stands for requests without a key, so show it only if it has
-    // demand.
+    // If the quota applies separately to each key, key 0 stands for requests without a key. Show
+    // that entry only if there are such requests.
     let shown = keys
         .into_iter()
         .filter(|(key, view)| throttle.key.is_none() || *key != 0 || view.wanted > 0.0);

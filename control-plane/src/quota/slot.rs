@@ -33,19 +33,22 @@ pub struct Slot {
 }
 
 impl Slot {
-    /// Queues leases for the agent. Each replaces any unsent lease for the same quota.
+    /// Queues quota leases for sending to the agent. Each new lease replaces any unsent lease for
+    /// the same quota.
     pub fn put(&self, leases: impl IntoIterator<Item = (QuotaName, Lease)>) {
         self.lock().extend(leases);
         self.filled.notify_one();
     }
 
-    /// Waits until leases have been queued. This method is cancel safe.
+    /// Waits until quota leases have been queued for sending to the agent. This method is cancel
+    /// safe.
     pub async fn filled(&self) {
         self.filled.notified().await;
     }
 
-    /// Removes the queued leases and returns them as a message to send at `now`, or `None` if there
-    /// are none. Expired leases are included, because they still carry the fallback rate.
+    /// Removes the queued quota leases and returns them as a message to send to the agent at `now`,
+    /// or `None` if nothing is queued. Expired leases are included, because they still tell the
+    /// agent its fallback rate (the rate to admit after expiry).
     pub fn take(&self, now: Timestamp) -> Option<v1::QuotaGrant> {
         let waiting = std::mem::take(&mut *self.lock());
         let quota = |((service, key_hash), lease): (QuotaName, Lease)| v1::Quota {

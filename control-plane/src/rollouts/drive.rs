@@ -1,8 +1,8 @@
 //! Drives a rollout: rolls it back or advances it to the next stage.
 //!
-//! Every replica collects and evaluates the agents' reports, but only the first replica by name
-//! acts. While the store is unreachable, each replica may roll back based on its own agents'
-//! reports, and none advances to the next stage.
+//! Every replica collects and evaluates the agents' reports, but only the replica whose name sorts
+//! first acts on them. While the store is unreachable, each replica may roll back based on its own
+//! agents' reports, and no replica advances to the next stage.
 
 use std::{sync::Arc, time::Duration};
 
@@ -21,14 +21,16 @@ use crate::{
     plane::{Plane, pause},
 };
 
-/// The time allowed for agents' first reports in a stage. Reports from other replicas' agents take
-/// twice as long to arrive.
+/// How long to wait for the agents' first reports after a rollout stage begins. The wait is doubled
+/// if there are other replicas, because their agents' reports take twice as long to arrive.
 const REPORTED_WITHIN: Duration = Duration::from_millis(1100);
 
-/// The time allowed for agents to connect to a replica that has just started.
+/// How long a rollout waits for agents to connect, for example after this replica has started,
+/// before it concludes that no agent can test the new fleet file.
 const CONNECTED_WITHIN: Duration = Duration::from_secs(30);
 
-/// The time allowed for a rollout's fleet file to arrive from another replica.
+/// How long to wait for a rollout's fleet file to arrive from another replica before the file is
+/// considered lost.
 const ARRIVES_WITHIN: Duration = Duration::from_secs(10);
 
 /// The maximum time that a rollout's last stage waits to see enough requests, as a multiple of the
@@ -40,8 +42,8 @@ struct Driver {
     started: Instant,
     /// The services affected by the current rollout, or `None` until its fleet file has been read.
     scope: Option<Scope>,
-    /// The ID and stage of the rollout being watched. `since` is the time at which this replica
-    /// first saw that stage.
+    /// The ID and stage number of the rollout that this replica is evaluating. `since` is the time
+    /// at which this replica first saw that stage.
     watched: (String, u32),
     since: Instant,
     judge: Judge,
@@ -166,14 +168,15 @@ impl Driver {
         }
     }
 
-    /// Ends a rollout that cannot continue because its fleet file is already active, a different
-    /// file has been applied, or the file has been lost.
+    /// Ends a rollout that cannot continue for one of these reasons: its fleet file is already
+    /// active, a different file has been applied, or its fleet file has been lost.
     async fn end_if_outdated(&self, rollout: v1::Rollout, live: &InForce, is_shared: bool) {
         let (plane, digest) = (&*self.plane, config::digest(&live.yaml));
         let (state, why) = match () {
             () if !is_shared => return,
-            // The rollout's file is already active. Give the replica that applied it time to mark
-            // the rollout as done. This replica does so itself only if that replica has died.
+            // The rollout's fleet file has just become active. Wait, so that the replica that
+            // applied the file can mark the rollout as done. This replica steps in only after the
+            // wait, in case that replica has died.
             () if digest == rollout.digest
                 && plane.clock.now().since(live.applied) < 2 * REPORTED_WITHIN =>
             {
@@ -210,7 +213,8 @@ impl Driver {
                 rollout
                     .notes
                     .push("not verified: no connected agent supports staged rollouts".to_owned());
-                // If this fails, the next iteration of the loop tries again.
+                // Complete the rollout without stages. An error can be ignored, because the next
+                // iteration of the rollout loop tries again.
                 let _ = finish(plane, rollout, "no stages were run".to_owned(), None).await;
             }
             return;

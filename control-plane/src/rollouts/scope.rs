@@ -14,9 +14,10 @@ use crate::{config::in_words, plane::Plane};
 pub(super) struct Scope {
     live: Arc<Fleet>,
     next: Arc<Fleet>,
-    /// The services whose requests can show the effect of the change. These are the services in the
-    /// new file that change, or whose routes lead to a service that changes. If the set is empty,
-    /// all requests count as evidence.
+    /// The services whose requests can show the effect of the rollout. A service in the new fleet
+    /// file is included if its own configuration changes, or if its routes lead to a service whose
+    /// configuration changes. If the set is empty, the requests of all services are used to
+    /// evaluate the rollout.
     changed: BTreeSet<String>,
     /// The services in `changed` whose change affects every POP rather than only one region.
     everywhere: BTreeSet<String>,
@@ -47,8 +48,8 @@ impl Scope {
         self.next.rollout.unwrap_or_default()
     }
 
-    /// Returns whether the new file removes the service, in which case its requests are expected to
-    /// find no route.
+    /// Returns whether the new fleet file removes the service. Requests for a removed service are
+    /// expected to find no route, so they do not count against the rollout.
     pub(super) fn is_removed(&self, service: &str) -> bool {
         !self.next.services.contains_key(service)
     }
@@ -74,7 +75,8 @@ impl Scope {
             .requests
     }
 
-    /// Returns notes about the services whose change the last stage could not verify.
+    /// Returns notes for operators that name the services for which the rollout's last stage could
+    /// not verify the new configuration, and say why.
     pub(super) fn unproven(&self, evidence: &Evidence) -> impl Iterator<Item = String> {
         let (of, least) = (
             |name: &String| evidence.services.get(name).copied().unwrap_or_default(),
@@ -110,8 +112,8 @@ impl Scope {
     }
 }
 
-/// Returns notes about the parts of a change that are not staged and take effect only when the
-/// rollout completes.
+/// Returns notes for operators about the parts of a configuration change that cannot be tested in
+/// stages, and so take effect only when the rollout completes.
 pub(super) fn unstaged(plane: &Plane, live: &Fleet, next: &Fleet) -> Vec<String> {
     let of_fleet = |service: &Service| {
         let capacities = Vec::from_iter(

@@ -29,8 +29,8 @@ use crate::{
 /// fleet file and report their results for comparison with the new one.
 const COMPARED: usize = 200;
 
-/// The time that an agent has to reconnect after its stream breaks, before it counts as having
-/// vanished.
+/// The time that an agent has to reconnect after its stream breaks during a rollout. After this
+/// time, the agent counts as having vanished, which is evidence against the rollout.
 const RETURNS_WITHIN: Duration = Duration::from_secs(4);
 
 /// One replica's in-memory state for the current rollout.
@@ -38,7 +38,7 @@ const RETURNS_WITHIN: Duration = Duration::from_secs(4);
 pub(crate) struct Rollouts {
     /// The lock that must be held while changing a rollout.
     pub(crate) turn: tokio::sync::Mutex<()>,
-    /// Notifies agents' streams when the current stage changes.
+    /// Wakes the tasks that serve the agents' streams when the current rollout stage changes.
     pub(crate) changed: watch::Sender<()>,
     stage: Mutex<Option<Stage>>,
 }
@@ -49,13 +49,16 @@ struct Stage {
     /// The hash of the active fleet file that the rollout is based on.
     base: u64,
     yaml: String,
-    /// The agents that report in this stage, keyed by session number. The session is `None` once
-    /// the agent has shut down cleanly.
+    /// The agents that report their results in this rollout stage, keyed by session number. Each
+    /// value holds the agent's session (`None` once the agent has shut down cleanly) and what the
+    /// agent has reported.
     witnesses: BTreeMap<u64, (Option<Arc<Session>>, Witness)>,
     own: Evidence,
-    /// This replica's encoded evidence, which is shared with other replicas.
+    /// The combined reports of this replica's agents for the rollout stage, encoded for sharing
+    /// with other replicas.
     register: Vec<u8>,
-    /// The evidence summed over all replicas, which is shown to operators.
+    /// The request outcomes in this rollout stage, summed over the agents of all replicas, for
+    /// display to operators.
     shown: ServiceEvidence,
 }
 
@@ -80,9 +83,9 @@ impl Rollouts {
         self.lock().is_some()
     }
 
-    /// Updates the current stage from the rollouts in the journal, and notifies agents' streams of
-    /// any change. A completed rollout keeps its stage until the new revision has reached this
-    /// replica.
+    /// Updates this replica's current rollout stage from the shared rollout records, and notifies
+    /// the agents' streams of any change. The stage of a completed rollout stays in effect until
+    /// the new configuration revision has reached this replica.
     pub(super) fn follow(&self, plane: &Plane) {
         let (mut stage, Some(live)) = (self.lock(), plane.fleet()) else {
             return;
@@ -127,8 +130,9 @@ impl Rollouts {
         }
     }
 
-    /// Returns the stage message to send to an agent, or `None` if nothing has changed. `base` is
-    /// the hash of the agent's fleet file, and `told` is the last message sent to it.
+    /// Returns the message that tells an agent its part in the current rollout stage, or `None` if
+    /// that part has not changed. `base` is the hash of the agent's fleet file, and `told` is the
+    /// last such message sent to the agent.
     pub(crate) fn news(
         &self,
         plane: &Plane,
@@ -152,10 +156,10 @@ impl Rollouts {
             {
                 (part.rollout, part.stage, part.has_file) =
                     (rollout.id.clone(), rollout.stage, has_file);
-                // An agent that tests the new file normally stops reporting the affected backends'
-                // outcomes, so that a bad file cannot open breakers for other agents. Skip this
-                // isolation for a fleet's only agent, because there are no others to protect and
-                // none that could report instead.
+                // Isolate an agent that tests the new fleet file: it stops reporting the affected
+                // backends' outcomes, so that a bad file cannot open breakers for other agents. A
+                // fleet's only agent is not isolated, because there are no other agents to protect
+                // or to report in its place.
                 part.is_isolated = has_file
                     && plane
                         .peers
@@ -178,7 +182,7 @@ impl Rollouts {
         is_new.then_some(part)
     }
 
-    /// Records one agent's report for the current stage.
+    /// Records one agent's report on its request outcomes in the current rollout stage.
     pub(crate) fn record(&self, live: &InForce, session: &Session, report: &v1::StageReport) {
         let mut stage = self.lock();
         let stage = stage
@@ -213,8 +217,8 @@ impl Rollouts {
         }
     }
 
-    /// Sums the reports of this replica's agents for the current stage, and returns the snapshot to
-    /// share with other replicas.
+    /// Sums the reports of this replica's agents for the current rollout stage, and returns the
+    /// totals as a message to share with other replicas.
     pub(super) fn gather(
         &self,
         plane: &Plane,
@@ -252,7 +256,8 @@ impl Rollouts {
         Some(register)
     }
 
-    /// Returns the encoded snapshot from the last `gather`, or an empty vector if there is no
+    /// Returns the encoded totals of the agents' reports for the current rollout stage, as last
+    /// computed by `gather` for sharing with other replicas. Returns an empty vector if there is no
     /// rollout.
     pub(crate) fn register(&self) -> Vec<u8> {
         self.lock()

@@ -9,12 +9,11 @@ use crate::{
     plane::Plane,
 };
 
-/// How long a rollout that was rolled back is listed as a problem, unless its owners start another
-/// one.
+/// How long a rollout that was rolled back is shown to operators as a problem. It disappears
+/// earlier if its owners start another rollout.
 const LATELY: Duration = Duration::from_hours(1);
 
-/// The grace period after a stage's scheduled end. A stage that lasts longer is reported as
-/// delayed.
+/// A rollout stage is reported as delayed once it has run this long past its scheduled end.
 const DUE_WITHIN: Duration = Duration::from_secs(3);
 
 /// Returns the number of stages that run before all agents get the rollout's fleet file.

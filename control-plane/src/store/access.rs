@@ -6,12 +6,12 @@ use std::{
     time::SystemTime,
 };
 
-/// The maximum number of revocations, and of join tokens, that are kept. Beyond this, the entries
-/// that expire soonest are dropped.
+/// The maximum number of revocations that are kept, and separately the maximum number of join
+/// tokens whose uses are tracked. Beyond this limit, the entries that expire soonest are dropped.
 const ENTRIES: usize = 10_000;
 
-/// The revocations and join token uses that all replicas share. Copies are merged by union, so an
-/// entry is not lost before it expires.
+/// The record of revoked credentials and used join tokens that all replicas share. Merging two
+/// copies of the record keeps the entries of both, so an entry is not lost before it expires.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AccessRecord {
     /// A counter that increases with every change to the record.
@@ -36,7 +36,8 @@ pub struct Revocation {
     pub reason: String,
 }
 
-/// The agents that have used a join token.
+/// The agents that have used one join token to join the fleet, tracked to enforce the token's limit
+/// on uses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JoinTokenUse {
     /// The IDs of the agents that joined with the token. An agent that joins again counts only
@@ -78,7 +79,7 @@ impl AccessRecord {
         keep_latest(&mut self.join_tokens, |entry| entry.until);
     }
 
-    /// Returns the most recent revocation of a subject, if there is one.
+    /// Returns the most recent revocation of `subject` (`agent/ID` or `token/ID`), if there is one.
     pub fn revoked(&self, subject: &str) -> Option<&Revocation> {
         self.revocations.get(subject)
     }

@@ -55,8 +55,8 @@ pub(crate) enum Unreadable {
 }
 
 impl Unreadable {
-    /// Returns whether the bytes are a well-formed record with a state that only a later version
-    /// understands.
+    /// Returns whether decoding failed on a well-formed record, which suggests that the record
+    /// holds a state that only a later software version understands.
     pub(super) fn is_of_later_version(&self) -> bool {
         matches!(self, Self::Wire(_) | Self::Missing(_))
     }
@@ -100,8 +100,8 @@ fn read_by_priority(what: &'static str, rates: &[f64]) -> Decoded<ByPriority> {
     Ok(ByPriority(four))
 }
 
-/// Encodes a priority mix. The default mix, which applies when there is no traffic, is encoded as
-/// an empty list.
+/// Encodes a priority mix (each priority's share of the traffic). The default mix, which applies
+/// when there is no traffic, is encoded as an empty list.
 fn mix(mix: &Mix) -> Vec<f64> {
     match *mix == Mix::default() {
         true => Vec::new(),

@@ -10,7 +10,8 @@ use breaker_core::Timestamp;
 pub enum PutConfig {
     /// The new configuration was stored and is active.
     Done,
-    /// Another change was stored first. Contains the configuration that is active instead.
+    /// The new configuration was not stored, because another change was stored first. Contains the
+    /// configuration that is active instead.
     Lost(Option<Box<ConfigRecord>>),
 }
 
@@ -68,6 +69,6 @@ pub struct Candidate {
     pub yaml: String,
     /// The time at which the candidate was set.
     pub applied: Timestamp,
-    /// The source of the candidate fleet file.
+    /// The source of the candidate fleet file: a file name or an operator.
     pub source: String,
 }

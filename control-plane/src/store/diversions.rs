@@ -4,8 +4,8 @@
 use breaker_core::{BackendName, PopId};
 use rampmeter_api::v1::DiversionReason;
 
-/// The requests for one backend that one replica's agents at one POP rerouted or rejected for one
-/// reason, averaged over the last ten seconds.
+/// The rates at which agents rerouted or rejected requests outside the failover plan, averaged over
+/// the last ten seconds. Each value covers one combination of replica, backend, POP and reason.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DiversionView {
@@ -14,7 +14,7 @@ pub struct DiversionView {
     /// The reason for rerouting or rejecting the requests. Reasons added by later versions are read
     /// as `Unspecified`.
     pub reason: DiversionReason,
-    /// The agents' POP.
+    /// The POP (point of presence) of the agents that reroute or reject the requests.
     pub pop: PopId,
     /// The number of agents that reroute or reject these requests.
     pub agents: u32,

@@ -10,9 +10,10 @@ use rampmeter_api::v1;
 
 use super::{About, EVENTS_KEPT, EVENTS_PAGE};
 
-/// The retention policy for events. Each backend has its own limit, so a noisy backend cannot push
-/// out another's events. Half of that limit is reserved for events that start an outage, so that
-/// the many later events of a long outage cannot push out its first one.
+/// The retention policy for events. Each backend has its own limit on the number of events, so a
+/// noisy backend cannot push out another backend's events. Half of that limit is reserved for
+/// events that start an outage, so that the many later events of a long outage cannot push out the
+/// event that started it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EventsKept {
     /// The number of events kept for each backend, for each service and for the fleet. Old events
@@ -46,14 +47,15 @@ impl EventsKept {
         self.span.map_or(0, |span| (now - span).as_millis())
     }
 
-    /// Returns whether `count` events for one backend or service exceed the limit by more than the
-    /// 10% allowed for batching.
+    /// Returns whether `count` events for one backend or service exceed the retention limit by more
+    /// than 10%. The margin lets old events be dropped in batches.
     pub(super) const fn are_too_many(self, count: usize) -> bool {
         count > self.each + self.each / 10
     }
 
-    /// Drops the oldest events about `about` that exceed the limit, and returns how many remain.
-    /// This must match the logic of `scripts/events.lua`.
+    /// Drops the oldest events of one backend, one service or the fleet (`about`) until they fit
+    /// the retention limit, and returns how many of those events remain. The logic must match
+    /// `scripts/events.lua`, which does the same for Redis.
     pub(super) fn drop_old(self, events: &mut VecDeque<KeptEvent>, about: &About) -> usize {
         let of_it = || events.iter().filter(|event| event.about == *about);
         let starts = of_it().filter(|event| event.starts_outage).count();
@@ -106,8 +108,8 @@ impl KeptEvent {
 /// The filter and page position for listing events.
 #[derive(Debug, Clone, Default)]
 pub struct EventQuery {
-    /// Restricts the result to this backend's events. `None` applies no such filter, so events
-    /// about the fleet are included.
+    /// Restricts the result to this backend's events. With `None`, events are not filtered by
+    /// backend, so events about the whole fleet can be included too.
     pub backend: Option<BackendName>,
     /// Restricts the result to events about this service as a whole. This is ignored if `backend`
     /// is set.
@@ -146,7 +148,8 @@ pub struct EventCursor {
     pub(crate) millis: u64,
     /// The sequence number that orders events within one millisecond.
     pub(crate) sequence: u64,
-    /// The Redis key group that holds the event. The in-memory store always uses 0.
+    /// The number of the Redis key group (shard) whose stream holds the event. The in-memory store
+    /// always uses 0.
     pub(crate) group: u16,
 }
 

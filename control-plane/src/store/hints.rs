@@ -1,5 +1,6 @@
 //! Change notifications (hints) from the store. They let a replica sync immediately instead of
-//! waiting for its next poll. Hints may be lost, so they only say what to read again.
+//! waiting for its next poll. Hints may be lost, so a hint carries no data and only names what to
+//! read again.
 
 use breaker_core::{BackendName, ids::ServiceName};
 use tokio::sync::broadcast;

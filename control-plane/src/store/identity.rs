@@ -11,12 +11,12 @@ use super::ReplicaId;
 pub struct Identify {
     /// The fleet identity that this replica knows, which is restored if the store has lost it.
     pub known: Option<String>,
-    /// The number of this replica's agents that report each fleet identity. Agents that report none
-    /// are counted under the empty string.
+    /// The number of this replica's agents that report each fleet identity. Agents that report no
+    /// identity are counted under the empty string.
     pub votes: BTreeMap<String, u32>,
-    /// A new random fleet identity, to be used if most agents report none. Setting this field also
-    /// tells the store that agents have had time to connect, so it should now choose the identity
-    /// from the votes of all replicas.
+    /// A new random fleet identity, to be used if most agents report no identity. Setting this
+    /// field also tells the store that agents have had time to connect, so the store should now
+    /// choose the identity from the `votes` of all replicas.
     pub fresh: Option<String>,
 }
 
@@ -25,12 +25,15 @@ pub struct Identify {
 pub struct Identity {
     /// The fleet's random name, which contains no spaces.
     pub fleet: String,
-    /// Whether the identity was newly generated because most agents reported none.
+    /// Whether the fleet identity was newly generated, because most agents reported no existing
+    /// identity.
     pub made: bool,
 }
 
 impl Identify {
-    /// Decides the identity from this request alone, without consulting a store.
+    /// Decides the fleet identity from this request alone, without consulting a store. Uses the
+    /// identity that the replica already knows, or else the agents' votes. Returns `None` if it is
+    /// too early to decide.
     pub(super) fn alone(self) -> Option<Identity> {
         let known = self.known.map(|fleet| Identity { fleet, made: false });
         let decide = |fresh| elect(&self.votes, fresh);
@@ -42,7 +45,8 @@ impl Identify {
 #[derive(Debug, Default)]
 pub(super) struct IdentityVotes {
     decided: Option<Identity>,
-    /// The votes of each replica's agents, collected until the identity is decided.
+    /// For each replica, how many of its agents report each fleet identity. These votes are
+    /// collected until the identity is decided.
     votes: BTreeMap<ReplicaId, BTreeMap<String, u32>>,
 }
 
@@ -60,9 +64,11 @@ impl IdentityVotes {
     }
 }
 
-/// Returns the fleet identity that the most agents report. Returns the new identity `fresh` instead
-/// if even more agents report none. In a tie, an existing identity beats `fresh`, and among
-/// existing ones the name that sorts first wins, so that all replicas reach the same result.
+/// Returns the fleet identity that the most agents report. If an even larger number of agents
+/// report no identity, returns the new identity `fresh` instead.
+///
+/// Ties are broken by fixed rules, so that all replicas reach the same result: an existing identity
+/// beats `fresh`, and among existing identities the name that sorts first wins.
 pub(super) fn elect(votes: &BTreeMap<String, u32>, fresh: String) -> Identity {
     let named = votes.iter().filter(|(fleet, _)| !fleet.is_empty());
     let most = named.rev().max_by_key(|(_, agents)| **agents);

@@ -9,20 +9,21 @@ use bytes::Bytes;
 pub(super) const PAGE: usize = 500;
 
 /// The maximum number of journal entries in Redis, beyond which the oldest are dropped. This is
-/// only a safeguard, as replicas normally remove entries long before.
+/// only a safeguard, because replicas normally remove entries long before the limit is reached.
 pub(super) const MOST: usize = 200_000;
 
 /// The position of an entry in the journal. Later entries have higher IDs.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct JournalId(pub(super) u64, pub(super) u64);
 
-/// One entry of the journal.
+/// One entry of the journal, the shared list through which replicas exchange records such as
+/// outages and rollouts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct JournalEntry {
     /// The kind of record in `body`. Replicas ignore kinds that they do not know.
     pub kind: String,
-    /// An encoded record.
+    /// The encoded record, which the store treats as opaque bytes.
     pub body: Bytes,
 }
 
@@ -35,9 +36,9 @@ pub struct JournalRequest {
     pub journal: String,
     /// The name to give the store's journal if it does not have one yet.
     pub fresh: String,
-    /// Entries to remove.
+    /// The IDs of the entries to remove from the journal.
     pub remove: Vec<JournalId>,
-    /// Entries to append.
+    /// The entries to append to the journal.
     pub add: Vec<JournalEntry>,
     /// The ID of the last entry that the replica has read.
     pub after: JournalId,
@@ -47,7 +48,8 @@ pub struct JournalRequest {
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct JournalReply {
-    /// The journal's name. It changes when the store has lost any of its data.
+    /// The journal's name. The name changes when the store has lost any of its data, which lets
+    /// replicas detect the loss.
     pub journal: String,
     /// The entries, oldest first, including those that this request added.
     pub entries: Vec<(JournalId, JournalEntry)>,

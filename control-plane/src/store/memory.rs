@@ -1,9 +1,9 @@
 //! The in-process store, which is the default and is also used by tests.
 //!
 //! The data is lost when the process exits, so a restart looks like a store that has lost
-//! everything. The epoch, which is the leading part of every record's version, is taken from the
-//! start time and is therefore higher after each restart. The decisions that agents still hold are
-//! restored into the new epoch.
+//! everything. Every record's version begins with an epoch, a number that is taken from the start
+//! time and is therefore higher after each restart. The decisions that agents still hold are
+//! restored with versions in the new epoch.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -63,7 +63,8 @@ struct State {
     appended: u64,
 }
 
-/// The committed records and replica snapshots (`registers`) of all backends, or of all services.
+/// The stored data of all backends, or of all services: each one's committed record, and each
+/// replica's latest statistics about it (`registers`).
 struct Table<S: Subject> {
     records: BTreeMap<S, StoredRecord<S::Record>>,
     registers: BTreeMap<S, BTreeMap<ReplicaId, (Timestamp, S::View)>>,
@@ -74,8 +75,9 @@ struct StoredRecord<R> {
     /// The replica that committed the record, or `None` if the record was restored from an agent's
     /// copy.
     by: Option<ReplicaId>,
-    /// The version that the record had before the current epoch. It becomes `None` with the first
-    /// commit in this epoch.
+    /// The version that the record had before the store's current epoch (its current stretch of
+    /// unbroken history). An agent's copy replaces the record only if the copy is newer than this
+    /// version. The first commit in the current epoch sets this to `None`.
     origin: Option<Version>,
 }
 
@@ -135,7 +137,7 @@ impl MemoryStore {
     }
 
     fn hint(&self, hint: Hint) {
-        // An error means no subscribers, which is fine.
+        // Ignore a send error, which only means that nobody is subscribed to change notifications.
         let _ = self.shared.hints.send(hint);
     }
 
@@ -238,12 +240,14 @@ impl<S: Subject> Table<S> {
     }
 }
 
-/// The backends or services that a sync reads, each with this replica's snapshot to write, if any.
+/// The backends or services that a sync with the store reads. Each name is paired with the
+/// statistics that this replica wants to write for it, if any.
 type SyncNames<S> = Vec<(S, Option<<S as Subject>::View>)>;
 
 impl State {
-    /// Restores the records that agents hold into the store, and adds their names to `asked` so
-    /// that the reply includes them.
+    /// Restores the records that agents hold (`held`) into the store, and adds their names to
+    /// `asked` so that the sync reply includes those records. Returns the change notifications to
+    /// send.
     fn adopt_all<S: Tabled>(
         &mut self,
         held: Vec<(S, S::Record)>,
@@ -256,8 +260,8 @@ impl State {
         held.into_iter().filter_map(adopt).collect()
     }
 
-    /// Stores an agent's copy of a record, unless the store has a newer one. Returns a change
-    /// notification if the copy was stored.
+    /// Restores an agent's copy of a backend's or service's record into the store, unless the store
+    /// has a newer record. Returns a change notification if the copy was stored.
     fn adopt<S: Tabled>(&mut self, name: S, mut held: S::Record) -> Option<Hint> {
         let version = S::version(&held);
         if !plausible(version) {
@@ -290,8 +294,9 @@ impl State {
         })
     }
 
-    /// Starts a new epoch if necessary, so that all stored versions are higher than the given
-    /// versions that agents hold.
+    /// Makes all stored versions higher than the versions in `held`, because agents hold those
+    /// versions and never accept a lower one. If necessary, this raises the epoch (the leading part
+    /// of every version) and returns a notification that everything has changed.
     fn outdo(&mut self, held: &[(About, Version)]) -> Option<Hint> {
         let held = held.iter().map(|(_, version)| *version);
         let ahead = held.filter(|version| plausible(*version) && version.epoch >= self.epoch);
@@ -306,8 +311,8 @@ impl State {
         self.services.start_epoch(epoch);
     }
 
-    /// Stores the snapshots in `asked`, and returns the current state of every name in it, sorted
-    /// by name.
+    /// Stores the statistics that `replica` has included in `asked`, and returns the current state
+    /// of every backend or service named there, sorted by name.
     fn exchange<S: Tabled>(
         &mut self,
         asked: SyncNames<S>,
@@ -381,8 +386,8 @@ impl Store for MemoryStore {
             let mut state = self.state();
             let now = self.now();
             let (mut backends, mut services) = (request.backends(), request.services);
-            // Restore all records from agents before reading anything, because restoring one may
-            // start a new epoch, which changes the version of every record.
+            // Restore all records that agents hold before reading anything, because restoring one
+            // may raise the epoch, which is the leading part of every record's version.
             let mut hints = state.adopt_all(request.held, &mut backends);
             hints.extend(state.adopt_all(request.held_services, &mut services));
             hints.extend(state.outdo(&request.outdo));

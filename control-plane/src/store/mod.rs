@@ -59,21 +59,22 @@ pub use self::{
     views::{CallerView, EndpointView, QuotaView, ReplicaView, ServiceView},
 };
 
-/// How long a replica's snapshots and presence record live after being written. This covers three
-/// steady-state syncs.
+/// How long the statistics and the presence record that a replica writes stay in the store. This
+/// covers three syncs at the normal interval.
 pub const REPLICA_TTL: Duration = Duration::from_secs(3);
 
-/// The timeout for a call to a nearby store; decisions based on a slower response would be out of
-/// date. For a distant store, the timeout is four round trips instead.
+/// The timeout for a call to a nearby store. The timeout is short because decisions based on a
+/// slower response would be out of date. For a distant store, the timeout is four round trips
+/// instead.
 pub const CALL_LIMIT: Duration = Duration::from_millis(300);
 
-/// How long commits are rejected after the store has lost data. The pause lasts one steady-state
-/// sync interval, so that every live replica can first write back the records that it has seen.
+/// How long commits are rejected after the store has lost data. The pause lasts one normal sync
+/// interval, so that every live replica can first write back the records that it remembers.
 pub const REPAIR_GRACE: Duration = Duration::from_secs(1);
 
-/// The highest valid version of a record. Decisions from agents with a higher version are ignored.
-/// A version's epoch is the Unix time in milliseconds at which the store's current history began,
-/// so a store that loses its data never reuses an epoch.
+/// The highest valid version of a record. If an agent reports a decision with a higher version, the
+/// decision is ignored. A version's epoch is the Unix time in milliseconds at which the store's
+/// current history began, so a store that loses its data never reuses an epoch.
 pub const MAX_VERSION: Version = Version {
     epoch: 1 << 48,
     revision: 1 << 40,
@@ -87,8 +88,9 @@ pub const EVENTS_KEPT: usize = 500;
 /// several KiB.
 pub const EVENTS_PAGE: usize = 1000;
 
-/// The maximum number of earlier fleet files kept for viewing and reapplying, and their maximum
-/// total size in bytes. The size allows the full number of typical files, or a few of the largest.
+/// Two limits on the earlier fleet files that are kept for viewing and reapplying: first their
+/// number, then their total size in bytes. The size limit leaves room for the full number of
+/// typical files, or for a few very large ones.
 pub const FILES_KEPT: (usize, usize) = (32, 16 << 20);
 
 /// The maximum number of change notifications buffered for a slow reader. On overflow, the reader
@@ -104,12 +106,13 @@ pub type Answer<'a, T> = BoxFuture<'a, Result<T, StoreError>>;
 /// fleet-wide decisions may be made during that time. If a response is lost, the write may or may
 /// not have happened; the next sync shows which.
 pub trait Store: Send + Sync {
-    /// Writes this replica's snapshots, and reads the other replicas' snapshots and the committed
-    /// records. This takes one round trip for each affected group of backends and services, and the
-    /// round trips run concurrently.
+    /// Writes this replica's statistics (snapshots), and reads the other replicas' statistics and
+    /// the committed records. This takes one round trip for each affected group of backends and
+    /// services, and the round trips run concurrently.
     ///
-    /// If the store turns out to have lost or changed its history, this starts a new epoch and
-    /// commits again what this replica or its agents know.
+    /// If the store turns out to have lost or changed its history, the sync starts a new epoch (the
+    /// leading part of every version) and commits the records that this replica or its agents
+    /// remember again.
     fn sync(&self, request: SyncRequest) -> Answer<'_, SyncReply>;
 
     /// Replaces a backend's record with `next` if its version is still `expected`
@@ -118,9 +121,10 @@ pub trait Store: Send + Sync {
     ///
     /// Fails with [`StoreError::Repairing`] for [`REPAIR_GRACE`] after the store has lost data.
     ///
-    /// Commit only actual changes, never just an initial closed breaker. A missing record already
-    /// means that the breaker has always been closed, and after the first commit the store no
-    /// longer restores the decision that agents hold.
+    /// Commit only actual changes, never just an initial closed breaker. Such a commit is
+    /// unnecessary, because a missing record already means that the breaker has always been closed.
+    /// It is also harmful, because after the first commit the store no longer restores the decision
+    /// that agents hold.
     fn commit(
         &self,
         backend: BackendName,
@@ -129,7 +133,8 @@ pub trait Store: Send + Sync {
         events: Vec<Bytes>,
     ) -> Answer<'_, Commit>;
 
-    /// Like [`Store::commit`], but for a service's record.
+    /// Replaces a service's record with `next` if its version is still `expected`, and atomically
+    /// appends `events`. The rules are those of [`Store::commit`].
     fn commit_service(
         &self,
         service: ServiceName,
@@ -138,8 +143,8 @@ pub trait Store: Send + Sync {
         events: Vec<Bytes>,
     ) -> Answer<'_, CommitService>;
 
-    /// Appends events that do not accompany a commit. If the call is repeated after a lost
-    /// response, the events may be listed twice with the same ID.
+    /// Appends events without committing a change to any record. If the call is repeated after a
+    /// lost response, the events may be listed twice with the same ID.
     fn append(&self, about: About, events: Vec<Bytes>) -> Answer<'_, ()>;
 
     /// Lists the events that match `query`, newest first.
@@ -190,8 +195,9 @@ pub trait Store: Send + Sync {
         Box::pin(async { Ok(Vec::new()) })
     }
 
-    /// Writes this replica's usage snapshot and atomically reads those of all other replicas.
-    /// Snapshots expire after [`REPLICA_TTL`]. The default implementation shares nothing.
+    /// Writes how much this replica's agents use of fleet-wide limits such as quotas, and
+    /// atomically reads the usage of all other replicas. The entries expire after [`REPLICA_TTL`].
+    /// The default implementation shares nothing.
     fn share_usage(&self, own: UsageRegister) -> Answer<'_, Vec<(ReplicaId, UsageRegister)>> {
         let _ = own;
         Box::pin(async { Ok(Vec::new()) })
@@ -273,22 +279,25 @@ impl fmt::Display for ReplicaId {
 /// The data that a replica writes in a sync, and the records that it wants to read.
 #[derive(Debug, Clone, Default)]
 pub struct SyncRequest {
-    /// This replica's snapshots of backends, with absolute values. Include only backends with
-    /// activity; the others' snapshots expire.
+    /// This replica's statistics (snapshots) for backends, as absolute values rather than
+    /// increments. Include only backends with activity; the stored snapshots of idle backends
+    /// simply expire.
     pub registers: Vec<(BackendName, ReplicaView)>,
     /// The backends to read in addition to those in `registers` and `held`.
     pub read: Vec<BackendName>,
-    /// The decisions, with their versions, that agents reported when they connected. The store
-    /// restores each one that is newer than anything in its own history.
+    /// The decisions about backends, with their versions, that agents already held when they
+    /// connected. The store restores each decision that is newer than anything in the store's own
+    /// history.
     pub held: Vec<(BackendName, Record)>,
-    /// The services to read, each with this replica's snapshot if the service has activity.
+    /// The services whose state to read. Each service with activity is paired with this replica's
+    /// statistics for it, which the sync writes.
     pub services: Vec<(ServiceName, Option<ServiceView>)>,
     /// The decisions about services that agents reported. The store restores them by the same rule
     /// as the backend decisions in `held`.
     pub held_services: Vec<(ServiceName, Steering)>,
     /// The versions of decisions that agents hold but that must not be restored. The store raises
-    /// its own records above these versions, because an agent never accepts a decision with a lower
-    /// version than it has.
+    /// the versions of its own records above these, because an agent never accepts a decision with
+    /// a lower version than the one it holds.
     pub outdo: Vec<(About, Version)>,
 }
 
@@ -300,8 +309,9 @@ impl SyncRequest {
         backends && services && self.outdo.is_empty()
     }
 
-    /// Removes the backends to read from the request, and returns them paired with this replica's
-    /// snapshots, in the same form as `services`.
+    /// Takes the backends in `read` and `registers` out of the request, and returns them as one
+    /// list in the same form as `services`: each name is paired with this replica's statistics for
+    /// that backend, if any.
     fn backends(&mut self) -> Vec<(BackendName, Option<ReplicaView>)> {
         let read = self.read.drain(..).map(|name| (name, None));
         let registers = self.registers.drain(..);
@@ -329,23 +339,26 @@ pub type BackendState = Current<BackendName, Record, ReplicaView>;
 /// The stored state of one service.
 pub type ServiceState = Current<ServiceName, Steering, ServiceView>;
 
-/// The stored state of one backend or service: its committed record and the other replicas'
-/// snapshots.
+/// The stored state of one backend or service: its committed record, and the statistics that the
+/// other replicas have written about it.
 #[derive(Debug, Clone)]
 pub struct Current<N, R, V> {
     /// The name of the backend or service.
     pub name: N,
-    /// The epoch that the next commit will belong to.
+    /// The store's current epoch, which the next commit will use as the leading part of the
+    /// record's version. A new epoch starts when the store loses data.
     pub epoch: u64,
     /// The current version of the record, which the next commit must pass as `expected`.
     pub version: Option<Version>,
     /// The committed record, or `None` if there is none or it could not be decoded.
     pub record: Option<R>,
-    /// The unexpired snapshots of the *other* replicas. The calling replica already has its own.
+    /// The unexpired statistics that the *other* replicas have written about this backend or
+    /// service. The calling replica's statistics are left out because it already has them.
     pub others: Vec<(ReplicaId, V)>,
 }
 
-/// The committed record of one backend.
+/// The decision about one backend as committed to the store: its breaker's state and most recent
+/// transition.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Record {
     /// The state of the backend's breaker.
@@ -360,7 +373,8 @@ pub struct Record {
 pub enum Commit<R = Record> {
     /// The record was stored with this version.
     Done(Version),
-    /// Another commit was stored first. Contains the current record.
+    /// The record was not stored, because another commit was stored first. Contains the current
+    /// record.
     Lost(Option<Box<R>>),
 }
 

@@ -36,7 +36,7 @@ pub async fn open(url: &str, replica: ReplicaId) -> Result<Arc<dyn Store>, OpenE
     open_with(url, &StoreTls::default(), replica).await
 }
 
-/// Like [`open`], but with TLS certificates.
+/// Opens the store at `url` like [`open`], but connects with the certificates in `tls`.
 pub async fn open_with(
     url: &str,
     tls: &StoreTls,
@@ -45,7 +45,7 @@ pub async fn open_with(
     open_keeping(EventsKept::default(), url, tls, replica).await
 }
 
-/// Like [`open_with`], but with a retention policy for events.
+/// Opens the store at `url` like [`open_with`], but with `kept` as the retention policy for events.
 pub async fn open_keeping(
     kept: EventsKept,
     url: &str,

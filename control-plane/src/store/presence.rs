@@ -19,12 +19,14 @@ pub struct Presence {
     pub authority: String,
 }
 
-/// How the fleet file on a replica's disk relates to the active configuration.
+/// The status of the fleet file on a replica's disk: where the file is, and whether it is the
+/// active configuration.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FileStanding {
     /// The path of the fleet file, or an empty string if the replica has none.
     pub path: String,
-    /// The reason why the file is not the active configuration, or an empty string if it is.
+    /// The reason why the fleet file on the replica's disk is not the active configuration, or an
+    /// empty string if the file is active.
     pub problem: String,
 }
 
@@ -51,7 +53,7 @@ pub struct AgentPresence {
     pub in_sync: bool,
     /// The revision of the fleet file that the agent is using.
     pub config_revision: u64,
-    /// The reason why the agent did not apply a newer revision, or an empty string if there was no
-    /// error.
+    /// The reason why the agent did not apply a newer revision of the fleet file, or an empty
+    /// string if there was no error.
     pub config_error: String,
 }

@@ -69,9 +69,9 @@ use super::{
 /// over any Redis Cluster, and few enough to read them all when listing events.
 const GROUPS: u16 = 256;
 
-/// The pattern that matches the channels for change notifications. A Redis ACL allows a pattern
-/// subscription only if it lists exactly that pattern, so this matches the rule that operators
-/// would naturally write: `&rm:*`.
+/// The pattern that matches the pub/sub channels for change notifications. A Redis ACL allows a
+/// pattern subscription only if the ACL lists exactly that pattern, so the pattern is chosen to
+/// equal the rule that operators would naturally write: `&rm:*`.
 const CHANNELS: &str = "rm:*";
 
 /// A group of backends and services whose keys share a Redis Cluster hash slot, or the group for
@@ -82,8 +82,9 @@ struct Group(u16);
 impl Group {
     const FLEET: Self = Self(GROUPS);
 
-    /// Returns the group for a name. The hash is FNV-1a, which gives the same result on every
-    /// platform and in every version.
+    /// Returns the Redis key group that holds the data of a backend, a service or the fleet. Names
+    /// are hashed with FNV-1a, because it gives the same result on every platform and in every
+    /// version.
     fn of(about: &About) -> Self {
         if *about == About::Fleet {
             return Self::FLEET;
@@ -125,12 +126,13 @@ pub struct RedisStore {
 }
 
 impl RedisStore {
-    /// Opens the Redis store at `url`. See [`super::open`].
+    /// Opens the Redis store at `url`. [`super::open`] describes the URL forms and the errors.
     pub async fn open(url: &str, replica: ReplicaId) -> Result<Arc<Self>, OpenError> {
         Self::open_with(url, &StoreTls::default(), replica).await
     }
 
-    /// Opens the Redis store at `url` with TLS certificates. See [`super::open_with`].
+    /// Opens the Redis store at `url` with TLS certificates. This is the Redis case of
+    /// [`super::open_with`].
     pub async fn open_with(
         url: &str,
         tls: &StoreTls,
@@ -183,8 +185,8 @@ impl RedisStore {
         group.key(&format!("hints:{}", self.db))
     }
 
-    /// Locks the records that this replica has seen. Poisoning is ignored because no code here can
-    /// panic in the middle of a change.
+    /// Locks this replica's memory of the records that it has read from Redis. Poisoning is ignored
+    /// because no code here can panic in the middle of a change.
     fn seen(&self) -> MutexGuard<'_, SeenRecords> {
         self.seen.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -243,9 +245,9 @@ impl RedisStore {
         version: Version,
         body: Option<Vec<u8>>,
     ) -> Result<Commit<S::Record>, StoreError> {
-        // Do not commit yet if the store has an older version than this replica has seen, or has
-        // started a new epoch. It has lost data, so a sync must first write back the records that
-        // this replica remembers.
+        // The store has lost data if its record is older than the one this replica has seen, or if
+        // its epoch (the leading part of the version) has risen. In that case, fail the commit,
+        // because a sync must first write back the records that this replica remembers.
         let seen = self.seen().version(about);
         if seen.is_some_and(|seen| version < seen || version.epoch > seen.epoch) {
             return Err(StoreError::Repairing);
@@ -336,8 +338,8 @@ impl RedisStore {
         self.invoke(call).await
     }
 
-    /// Writes this replica's entry in one of the fleet-wide hashes, and returns all unexpired
-    /// entries as (replica, bytes) pairs.
+    /// Writes `own` as this replica's entry in the fleet-wide Redis hash named `noun`, and returns
+    /// the unexpired entries of all replicas as (replica name, bytes) pairs.
     async fn share(&self, noun: &str, own: Vec<u8>) -> Result<Vec<(Vec<u8>, Vec<u8>)>, StoreError> {
         let group = Group::FLEET;
         let mut call = self.scripts.heartbeat.key(group.key("meta"));
@@ -393,7 +395,8 @@ fn unreadable(
 
 /// Converts Redis pub/sub messages into change notifications (`Hint`).
 struct Hinter {
-    /// The suffix that identifies the channels of this store's database.
+    /// The name suffix of the pub/sub channels that belong to this store's Redis database. Messages
+    /// on other channels are ignored.
     suffix: String,
     hints: broadcast::Sender<Hint>,
 }
@@ -417,7 +420,7 @@ impl LinkEvents for Hinter {
             Some((b'*', _)) => Some(Hint::Everything),
             _ => None,
         };
-        // An error means no subscribers, which is fine.
+        // Ignore a send error, which only means that nobody is subscribed to change notifications.
         let _ = hint.map(|hint| self.hints.send(hint));
     }
 }
@@ -489,7 +492,8 @@ impl Store for RedisStore {
             let own = codec::encode_diversions(&own);
             let live = self.share("diversions", own).await?.into_iter();
             let others = live.filter(|(name, _)| name != self.replica.as_str().as_bytes());
-            // Skip entries that cannot be decoded. These counts are only for display.
+            // Skip a replica's counts of rerouted and rejected requests if they cannot be decoded.
+            // This is harmless because the counts are only for display.
             let views = others.filter_map(|(_, bytes)| codec::decode_diversions(&bytes).ok());
             Ok(views.flatten().collect())
         })
@@ -498,7 +502,7 @@ impl Store for RedisStore {
     fn share_usage(&self, own: UsageRegister) -> Answer<'_, Vec<(ReplicaId, UsageRegister)>> {
         Box::pin(async move {
             let live = self.share("usage", codec::encode_usage(&own)).await?;
-            // Treat a replica whose usage cannot be decoded as if it shared none.
+            // Skip a replica whose usage data cannot be decoded, as if it had shared no usage data.
             let all = live.iter().filter_map(|(name, bytes)| {
                 let name = ReplicaId::new(str::from_utf8(name).ok()?);
                 Some((name, codec::decode_usage(bytes).ok()?))

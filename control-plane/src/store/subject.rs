@@ -1,6 +1,6 @@
-//! Abstracts over the two things that the store keeps records of: backends and services. They
-//! differ only in their record and snapshot types, so each store is written once for any
-//! [`Subject`].
+//! Abstracts over the two things that the store keeps records of: backends and services. The two
+//! differ only in the types of their records and statistics, so each store implementation is
+//! written once for any [`Subject`].
 
 use std::fmt;
 
@@ -20,9 +20,9 @@ use super::{
 pub enum About {
     /// The fleet as a whole, which has events and no record.
     Fleet,
-    /// A backend.
+    /// One backend, whose record holds the state of its breaker.
     Backend(BackendName),
-    /// A service.
+    /// One service, whose record holds its failover state.
     Service(ServiceName),
 }
 
@@ -65,11 +65,12 @@ impl From<ServiceName> for About {
     }
 }
 
-/// The name of a backend or service, which has a committed record and a snapshot from each replica.
+/// The name of a backend or service. Under each name, the store keeps one record that all replicas
+/// share, and a snapshot of statistics from each replica.
 pub(super) trait Subject: Clone + Ord + Into<About> + Send {
-    /// The type of the committed record.
+    /// The type of the record that all replicas share through the store.
     type Record: Clone + PartialEq + Send;
-    /// The type of one replica's snapshot.
+    /// The type of the statistics that one replica shares about its own agents.
     type View: Clone + Send;
 
     fn version(record: &Self::Record) -> Version;
@@ -78,7 +79,8 @@ pub(super) trait Subject: Clone + Ord + Into<About> + Send {
     /// Encodes a record without its version, which the store keeps separately.
     fn encode(record: &Self::Record) -> Vec<u8>;
     fn decode(bytes: &[u8], version: Version) -> Result<Self::Record, Unreadable>;
-    /// Returns the raw fields of an encoded record that only a later version understands.
+    /// Returns the raw bytes of those fields in an encoded record that only a later version of
+    /// Rampmeter understands.
     fn unknown_fields(bytes: &[u8]) -> Vec<u8>;
 
     fn encode_view(view: &Self::View) -> Vec<u8>;

@@ -15,12 +15,13 @@ pub(super) fn backend(name: &str) -> BackendName {
     BackendName::parse(name).expect("a backend's name")
 }
 
-/// Returns an open breaker record with version (0, 0). Tests tell records apart by `until`.
+/// Returns the record of an open breaker, with version (0, 0). Tests tell records apart by `until`,
+/// the time at which the open period ends.
 pub(super) fn open_until(until: u64) -> Record {
     held(Version::default(), until)
 }
 
-/// Returns an open breaker record with the given version, as an agent might hold it.
+/// Returns the record of an open breaker with the given version, like the copy that an agent keeps.
 pub(super) fn held(version: Version, until: u64) -> Record {
     let fleet = Circuit::Open {
         since: Timestamp::from_millis(1),
@@ -50,7 +51,7 @@ pub(super) fn until(record: &Record) -> u64 {
     }
 }
 
-/// Returns a backend snapshot that contains the given number of requests.
+/// Returns one replica's statistics for a backend that has received the given number of requests.
 pub(super) fn view(requests: u64) -> ReplicaView {
     let mut total = Window::default();
     let counts = Counts {

@@ -13,8 +13,9 @@ use breaker_core::{
 /// gives the fleet's statistics.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct ReplicaView {
-    /// The request outcomes that the breaker is evaluated on. The code that reads a snapshot must
-    /// set `agents_known` and `agents_reporting` itself, counting over all replicas.
+    /// The request outcomes from which the breaker decides whether to open. The code that reads
+    /// this field must set `agents_known` and `agents_reporting` itself, because those are counted
+    /// over all replicas.
     pub fleet: FleetView,
     /// The largest `Retry-After` value that an agent has recently received from the backend.
     pub max_retry_after: Option<Duration>,
@@ -28,28 +29,32 @@ pub struct ReplicaView {
     /// The latency histogram, as pairs of a `breaker_core::histogram` bucket and a count, sorted by
     /// bucket.
     pub latency: Vec<(u32, u32)>,
-    /// A few agents that could send a trial request.
+    /// A few agents that could send a trial request, which tests whether the backend has recovered.
     pub candidates: Vec<TrialCandidate>,
     /// The demand that the failover plan directs to this backend, in requests per second over the
     /// last ten seconds.
     pub directed: ByPriority,
-    /// The requests per second that completed without an overload response, over the last ten
-    /// seconds.
+    /// The rate of requests that the backend completed without signalling overload, per second over
+    /// the last ten seconds.
     pub accepted: f64,
-    /// Requests rejected by the throttle, the ramp or an agent's own limit. Rejections by an
-    /// agent's limit are stored in the `overloads` count. See `breaker_core::Load`.
+    /// The requests that were rejected to protect the backend: by the fleet-wide throttle, by the
+    /// gradual ramp-up after an outage, or by an agent's own limit. Rejections by an agent's limit
+    /// are stored in the `overloads` count. `breaker_core::Load` is computed from these counts.
     pub metered: Window,
     /// The health check results, per endpoint and POP.
     pub endpoints: Vec<EndpointView>,
     /// The number of requests that are waiting for response headers.
     pub waiting: u64,
-    /// The second largest `Retry-After` value among the agents.
+    /// The second largest `Retry-After` value that the agents have received from the backend,
+    /// counting one value per agent.
     pub second_retry_after: Option<Duration>,
-    /// The total latency of recent requests that have a known baseline latency, in microseconds.
+    /// The total latency, in microseconds, of the recent requests whose usual (baseline) latency is
+    /// known. Comparing this total with `usual_us` shows how much the backend has slowed down.
     pub took_us: u64,
-    /// The total baseline latency of the requests counted in `took_us`, in microseconds.
+    /// The total time that the requests counted in `took_us` would have taken at their usual
+    /// (baseline) latency, in microseconds.
     pub usual_us: u64,
-    /// The number of requests counted in `took_us`.
+    /// The number of requests whose latencies are summed in `took_us`.
     pub timed: u64,
     /// The number of requests waiting in agents' queues.
     pub queued: u64,
@@ -76,7 +81,9 @@ impl ReplicaView {
         observed
     }
 
-    /// Returns the `Retry-After` value to act on. See [`Observations::believed_retry_after`].
+    /// Returns the `Retry-After` value that the breaker should act on.
+    /// [`Observations::believed_retry_after`] chooses it from the two largest values that agents
+    /// received from the backend.
     pub fn retry_after(&self) -> Option<Duration> {
         self.observations(0.0).believed_retry_after()
     }
@@ -110,7 +117,7 @@ impl ReplicaView {
             && self.endpoints.is_empty()
     }
 
-    /// Returns the backend's load, which is the input for the throttle.
+    /// Returns the backend's load, from which the throttle decides how much traffic to admit.
     pub fn load(&self, suspects: &[Suspect], since: Timestamp, now: Timestamp) -> Load {
         let (view, metered) = (&self.fleet, &self.metered);
         Load::of(view, metered, self.directed, suspects, since, now)
@@ -184,20 +191,22 @@ pub struct EndpointView {
 /// replicas gives the fleet's values.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct ServiceView {
-    /// The demand in requests per second, grouped by the agents' order of preferred regions.
+    /// The service's demand in requests per second. Agents that prefer the regions in the same
+    /// order share one entry.
     pub origins: BTreeMap<RegionOrder, ByPriority>,
     /// The request outcomes, in requests per second over the last ten seconds.
     pub rates: CallerView,
     /// The request outcomes over the last second, which are used to decide whether to abort a
-    /// drill.
+    /// failover drill.
     pub recent: CallerView,
-    /// The ID of the running drill, and the request counts since this replica learned of it.
+    /// The ID of the running failover drill, and the counts of request outcomes from the time this
+    /// replica learned of the drill.
     pub drill: Option<(String, CallerView)>,
     /// A sparse histogram of the latency over the last one to two seconds. It is filled only while
     /// a drill is running.
     pub latency: Vec<(u32, u32)>,
-    /// The demand on the service's quota, keyed by the hash of the quota key. The hash is 0 if the
-    /// quota has no key.
+    /// The demand on the service's rate quota for each quota key (the value by which requests are
+    /// counted separately), indexed by the key's hash. The hash is 0 if the quota has no key.
     pub quotas: BTreeMap<u64, QuotaView>,
 }
 
@@ -214,8 +223,9 @@ impl ServiceView {
     }
 }
 
-/// Sums everything except `quotas`, which are handled separately. Drill counts are summed for only
-/// one drill, because replicas may briefly disagree about which is running.
+/// Sums the replicas' statistics for a service, except for `quotas`, which are handled separately.
+/// Request counts are summed for only one failover drill, because replicas may briefly disagree
+/// about which drill is running.
 impl Sum for ServiceView {
     fn sum<I: Iterator<Item = Self>>(views: I) -> Self {
         let mut sum = Self::default();
@@ -249,23 +259,26 @@ pub struct CallerView {
     pub refused: f64,
     /// The rejected requests that were shed because the failover plan had no capacity for them.
     pub shed: f64,
-    /// Requests that would have been rejected if the service were not in SHADOW mode.
+    /// Requests that would have been rejected, but were let through because the service is in
+    /// SHADOW mode, which only observes.
     pub shadowed: f64,
     /// Requests rejected for exceeding a quota. These are not included in any other field.
     pub over_quota: f64,
 }
 
-/// The demand on one quota key at one replica's agents.
+/// The requests that one replica's agents counted against a rate quota, for one value of the
+/// quota's key.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct QuotaView {
-    /// The rate of all requests, in requests per second.
+    /// The rate of all requests with this quota key, whether admitted or rejected, in requests per
+    /// second.
     pub wanted: f64,
     /// The rate of requests that the quota admitted, in requests per second.
     pub admitted: f64,
-    /// The number of agents that have demand.
+    /// The number of agents that receive requests with this quota key.
     pub agents: u32,
-    /// Whether the replica divides the rate by max-min fairness. Older versions divide it by demand
-    /// alone.
+    /// Whether the replica divides the quota's rate among agents by max-min fairness. Replicas of
+    /// older versions divide the rate in proportion to demand.
     pub fair: bool,
 }
 

@@ -1,7 +1,7 @@
 //! Buffers the allowances that are waiting to be sent to one agent. An allowance is either the
-//! agent's share of a concurrency limit, or a list of heavy clients whose requests it should shed
-//! first. Only the newest for each backend and service is kept, so a slow agent cannot make the
-//! buffer grow.
+//! agent's share of a concurrency limit, or a list of the busiest clients, whose requests the agent
+//! should shed first. Only the newest allowance for each backend and service is kept, so that a
+//! slow agent cannot make the buffer grow.
 
 use std::sync::{
     Mutex, MutexGuard, PoisonError,
@@ -31,8 +31,8 @@ impl Outbox {
         self.grants_limits.load(Relaxed)
     }
 
-    /// Notifies the agent that this replica grants concurrency limits, and queues `grant` if there
-    /// is one.
+    /// Queues a message telling the agent that this replica manages concurrency limits. If `grant`
+    /// is given, the message also carries the agent's share of one backend's limit.
     pub(super) fn put_limit(&self, grant: Option<v1::LimitGrant>) {
         let mut waiting = self.lock();
         self.grants_limits.store(true, Relaxed);
@@ -53,7 +53,8 @@ impl Outbox {
         self.filled.notify_one();
     }
 
-    /// Waits until allowances may have been queued. This method is cancel safe.
+    /// Waits until there may be new concurrency shares or lists of heavy clients to send to the
+    /// agent. This method is cancel safe.
     pub(crate) async fn filled(&self) {
         self.filled.notified().await;
     }

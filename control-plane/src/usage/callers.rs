@@ -1,8 +1,8 @@
-//! Finds the heavy clients of a service that is shedding load, so that agents can shed their
-//! requests first.
+//! Finds the clients that send the most requests to a service that is shedding load, so that agents
+//! can shed the requests of these heavy clients first.
 //!
-//! Clients are counted separately for each group of POPs with the same region order (`Origin`),
-//! because each group has its own shares in the failover plan.
+//! POPs that prefer the regions in the same order form a group (`Origin`). Clients are counted
+//! separately for each group, because the failover plan routes each group's traffic separately.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -14,11 +14,13 @@ use rampmeter_api::{
 
 use super::Others;
 
-/// The time constant with which request counts decay.
+/// The time constant with which the clients' request counts decay exponentially, so that recent
+/// requests count most.
 const FADES: Duration = Duration::from_secs(3);
 
-/// The maximum number of clients counted per POP group between two passes, and the number kept
-/// after each pass.
+/// Limits on the number of clients that are tracked for each group of POPs. Up to `COUNTED` clients
+/// are counted between two exchanges with the other replicas, and each exchange keeps only the
+/// `KEPT` busiest.
 const COUNTED: usize = 4096;
 const KEPT: usize = 64;
 
@@ -41,11 +43,12 @@ pub(super) struct Callers(BTreeMap<Origin, OfOrigin>);
 #[derive(Debug, Default)]
 struct OfOrigin {
     own: Counts,
-    /// The requests in `own` that the failover plan leaves out, because they were discarded as
-    /// implausible.
+    /// The number of requests in `own` that the failover plan does not allow for, because the
+    /// demand that agents reported was implausibly high and was partly discarded.
     unplanned: f64,
     faded: Timestamp,
-    /// The heavy clients across all replicas, as of the last pass.
+    /// The clients that send a large share of the requests, counted over all replicas at the last
+    /// exchange. Agents shed these clients' requests first.
     heavy: Vec<v1::Caller>,
     unplanned_share: f64,
 }
@@ -58,9 +61,10 @@ struct Counts {
 }
 
 impl Callers {
-    /// Records an agent's report of its busiest clients, and returns the list of heavy clients to
-    /// send back. `believed` is the agent's accepted demand in requests per second, and
-    /// `unbelieved` is the fraction of its reported demand that was discarded.
+    /// Records an agent's report of its busiest clients, and returns the fleet-wide list of heavy
+    /// clients to send back to the agent. `believed` is the part of the agent's reported demand
+    /// that was accepted as plausible, in requests per second. `unbelieved` is the fraction that
+    /// was discarded as implausible.
     pub(super) fn record(
         &mut self,
         origin: Origin,
@@ -125,7 +129,8 @@ impl Callers {
         self.0.iter().map(register).collect()
     }
 
-    /// Combines this replica's counts with those of the other replicas to find the heavy clients.
+    /// Adds the other replicas' request counts to this replica's, to find the clients that send a
+    /// large share of the whole fleet's requests.
     pub(super) fn learn(&mut self, others: &Others) {
         for ((service, order), of_origin) in &mut self.0 {
             let mut counts = of_origin.own.clone();

@@ -8,7 +8,8 @@ use rampmeter_api::store::DrainRegister;
 
 use super::Others;
 
-/// How long an agent's count stays valid. Agents repeat a non-zero count once per second.
+/// How long an agent's count of the requests and connections that remain at a drained backend stays
+/// valid. Agents repeat a non-zero count once per second.
 const VALID: Duration = Duration::from_millis(2500);
 
 #[derive(Debug, Default)]
@@ -26,7 +27,8 @@ impl Drains {
         agents.insert(agent.clone(), (count, now));
     }
 
-    /// Drops expired counts, and returns the total for each backend to share with other replicas.
+    /// Returns how many requests and connections this replica's agents still have at each drained
+    /// backend, to share with other replicas. Expired reports are dropped first.
     pub(super) fn register(&mut self, now: Timestamp) -> Vec<DrainRegister> {
         self.0.retain(|_, agents| {
             agents.retain(|_, (_, at)| now.since(*at) < VALID);

@@ -17,7 +17,8 @@ pub(super) struct Endpoints(BTreeMap<BackendName, Ready>);
 #[derive(Debug, Default)]
 struct Ready {
     agents: BTreeMap<AgentId, (u32, Timestamp)>,
-    /// The median count across all replicas. The last value is kept while no agent reports.
+    /// The median number of ready endpoints that the agents of all replicas report. The last value
+    /// is kept while no agent reports.
     last: Option<u32>,
 }
 
@@ -36,8 +37,8 @@ impl Endpoints {
         before.is_none_or(|(before, _)| before != ready)
     }
 
-    /// Drops expired counts and backends that are not `wanted`, and returns the remaining counts to
-    /// share with other replicas.
+    /// Returns the number of ready endpoints of each backend, to share with other replicas. Expired
+    /// reports, and backends for which `wanted` returns false, are dropped first.
     pub(super) fn register(
         &mut self,
         wanted: impl Fn(&BackendName) -> bool,
@@ -80,8 +81,8 @@ impl Ready {
 }
 
 /// Returns the median of the endpoint counts that agents report, given as (count, number of agents)
-/// pairs. If there are two middle values, the higher is used. Otherwise, with only two agents, one
-/// that reports zero endpoints could take the region out of service.
+/// pairs. If there are two middle values, the higher is used, so that one of only two agents cannot
+/// take a region out of service by reporting zero endpoints.
 fn median(counts: impl Iterator<Item = (u32, u32)>) -> Option<u32> {
     let mut counts = Vec::from_iter(counts);
     counts.sort_unstable();

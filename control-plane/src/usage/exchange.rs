@@ -1,6 +1,6 @@
-//! The loop that exchanges usage snapshots with other replicas and acts on the totals: it grants
-//! concurrency slots, updates capacities and rolls back splits. It runs more often while there is
-//! usage that changes quickly.
+//! The loop that exchanges usage data with other replicas and acts on the totals: it divides
+//! concurrency limits among agents, updates backends' capacities and rolls back failing traffic
+//! splits. The loop runs more often while there is usage that changes quickly.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -17,23 +17,29 @@ use crate::{
     splits::SplitName,
 };
 
-/// The intervals between two exchanges. `QUICK` applies while there are concurrency slots or
-/// limits, splits with traffic or requests under a quota, `BUSY` while there is anything else to
-/// share, and `IDLE` otherwise.
+/// The intervals at which usage data is exchanged with other replicas:
+///
+/// * `QUICK` applies while concurrency limits are active, or requests pass through a traffic split
+///   or a quota.
+/// * `BUSY` applies while there is anything else to share.
+/// * `IDLE` applies the rest of the time.
 pub(super) const QUICK: Duration = Duration::from_millis(100);
 
 const BUSY: Duration = Duration::from_millis(250);
 
 const IDLE: Duration = Duration::from_secs(1);
 
-/// The minimum interval between two exchanges when one is requested early.
+/// The minimum interval between two exchanges of usage data with other replicas, even if an early
+/// exchange is requested.
 const HURRIED: Duration = Duration::from_millis(20);
 
-/// The time added to the `QUICK` interval for each agent, because every pass visits all agents.
+/// The time per agent by which the `QUICK` interval between usage exchanges is lengthened, because
+/// every exchange has to visit all agents.
 pub(super) const FOR_EACH_AGENT: Duration = Duration::from_micros(50);
 
-/// Exchanges usage with other replicas and updates agents' grants until the process shuts down, and
-/// then releases this replica's concurrency slots.
+/// Exchanges usage data with other replicas and updates each agent's share of the fleet-wide
+/// limits, until the process shuts down. Then releases this replica's share of the concurrency
+/// limits.
 pub(crate) async fn run(plane: Arc<Plane>) {
     let mut configured = Configured::default();
     while !*plane.ending.borrow() {
@@ -63,7 +69,8 @@ pub(crate) async fn run(plane: Arc<Plane>) {
     plane.usage.has_left.send_replace(true);
 }
 
-/// The parts of the fleet file that the exchange loop needs, cached for each revision.
+/// The settings from the fleet file that the usage exchange between replicas needs. They are cached
+/// until the file's revision changes.
 #[derive(Default)]
 struct Configured {
     revision: u64,
@@ -187,7 +194,8 @@ fn follow_endpoints(plane: &Plane, configured: &Configured) {
     }
 }
 
-/// Rolls back every split whose target performs clearly worse than the original service.
+/// Rolls back every traffic split whose target service performs clearly worse than the original
+/// service.
 async fn judge_splits(plane: &Plane) {
     let verdicts = {
         let state = plane.usage.lock();

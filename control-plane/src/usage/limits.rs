@@ -32,8 +32,8 @@ use crate::{
     store::ReplicaId,
 };
 
-/// How long another replica's snapshot is used after it last changed. A live replica's rates change
-/// on every pass, so an unchanged snapshot is stale.
+/// How long another replica's data about a concurrency limit is still used after the data last
+/// changed. A live replica's request rates change with every update, so unchanged data is stale.
 const REGISTER_COUNTS_FOR: Duration = Duration::from_millis(2500);
 
 #[derive(Debug, Default)]
@@ -42,7 +42,8 @@ pub(crate) struct Limits(Mutex<State>);
 #[derive(Debug, Default)]
 struct State {
     pools: IndexMap<BackendName, Pool>,
-    /// The other replicas' snapshots for each backend, with the time at which each last changed.
+    /// For each backend, the demand and concurrency-limit state that each other replica has shared,
+    /// with the time at which that data last changed.
     others: BTreeMap<BackendName, BTreeMap<ReplicaId, (v1::LimitRegister, Timestamp)>>,
     /// The agents that have not yet been notified that this replica grants concurrency limits.
     new: BTreeSet<breaker_core::AgentId>,
@@ -107,8 +108,9 @@ impl Limits {
         Some(explain::limit(&limit) + &heavy.unwrap_or_default())
     }
 
-    /// Returns whether a backend is or may be used by agents that cannot enforce a concurrency
-    /// limit (older versions, Envoy and HAProxy), and so needs a throttle instead.
+    /// Returns whether a backend needs a throttle, which admits a fixed fraction of requests,
+    /// instead of a concurrency limit. That is the case if the backend may be used by agents that
+    /// cannot enforce such a limit (older versions, Envoy and HAProxy).
     pub(crate) fn needs_share(&self, name: &BackendName, now: Timestamp) -> bool {
         lock(&self.0)
             .pools
@@ -116,8 +118,8 @@ impl Limits {
             .is_none_or(|pool| pool.needs_share(now))
     }
 
-    /// Returns the encoded snapshots to share with other replicas, and whether any concurrency
-    /// limit is active.
+    /// Returns two values: the encoded demand and limit state of each backend, to share with other
+    /// replicas, and whether any concurrency limit is active.
     pub(super) fn register(&self) -> (Vec<Vec<u8>>, bool) {
         let pools = &lock(&self.0).pools;
         let registers = pools.iter().filter_map(|(name, pool)| pool.register(name));
@@ -182,8 +184,9 @@ impl Limits {
                 plane.usage.hurry();
             }
         }
-        // Tell newly connected agents that this replica manages concurrency limits only after their
-        // first shares are queued. Until then, they keep using their local limits.
+        // Tell newly connected agents that this replica manages concurrency limits. This comes
+        // after their first shares of the limits are queued, because agents stop using their local
+        // limits once they are told.
         for session in std::mem::take(&mut state.new)
             .iter()
             .filter_map(|agent| plane.agents.get(agent))
@@ -193,8 +196,8 @@ impl Limits {
     }
 }
 
-/// Updates the concurrency limits and agents' grants until the process exits. This loop never waits
-/// for the store.
+/// Periodically updates each backend's concurrency limit and each agent's share of that limit,
+/// until the process exits. This loop never waits for the store.
 pub(crate) async fn run(plane: Arc<Plane>) {
     while pause(
         &plane,

@@ -10,16 +10,19 @@ use rampmeter_api::{store::LoadRegister, v1};
 use super::Others;
 use crate::store::ReplicaId;
 
-/// How long an agent's reported load is used, unless a newer value replaces it.
+/// How long a backend's load value, as relayed by one agent, stays valid if no newer value replaces
+/// it.
 const VALID: Duration = Duration::from_secs(2);
 
-/// The time constant with which the count of responses decays.
+/// The time constant with which the count of a backend's responses decays, so that the count
+/// reflects the recent response rate.
 const FADES: Duration = Duration::from_millis(1500);
 
-/// The maximum number of responses accepted in one report.
+/// The maximum number of backend responses that are counted from one agent's load report.
 const MOST_ANSWERS: u64 = 1_000_000;
 
-/// A backend's reported load, and the resulting limit in requests per second.
+/// The load that a backend reports about itself, and the limit on its requests per second that is
+/// derived from that load.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct LoadLimit {
     pub(crate) load: f64,
@@ -36,7 +39,8 @@ pub(super) struct Loads {
 #[derive(Debug)]
 struct OfBackend {
     full_at: f64,
-    /// The mean load that each agent last reported, and the time of that report.
+    /// For each agent, the mean load that the backend announced to that agent, and the time at
+    /// which the agent reported it.
     loads: BTreeMap<AgentId, (f64, Timestamp)>,
     /// Decaying sums of the number of responses and of the seconds in which they arrived. Their
     /// ratio is the response rate.
@@ -44,7 +48,8 @@ struct OfBackend {
     faded: Timestamp,
     reported: Timestamp,
     limiter: LoadLimiter,
-    /// The backend's load across all replicas, as of the last pass.
+    /// The load that the backend reports about itself, averaged over the agents of all replicas at
+    /// the last exchange.
     load: f64,
 }
 
@@ -77,7 +82,8 @@ impl Loads {
         self.limits.get(name).copied()
     }
 
-    /// Drops expired load values, and returns the rest to share with other replicas.
+    /// Returns each backend's self-reported load, to share with other replicas. Expired load values
+    /// are dropped first.
     pub(super) fn register(&mut self, now: Timestamp) -> Vec<LoadRegister> {
         self.own.retain(|_, of_backend| {
             of_backend.fade(now);
@@ -88,9 +94,9 @@ impl Loads {
         all.map(|(name, own)| own.register(name)).collect()
     }
 
-    /// Updates the rate limits from the load across all replicas, and returns the services whose
-    /// limits changed. Every replica computes a limit, but all use the one from the replica whose
-    /// name sorts first, so that their failover plans agree.
+    /// Updates each backend's rate limit from the load seen across all replicas, and returns the
+    /// services whose limits changed. Every replica computes a limit, but all of them use the limit
+    /// of the replica whose name sorts first, so that their failover plans agree.
     pub(super) fn learn(
         &mut self,
         me: &ReplicaId,

@@ -14,15 +14,16 @@ use rampmeter_api::store::QuotaCountsRegister;
 use super::Others;
 use crate::store::ReplicaId;
 
-/// The number of recent batches repeated in each snapshot.
+/// The number of recent batches of request counts that a replica repeats each time it shares its
+/// usage, in case another replica has missed a batch.
 const BATCHES: usize = 8;
 
-/// The maximum number of quota keys in a batch, which limits a snapshot to about 100 KiB. The keys
-/// closest to their quota are kept.
+/// The maximum number of quota keys in one batch of request counts, which limits the data that a
+/// replica shares to about 100 KiB. The keys that are closest to exhausting their quota are kept.
 const KEYS: usize = 200;
 
-/// The maximum number of counts from other replicas that are buffered for the next pass of the
-/// granting loop.
+/// The maximum number of request counts from other replicas that are buffered until the loop that
+/// divides the quotas collects them.
 const WAITING: usize = 20_000;
 
 /// The number of requests received and admitted under one quota key.
@@ -41,18 +42,21 @@ impl AddAssign for QuotaCounts {
 
 #[derive(Debug, Default)]
 pub(super) struct Quotas {
-    /// This replica's counts since the last batch, each with the rate of its quota.
+    /// This replica's request counts that have not yet been sent to other replicas, keyed by
+    /// service and quota key. Each comes with the rate that its quota allows.
     unsent: BTreeMap<(ServiceName, u64), (QuotaCounts, f64)>,
     batches: VecDeque<Vec<QuotaCountsRegister>>,
     batch: u64,
-    /// The number of the newest batch read from each replica.
+    /// For each other replica, the sequence number of the newest batch of request counts that has
+    /// been read, so that no batch is counted twice.
     read: BTreeMap<ReplicaId, u64>,
     of_others: BTreeMap<String, Vec<(u64, QuotaCounts)>>,
 }
 
 impl Quotas {
-    /// Adds this replica's counts to the next batch, and returns the counts received from other
-    /// replicas. Each item of `own` is a quota key, its counts and the quota's rate.
+    /// Queues this replica's request counts for a service's quota to be sent to other replicas, and
+    /// returns the counts received from those replicas. Each item of `own` is a quota key, its
+    /// counts and the rate that the quota allows.
     pub(super) fn exchange(
         &mut self,
         service: &ServiceName,
@@ -65,7 +69,8 @@ impl Quotas {
         self.of_others.remove(service.as_str()).unwrap_or_default()
     }
 
-    /// Completes the current batch, and returns the recent batches to share with other replicas.
+    /// Puts the unsent request counts into a new numbered batch, and returns the most recent
+    /// batches to share with other replicas.
     pub(super) fn register(&mut self) -> Vec<QuotaCountsRegister> {
         self.batch += 1;
         let mut unsent = Vec::from_iter(std::mem::take(&mut self.unsent));
@@ -90,7 +95,8 @@ impl Quotas {
         self.batches.clear();
     }
 
-    /// Collects the batches from other replicas that have not been read before.
+    /// Collects the request counts in the other replicas' batches, skipping the batches that have
+    /// already been read.
     pub(super) fn learn(&mut self, others: &Others) {
         if self.of_others.values().map(Vec::len).sum::<usize>() > WAITING {
             self.of_others.clear();
@@ -101,7 +107,8 @@ impl Quotas {
             let newest = register.quotas.iter().map(|entry| entry.batch).max();
             let newest = newest.unwrap_or(read);
             self.read.insert(replica.clone(), newest);
-            // A replica that has restarted under its old name counts from 1 again.
+            // If the batch number went down, the replica has restarted under its old name and
+            // numbers its batches from 1 again, so read all of them.
             let read = if newest < read { 0 } else { read };
             for entry in register.quotas.iter().filter(|entry| entry.batch > read) {
                 let (wanted, admitted) = (entry.wanted, entry.admitted);

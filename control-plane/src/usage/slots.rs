@@ -1,12 +1,13 @@
-//! Enforces a backend's `limits.fleet_concurrency` by dividing it into concurrency slots, first
-//! among replicas and then among each replica's agents.
+//! Enforces a backend's `limits.fleet_concurrency` by dividing the limit into slots, each of which
+//! allows one request in flight. Slots are divided first among replicas and then among each
+//! replica's agents.
 //!
 //! A slot is granted only after its previous holder has released it. An agent has released a slot
 //! once it has confirmed a smaller grant and has fewer requests in flight.
 //!
 //! Each replica writes a claim to the store, which is the number of slots that it uses, and
-//! releases slots by writing a smaller claim. It reads the other replicas' claims in the same
-//! atomic step, so if two replicas claim the same slot, at least the second one notices.
+//! releases slots by writing a smaller claim. The replica reads the other replicas' claims in the
+//! same atomic step, so if two replicas claim the same slot, at least the second one notices.
 //!
 //! A replica that cannot read the claims instead takes an equal share for each of its agents, as
 //! the agents themselves would if they were cut off. A replica that shuts down releases the slots
@@ -25,14 +26,15 @@ use crate::{agents::Session, store::ReplicaId};
 /// limit. For example, 10 slots for 3 busy agents leave one over, which the agents hold in turn.
 const TURN: Duration = Duration::from_millis(500);
 
-/// The inputs for one pass of dividing concurrency slots.
+/// The inputs for one round of dividing the backends' concurrency limits among replicas and agents.
 pub(super) struct Round<'a> {
     pub(super) me: &'a ReplicaId,
     /// This replica's agents, including those that recently disconnected unexpectedly.
     pub(super) sessions: &'a [Arc<Session>],
     /// The number of agents across all replicas.
     pub(super) agents_known: u32,
-    /// Whether this replica is partitioned and cannot read the other replicas' claims.
+    /// Whether this replica is cut off from the store, and so cannot read how much of each
+    /// concurrency limit the other replicas have claimed.
     pub(super) is_apart: bool,
     pub(super) now: Timestamp,
 }
@@ -40,31 +42,36 @@ pub(super) struct Round<'a> {
 #[derive(Debug, Default)]
 pub(super) struct Slots(BTreeMap<BackendName, Pool>);
 
-/// One backend's concurrency slots at this replica.
+/// This replica's part of one backend's fleet-wide concurrency limit. The limit is counted in
+/// slots, each of which allows one request in flight.
 #[derive(Debug, Default)]
 struct Pool {
     limit: u32,
-    /// The agents that hold slots, keyed by session number.
+    /// The agents among which this replica divides its part of the concurrency limit, keyed by
+    /// session number.
     holders: BTreeMap<u64, Holder>,
-    /// The number of slots reserved for agents that are cut off from the control plane.
+    /// The number of concurrent requests that is set aside for agents that have lost their
+    /// connection to the control plane, because those agents may still be sending.
     reserved: u32,
-    /// This replica's fair share of the slots. `claimed` is the number it has claimed, and `usable`
-    /// is the part of that claim that no other replica has also claimed.
+    /// Three parts of the concurrency limit: `part` is this replica's fair share, `claimed` is what
+    /// this replica has claimed in the store, and `usable` is the part of that claim that no other
+    /// replica has also claimed.
     part: u32,
     claimed: u32,
     usable: u32,
 }
 
-/// One agent's demand for, and grant of, a backend's concurrency slots.
+/// How many concurrent requests to a backend one agent wants, and how many it has been granted.
 #[derive(Debug, Default)]
 struct Holder {
     wanted: u32,
     /// The number of requests in flight that the agent last reported.
     in_flight: u32,
-    /// The number of slots that the agent may still be using.
+    /// The number of concurrency slots that the agent may still be using. This can exceed its
+    /// latest grant until the agent confirms that it has released the extra slots.
     occupied: u32,
-    /// The number of slots in the agent's last grant. `sequence` numbers the grants and is 0 before
-    /// the first one.
+    /// The number of concurrent requests that the agent was last granted. `sequence` numbers the
+    /// grants and is 0 before the first grant.
     granted: u32,
     alone: u32,
     sequence: u64,
@@ -81,8 +88,9 @@ impl Round<'_> {
         all.filter(move |session| !features::lacks(level(session), "fleet_concurrency"))
     }
 
-    /// Returns a pseudo-random rank that decides which replicas or agents get the leftover slots.
-    /// The order changes every `TURN`.
+    /// Returns a pseudo-random rank for a replica or agent, which decides who gets the remainder
+    /// when a concurrency limit does not divide evenly. The ranks change once per `TURN` interval,
+    /// so that the remainder rotates.
     fn rank(&self, name: &str) -> u64 {
         let (turn, name) = (
             self.now.as_millis() / TURN.as_millis() as u64,
@@ -101,14 +109,14 @@ impl Slots {
         holder.wanted = wire.wanted;
         holder.in_flight = wire.in_flight;
         if wire.sequence == holder.sequence {
-            // Cap the reported value, so that an agent cannot occupy slots that it was never
-            // granted.
+            // Cap the reported number of requests in flight, so that an agent cannot occupy more of
+            // the concurrency limit than it was granted.
             holder.occupied = wire.in_flight.min(holder.occupied).max(holder.granted);
         }
     }
 
-    /// Computes this replica's claims on concurrency slots, given the last known claims of the
-    /// `others`.
+    /// Computes how much of each backend's concurrency limit this replica claims, given the last
+    /// known claims of the other replicas (`others`).
     pub(super) fn claim(
         &mut self,
         limits: &[(BackendName, u32)],
@@ -126,9 +134,9 @@ impl Slots {
         limits.iter().map(claim).collect()
     }
 
-    /// Returns the slots that a replica still claims as it shuts down and its agents lose their
-    /// grants. Each claim covers the requests that may still be in flight. The claims expire
-    /// together with the replica's usage snapshot in the store.
+    /// Gives up the unused part of each concurrency limit as this replica shuts down and its agents
+    /// lose their shares. Returns the claims that remain, which cover the requests that may still
+    /// be in flight. Those claims expire together with the replica's usage data in the store.
     pub(super) fn release(&mut self) -> Vec<SlotsRegister> {
         let pools = std::mem::take(&mut self.0).into_iter();
         let claims = pools.map(|(name, pool)| {
@@ -144,9 +152,9 @@ impl Slots {
     }
 
     /// Grants concurrency slots to agents, up to the number that this replica has claimed. `others`
-    /// holds the other replicas' claims, or is `None` if they could not be read. In that case the
-    /// replica keeps its previous slots, until the failure has lasted long enough for it to count
-    /// as partitioned.
+    /// holds the other replicas' claims, or is `None` if the claims could not be read. Without
+    /// them, this replica keeps its previous slots until the failure has lasted long enough to
+    /// count as a partition.
     pub(super) fn grant(&mut self, round: &Round<'_>, others: Option<&Others>) {
         for (name, pool) in &mut self.0 {
             match others {
@@ -205,8 +213,9 @@ impl Pool {
         let holder = |s: &Arc<Session>| (s.number, before.remove(&s.number).unwrap_or_default());
         self.holders = round.live().map(holder).collect();
         let (lost, alone) = (round.obeying().filter(|s| s.is_gone()), self.alone(round));
-        // Reserve slots for agents that have lost their connection, because they may still be
-        // sending requests. Reserve at most half of the limit, because they may also be dead.
+        // Reserve part of the concurrency limit for agents that have lost their connection, because
+        // they may still be sending requests. Reserve at most half of the limit, because those
+        // agents may instead be dead.
         self.reserved = sum(lost.map(|_| alone)).min(self.limit / 2);
         let mut own = SlotsRegister::default();
         own.backend = name.to_string();
@@ -244,8 +253,8 @@ impl Pool {
         let mut holders: Vec<_> = holders.collect();
         holders.sort_by_cached_key(|(session, holder)| match is_short {
             true => round.rank(session.who.agent.as_str()),
-            // Prefer agents that already hold spare slots, so that those slots do not move
-            // needlessly.
+            // There are enough concurrency slots for all agents. Give the spare slots to agents
+            // that already hold spare ones, so that slots do not move needlessly.
             false => u64::from(u32::MAX - holder.granted.saturating_sub(holder.wanted)),
         });
         let (sessions, wanted): (Vec<_>, Vec<_>) =

@@ -1,5 +1,6 @@
-//! Compares the request outcomes of each split's target with those of the original service across
-//! all replicas, and decides which splits to roll back.
+//! Decides which traffic splits to roll back. A split sends part of a service's requests to a
+//! target service, so this module compares the request outcomes of the two services across all
+//! replicas.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,8 +13,8 @@ use rampmeter_api::{store::SplitRegister, v1};
 use super::Others;
 use crate::{splits::SplitName, store::ReplicaId};
 
-/// The active splits, each with the time it was last resumed and the outcomes that this replica's
-/// agents have seen since then.
+/// The active traffic splits. Each has the time at which it was last resumed after a rollback, and
+/// the request outcomes that this replica's agents have seen after that time.
 #[derive(Debug, Default)]
 pub(super) struct Splits(BTreeMap<SplitName, (Timestamp, Option<Seen>)>);
 
@@ -23,19 +24,21 @@ struct Seen {
     users: UserGroups,
 }
 
-/// A split's request outcomes, merged over all replicas.
+/// The request outcomes of a traffic split's original service and target service, merged over all
+/// replicas.
 #[derive(Debug, Default)]
 struct Merged {
     all: Comparison,
-    /// The outcomes at the agent for which the target performs worst.
+    /// The request outcomes at the one agent where the split's target service performs worst.
     worst_agent: Comparison,
-    /// The outcomes of each replica's worst-affected group of users, merged.
+    /// The request outcomes of the users for whom the split's target service performs worst. Each
+    /// replica contributes its worst-affected group of users.
     worst_users: Comparison,
 }
 
 impl Splits {
-    /// Sets the active splits. If a split has been resumed, the outcomes from before its rollback
-    /// are discarded.
+    /// Sets which traffic splits are active. If a split has been resumed after a rollback, the
+    /// request outcomes from before the rollback are discarded.
     pub(super) fn follow(&mut self, running: BTreeSet<(SplitName, Timestamp)>) {
         let mut before = std::mem::take(&mut self.0);
         for (name, resumed) in running {
@@ -44,8 +47,8 @@ impl Splits {
         }
     }
 
-    /// Records an agent's outcomes for a split, and returns whether any request to the target
-    /// failed or was slow.
+    /// Records an agent's request outcomes for a traffic split, and returns whether any request to
+    /// the split's target service failed or was slow.
     pub(super) fn record(
         &mut self,
         name: &SplitName,
@@ -83,7 +86,8 @@ impl Splits {
         registers.collect()
     }
 
-    /// Returns the recent outcomes of a split's service and of its target, across all replicas.
+    /// Returns the recent request outcomes of a traffic split across all replicas: first for the
+    /// original service, then for the target service.
     pub(super) fn recent(
         &self,
         name: &SplitName,
@@ -93,8 +97,9 @@ impl Splits {
         self.merged(name, others, now).all.recent()
     }
 
-    /// Returns the splits that should be rolled back. Of the replicas that have outcomes for a
-    /// split, only the first by name evaluates it, so that only one event is written.
+    /// Returns the traffic splits that should be rolled back. If several replicas have request
+    /// outcomes for a split, only the replica whose name sorts first evaluates the split, so that
+    /// the rollback event is written only once.
     pub(super) fn judge(
         &self,
         me: &ReplicaId,

@@ -12,10 +12,11 @@ use rampmeter_api::store::{Peak, PeakOrigin};
 
 use crate::{journal::Record, plane::Plane};
 
-/// A service's requests per second, grouped by the POPs' order of preferred regions.
+/// A service's requests per second. POPs that prefer the regions in the same order share one entry.
 pub(super) type Demand = BTreeMap<RegionOrder, ByPriority>;
 
-/// The weight that the moving average keeps for earlier samples each time a new one is added.
+/// The factor by which the moving average of demand scales down its earlier samples each time a new
+/// sample is added.
 const KEPT: f64 = 0.9;
 
 /// The rate, in requests per second, below which demand is treated as zero.
@@ -62,8 +63,8 @@ impl MeanDemand {
     }
 }
 
-/// Adds a sample of a service's demand to its moving average, and stores a new peak if there is
-/// one.
+/// Adds a service's current demand to its moving average, and stores the average as the new peak if
+/// it clearly exceeds the stored peak.
 pub(super) fn observe(plane: &Plane, name: &ServiceName) {
     let Some(seen) = plane.board.services.get(name.as_str()) else {
         return;
@@ -78,8 +79,9 @@ pub(super) fn observe(plane: &Plane, name: &ServiceName) {
     (peak.service, peak.time_ms) = (name.to_string(), plane.clock.now().as_millis());
     for (order, sum) in &mean.sums {
         let mut origin = PeakOrigin::default();
-        // Convert the decaying sum to an average as if it already had a full history of samples.
-        // This underestimates demand at first, so the first few samples alone cannot set a peak.
+        // Convert the decaying sum of demand samples to an average, as if the sum already covered a
+        // full history of samples. This underestimates demand at first, so that the first few
+        // samples alone cannot set a peak.
         (origin.regions, origin.demand) = (
             order.iter().map(RegionName::to_string).collect(),
             sum.0.map(|rate| rate * (1.0 - KEPT)).into(),
@@ -123,8 +125,9 @@ impl Record for Peak {
     const KIND: &'static str = "peak";
     const IS_DECISION: bool = false;
     const MOST: usize = 30_000;
-    /// How long a peak is kept: one day plus one recording period. Only the highest peak of each
-    /// period is stored, so it must also cover lower peaks until the end of that period.
+    /// How long a peak in demand is kept: one day plus one recording period. The extra period is
+    /// needed because only the highest peak of each period is stored, so that peak must stand in
+    /// for lower peaks up to the end of its period.
     const KEPT_FOR: Duration = Duration::from_millis(24 * 3_600_000 + STRETCH_MS);
 
     fn key(&self) -> String {

@@ -8,7 +8,8 @@ use breaker_core::{
 };
 use rampmeter_api::v1::{self, Fate, Survival};
 
-/// The fraction of demand below which a difference is treated as a rounding error.
+/// A predicted change in traffic is ignored as a rounding error if it is smaller than this fraction
+/// of the demand.
 const NOTHING: f64 = 0.005;
 
 /// Predicts the effect of losing `region` by planning with and without it. `obstacle` is the
@@ -30,8 +31,8 @@ pub(super) fn predict(
         .origins
         .values()
         .fold(ByPriority::default(), |sum, rates| sum + *rates);
-    // If there is no demand at all, consider every POP, because any of them may get the next
-    // request.
+    // Consider only the POPs that have demand. If no POP has any, consider all of them, because any
+    // POP may get the next request.
     let origins = with
         .origins
         .iter()
@@ -157,8 +158,8 @@ fn unserved(prediction: &v1::Prediction) -> f64 {
     })
 }
 
-/// Sorts the services' predictions with the worst first, and totals those of services that have had
-/// requests.
+/// Combines the services' predictions for the loss of a region into one response, with the
+/// worst-affected service first. The totals count only services that have had requests.
 pub(super) fn sum_up(mut services: Vec<v1::ServiceLoss>) -> v1::PredictLossResponse {
     let badness =
         |at: &Option<v1::Prediction>| at.as_ref().map(|at| ((1e3 * unserved(at)) as u64, at.fate));
@@ -208,8 +209,9 @@ fn total<'a>(predictions: impl Iterator<Item = &'a v1::Prediction> + Clone) -> v
     total
 }
 
-/// Summarises the outcomes of many services, such as "31 services moved, 2 shed, 2 have nowhere to
-/// go". Uses "would" unless `has_happened` is set.
+/// Summarises what the loss of a region does to many services, such as "31 services moved, 2 shed,
+/// 2 have nowhere to go". If `has_happened` is false, the text is worded as a prediction ("would
+/// move").
 pub(crate) fn in_words(fates: impl Iterator<Item = Fate> + Clone, has_happened: bool) -> String {
     let mut parts = Vec::new();
     for (fate, would, of_one, of_many) in [

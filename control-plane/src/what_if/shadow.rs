@@ -13,7 +13,8 @@ use rampmeter_api::{convert::backend::since, store::ShadowHour, v1};
 use super::{EVERY, input};
 use crate::{board::Seen, config::Fleet, figures::SPAN, journal::Record, plane::Plane};
 
-/// The longest period that a SHADOW report can cover.
+/// The longest period that can be covered by the report on what ENFORCE mode would have done for
+/// services in SHADOW mode.
 pub(crate) const LONGEST: Duration = Duration::from_hours(7 * 24);
 
 const HOUR_MS: u64 = 3_600_000;
@@ -23,18 +24,22 @@ const COMPLETE_AFTER: Duration = Duration::from_millis(1500);
 
 #[derive(Debug, Default)]
 pub(super) struct Estimator {
-    /// For each backend whose breaker would be open, the time up to which its requests have been
-    /// counted. `counted` is from the previous round, and `counting` is being built in this one.
+    /// For each backend whose breaker would be open in ENFORCE mode, the time up to which its
+    /// requests have been included in the estimate. `counted` holds the times from the previous
+    /// sampling round, and `counting` collects those of the current round.
     counted: BTreeMap<BackendName, Timestamp>,
     counting: BTreeMap<BackendName, Timestamp>,
-    /// This replica's own hourly sums: `sums` from the previous round and `summing` from this one.
-    /// Adding to the journal's merged sums instead would count requests twice.
+    /// This replica's own hourly totals of the requests that ENFORCE mode would have saved or
+    /// rejected. `sums` is from the previous sampling round, and `summing` is for the current
+    /// round. They are kept apart from the totals merged from all replicas, because adding to those
+    /// would count requests twice.
     sums: BTreeMap<String, ShadowHour>,
     summing: BTreeMap<String, ShadowHour>,
 }
 
 impl Estimator {
-    /// Adds one service's requests since the previous round to the current hour's estimate.
+    /// Estimates what ENFORCE mode would have done with one service's requests after the previous
+    /// sample, and adds the result to the current hour's totals.
     pub(super) fn observe(
         &mut self,
         plane: &Plane,
@@ -144,7 +149,8 @@ fn hurt(seen: &Seen, failed: f64, from: Timestamp, now: Timestamp) -> f64 {
     (own.counts.failures + own.counts.overloads) as f64 * felt + given_up as f64
 }
 
-/// Builds the SHADOW report from the estimates of the last `span`.
+/// Builds the report on how many requests ENFORCE mode would have saved and rejected for the
+/// services in SHADOW mode, over the period `span` up to now.
 pub(crate) fn report(plane: &Plane, fleet: &Fleet, span: Duration) -> v1::GetShadowReportResponse {
     let in_shadow = fleet
         .config

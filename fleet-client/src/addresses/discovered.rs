@@ -15,7 +15,8 @@ pub(super) struct Lists {
 }
 
 impl Addresses {
-    /// Returns whether service discovery has found no endpoints.
+    /// Returns whether the backend has no endpoints, which happens when service discovery finds
+    /// none.
     #[inline]
     pub fn is_empty(&self) -> bool {
         self.is_empty.load(Relaxed)
@@ -35,8 +36,8 @@ impl Addresses {
     }
 }
 
-/// Returns the endpoints that this agent uses. If the list is too long, each agent picks its own
-/// stable, random subset.
+/// Returns the discovered endpoints that this agent uses. If `list` has more than `MAX_ADDRESSES`
+/// entries, each agent picks its own random subset, which stays the same between calls.
 fn own_part(list: &[Endpoint]) -> Vec<Endpoint> {
     static SALT: LazyLock<ShedKey> =
         LazyLock::new(|| ShedKey::of(&crate::dice::random().to_le_bytes()));

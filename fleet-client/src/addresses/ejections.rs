@@ -18,7 +18,8 @@ const REASONS: [EjectionReason; 3] = [
     EjectionReason::RefusesMoreOften,
 ];
 
-/// The ejection state of one address. Times are milliseconds since [`Addresses::start`].
+/// Tracks one address's failures, and whether the address is ejected (temporarily taken out of load
+/// balancing). Times are in milliseconds after [`Addresses::start`].
 #[derive(Debug, Default)]
 pub(super) struct Ejections {
     /// The number of consecutive failures.
@@ -26,7 +27,8 @@ pub(super) struct Ejections {
     /// The time of the last failure, or 0 if the address has not failed since its last ejection
     /// began.
     failed_ms: AtomicU64,
-    /// The start of the last ejection. This field and the next two store an [`EjectionRecord`].
+    /// The time at which the address was last ejected from load balancing. This field and the next
+    /// two together store an [`EjectionRecord`].
     since_ms: AtomicU64,
     until_ms: AtomicU64,
     times: AtomicU32,
@@ -36,10 +38,11 @@ pub(super) struct Ejections {
     /// The reason for the last ejection, as an index into `REASONS`.
     reason: AtomicU8,
     /// Whether the address was still serving some requests when it was last ejected, and has not
-    /// failed a health check since.
+    /// failed a health check after that. If so, a passing health check does not end the ejection.
     served_some: AtomicBool,
-    /// Whether the last ejection ended early because a health check passed, and no request to this
-    /// address has succeeded since.
+    /// Whether the address's last ejection ended early because a health check passed, and no
+    /// request has succeeded after that. If so, another passing check does not end the next
+    /// ejection.
     vouched: AtomicBool,
 }
 
@@ -63,32 +66,36 @@ impl TargetAddress {
         REASONS[usize::from(self.ejections.reason.load(Relaxed))]
     }
 
-    /// Records a failed health check. An ejected address may then return as soon as a later check
-    /// passes, because the checks evidently detect its fault.
+    /// Records that this address failed a health check. The failure shows that health checks detect
+    /// the address's fault, so if the address is ejected, it may return as soon as a later check
+    /// passes.
     pub fn check_failed(&self) {
         self.ejections.served_some.store(false, Relaxed);
     }
 
-    /// Records that the backend's other addresses could not take over this address's traffic. The
-    /// mark expires at `until`, measured from the backend's start.
+    /// Marks this address as indispensable, because the backend's other addresses could not take
+    /// over its traffic. The mark expires at `until`, measured from the backend's creation.
     pub fn set_needed(&self, until: Duration) {
         self.ejections.needed_until_ms.store(millis(until), Relaxed);
     }
 
-    /// Returns whether the mark set by [`set_needed`](Self::set_needed) still applies, meaning that
-    /// the other addresses cannot replace this one.
+    /// Returns whether this address is still marked as indispensable.
+    /// [`set_needed`](Self::set_needed) sets that mark when the backend's other addresses cannot
+    /// take over the traffic.
     pub fn is_needed(&self, now: Duration) -> bool {
         millis(now) < self.ejections.needed_until_ms.load(Relaxed)
     }
 
-    /// Returns this address's ejection history.
+    /// Returns when this address was last ejected from load balancing, until when, and how many
+    /// times it has been ejected.
     pub fn ejection_record(&self) -> EjectionRecord {
         self.ejections.record()
     }
 }
 
 impl Addresses {
-    /// Returns the backend's ejection settings.
+    /// Returns the backend's settings for ejection, which temporarily takes failing addresses out
+    /// of load balancing.
     pub fn ejection(&self) -> Ejection {
         **self.ejection.load()
     }
@@ -160,9 +167,9 @@ impl Addresses {
         record.left(time)
     }
 
-    /// Returns an address to load balancing early, because ejecting it has not helped. Unlike after
-    /// a normal ejection, it is not on probation, during which one failure would eject it again.
-    /// Returns whether the address was still ejected.
+    /// Returns an ejected address to load balancing early, because ejecting it has not helped. The
+    /// address skips the usual probation, during which one failure would eject it again. The result
+    /// says whether the address was still ejected.
     pub fn end_ejection(&self, target: &TargetAddress, now: Instant) -> bool {
         let lasts = self.ejected_for(target, now).is_some();
         if lasts {
@@ -200,8 +207,9 @@ impl Addresses {
         self.targets.load().iter().all(|target| fails(target))
     }
 
-    /// Returns whether an address other than `target` is healthy and not drained. If `serving` is
-    /// set, ejected addresses and those that failed their last request do not count either.
+    /// Returns whether the backend has an address other than `target` that is healthy and not
+    /// drained. If `serving` is set, that address must also not be ejected, and must not have
+    /// failed its last request.
     pub(crate) fn has_sibling(&self, target: &TargetAddress, serving: bool, now: Instant) -> bool {
         let unhealthy = self.unhealthy.load();
         self.undrained().iter().any(|other| {

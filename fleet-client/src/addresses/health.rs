@@ -41,13 +41,15 @@ impl Addresses {
             .for_each(|target| target.check_failed());
     }
 
-    /// Records a passing health check of one address.
+    /// Records that `target` passed a health check. A new address then starts to get traffic, and
+    /// an ejected address may return to load balancing early.
     pub fn address_passed(&self, target: &TargetAddress, now: Instant) {
         self.admit(target, now);
         self.vouch_for(target, now);
     }
 
-    /// Sets [`TargetAddress::is_failing`]. Returns whether that changed.
+    /// Sets whether `target` fails its health checks, as reported by [`TargetAddress::is_failing`].
+    /// Returns whether the value changed.
     pub fn set_failing(&self, target: &TargetAddress, is_failing: bool) -> bool {
         let changed = target.failing.swap(is_failing, Relaxed) != is_failing;
         if changed {

@@ -16,7 +16,8 @@ use crate::clock;
 pub(super) struct Newcomer {
     /// Whether the address has yet to pass its first health check.
     unchecked: AtomicBool,
-    /// The end of the address's slow start, in milliseconds since [`Addresses::start`].
+    /// The time at which the address's slow start (the gradual ramp-up of its traffic) ends, in
+    /// milliseconds after [`Addresses::start`].
     warm_ms: AtomicU64,
 }
 
@@ -51,7 +52,8 @@ impl TargetAddress {
         self.newcomer.unchecked.load(Relaxed)
     }
 
-    /// Makes this address wait for a passing health check, as if it were new.
+    /// Withholds traffic from this address until it passes a health check, as if the address were
+    /// new.
     pub fn await_check(&self) {
         self.newcomer.unchecked.store(true, Relaxed);
     }
@@ -85,9 +87,9 @@ impl Addresses {
         self.those(TargetAddress::is_unchecked)
     }
 
-    /// Returns the warm-up state for an endpoint that was added by configuration or discovery. The
-    /// warm-up is skipped unless `has_siblings` is set, because without any of the previous
-    /// endpoints, nothing else could serve requests meanwhile.
+    /// Returns the warm-up state for an endpoint that was added by configuration or discovery.
+    /// `has_siblings` means that some of the previous endpoints remain. If none remain, the warm-up
+    /// is skipped, because nothing else could serve requests meanwhile.
     pub(super) fn newcomer(&self, has_siblings: bool, is_checked: bool, now: Instant) -> Newcomer {
         let unchecked = is_checked && self.has_health_check.load(Relaxed);
         match has_siblings {
@@ -109,7 +111,8 @@ impl Addresses {
     }
 }
 
-/// Returns the end time, in milliseconds, of a slow start that begins at `now`.
+/// Returns the time, in milliseconds, at which a new address gets its full share of traffic if its
+/// gradual ramp-up (slow start) begins at `now`.
 fn warm_ms(now: Duration) -> u64 {
     (now + SLOW_START).as_millis() as u64
 }

@@ -30,11 +30,12 @@ pub const AVOID_REASONS: [DiversionReason; 4] = [
 const REFUSALS: u32 = 3;
 
 /// How long a backend must keep rejecting requests before this agent prefers other regions. The
-/// delay lets the control plane react first when traffic is high, which it can do only while the
-/// backend still gets requests to reject.
+/// delay lets the control plane react first when traffic is high. The control plane sees the
+/// overload only while the backend still gets requests to reject.
 const REFUSED_FOR: Duration = Duration::from_secs(1);
 
-/// The current reasons to avoid one backend. Requests read this state, but rarely write it.
+/// The current reasons why requests should try other regions before one backend. Requests read this
+/// state, but rarely write it.
 #[derive(Debug, Default)]
 pub struct Avoid {
     /// When the backend's Retry-After expires, in milliseconds on the agent's clock.
@@ -47,16 +48,18 @@ pub struct Avoid {
     /// The latest of `retry_after_until_ms`, `slow_until_ms` and `resets_until_ms`, so that a
     /// request needs to read only one value.
     until_ms: AtomicU64,
-    /// The number of rejections since the backend last served a request.
+    /// The number of consecutive requests that the backend has rejected. A served request resets
+    /// the count.
     refusals: AtomicU32,
-    /// The time of the first of the consecutive rejections, in milliseconds on the agent's clock.
+    /// The time at which the backend's current run of consecutive rejections began, in milliseconds
+    /// on the agent's clock.
     refused_ms: AtomicU64,
     /// Whether broken connections count as a reason to avoid the backend.
     resets_count: AtomicBool,
     /// Whether health checks find every endpoint unhealthy.
     unhealthy: AtomicBool,
-    /// Whether the backend [is loaded](breaker_core::queue::QueueMonitor::is_loaded). This affects
-    /// only requests that would fail over to it from other regions.
+    /// Whether the backend [is under high load](breaker_core::queue::QueueMonitor::is_loaded). This
+    /// affects only requests that would fail over to this backend from other regions.
     is_loaded: AtomicBool,
 }
 
@@ -81,14 +84,14 @@ impl Avoid {
         }
     }
 
-    /// Avoids the backend for `wait` because it is slow. Returns `true` if it was not already
-    /// avoided for slowness.
+    /// Makes requests try other regions first for the duration `wait`, because the backend is slow.
+    /// Returns `true` if the backend was not already avoided for slowness.
     pub fn slow(&self, now: Timestamp, wait: Duration) -> bool {
         self.extend(&self.slow_until_ms, now, wait)
     }
 
-    /// Avoids the backend because its connections keep breaking. Returns `true` if it was not
-    /// already avoided for that reason.
+    /// Makes requests try other regions first for a while, because connections to the backend keep
+    /// breaking. Returns `true` if the backend is newly avoided for that reason.
     pub fn resets(&self, now: Timestamp) -> bool {
         self.resets_count.load(Relaxed)
             && self.extend(&self.resets_until_ms, now, resets::AVOIDED_FOR)
@@ -135,7 +138,8 @@ impl Avoid {
         before <= now.as_millis() && !wait.is_zero()
     }
 
-    /// Sets the result of health checks. Returns whether it changed.
+    /// Sets whether health checks find all of the backend's endpoints unhealthy, and returns
+    /// whether that changed.
     pub fn set_unhealthy(&self, unhealthy: bool) -> bool {
         self.unhealthy.swap(unhealthy, Relaxed) != unhealthy
     }
@@ -158,8 +162,8 @@ impl Avoid {
         self.unhealthy.load(Relaxed) || now.as_millis() < self.until_ms.load(Relaxed)
     }
 
-    /// Returns when avoidance for `reason` expires or expired, or `None` if that reason has no
-    /// deadline.
+    /// Returns the time until which the backend is (or was) avoided for `reason`, or `None` if that
+    /// reason has no time limit.
     pub fn deadline(&self, reason: DiversionReason) -> Option<Timestamp> {
         let deadline_ms = match reason {
             DiversionReason::RetryAfter => &self.retry_after_until_ms,

@@ -138,8 +138,9 @@ impl Backend {
         self.availability(now).can_serve()
     }
 
-    /// Returns the backend's availability as this agent sees it. Drains are not included, because
-    /// they are stored with the service.
+    /// Returns the share of requests that the backend admits, and whether this agent considers it
+    /// unhealthy. Whether an operator has drained the region is not included, because that is
+    /// stored with the service.
     pub(crate) fn availability(&self, now: Timestamp) -> Availability {
         let admission = self.shared.stance.load().admission(now);
         Availability::admitting(admission).unhealthy(self.shared.avoid.is_on(now))
@@ -151,8 +152,8 @@ impl Backend {
         self.shared.stance.load().is_shut()
     }
 
-    /// Inspects the headers of a response. While the backend keeps rejecting requests with a
-    /// Retry-After, other regions are tried first.
+    /// Checks whether a response is an overload rejection by the backend. While the backend keeps
+    /// rejecting requests with a Retry-After, requests try other regions first.
     #[inline]
     pub fn note_answer(
         &self,
@@ -187,7 +188,7 @@ impl Backend {
 }
 
 /// Gives a value its own cache lines, so that writes by one core do not slow down other cores'
-/// reads of nearby data. Two lines are used because CPUs fetch them in pairs.
+/// reads of nearby data. The alignment spans two cache lines, because CPUs fetch them in pairs.
 #[derive(Debug)]
 #[repr(align(128))]
 struct Apart<T>(T);
@@ -197,15 +198,17 @@ struct Apart<T>(T);
 pub struct SharedState {
     pub name: BackendName,
     pub(crate) index: BackendIndex,
-    /// A salt for the hash that selects which users this backend sheds. It keeps that selection
-    /// independent of the users that the failover plan sheds.
+    /// A salt for the hash that selects which users' requests this backend rejects when it admits
+    /// only part of the traffic. The salt keeps that selection independent of the users that the
+    /// failover plan sheds.
     pub(crate) salt: ShedKey,
     pub stance: ArcSwap<AdmissionRule>,
-    /// Reasons to use other regions first.
+    /// The current reasons, such as slowness, why requests should try other regions before this
+    /// backend.
     pub avoid: Avoid,
     /// The backend's endpoints and their addresses.
     pub addresses: Addresses,
-    /// State that the proxy attaches to this backend.
+    /// Extra state that the proxy which uses this library keeps for the backend.
     pub attachment: Attachment,
     /// The number of requests in flight. All cores share this counter, because the limit applies to
     /// the whole agent.
@@ -237,10 +240,11 @@ pub struct SharedState {
     /// The approximate time of the backend's last response, in milliseconds on the agent's clock.
     pub(crate) answered_ms: AtomicU64,
     /// Whether some requests are failing or many are slow. While this is set, each outcome is
-    /// recorded with its URL and client, to find out whether one of them is the cause. The
-    /// background task resets the flag.
+    /// recorded with its URL and client, to find out whether a single URL or client is the cause.
+    /// The background task resets the flag.
     pub(crate) failing: AtomicBool,
-    /// The URLs that fail only at this backend, and are therefore sent to other regions first.
+    /// The URLs whose requests try other regions first, because those URLs fail only at this
+    /// backend.
     pub moved: Moved,
     pub(crate) failed_endpoints: FailedEndpoints,
     /// The number of times that the backend's breaker has opened at this agent.
@@ -272,9 +276,9 @@ impl SharedState {
         }
     }
 
-    /// Returns the two thresholds above which a call counts as slow: a fixed latency, if one is
-    /// configured, and a multiple of the baseline latency, which applies otherwise. A multiple of 0
-    /// disables the check.
+    /// Returns the two latency thresholds above which a call counts as slow. The first is a fixed
+    /// latency, if one is configured. The second applies if there is no fixed latency, and is a
+    /// multiple of the baseline latency, where 0 disables the check.
     pub(crate) fn slow_calls(&self) -> (Option<Duration>, f32) {
         let typed = self.slow_us.load(Relaxed);
         let typed = (typed != u64::MAX).then(|| Duration::from_micros(typed));
@@ -312,13 +316,15 @@ pub struct Shard {
     /// Counts the requests that were meant for this backend but were diverted or rejected.
     pub(crate) diversions: DiversionCounters,
     pub waits: WaitCounts,
-    /// For requests without a shed key, generates the numbers in `[0, 1)` that take the place of
-    /// the key's hash in deciding which requests are shed.
+    /// Generates a number in `[0, 1)` for each request that has no shed key (a value that
+    /// identifies the user). The number replaces the key's hash in deciding which requests are
+    /// rejected when load is shed.
     pub(crate) places: ByPriority,
     /// The baseline latency of each kind of request. The lock is practically uncontended, because
     /// only this core uses it until the background task clears the data of a removed backend.
     usuals: Mutex<Usuals>,
-    /// Request outcomes by URL and client.
+    /// Recent request outcomes by URL and client, which are used to trace failures to a single URL
+    /// or client.
     pub(crate) notes: Notes,
     pub(crate) lately: RecentRequests,
     pub shared: Arc<SharedState>,
@@ -355,7 +361,8 @@ impl Shard {
         })
     }
 
-    /// Returns the baseline latency for this kind of request.
+    /// Returns the normal (baseline) latency that this core has learned for this kind of request,
+    /// or `None` if it is not known yet.
     pub fn usual(&self, kind: &RequestClass) -> Option<Usual> {
         self.usuals.try_lock().ok()?.of(kind)
     }
@@ -378,14 +385,16 @@ impl Shard {
         Some(usuals.answered(kind, took, at, factor))
     }
 
-    /// Frees the learned latencies.
+    /// Discards the baseline latencies that this core has learned for the backend, to free their
+    /// memory.
     pub(crate) fn forget_usuals(&self) {
         *self.usuals.lock().unwrap_or_else(PoisonError::into_inner) = Usuals::default();
     }
 
-    /// Records a request's outcome with its URL and client, so that failures can be traced to one
-    /// of them. Recording starts when a request fails, and stays off while the backend is healthy.
-    /// A slow call does not start it, because some calls are slow by chance.
+    /// Records a request's outcome with its URL and client, so that failures can be traced to a
+    /// single URL or client. Recording is off while the backend is healthy, and starts when a
+    /// request fails. A slow call does not start the recording, because some calls are slow by
+    /// chance.
     pub(crate) fn note(&self, permit: &Permit, seen: Seen) {
         if seen.overdue == 0 {
             self.lately.add(&permit.info);
@@ -405,8 +414,9 @@ impl Shard {
         self.notes.add(&permit.info, seen);
     }
 
-    /// Takes a concurrency slot, and returns `false` if none is free. Requests that have waited in
-    /// the queue go before new ones.
+    /// Counts a request against the backend's configured concurrency limit, or returns `false` if
+    /// there is no room. A request that has not `waited` in the queue also gets `false` while
+    /// others are queued, so that it cannot overtake them.
     pub(crate) fn enter(&self, waited: bool) -> bool {
         if !waited && self.shared.queue.len() > 0 {
             return false;
@@ -416,8 +426,8 @@ impl Shard {
         if !room {
             self.shared.slots.note_short();
             self.shared.in_flight.0.fetch_sub(1, SeqCst);
-            // The count was briefly one too high, so another core may have overlooked a free slot.
-            // Wake a queued request in case it did.
+            // The count of requests in flight was briefly one too high, so another core may have
+            // overlooked a free concurrency slot. Wake a queued request in case that happened.
             self.shared.offer_room();
             self.shared.queue.note_wanted();
         }

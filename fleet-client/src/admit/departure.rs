@@ -14,12 +14,12 @@ use tokio::{
 
 use crate::{admit::backend::SharedState, dice::uniform};
 
-/// The initial fraction of `timeouts.drain` during which no connection is closed, so that short
-/// streams can finish normally.
+/// After a region is drained, no connection is closed for this fraction of `timeouts.drain`, so
+/// that short streams can finish normally.
 const GRACE: f64 = 1.0 / 3.0;
 
 /// How long a connection must be open before it starts watching for a drain of its region. Watching
-/// takes a lock that all cores share, and this delay spares short calls that cost.
+/// takes a lock that all cores share, so the delay lets short calls avoid that lock.
 const LONG: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]

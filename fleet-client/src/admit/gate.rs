@@ -36,22 +36,23 @@ use crate::{
     extension::{Extension, ExtensionSlot},
 };
 
-/// The length of the period, just before a trial lease (permission to send one test request to a
-/// recovering backend) expires, in which even requests with a very short deadline may claim it.
+/// A trial lease is permission to send one test request to a recovering backend. For this long
+/// before a lease expires, even a request with a very short deadline may claim it.
 ///
-/// Such requests make poor trials, so others get the first chance. If one succeeds, the trial
-/// counts as a success. If it misses its deadline, the lease is returned without counting a
-/// failure.
+/// Such requests make poor trials, so other requests get the first chance. If a request with a
+/// short deadline succeeds, the trial counts as a success. If the request misses its deadline, the
+/// lease is returned without counting a failure.
 const LEFT_OVER: Duration = Duration::from_millis(100);
 
-/// One core's admission gate. Clones are cheap and share the core's counters.
+/// Decides, for the requests of one core, whether each is admitted and to which region. Clones are
+/// cheap and share the core's counters.
 #[derive(Debug, Clone)]
 pub struct CoreGate {
     core: usize,
     table: Arc<ArcSwap<Snapshot>>,
     clock: Clock,
-    /// The Unix time in hours. It is mixed into the hash of shed keys, so that the same users are
-    /// not always shed first.
+    /// The Unix time in hours. The hour is mixed into the hash that ranks users for load shedding,
+    /// so that the same users are not always rejected first.
     hour: Arc<AtomicU64>,
     /// The random number generator that adds jitter to Retry-After.
     dice: Arc<Dice>,
@@ -76,8 +77,8 @@ impl CoreGate {
         }
     }
 
-    /// Attaches a proxy's extension. See
-    /// [`Control::extend`](crate::fleet::control::Control::extend).
+    /// Registers the hooks through which a proxy adds its own settings and state to the backends.
+    /// See [`Control::extend`](crate::fleet::control::Control::extend).
     pub fn extend(&self, extension: &'static dyn Extension) {
         self.extension.fill(extension, &self.table);
     }
@@ -117,7 +118,8 @@ impl CoreGate {
         self.admit_at(service, info, clock::instant(), make_room)
     }
 
-    /// Like [`admit`](Self::admit), but uses `started` as the current time.
+    /// Admits one request to a region of `service`, like [`admit`](Self::admit), but uses `started`
+    /// as the current time instead of reading the clock.
     pub fn admit_at(
         &self,
         service: &Service,
@@ -205,6 +207,6 @@ impl CoreGate {
     }
 }
 
-/// A callback that tries to evict a stalled client from a backend that has no free concurrency
-/// slot, and returns whether it did.
+/// A callback that tries to free a concurrency slot at the given backend by disconnecting a stalled
+/// client, and returns whether it succeeded.
 pub type MakeRoom<'a> = &'a dyn Fn(BackendIndex) -> bool;

@@ -1,5 +1,5 @@
-//! Trial leases, each of which permits one trial request to a HALF_OPEN backend. The first request
-//! that claims a lease gets it.
+//! Trial leases. A lease is permission to send one trial request, which tests whether a backend
+//! with a HALF_OPEN breaker has recovered. The first request to claim a lease becomes the trial.
 
 use std::{
     sync::atomic::{
@@ -11,16 +11,17 @@ use std::{
 
 use breaker_core::{OutcomeClass, Timestamp, breaker::TrialOutcome};
 
-/// Permission to send one trial request.
+/// Permission to send one trial request, which tests whether a backend with a HALF_OPEN breaker has
+/// recovered.
 #[derive(Debug)]
 pub struct Lease {
     /// The lease's ID, assigned by the control plane or by the local breaker.
     pub id: String,
-    /// The time from which any request may claim the lease. Before that, only idempotent requests
-    /// may.
+    /// The time from which any request may claim this lease and become the trial request. Before
+    /// this time, only idempotent requests may claim the lease.
     pub any_from: Timestamp,
-    /// The deadline for claiming the lease. It is early enough that an unclaimed lease can be
-    /// returned before it expires.
+    /// The last moment at which a request may claim this lease and become the trial request. The
+    /// deadline leaves time to return an unclaimed lease to its issuer before the lease expires.
     pub claim_until: Timestamp,
     state: AtomicU8,
 }
@@ -29,7 +30,8 @@ pub struct Lease {
 const FREE: u8 = 0;
 /// The value of `Lease::state` while the trial request is in flight.
 const CLAIMED: u8 = 1;
-/// The final values of `Lease::state` start here, one for each outcome of the trial.
+/// The value of `Lease::state` after the trial request has succeeded. This value and all higher
+/// ones are final states.
 const SUCCEEDED: u8 = 2;
 const FAILED: u8 = 3;
 const RETURNED: u8 = 4;
@@ -66,23 +68,27 @@ impl Lease {
         }
     }
 
-    /// Returns whether the lease is still unclaimed.
+    /// Returns whether this permission to send a trial request is still unused: no request has
+    /// claimed it, and it has not been returned.
     pub fn is_free(&self) -> bool {
         self.state.load(Acquire) == FREE
     }
 
-    /// Returns whether a request with the given idempotency may claim the lease at `now`.
+    /// Returns whether a request may claim this lease at `now` and become the trial request.
+    /// Non-idempotent requests must wait until `any_from`.
     pub(crate) fn is_for(&self, now: Timestamp, idempotent: bool) -> bool {
         let open = now < self.claim_until && (idempotent || now >= self.any_from);
         open && self.state.load(Relaxed) == FREE
     }
 
-    /// Tries to claim the lease for one request, and returns whether that succeeded.
+    /// Tries to reserve this lease for the calling request. Returns `true` if the request got the
+    /// lease and is now the backend's trial request.
     pub(crate) fn claim(&self, now: Timestamp, idempotent: bool) -> bool {
         self.is_for(now, idempotent) && self.change(FREE, CLAIMED)
     }
 
-    /// Marks an unclaimed lease as returned. Returns `false` if a request has already claimed it.
+    /// Gives up this lease unused, so that no request can claim it for a trial any more. Returns
+    /// `false` if a request has already claimed the lease.
     pub fn give_back(&self) -> bool {
         self.change(FREE, RETURNED)
     }
@@ -92,8 +98,9 @@ impl Lease {
         changed.is_ok()
     }
 
-    /// Records the outcome of the trial request. `slow` means that it took much longer than the
-    /// baseline. If the client gave up after such a wait, the trial counts as failed.
+    /// Records the outcome of the trial request. `slow` means that the request took much longer
+    /// than the backend's baseline latency. A slow trial whose client disconnected counts as
+    /// failed.
     pub(crate) fn finish(&self, class: OutcomeClass, slow: bool) {
         let state = match class {
             OutcomeClass::Success if slow => SLOW,

@@ -43,7 +43,8 @@ pub use self::PendingOutcome as Owed;
 #[must_use = "dropping a permit immediately records that the client disconnected"]
 pub struct Permit(pub(crate) Box<Admitted>);
 
-/// The contents of a [`Permit`].
+/// The state of one admitted request, which a [`Permit`] keeps in a box so that the permit is cheap
+/// to move.
 #[derive(Debug)]
 pub struct Admitted {
     /// Whether the request is waiting for response headers.
@@ -51,7 +52,7 @@ pub struct Admitted {
     /// When the request took its slot under the learned concurrency limit, or `None` once the slot
     /// is released.
     pub(crate) place: cell::Cell<Option<Timestamp>>,
-    /// How long the request waited in the queue.
+    /// How long the request waited in the backend's admission queue before it was admitted.
     pub(crate) queued: Duration,
     pub shard: Arc<Shard>,
     /// The service's counters, which record the outcome that the client sees.
@@ -59,7 +60,8 @@ pub struct Admitted {
     pub(crate) started: Instant,
     /// The time of admission (`started`) on the agent's clock.
     pub admitted: Timestamp,
-    /// The time until the response headers arrived.
+    /// How long the agent waited for the backend's response headers, or `None` while it is still
+    /// waiting.
     pub(crate) latency: Option<Duration>,
     /// The part of the latency that was spent connecting, which says nothing about the backend's
     /// speed.
@@ -68,16 +70,19 @@ pub struct Admitted {
     pub(crate) has_header: bool,
     /// Whether the wait for response headers has been short, long or overdue.
     pub(crate) waited: cell::Cell<Waited>,
-    /// Whether the latency is unknown because the agent's process was suspended during the request.
+    /// Whether the agent's process was suspended during the request, which makes the measured
+    /// latency meaningless.
     pub(crate) untimed: bool,
-    /// The delay that a drill injected.
+    /// The delay that a drill (a deliberately simulated fault) added to this request. The delay
+    /// counts as part of the backend's latency.
     pub(crate) delay: Duration,
     pub(crate) trial: Option<Arc<Lease>>,
     pub(crate) version: Version,
     /// The number of times that the breaker had opened (`SharedState::shuts`) when the request was
-    /// admitted.
+    /// admitted. If the number has changed when the request ends, its outcome is stale and must not
+    /// open the breaker again.
     pub(crate) shuts: u32,
-    /// The fault that a drill injects into this request, if any.
+    /// The simulated fault that a running failure drill injects into this request, if any.
     pub(crate) fault: Option<Fault>,
     /// The backend that the request was diverted from, if any, and the reason.
     pub moved_from: Option<MovedFrom>,
@@ -85,9 +90,11 @@ pub struct Admitted {
     pub(crate) finished: bool,
     /// Whether a retry may follow, in which case the client may never see this attempt's failure.
     pub(crate) tentative: bool,
-    /// Whether the outcome has been counted for the backend.
+    /// Whether the request's outcome has been added to the backend's statistics. The flag prevents
+    /// counting the outcome twice.
     pub(crate) counted: bool,
-    /// The request's priority, keys and kind.
+    /// The request's priority, the keys that identify its client and decide its load-shedding
+    /// order, and its kind (method, path and body size).
     pub(crate) info: RequestInfo,
 }
 
@@ -121,7 +128,7 @@ impl Permit {
         self.trial.is_some()
     }
 
-    /// Returns the fault that a drill injects into this request, if any.
+    /// Returns the simulated fault that a running failure drill injects into this request, if any.
     pub fn fault(&self) -> Option<Fault> {
         self.fault
     }
@@ -142,14 +149,14 @@ impl Permit {
         self.shard.shared.stall.served(at);
     }
 
-    /// Records how long the gateway waited for the backend, whether or not a response arrived.
+    /// Records how long the agent waited for the backend, whether or not a response arrived.
     pub fn waited_for(&mut self, latency: Duration) {
         self.end_wait();
         self.latency = Some(latency + self.delay);
     }
 
-    /// Resumes waiting for the backend after a failed attempt. The request's age is still measured
-    /// from its admission.
+    /// Counts the request as waiting for the backend again, because a failed attempt is being
+    /// retried. The request's age is still measured from its admission.
     pub(super) fn resume_wait(&mut self) {
         if !std::mem::replace(&mut self.waits, true) {
             self.shard.start_wait(self.admitted);
@@ -172,7 +179,8 @@ impl Permit {
         self.untimed = true;
     }
 
-    /// Records a delay injected by a drill, which counts as part of the backend's latency.
+    /// Records the delay that a drill (a deliberately simulated fault) added to this request. The
+    /// delay counts as part of the backend's latency.
     pub fn delayed(&mut self, by: Duration) {
         self.delay = by;
     }
@@ -186,8 +194,9 @@ impl Permit {
         self.record(class);
     }
 
-    /// Records that the backend switched protocols, which counts as a success. The request keeps
-    /// its concurrency slot until the tunnel closes.
+    /// Records that the backend switched protocols, as in a WebSocket upgrade, which counts as a
+    /// success. The returned guard holds the request's concurrency slot until the upgraded
+    /// connection closes.
     pub fn switched(mut self) -> Stay {
         self.finished = true;
         self.end_wait();
@@ -204,7 +213,8 @@ impl Permit {
         self.end(Tally::of_refusal(reason));
     }
 
-    /// Ends a request whose client has stalled, because its concurrency slot is needed.
+    /// Ends a request whose client has stalled, so that another request can use its concurrency
+    /// slot.
     pub fn evict(self) {
         self.end(Tally::Evicted);
     }
@@ -293,7 +303,8 @@ impl Permit {
         }
     }
 
-    /// Records how long the request waited until it was served, failed or was given up.
+    /// Adds this request's waiting time to the backend's statistics on how long requests wait until
+    /// they are served, fail or are abandoned by the client.
     fn count_wait(&self, class: OutcomeClass) {
         if matches!(class, OutcomeClass::Failure(_) | OutcomeClass::Overload) {
             // Measure the time from the start of the first attempt, including retries, because that
@@ -318,7 +329,8 @@ impl Permit {
         }
     }
 
-    /// Counts an outcome for the backend, and returns whether the call was slow.
+    /// Adds this request's outcome to the backend's statistics, and returns whether the request
+    /// counts as a slow call.
     fn count(&self, class: OutcomeClass) -> bool {
         let recorder = &self.shard.recorder;
         let overdue = self.waited.get() == Waited::TooLong;
@@ -360,7 +372,8 @@ impl Permit {
         let latency = latency.saturating_sub(self.connecting);
         self.shard.recorder.latency(latency);
         let (typed, factor) = self.shard.shared.slow_calls();
-        // Requests affected by a drill must not change the baseline.
+        // Learn the baseline latency only from served requests without an injected fault, so that
+        // failure drills do not distort the baseline.
         let learned = match served && self.fault.is_none() {
             true => {
                 let judged = self.shard.judge(&self.info.kind, latency, at);
@@ -382,7 +395,8 @@ impl Permit {
     }
 }
 
-/// Holds a tunnel's concurrency slot after the request's outcome has been counted.
+/// A guard that holds the concurrency slot of an upgraded connection, such as a WebSocket, after
+/// the request's outcome has been counted. Dropping the guard releases the slot.
 #[derive(Debug)]
 pub struct Stay(Arc<Shard>);
 

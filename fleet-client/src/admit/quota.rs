@@ -1,16 +1,18 @@
-//! Enforces this agent's share of a service's fleet-wide quota, with one bucket for all clients or
-//! one per client.
+//! Enforces this agent's share of a service's fleet-wide quota, with one token bucket for all
+//! clients or one per client.
 //!
-//! The control plane grants the agent a rate and renews the grant before it expires. The agent gets
-//! the whole rate while a client is within its quota, and a share of it otherwise. An agent that
-//! loses the control plane falls back to a rate that all agents can safely use at once. It does so
-//! as soon as a partial grant expires. A grant of the whole rate gets a grace period, because a
-//! stalled agent or control plane is no reason to limit a client.
+//! The control plane grants the agent a request rate, and renews the grant before it expires. The
+//! agent gets the quota's full rate while a client is within its quota, and only a share of the
+//! rate once the client exceeds the quota.
 //!
-//! A bucket uses the GCRA (ITU-T I.371), which stores one number: the time at which the bucket
-//! would be full again. A bucket with a share of the rate has the same share of the burst. The
-//! `governor` crate implements the same algorithm, but has one fixed rate for all keys (its issues
-//! 193 and 273) and no limit on the number of keys.
+//! An agent that loses the control plane falls back to a rate that all agents can safely use at
+//! once. The fallback starts as soon as a partial grant expires. A grant of the full rate gets a
+//! grace period, because a stalled agent or control plane is no reason to limit a client.
+//!
+//! A bucket uses the generic cell rate algorithm (GCRA, ITU-T I.371), which stores one number: the
+//! time at which the bucket would be full again. A bucket with a share of the rate has the same
+//! share of the burst. The `governor` crate implements the same algorithm, but has one fixed rate
+//! for all keys (its issues 193 and 273) and no limit on the number of keys.
 
 use std::{
     collections::{HashMap, hash_map::Entry},
@@ -26,24 +28,27 @@ use rampmeter_api::v1;
 
 use crate::dice::uniform;
 
-/// The maximum number of clients per service that get their own bucket, which takes about 1 MiB.
-/// Further clients share one bucket.
+/// The maximum number of clients per service that get their own token bucket for rate limiting.
+/// That many buckets take about 1 MiB. Further clients share one bucket.
 pub const MAX_KEYS: usize = 10_000;
 
-/// The maximum number of clients in one report. Those with the highest demand are included.
+/// The maximum number of clients in one quota usage report to the control plane. The clients with
+/// the most requests are included.
 pub const MAX_REPORTED: usize = 256;
 
-/// How long a client's bucket must be full and unused before it is removed.
+/// How long a client's token bucket must be full and unused before it is removed to free its
+/// memory.
 const IDLE: Duration = Duration::from_secs(60);
 
-/// The number of shards in the table of client buckets. Each shard has its own lock, which is held
-/// for some tens of nanoseconds.
+/// The number of shards in the table of per-client token buckets. Each shard has its own lock,
+/// which a request holds for some tens of nanoseconds.
 const SHARDS: usize = 16;
 
-/// The key of the shared bucket, which no client uses for a bucket of its own.
+/// The key hash that stands for the token bucket that clients share. No client gets a bucket of its
+/// own under this key.
 const COMMON: u64 = 0;
 
-/// Retry-After when the quota is zero.
+/// The Retry-After for a request that is rejected because this agent's allowed rate is zero.
 const NEVER: Duration = Duration::from_secs(60);
 
 /// The longest Retry-After for a request that exceeds this agent's granted share of a quota. The
@@ -51,13 +56,14 @@ const NEVER: Duration = Duration::from_secs(60);
 /// outdated rate.
 const PART_LASTS: Duration = Duration::from_secs(2);
 
-/// How long the agent keeps using an expired grant, if that grant was for the quota's full rate.
-/// This gives the agent time to notice an unresponsive control plane and connect to another
-/// replica.
+/// How long the agent keeps using an expired rate grant from the control plane, provided that the
+/// grant was for the quota's full rate. The delay lets the agent notice an unresponsive control
+/// plane and connect to another replica.
 const GRACE: Duration = Duration::from_secs(10);
 
-/// The number of requests added to a bucket's burst size when this agent has only a share of the
-/// quota. A proportional burst would be too small, because requests arrive unevenly at low rates.
+/// The number of extra requests added to a token bucket's burst size when this agent has only a
+/// share of the quota. A purely proportional burst would be too small, because requests arrive
+/// unevenly at low rates.
 const SPARE: f64 = 2.0;
 
 /// The share of the quota's burst that a client must use between two reports before it counts as
@@ -69,7 +75,7 @@ const BUSY_REQUESTS: f64 = 2.0;
 /// Nanoseconds on the agent's clock.
 type Nanos = u64;
 
-/// One service's quota.
+/// Enforces one service's request rate quota at this agent, using token buckets.
 #[derive(Debug)]
 pub struct Quota {
     settings: fleet_config::Quota,
@@ -77,26 +83,30 @@ pub struct Quota {
     /// be sent early. The threshold is at least one second's worth of this agent's equal share of
     /// the quota.
     is_busy: AtomicBool,
-    /// The bucket shared by all clients or, with per-client quotas, by the clients that have no
-    /// bucket of their own.
+    /// The token bucket that all clients share. With per-client quotas, only the clients that have
+    /// no bucket of their own use it.
     common: Bucket,
     shards: Box<[Mutex<HashMap<u64, Bucket>>]>,
-    /// The fallback rate that applies without a grant, in requests/s. It starts as the configured
-    /// rate, and is then set by the control plane.
+    /// The rate, in requests/s, that this agent admits when it has no valid rate grant from the
+    /// control plane. It starts as the configured rate, and each grant updates it.
     alone: Number,
 }
 
 /// A rate-limiting bucket for one client, or for all clients together.
 #[derive(Debug, Default)]
 struct Bucket {
-    /// The time at which the bucket would be full again.
+    /// The time at which the token bucket will be full again if no more requests arrive, in
+    /// nanoseconds on the agent's clock.
     full_at: AtomicU64,
-    /// The rate from which `full_at` was computed, or 0 if the bucket has not been used yet.
+    /// The token bucket's refill rate, in requests/s, from which `full_at` was computed. It is 0
+    /// until the bucket is first used.
     fills_at: Number,
-    /// The rate granted to this bucket, in requests/s. The grant expires at `lent_until`.
+    /// The request rate that the control plane has granted to this token bucket, in requests/s. The
+    /// grant expires at `lent_until`.
     lent: Number,
     lent_until: AtomicU64,
-    /// The number of requests since the last report, including rejected ones.
+    /// The number of requests, including rejected ones, that asked this bucket for a token since
+    /// the last report to the control plane.
     wanted: AtomicU64,
     admitted: AtomicU64,
 }
@@ -119,17 +129,20 @@ impl Number {
     }
 }
 
-/// A rate that the control plane has granted to this agent.
+/// The part of a service's fleet-wide quota that the control plane allows this agent to use for a
+/// limited time.
 #[derive(Debug, Clone, Copy)]
 pub struct Grant {
     /// The hash of the client's quota key, as reported by the agent, or 0 if the grant applies to
     /// all clients.
     pub key_hash: u64,
-    /// The granted rate, in requests/s.
+    /// The rate at which the control plane allows this agent to admit requests, in requests/s.
     pub rate: f64,
-    /// When the grant expires.
+    /// The time at which the granted request rate stops applying, in nanoseconds on the agent's
+    /// clock.
     pub until: Nanos,
-    /// The fallback rate after the grant expires, in requests/s.
+    /// The rate, in requests/s, that the agent falls back to if this grant expires without being
+    /// renewed by the control plane.
     pub alone: f64,
 }
 
@@ -137,11 +150,12 @@ pub struct Grant {
 #[derive(Debug, Clone, Copy)]
 pub struct Standing {
     /// The rate that this agent currently admits, in requests/s. With per-client quotas, this is
-    /// the rate of the shared bucket.
+    /// the rate for the clients that have no token bucket of their own.
     pub rate: f64,
-    /// Whether the rate comes from a grant, rather than being the fallback rate.
+    /// Whether `rate` was granted by the control plane. If `false`, the agent has no valid grant
+    /// and uses its fallback rate.
     pub lent: bool,
-    /// The number of clients that have their own bucket.
+    /// The number of clients that are rate-limited individually, each with its own token bucket.
     pub keys: usize,
 }
 
@@ -159,13 +173,12 @@ impl Quota {
         }
     }
 
-    /// Returns the configured settings.
     pub fn settings(&self) -> &fleet_config::Quota {
         &self.settings
     }
 
-    /// Charges one request to a client's bucket. If the bucket is empty, returns how long the
-    /// client should wait.
+    /// Charges one request to the quota of the client `caller`. If the quota is used up, returns
+    /// `Err` with the time that the client should wait.
     pub(crate) fn take(&self, caller: Option<ShedKey>, now: Nanos) -> Result<(), Duration> {
         match &self.settings.key {
             None => self.take_from(&self.common, now),
@@ -206,14 +219,16 @@ impl Quota {
         Ok(())
     }
 
-    /// Returns the rate from the bucket's own grant, or else from the grant for all clients.
+    /// Returns the request rate that the control plane has granted for `bucket`, or `None` if no
+    /// grant is valid. The bucket's own grant takes precedence over the grant for all clients.
     fn granted(&self, bucket: &Bucket, now: Nanos) -> Option<f64> {
         let at = |time| bucket.rate(time).or(self.common.rate(time));
         let lately = || at(now.saturating_sub(GRACE.as_nanos() as Nanos));
         at(now).or_else(|| lately().filter(|rate| *rate >= self.settings.rate))
     }
 
-    /// Returns whether this quota's usage should be reported to the control plane soon.
+    /// Returns whether a client has used so much of this quota that the next usage report to the
+    /// control plane should be sent early.
     pub(crate) fn is_busy(&self) -> bool {
         self.is_busy.load(Relaxed)
     }
@@ -222,16 +237,17 @@ impl Quota {
         lock(&self.shards[key as usize % SHARDS])
     }
 
-    /// Applies a grant.
+    /// Applies the request rate that the control plane has granted to this agent, either for one
+    /// client or for all clients.
     pub(crate) fn lend(&self, grant: &Grant) {
         self.alone.set(grant.alone);
         match grant.key_hash {
             COMMON => self.common.lend(grant),
             key => {
                 let mut shard = self.shard(key);
-                // A grant below the full rate means that the client is over its quota. Create its
-                // bucket now, so that the lower rate already applies if its next request arrives at
-                // this agent.
+                // A granted rate below the quota's full rate means that the client is over its
+                // quota. Create the client's token bucket now, so that the lower rate already
+                // applies if the client's next request arrives at this agent.
                 if grant.rate < self.settings.rate && shard.len() < MAX_KEYS / SHARDS {
                     shard.entry(key).or_default();
                 }
@@ -242,8 +258,8 @@ impl Quota {
         }
     }
 
-    /// Takes the number of attempted and admitted requests since the last call, for the clients
-    /// with the highest demand.
+    /// Returns and resets the per-client counts of attempted and admitted requests, for a report to
+    /// the control plane. Only the `MAX_REPORTED` clients with the most requests are included.
     pub(crate) fn report(&self) -> Vec<v1::QuotaReport> {
         self.is_busy.store(false, Relaxed);
         let mut reports = Vec::new();
@@ -261,7 +277,8 @@ impl Quota {
         reports
     }
 
-    /// Removes the buckets of idle clients.
+    /// Removes the token buckets of clients that have been idle for `IDLE`, to make room for other
+    /// clients.
     pub(crate) fn tidy(&self, now: Nanos) {
         let idle = nanos(IDLE.as_secs_f64());
         for shard in &self.shards {
@@ -342,7 +359,8 @@ impl Bucket {
     }
 }
 
-/// Returns the capacity, in requests, of a bucket with the given rate.
+/// Returns the burst size, in requests, of a token bucket that refills at `rate`. A bucket with a
+/// share of the quota's rate gets the same share of the quota's burst, plus `SPARE`.
 fn size(rate: f64, quota: &fleet_config::Quota) -> f64 {
     let burst = f64::from(quota.burst);
     burst.min(burst * rate / quota.rate + SPARE)

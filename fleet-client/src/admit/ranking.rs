@@ -1,4 +1,6 @@
-//! Derives the inputs of admission from a request: its priority, shed key, quota key and kind.
+//! Extracts from a request what admission control needs: its priority, its kind, the key that
+//! decides its place in the load-shedding order (shed key), and the key that identifies its client
+//! for quotas (quota key).
 
 use breaker_core::{Priority, shed::ShedKey};
 use fleet_config::{PriorityRule, Quota, RequestKey, model::Service};
@@ -6,7 +8,8 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 
 use crate::admit::{latency::request_class::RequestClass, service::RequestInfo};
 
-/// The rules by which one route finds a request's priority, shed key and quota key.
+/// One route's rules for finding a request's priority, the key that decides its place in the
+/// load-shedding order, and the key that identifies its client for quotas.
 #[derive(Debug)]
 pub struct Ranking {
     route: Option<Priority>,
@@ -20,13 +23,14 @@ pub struct Ranking {
 }
 
 impl Ranking {
-    /// Creates the ranking for a route of `service`. `route` is the route's own priority, if it
-    /// sets one.
+    /// Creates the rules for finding the priority and keys of requests on one route of `service`.
+    /// `route` is the route's own priority, if the route sets one.
     pub fn of(route: Option<Priority>, service: &Service) -> Self {
         Self::by(route, &service.priority, service.quota.as_ref())
     }
 
-    /// Like `of`, but takes the service in the form used by the released configuration API.
+    /// Creates the rules for finding the priority and keys of a route's requests. Unlike `of`, it
+    /// takes the service as the `fleet_config::Service` type of the released API.
     pub fn new(route: Option<Priority>, service: &fleet_config::Service) -> Self {
         Self::by(route, &service.priority, service.throttle.as_ref())
     }
@@ -43,8 +47,9 @@ impl Ranking {
         }
     }
 
-    /// Returns the admission inputs for a request. `address` returns the hash of the client's
-    /// address.
+    /// Returns the properties of a request that admission control needs, such as its priority and
+    /// client. `address` supplies the hash of the client's IP address, and is called only if no
+    /// header identifies the client.
     #[inline]
     pub fn info(
         &self,
@@ -95,7 +100,8 @@ pub fn hashed(name: Option<&HeaderName>, headers: &HeaderMap) -> Option<ShedKey>
     Some(ShedKey::of(value.as_bytes()))
 }
 
-/// Returns the name of the header that carries a request key.
+/// Returns the name of the request header from which the configured `key` is read, or `None` if
+/// that is not a valid header name.
 fn key_field(key: &RequestKey) -> Option<HeaderName> {
     let RequestKey::Header(name) = key;
     field(name)

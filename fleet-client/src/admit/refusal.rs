@@ -55,10 +55,12 @@ pub enum Denied {
     OverQuota(OverQuota),
     /// The request was not admitted to its intended region, and no other region has spare capacity.
     Refused(Refusal),
-    /// No region can take the request at the moment, but it may wait in the queue.
+    /// No region can take the request at the moment, but the request may wait in a queue for a free
+    /// concurrency slot.
     Full(Refusal),
-    /// The failover plan has no region for the request.
+    /// The request was shed, because the failover plan has no region with spare capacity for it.
     Shed(Shed),
-    /// The service does not run in any region that this POP uses.
+    /// The service has no backend in any region that this agent's point of presence (POP) sends
+    /// requests to.
     NoRegion,
 }

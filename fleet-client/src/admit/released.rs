@@ -1,4 +1,5 @@
-//! Re-exports that keep the released paths and names of moved items working.
+//! Re-exports of items that have been moved or renamed, so that code written for earlier releases
+//! still compiles.
 
 pub(crate) mod holds;
 

@@ -18,17 +18,20 @@ use std::sync::Arc;
 pub struct RegionRouting {
     /// The strategy for choosing a request's region.
     pub course: Strategy,
-    /// The version of the decision that this routing is based on, or zero if there is none.
+    /// The version of the control plane's decision from which this routing was computed, or zero if
+    /// no decision has arrived.
     pub version: Version,
-    /// Each priority's share of the service's requests. If there is a failover plan, the shares are
-    /// measured over the agents whose POPs have the same region order as this one. Otherwise they
-    /// are measured over all agents.
+    /// Each priority's share of the service's requests. With a failover plan, the shares cover only
+    /// the agents that prefer the regions in the same order as this agent. Without a plan, they
+    /// cover all agents.
     pub mix: Mix,
-    /// The drill that is running at this agent, if any.
+    /// The failure drill that currently makes this agent inject faults into the service's requests,
+    /// if any.
     pub drill: Option<Injection>,
 }
 
-/// The fault that a drill makes this agent inject.
+/// A running failure drill as this agent applies it: which fault to inject, into which requests,
+/// and until when.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Injection {
     /// The drill's ID.
@@ -37,7 +40,7 @@ pub struct Injection {
     pub backend: BackendIndex,
     /// The fault to inject into affected requests.
     pub fault: Fault,
-    /// The share of affected requests, 0 to 1.
+    /// The share of the backend's requests into which the drill injects its fault, from 0 to 1.
     pub share: f64,
     /// When the drill expires.
     pub until: Timestamp,
@@ -49,7 +52,8 @@ pub struct Directions<'a> {
     /// The control plane's failover plan, drains and drill for the service, or `None` if none were
     /// ever received.
     pub steering: Option<&'a Steering>,
-    /// Whether `steering` is recent enough to apply.
+    /// Whether the control plane has confirmed its routing decision (`steering`) recently enough
+    /// for the decision to count as up to date.
     pub fresh: bool,
     /// This agent's POP.
     pub pop: &'a PopId,
@@ -71,7 +75,9 @@ impl RegionRouting {
         }
     }
 
-    /// Computes the routing from the given inputs.
+    /// Computes how a service's requests are routed among its regions, from the control plane's
+    /// failover plan, drains and drill. If the control plane has sent none, the regions are tried
+    /// in order of preference.
     pub fn of(directions: &Directions<'_>) -> Self {
         let Some(steering) = directions.steering else {
             return Self::in_order(directions.regions.len());
@@ -106,8 +112,9 @@ impl RegionRouting {
         }
     }
 
-    /// Returns the failover plan for this POP's region order, if there is one, and whether it is up
-    /// to date.
+    /// Returns this agent's failover plan, which divides requests among regions, and a flag that is
+    /// `true` if the plan is up to date. Returns `None` if there is no plan and the regions are
+    /// simply tried in order.
     pub fn plan(&self) -> Option<(&Bands, bool)> {
         match &self.course {
             Strategy::InOrder(_) => None,

@@ -15,9 +15,9 @@ use crate::admit::{lease::Lease, refusal::RefusalReason};
 /// The admission rule for one backend. The whole value is replaced when an input changes.
 #[derive(Debug, Clone, PartialEq)]
 pub struct AdmissionRule {
-    /// Which requests are admitted.
+    /// Whether the backend admits all requests, a share of them, or only trial requests.
     pub rule: Rule,
-    /// The version of the decision that this rule is based on.
+    /// The version of the control plane's decision from which this admission rule was computed.
     pub version: Version,
     /// The share of each priority in the demand, which determines the priorities that are shed when
     /// only some requests are admitted.
@@ -32,19 +32,20 @@ pub struct AdmissionRule {
 pub enum Rule {
     /// Admit all requests.
     Pass,
-    /// Admit only a share of the requests. If several limits apply, such as a recovery ramp and a
-    /// throttle, the smallest share is used.
+    /// Admit only a share of the requests. If several limits apply, such as a throttle and the
+    /// gradual ramp-up after a recovery, the smallest share is used.
     Share(Shares),
     /// Reject all requests, except for trial requests that test whether the backend has recovered.
-    /// Each of those must claim a lease.
+    /// A request becomes a trial by claiming one of the `leases`.
     Refuse {
-        /// The reason given for rejecting all other requests.
+        /// The rejection reason for every request that is not admitted as a trial request.
         reason: RefusalReason,
         /// The approximate time at which the next trial request may be sent.
         until: Timestamp,
-        /// The duration of the traffic ramp that follows a successful trial.
+        /// The time over which traffic is gradually restored after a trial request succeeds.
         ramp: Duration,
-        /// The trial leases that requests may claim.
+        /// The available trial leases. Each lets one request through to test whether the backend
+        /// has recovered.
         leases: Vec<Arc<Lease>>,
     },
 }
@@ -53,10 +54,10 @@ pub enum Rule {
 #[derive(Debug)]
 pub(crate) enum Answer<'a> {
     Pass,
-    /// Admit the request if it falls within this share, and otherwise reject it with this reason.
+    /// Admit only the given share of requests (0 to 1), and reject the rest with the given reason.
     Share(f64, RefusalReason),
-    /// Admit the request if it can claim one of these trial leases, and otherwise reject it with
-    /// this reason.
+    /// Admit the request as a recovery trial if it can claim one of the given leases. If it cannot,
+    /// reject it with the given reason.
     Trial(&'a [Arc<Lease>], RefusalReason),
     Refuse(RefusalReason),
 }
@@ -66,7 +67,8 @@ pub(crate) enum Answer<'a> {
 pub struct Inputs<'a> {
     /// The control plane's decision for the backend, or `None` if none was ever received.
     pub decision: Option<&'a Decision>,
-    /// Whether `decision` is recent enough to apply.
+    /// Whether the control plane has confirmed `decision` recently enough for the decision to count
+    /// as up to date.
     pub fresh: bool,
     /// This agent's POP.
     pub pop: &'a PopId,
@@ -74,12 +76,14 @@ pub struct Inputs<'a> {
     pub policy: &'a BreakerPolicy,
     /// The state of this agent's local breaker.
     pub local: &'a Circuit,
-    /// The trial leases granted by the control plane.
+    /// The leases that the control plane has granted. Each permits one trial request, which tests
+    /// whether the backend has recovered.
     pub leases: &'a [Arc<Lease>],
-    /// The trial lease granted by the local breaker, if any.
+    /// The lease, if any, with which this agent's local breaker permits one trial request to test
+    /// whether the backend has recovered.
     pub local_lease: Option<&'a Arc<Lease>>,
-    /// The share of each priority in this agent's own requests. It is used until the fleet-wide mix
-    /// is known.
+    /// The share of each priority in this agent's own requests. These shares decide which
+    /// priorities are shed until the control plane sends the fleet-wide shares.
     pub mix: Mix,
     /// The current time.
     pub now: Timestamp,
@@ -102,8 +106,9 @@ impl AdmissionRule {
         }
     }
 
-    /// Builds the rule from the strictest of all inputs. An override applies until it expires, even
-    /// while the control plane is unreachable, because an operator set it deliberately.
+    /// Builds a backend's admission rule from the strictest of the limits in `inputs`. An
+    /// operator's override applies until it expires, even while the control plane is unreachable,
+    /// because the operator set it deliberately.
     pub fn of(inputs: &Inputs<'_>) -> Self {
         let decision = inputs.decision;
         let configured = inputs.policy.mode;
@@ -126,7 +131,8 @@ impl AdmissionRule {
             mix: match decision.map(|decision| decision.mix) {
                 Some(mix) if mix != Mix::default() => mix,
                 _ if matches!(rule, Rule::Share(_)) => inputs.mix,
-                // The priority mix matters only when a share of the requests is admitted.
+                // Each priority's share of the traffic (the mix) is needed only to choose which
+                // requests to shed, so omit it if the rule admits all requests or none.
                 _ => Mix::default(),
             },
             rule,
@@ -148,7 +154,8 @@ impl AdmissionRule {
         self
     }
 
-    /// Returns whether the rule admits only trial requests.
+    /// Returns whether this rule rejects every request except trial requests, as it does while a
+    /// breaker is open. Always `false` in shadow mode, where nothing is really rejected.
     pub fn is_shut(&self) -> bool {
         matches!(self.rule, Rule::Refuse { .. }) && !self.shadow
     }
@@ -167,8 +174,9 @@ impl AdmissionRule {
         }
     }
 
-    /// Evaluates the rule without its throttle. Used while a learned concurrency limit replaces the
-    /// throttle.
+    /// Evaluates the admission rule for one request, ignoring the throttle that limits the share of
+    /// admitted requests. This is used while a learned concurrency limit protects the backend in
+    /// place of the throttle.
     pub(crate) fn answer_without_throttle(&self, now: Timestamp, planned: bool) -> Answer<'_> {
         let Rule::Share(shares) = &self.rule else {
             return self.answer(now, planned);
@@ -197,8 +205,9 @@ impl AdmissionRule {
         self.share(now, false)
     }
 
-    /// Returns the share of requests that the throttle admits, if one is active. The control plane
-    /// normally sets the throttle. Without a control plane, the agent computes it itself.
+    /// Returns the share of requests that the overload throttle admits, or `None` if no throttle is
+    /// active. The control plane normally sets the share. Without a control plane, the agent
+    /// computes the share itself.
     pub fn throttle(&self) -> Option<f64> {
         match &self.rule {
             Rule::Share(shares) => shares.throttle,
@@ -224,8 +233,8 @@ impl AdmissionRule {
         }
     }
 
-    /// Returns whether the rule comes from the fleet's or the POP's breaker, rather than from the
-    /// local breaker.
+    /// Returns whether this admission rule comes from a breaker that the control plane runs
+    /// (fleet-wide or for this POP), rather than from the agent's local breaker.
     pub fn by_fleet(&self) -> bool {
         match &self.rule {
             Rule::Pass => true,
@@ -249,7 +258,8 @@ impl AdmissionRule {
 }
 
 impl Inputs<'_> {
-    /// Returns the unclaimed trial leases of the breaker that rejects requests with `reason`.
+    /// Returns the leases that requests can still claim to be admitted as recovery trials. `reason`
+    /// selects whether they come from the control plane or from the local breaker.
     fn free_leases(&self, reason: RefusalReason) -> Vec<Arc<Lease>> {
         let leases = match (reason, self.local, self.local_lease) {
             (RefusalReason::Open | RefusalReason::HalfOpen, ..) => self.leases,

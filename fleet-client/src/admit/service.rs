@@ -47,8 +47,8 @@ pub struct Service {
     /// The service's response cache, if it has one.
     #[cfg(feature = "cache")]
     pub kept: Option<Arc<ServiceCache>>,
-    /// The per-core counters. They are carried over to each new configuration that contains the
-    /// service.
+    /// The service's request counters, one set per CPU core. They survive configuration changes as
+    /// long as the service still exists.
     pub(crate) shards: Arc<[Arc<ServiceShard>]>,
 }
 
@@ -70,8 +70,8 @@ impl Service {
         for region in &regions {
             region.shared.queue.set_regions(&regions);
         }
-        // Share the first backend's activity flag, because the background task processes a service
-        // together with its backends.
+        // Reuse the first backend's flag that signals new requests to the background task. One flag
+        // is enough, because the task processes a service together with its backends.
         let mark = regions.first().map(|backend| backend.mark.clone());
         let mark = mark.unwrap_or_default();
         let shard = |_| Arc::new(ServiceShard::marking(mark.clone()));
@@ -137,11 +137,12 @@ impl Service {
 #[derive(Debug, Default)]
 pub(crate) struct ServiceShard {
     pub(crate) counts: Counts,
-    /// For requests without a shed key, generates the numbers in `[0, 1)` that take the place of
-    /// the key's hash in deciding which requests are shed.
+    /// Generates a number in `[0, 1)` for each request that has no load-shedding key. The number
+    /// replaces the key's hash in deciding whether the request is shed.
     pub(crate) places: ByPriority,
     pub(crate) callers: Callers,
-    /// Selects the requests that a drill affects.
+    /// Generates evenly spread numbers in `[0, 1)` that select the requests into which a failure
+    /// drill injects its fault.
     pub(crate) drilled: Places,
     /// The counts of error responses that the agent generated. Allocated on the first error.
     errors: OnceLock<Box<Errors>>,
@@ -161,15 +162,20 @@ impl ServiceShard {
 pub struct RequestInfo {
     /// The request's priority.
     pub priority: Priority,
-    /// The request's shed key. Requests with the same key are admitted or shed together.
+    /// The hash of the request's load-shedding key, if it has one. Requests with the same key are
+    /// admitted or shed together.
     pub key: Option<ShedKey>,
-    /// The request's quota key, if the service has per-client quotas.
+    /// The hash that identifies the client whose quota this request is charged to, if the service
+    /// has per-client quotas.
     pub caller: Option<ShedKey>,
-    /// Whether the request is idempotent, and therefore safe to use as a trial request.
+    /// Whether the request is idempotent, and therefore safe to use as a trial request that tests
+    /// whether a backend has recovered.
     pub idempotent: bool,
-    /// The kind of request, which selects its baseline latency.
+    /// The request's kind (method, path and body size), which selects the baseline latency that its
+    /// response time is compared with.
     pub kind: RequestClass,
-    /// The hash that identifies the client: its quota key if there is one, else its shed key, else
-    /// its address.
+    /// The hash that identifies the client, so that failures can be traced to one client. It comes
+    /// from the first of these that the request has: a quota key, a load-shedding key, an IP
+    /// address.
     pub client: u64,
 }

@@ -1,6 +1,6 @@
-//! Generates positions in the shedding order for requests that have no shed key. A low-discrepancy
-//! sequence is used instead of random numbers, so that the admitted share is accurate even over few
-//! requests.
+//! Gives each request that has no load-shedding key a number in `[0, 1)`, which decides whether the
+//! request is shed. The numbers come from an evenly spread (low-discrepancy) sequence instead of a
+//! random generator, so that the admitted share is accurate even over few requests.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
@@ -8,8 +8,8 @@ use breaker_core::Priority;
 
 use crate::dice::unit;
 
-/// 2⁶⁴ divided by the golden ratio: multiples of it spread more evenly than those
-/// of any other number (Knuth, TAOCP 3, 6.4, theorem S).
+/// The step of the evenly spread number sequence: 2⁶⁴ divided by the golden ratio. Its multiples
+/// spread more evenly than those of any other number (Knuth, TAOCP 3, 6.4, theorem S).
 const GOLDEN: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// An evenly spread sequence of numbers in `[0, 1)`. For example, of any 100 consecutive numbers,
@@ -18,8 +18,8 @@ const GOLDEN: u64 = 0x9e37_79b9_7f4a_7c15;
 pub struct Places(AtomicU64);
 
 impl Default for Places {
-    /// Starts the sequence at a random point. Otherwise agents that get only one request each would
-    /// all admit it or all shed it.
+    /// Starts the number sequence at a random point. With a fixed start, agents that get only one
+    /// request each would all admit their request or all shed it.
     fn default() -> Self {
         Self(AtomicU64::new(fastrand::u64(..)))
     }
@@ -33,8 +33,8 @@ impl Places {
     }
 }
 
-/// One position sequence per priority, so that the positions within each priority are spread
-/// evenly.
+/// One evenly spread number sequence per request priority. The numbers decide which requests are
+/// shed, and separate sequences keep the shed share accurate within each priority.
 #[derive(Debug, Default)]
 pub(crate) struct ByPriority([Places; 4]);
 

@@ -29,8 +29,8 @@ pub struct Snapshot {
     /// The configuration's revision, or 0 if it was loaded from a local file.
     pub revision: u64,
     fleet: Arc<Fleet>,
-    /// The per-route counters of responses to clients. While this agent tries out a new fleet file
-    /// in a rollout, responses are still counted by the routes of the fleet's active file.
+    /// The per-route counters of responses to clients. While this agent tests a new fleet file in a
+    /// rollout, the counters still use the routes of the file that the rest of the fleet runs.
     pub(crate) answers: Arc<Answers>,
     /// The fleet file in the form used by the released API, or `None` if no file has been loaded
     /// yet.
@@ -38,18 +38,20 @@ pub struct Snapshot {
     /// The fleet file's settings that cannot be stored in `config`, because its released type has
     /// no fields for them.
     pub options: FleetOptions,
-    /// State that the proxy attaches to this configuration.
+    /// Proxy-specific state, such as TLS settings, that the proxy stores with this version of the
+    /// configuration.
     pub attachment: Attachment,
     pub splits: SplitStates,
     /// Each service, with its backends in the order this agent's POP prefers them.
     pub services: HashMap<ServiceName, Arc<Service>>,
-    /// The response cache, which all services and all snapshots share.
+    /// The response cache, which all services share and which survives configuration changes.
     #[cfg(feature = "cache")]
     pub cache: Arc<Store>,
     /// Every backend that was ever configured, by index. Removed backends are kept so that a
-    /// request routed by an earlier snapshot can still find its backend.
+    /// request that was routed under an earlier configuration can still find its backend.
     backends: Vec<Arc<Backend>>,
-    /// The set of backends that have had requests recently.
+    /// The set of backends that have had requests since the background task last looked, so that
+    /// the task can skip idle backends.
     pub(crate) dirty_set: DirtySet,
 }
 
@@ -104,8 +106,8 @@ impl Snapshot {
         &self.answers
     }
 
-    /// Returns whether this snapshot uses a rollout's staged file, rather than the fleet's active
-    /// one.
+    /// Returns whether this configuration is a new fleet file that a rollout is testing at this
+    /// agent, rather than the file that the rest of the fleet runs.
     pub fn is_staged(&self) -> bool {
         self.config.is_some() && !Arc::ptr_eq(&self.fleet, &self.answers.fleet)
     }
@@ -163,7 +165,8 @@ impl Snapshot {
         }
     }
 
-    /// Applies the options from the snapshot's fleet file.
+    /// Applies `options`, the fleet file's settings that `FleetConfig` has no fields for, to this
+    /// configuration and its backends.
     pub fn with_options(self, options: FleetOptions) -> Self {
         let fleet = self
             .config
@@ -210,7 +213,8 @@ impl Snapshot {
         }
     }
 
-    /// Returns the backend with an index assigned by this or an earlier snapshot.
+    /// Returns the backend with the given index. Indexes stay valid across configuration changes,
+    /// even for removed backends.
     pub fn backend(&self, index: BackendIndex) -> &Arc<Backend> {
         &self.backends[index.0 as usize]
     }

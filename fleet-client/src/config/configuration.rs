@@ -31,7 +31,6 @@ pub enum ConfigSource {
 }
 
 impl ConfigSource {
-    /// Returns the name of the source.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::None => "none",

@@ -22,19 +22,20 @@ use crate::{
 /// The name of the file that holds the last good configuration.
 pub const CONFIG: &str = "config";
 
-/// The name of the file that holds the latest decisions.
+/// The name of the state file that holds the latest breaker and routing decisions from the control
+/// plane.
 pub const DECISIONS: &str = "decisions";
 
 /// The name of the file that lists the fleet's rolled-back traffic splits. It is written together
 /// with the decisions, and does not exist until a split has been rolled back.
 pub const ROLLBACKS: &str = "rollbacks";
 
-/// The name of the file that holds the control plane's backup. If the backup has changed, it is
-/// written together with the decisions.
+/// The name of the state file that holds the backup which the control plane stores at this agent. A
+/// changed backup is written together with the decisions file.
 pub(super) const BACKUP: &str = "backup";
 
-/// The minimum interval between writes. Decisions change often during a ramp, and one that is a
-/// second old is good enough after a restart.
+/// The minimum interval between writes to the state directory. Decisions change often while traffic
+/// ramps up after a recovery, and a decision that is a second old is good enough after a restart.
 const EVERY: Duration = Duration::from_secs(1);
 
 /// Loads the state that the agent saved before it was restarted.
@@ -104,10 +105,12 @@ pub async fn keep(control: Shared, dir: StateDir, mut stop: watch::Receiver<bool
 struct Changed {
     name: Option<AgentId>,
     config: Option<v1::Config>,
-    /// An encoded [`v1::Decisions`].
+    /// The control plane's decisions as an encoded [`v1::Decisions`], or `None` if they do not need
+    /// saving.
     decisions: Option<Vec<u8>>,
     rollbacks: Option<v1::RolledBackSplits>,
-    /// An encoded [`v1::Backup`].
+    /// The control plane's backup as an encoded [`v1::Backup`], or `None` if it does not need
+    /// saving.
     backup: Option<Vec<u8>>,
 }
 
@@ -137,8 +140,12 @@ fn take(control: &mut Control) -> Changed {
     }
 }
 
-/// Encodes the decisions one at a time, because thousands of unencoded messages would take many
-/// times more memory. Concatenated protobuf messages decode as one message with all their entries.
+/// Encodes all stored control plane decisions as one `v1::Decisions` message for the state
+/// directory.
+///
+/// They are encoded one at a time, because thousands of unencoded messages would take many times
+/// more memory. This works because concatenated protobuf messages decode as one message with all
+/// their entries.
 fn encode_decisions(control: &Control) -> Vec<u8> {
     let now = control.clock.now();
     let backends = control.decisions.wire(now).map(|decision| v1::Decisions {
@@ -166,8 +173,9 @@ impl Changed {
         }
     }
 
-    /// Writes each changed file, and returns which ones failed together with the first error. The
-    /// remaining files are still written after a failure, because they may be small enough to fit.
+    /// Writes each changed state file. Returns two values: flags for the files that could not be
+    /// written, and the first error. A failure does not stop the remaining writes, because smaller
+    /// files may still fit on a nearly full disk.
     fn write(&self, dir: &StateDir) -> (Unsaved, Option<io::Error>) {
         let name = self.name.as_ref().map(|name| dir.keep_name(name));
         let config = self.config.as_ref().map(|config| dir.save(CONFIG, config));

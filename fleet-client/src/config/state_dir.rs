@@ -127,8 +127,8 @@ impl StateDir {
         self.replace(name, &[head.as_bytes(), body].concat())
     }
 
-    /// Loads the message saved in the file `name`. Returns `None` if the file is missing, or with a
-    /// warning if it is damaged.
+    /// Loads the message saved in the state file `name`. Returns `None` if the file is missing or
+    /// damaged, and logs a warning if it is damaged.
     pub fn load<M: Message + Default>(&self, name: &str) -> Option<Saved<M>> {
         let path = self.path.join(name);
         let bytes = match fs::metadata(&path).map(|file| file.len()) {
@@ -187,9 +187,9 @@ fn write_whole(path: &Path, bytes: &[u8]) -> io::Result<()> {
     file.sync_all()
 }
 
-/// Restricts the files that contain secrets to their owner, because older releases created them
-/// with the process's umask. The directory and its other files are left unchanged, because the
-/// operator may use it for other things.
+/// Makes the state files that contain secrets readable only by their owner, because older releases
+/// created them with the process's umask. The directory and its other files are left unchanged,
+/// because the operator may use the directory for other things.
 fn restrict_existing_files(dir: &Path) {
     for name in [CONFIG, BACKUP] {
         for path in [dir.join(name), dir.join(format!("{name}.new"))] {
@@ -204,7 +204,8 @@ fn restrict_existing_files(dir: &Path) {
     }
 }
 
-/// Checks that the directory is writable by creating it, if necessary, and a temporary file in it.
+/// Checks that the state directory is writable, by creating and removing a temporary file in it. A
+/// missing directory is created first.
 fn probe(path: &Path) -> io::Result<()> {
     fs::create_dir_all(path)?;
     let probe = path.join(".probe");

@@ -14,7 +14,8 @@ use rampmeter_api::{
     v1,
 };
 
-/// A stored decision, with the times at which it was applied and last confirmed.
+/// A decision received from the control plane, with the times at which this agent applied it and
+/// the control plane last confirmed it.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Held<D> {
     /// The decision, with its times converted to this agent's clock.
@@ -27,7 +28,7 @@ pub struct Held<D> {
     confirmed: bool,
 }
 
-/// A decision that has a version.
+/// A control plane decision whose version tells whether it is newer than another one.
 pub trait Versioned {
     /// Returns the decision's version.
     fn version(&self) -> Version;
@@ -45,7 +46,8 @@ impl Versioned for Steering {
     }
 }
 
-/// The latest decision for each backend, or for each service.
+/// Stores the control plane's latest decision by name. One instance holds the decisions about
+/// backends, and another holds those about services.
 #[derive(Debug)]
 pub struct Decisions<N, D> {
     held: BTreeMap<N, Box<Held<D>>>,
@@ -77,7 +79,8 @@ impl<N: Ord + Borrow<str>, D: Versioned> Decisions<N, D> {
         self.take(name, decision, now, unix_ms, true)
     }
 
-    /// Stores a decision loaded from disk, which was last confirmed at `confirmed_at`.
+    /// Stores a decision that was loaded from disk after a restart. `confirmed_at` is when the
+    /// control plane last confirmed that decision.
     pub fn restore(&mut self, name: N, decision: D, confirmed_at: Timestamp, unix_ms: u64) {
         self.take(name, decision, confirmed_at, unix_ms, false);
     }
@@ -119,7 +122,8 @@ impl<N: Ord + Borrow<str>, D: Versioned> Decisions<N, D> {
             .for_each(|held| held.confirmed = false);
     }
 
-    /// Marks the decisions received on the current stream as confirmed at `now`.
+    /// Records that the control plane was heard from at `now`, which keeps its decisions from
+    /// becoming stale. Only decisions received on the current stream are renewed.
     pub fn heard(&mut self, now: Timestamp) {
         let confirmed = self.held.values_mut().filter(|held| held.confirmed);
         confirmed.for_each(|held| held.heard = now);
@@ -130,13 +134,13 @@ impl<N: Ord + Borrow<str>, D: Versioned> Decisions<N, D> {
         self.held.remove(name);
     }
 
-    /// Removes the decisions for whose names `keep` returns `false`.
+    /// Keeps only the stored decisions whose backend or service name satisfies `keep`.
     pub fn retain(&mut self, keep: impl Fn(&N) -> bool) {
         self.held.retain(|name, _| keep(name));
     }
 
-    /// Removes the decisions that were not received on the current stream, and returns their
-    /// number.
+    /// Removes the decisions that the control plane has not sent on the current stream, and returns
+    /// how many were removed.
     pub fn keep_confirmed(&mut self) -> usize {
         let before = self.held.len();
         self.held.retain(|_, held| held.confirmed);
@@ -148,20 +152,21 @@ impl<N: Ord + Borrow<str>, D: Versioned> Decisions<N, D> {
         self.held.is_empty()
     }
 
-    /// Returns the stored decision for the given name.
+    /// Returns the control plane's latest decision about the backend or service called `name`.
     pub fn get(&self, name: &str) -> Option<&Held<D>> {
         self.held.get(name).map(Box::as_ref)
     }
 }
 
 impl Decisions<BackendName, Decision> {
-    /// Returns all decisions in wire form, with their ages at `now`, for the `Hello` message and
-    /// the state directory.
+    /// Returns the stored backend decisions as protobuf messages, with times relative to `now`.
+    /// They are sent to the control plane in `Hello`, and saved to disk.
     pub fn to_wire(&self, now: Timestamp) -> Vec<v1::Decision> {
         self.wire(now).collect()
     }
 
-    /// Iterates over all decisions in wire form, with their ages at `now`.
+    /// Converts the stored backend decisions to protobuf messages one at a time, with times
+    /// relative to `now`.
     pub(crate) fn wire(&self, now: Timestamp) -> impl Iterator<Item = v1::Decision> {
         let held = self.held.values();
         held.map(move |held| to_wire(&held.decision, now))
@@ -169,13 +174,14 @@ impl Decisions<BackendName, Decision> {
 }
 
 impl Decisions<ServiceName, Steering> {
-    /// Returns all decisions in wire form, with their ages at `now`, for the `Hello` message and
-    /// the state directory.
+    /// Returns the stored service decisions as protobuf messages, with times relative to `now`.
+    /// They are sent to the control plane in `Hello`, and saved to disk.
     pub fn to_wire(&self, now: Timestamp) -> Vec<v1::ServiceDecision> {
         self.wire(now).collect()
     }
 
-    /// Iterates over all decisions in wire form, with their ages at `now`.
+    /// Converts the stored service decisions to protobuf messages one at a time, with times
+    /// relative to `now`.
     pub(crate) fn wire(&self, now: Timestamp) -> impl Iterator<Item = v1::ServiceDecision> {
         let held = self.held.iter();
         held.map(move |(name, held)| steering::service_decision(name, &held.decision, now))

@@ -57,8 +57,8 @@ pub struct Change {
     pub from: StateName,
     /// The state after the change.
     pub to: StateName,
-    /// Whether the change came from the fleet's or the POP's breaker, rather than from the local
-    /// breaker.
+    /// Whether the state change came from a breaker that the control plane runs (fleet-wide or for
+    /// this POP), rather than from the agent's local breaker.
     pub by_fleet: bool,
 }
 
@@ -69,16 +69,19 @@ pub struct BackendState {
     pub backend: Arc<Backend>,
     /// This agent's local breaker for the backend.
     pub local: Local,
-    /// The counts that have not been reported yet.
+    /// The backend's request counts that have not been reported to the control plane yet.
     pub pending: Pending,
-    /// The outcomes of failing URLs, clients and endpoints.
+    /// Statistics on the URLs, clients and endpoints whose requests are failing, so that one
+    /// offender does not open the breaker for all traffic.
     pub blame: Blame,
     notes: Vec<Note>,
-    /// The trial leases granted by the control plane.
+    /// The leases that the control plane has granted. Each permits one trial request, which tests
+    /// whether the backend has recovered.
     pub leases: Vec<Arc<Lease>>,
     /// The breaker state that currently applies to this agent's requests.
     pub state: StateName,
-    /// The most recent state changes, oldest first.
+    /// The most recent changes of the backend's breaker state, oldest first, for display in
+    /// `/state`.
     pub changes: VecDeque<Change>,
     /// The tuning settings of the backend's service.
     pub(crate) tuning: Tuning,
@@ -88,23 +91,24 @@ pub struct BackendState {
     total: Duration,
     read: Reading,
     queue: Option<Box<LocalQueue>>,
-    /// The latest Retry-After that the backend sent. It is kept for the length of the breaker's
-    /// evidence window.
+    /// The latest Retry-After that the backend sent. It is remembered for as long as the breaker
+    /// remembers request outcomes.
     retry_after: Duration,
     retry_after_at: Timestamp,
     idempotent_at: Option<Timestamp>,
-    /// The recent demand per priority, as exponentially decaying counts.
+    /// The number of recent requests per priority, as exponentially decaying counts. They give each
+    /// priority's share of the traffic, which decides which priorities are shed.
     wanted: ByPriority,
     wanted_at: Timestamp,
-    /// Whether the local breaker is continuing from the state in the control plane's last decision,
-    /// because that decision has become stale.
+    /// Whether the agent's local breaker has taken over the OPEN or HALF_OPEN state of the control
+    /// plane's last decision, because that decision has become stale.
     taken_over: bool,
-    /// Whether an override is active. Overrides expire without a message, so the backend must be
-    /// rechecked regularly.
+    /// Whether an operator's override of the breaker is active. No message announces that an
+    /// override has expired, so the backend must be rechecked regularly while this is `true`.
     overridden: bool,
-    /// Whether this agent prefers other regions because the backend is slow. If so, the backend
-    /// must be rechecked regularly, because the preference ends when the other regions can no
-    /// longer take its requests.
+    /// Whether this agent tries other regions first because the backend is slow. While this is
+    /// `true`, the backend is rechecked regularly, so that the preference ends if the other regions
+    /// can no longer take the requests.
     is_avoided: bool,
 }
 
@@ -153,8 +157,8 @@ impl BackendState {
         self.backend.shared.avoid.end_resets(now);
     }
 
-    /// Releases the state of a backend that was removed from the configuration. Requests that are
-    /// still routed to it are admitted.
+    /// Releases the state of a backend that was removed from the configuration. Its limits are
+    /// lifted, so that requests that were already routed to the backend are still admitted.
     pub fn retire(&mut self) {
         self.give_back(|_| true);
         self.backend
@@ -181,7 +185,9 @@ impl BackendState {
             .unwrap_or_default()
     }
 
-    /// See [`QueueMonitor::expect`](breaker_core::queue::QueueMonitor::expect).
+    /// Tells this backend's queue estimator the time, in seconds, that a request spends at the
+    /// slowest of the service's other regions. See
+    /// [`QueueMonitor::expect`](breaker_core::queue::QueueMonitor::expect).
     pub(super) fn expect(&mut self, stay: f64) {
         if let Some(queue) = &mut self.queue {
             queue.monitor.expect(stay);
@@ -193,12 +199,14 @@ impl BackendState {
         self.queue.as_ref().map(|_| self.wanted_at)
     }
 
-    /// Returns whether the backend is, or should be, avoided because it is slow.
+    /// Returns whether the backend is too slow. That is the case if this agent already tries other
+    /// regions first for that reason, or if the local breaker sees latencies far above the
+    /// baseline.
     pub(super) fn is_slow(&self, now: Timestamp) -> bool {
         self.backend.shared.avoid.holds(DiversionReason::Slow, now) || self.local.is_slow(now)
     }
 
-    /// Returns the active admission rule.
+    /// Returns the rule that currently decides which requests are admitted to this backend.
     pub fn stance(&self) -> Arc<AdmissionRule> {
         self.backend.shared.stance.load_full()
     }
@@ -215,8 +223,8 @@ impl BackendState {
             && self.local.is_quiet()
     }
 
-    /// Returns whether the background task must evaluate the backend on every tick, even without
-    /// new requests.
+    /// Returns whether the background task must evaluate the backend on each of its periodic runs,
+    /// even if the backend has had no new requests.
     pub fn is_awake(&self, now: Timestamp) -> bool {
         let failing = self.backend.shared.failing.load(Relaxed);
         let is_limited = self

@@ -7,7 +7,8 @@ use rampmeter_api::v1;
 /// The most recent backup received from the control plane.
 #[derive(Debug, Default)]
 pub(crate) struct HeldBackup {
-    /// The complete backup, which is empty if none has been received.
+    /// The complete backup that the control plane has stored at this agent. It is empty until a
+    /// backup arrives.
     pub(crate) whole: v1::Backup,
     pub(crate) is_unsaved: bool,
 }
@@ -25,8 +26,8 @@ impl HeldBackup {
         (self.whole, self.is_unsaved) = (next, true);
     }
 
-    /// Returns the summary of the backup that goes into the `Hello` message, which is only its
-    /// digest.
+    /// Returns a copy of the stored backup that contains only its digest. The agent sends this in
+    /// `Hello` to tell the control plane which backup it holds.
     pub(super) fn for_hello(&self) -> v1::Backup {
         let mut backup = v1::Backup::default();
         backup.digest.clone_from(&self.whole.digest);

@@ -43,24 +43,26 @@ use crate::{
     health::findings::Findings,
 };
 
-/// How long a decision stays valid without confirmation, unless the `Welcome` message sets another
-/// time.
+/// How long the agent trusts a decision after the control plane last confirmed it. The control
+/// plane's `Welcome` message can set a different duration.
 pub const VALID_FOR: Duration = Duration::from_secs(30);
 
-/// The number of background ticks per second. Each tick also checks a few idle backends, because
-/// their state can change without any request or message, for example when a decision expires.
+/// The number of times per second that the background task runs. Each run also checks a few idle
+/// backends, because their state can change without any request or message, for example when a
+/// decision expires.
 const TURNS: usize = 50;
 
-/// The maximum number of idle backends that one tick checks.
+/// The maximum number of idle backends that one run of the background task checks for state
+/// changes, such as an expired decision.
 const PATROLLED: usize = 40;
 
-/// The gap between two background ticks above which the agent assumes that its process or machine
-/// was suspended, and that requests have piled up meanwhile.
+/// If two runs of the background task are further apart than this, the agent assumes that its
+/// process or machine was suspended and that requests have piled up.
 const STOOD_STILL: Duration = Duration::from_millis(500);
 
-/// The maximum number of trial results that are buffered while the agent is disconnected from the
-/// control plane. Dropping older results is harmless, because a backend has only one or two trial
-/// leases at a time, so their leases have expired.
+/// The maximum number of trial request results that are buffered while the agent is disconnected
+/// from the control plane. Dropping older results is harmless, because the leases that permitted
+/// those trials have expired: a backend has only one or two leases at a time.
 const MAX_RESULTS: usize = 256;
 
 /// The state of one agent's background task, which exchanges decisions and reports with the control
@@ -76,7 +78,8 @@ pub struct Control {
     pub table: Arc<ArcSwap<Snapshot>>,
     pub(crate) wake: Arc<Notify>,
     pub cores: usize,
-    /// The Unix time in hours, which requests use to hash shed keys.
+    /// The Unix time in hours. Requests mix it into the hash of their load-shedding key, so that
+    /// the shedding order changes every hour.
     hour: Arc<AtomicU64>,
     pub decisions: Decisions<BackendName, Decision>,
     /// The state of each backend. Values are boxed, because a `BTreeMap`'s nodes are often half
@@ -85,10 +88,12 @@ pub struct Control {
     pub steerings: Decisions<ServiceName, Steering>,
     pub services: BTreeMap<ServiceName, Box<ServiceState>>,
     pub valid_for: Duration,
-    /// The services whose requests have been rejected by a decision since the control plane stopped
-    /// responding.
+    /// The services whose requests have been rejected because of a control plane decision since the
+    /// control plane stopped responding. Their decisions expire sooner, so that a recovered backend
+    /// is not kept blocked.
     pub(super) refusing: BTreeSet<ServiceName>,
-    /// When a decision last caused requests to be rejected.
+    /// When a decision from the control plane last caused this agent to reject requests. Shortly
+    /// after that, the agent checks more often that the control plane is still responding.
     pub(super) refused_at: Option<Timestamp>,
     /// The time until which heartbeats do not extend the validity of stored decisions. It is set
     /// when the control plane's store recovers from an outage, because decisions from before the
@@ -103,7 +108,7 @@ pub struct Control {
     pub status: LinkStatus,
     pub probing: Findings,
     pub(super) extension: ExtensionSlot,
-    /// State that the proxy attaches to the background task.
+    /// A slot in which the proxy stores its own state for use by the background task.
     pub attachment: Attachment,
     pub(super) usage: Usage,
     pub(super) endpoint_drains: EndpointDrains,
@@ -114,14 +119,14 @@ pub struct Control {
     /// The service discovery state of each backend whose endpoints this agent discovers.
     pub discovery: BTreeMap<BackendName, Discovery>,
     pace: Pace,
-    /// The backends that must be evaluated on every background tick, because they have requests,
-    /// failures, a decision that changes over time, or something to report. `awake_services` is the
-    /// same for services.
+    /// The backends that the background task must evaluate on every run, because they have
+    /// requests, failures, a decision that changes over time, or something to report.
+    /// `awake_services` lists such services.
     awake: BTreeSet<BackendName>,
     awake_services: BTreeSet<ServiceName>,
     /// The index of the next backend in the round-robin check of idle backends.
     patrol: usize,
-    /// The time of the last background tick.
+    /// When the background task last ran. A long gap reveals that the process was suspended.
     last_turn: Timestamp,
     /// The last period during which the agent's process was suspended, as (end, start).
     stood_still: Option<(Timestamp, Timestamp)>,
@@ -130,7 +135,8 @@ pub struct Control {
     pub(crate) yaml: Option<(u64, String)>,
     /// Why the latest configuration was rejected, if it was.
     pub config_error: Option<String>,
-    /// Why the latest host file or certificate was rejected, if it was.
+    /// The error for which the agent rejected the latest version of its host file or of a
+    /// certificate, or `None` if there was no error.
     pub host_error: Option<String>,
     /// The state files that need to be written.
     pub unsaved: Unsaved,
@@ -211,13 +217,15 @@ impl Control {
         self.table.store(Arc::new(Snapshot::with_cache(within)));
     }
 
-    /// Registers a proxy's extension, which is applied to the active configuration and to each
-    /// later one before requests use it. Later calls have no effect.
+    /// Registers the hooks through which a proxy attaches its own state to configurations. The
+    /// hooks run on the active configuration now, and on each later one before requests use it.
+    /// Only the first call has an effect.
     pub fn extend(&self, extension: &'static dyn Extension) {
         self.extension.fill(extension, &self.table);
     }
 
-    /// Creates one admission gate for each core.
+    /// Creates one `CoreGate` per CPU core. A core's gate decides whether to admit the requests
+    /// that the core handles.
     pub fn gates(&self) -> Vec<CoreGate> {
         let gate = |core| {
             let hour = self.hour.clone();
@@ -335,8 +343,8 @@ impl Control {
         self.watch_traffic(now);
     }
 
-    /// Schedules for this tick the backends that have had requests since the last one, plus a few
-    /// idle ones.
+    /// Marks the backends that the background task must evaluate in this run: those that have had
+    /// requests since the last run, plus a few idle ones in rotation.
     fn wake_up(&mut self) {
         let table = self.table.load();
         let all = table.numbers();
@@ -423,7 +431,8 @@ impl Control {
         });
     }
 
-    /// Sends trial results and reports while the stream's queue has room.
+    /// Sends buffered trial results and due reports to the control plane, until the outgoing
+    /// message queue is full.
     fn flush(&mut self, now: Timestamp) {
         let Some(link) = &mut self.link else {
             return;
@@ -492,7 +501,7 @@ impl Control {
         }
     }
 
-    /// Returns whether a report was sent within the last `span`.
+    /// Returns whether this agent has sent the control plane a report within the last `span`.
     pub(crate) fn reported_within(&self, span: Duration, now: Timestamp) -> bool {
         let link = self.link.as_ref();
         link.is_some_and(|link| now.since(link.told) < span)

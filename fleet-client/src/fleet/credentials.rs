@@ -47,8 +47,8 @@ use crate::{
     },
 };
 
-/// The name of the file that records the last join: the token's ID, the POP and a control plane's
-/// address.
+/// The name of the file that records how this agent last joined the fleet. It holds the join
+/// token's ID, the POP and the control plane's address.
 const JOINED: &str = "joined-with";
 
 /// The name of a temporary file that is written to check that the directory is writable.
@@ -57,7 +57,8 @@ const PROBE: &str = "probe";
 /// How often a connected agent checks whether its certificate needs renewal.
 const LOOK_EVERY: Duration = Duration::from_secs(60);
 
-/// The time over which agents spread their renewals after the CA has changed.
+/// The period over which agents randomly spread their certificate renewals after the fleet's CA has
+/// changed, so that they do not all renew at once.
 const SPREAD: Duration = Duration::from_secs(10);
 
 /// How long to wait before retrying a failed certificate renewal.
@@ -76,14 +77,15 @@ pub struct Credentials {
     trusts_others: Notify,
 }
 
-/// Prints only the directory, to keep secrets out of logs.
+/// Prints only the credentials' directory, to keep secrets out of logs.
 impl fmt::Debug for Credentials {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Credentials").field(&self.folder).finish()
     }
 }
 
-/// The record of the agent's last successful join.
+/// How this agent last joined the fleet: the join token's ID, the POP and the control plane's
+/// address.
 struct Joined {
     token: String,
     pop: String,
@@ -142,7 +144,8 @@ impl Credentials {
         Ok(credentials)
     }
 
-    /// Returns the `HOST:PORT` of the control plane at which the agent that uses `dir` last joined.
+    /// Returns the `HOST:PORT` of the control plane through which this agent last joined the fleet,
+    /// as recorded in the credentials directory `dir`.
     pub fn last_host(dir: &Path) -> Option<String> {
         let folder = dir.is_dir().then(|| Folder::open(dir).ok())??;
         Joined::read(&folder).map(|joined| joined.host)
@@ -173,9 +176,8 @@ impl Credentials {
             .lock()
             .unwrap_or_else(std::sync::PoisonError::into_inner);
         let read = Files::read(&self.folder);
-        // An agent that joined with a token gets its certificate from the control plane. Skip the
-        // validity check for it, because clock skew can make a new certificate appear not yet
-        // valid.
+        // Skip the validity check if the agent joined with a token. Its certificate then comes from
+        // the control plane, and clock skew can make a new certificate appear not yet valid.
         match self.token.is_some() || Joined::read(&self.folder).is_some() {
             true => read,
             false => in_use.replace(read),
@@ -256,8 +258,9 @@ impl Credentials {
         let Some(files) = files else {
             return Err(end);
         };
-        // Stop using the rejected token, unless it was rejected because another agent has this
-        // name. That agent may be shutting down, so a later attempt can succeed.
+        // Stop using the rejected join token. The exception is a rejection because another agent
+        // has the same name: that agent may be shutting down, so a later attempt with the token can
+        // succeed.
         if why.code() != Code::AlreadyExists {
             self.refused.store(true, Relaxed);
             let (token, why) = (&token.id, why.message());
@@ -301,8 +304,8 @@ impl Credentials {
         let probe = self.folder.write(PROBE, "");
         let probe = probe.and_then(|()| self.folder.remove(PROBE));
         probe.map_err(|why| refused(&why))?;
-        // Pin the CA named in the token, so that the secret is sent only to that CA's control
-        // planes.
+        // Trust only the CA that the join token names, so that the token's secret is sent only to
+        // control planes certified by that CA.
         let channel = open(to, Trust::Pinned(authority.to_owned()), None).await?;
         let request = SigningRequest::new().map_err(|why| refused(&why))?;
         let join = v1::JoinRequest {
@@ -346,8 +349,8 @@ impl Credentials {
 
     fn keep(&self, certificate: &str, key: &str, authorities: &str) -> Result<Files, End> {
         let lost = |error: identity::FolderError| End::Lost(error.to_string());
-        // Do not overwrite the list of CAs in a control plane's directory, which the control plane
-        // maintains.
+        // Skip writing the CA file if this directory belongs to a control plane, because the
+        // control plane maintains that file itself.
         if !shared_folder::has_ca_key(&self.folder) {
             self.folder.write(AUTHORITY, authorities).map_err(lost)?;
         }
@@ -358,9 +361,9 @@ impl Credentials {
 
     /// Replaces the trusted CAs with those that the control plane has sent.
     pub(crate) fn trust(&self, authorities: &str) {
-        // Leave the CA file alone if something else maintains it. That is the operator of an
-        // external CA if this agent never joined with a token, or a control plane if it shares this
-        // directory.
+        // Do not overwrite the CA file if something else maintains it. There are two such cases:
+        // the agent never joined with a token and so uses an external CA, or a control plane shares
+        // this directory.
         if Joined::read(&self.folder).is_none() || shared_folder::has_ca_key(&self.folder) {
             return;
         }
@@ -395,7 +398,8 @@ impl Credentials {
         loop {
             tokio::select! {
                 () = sleep(LOOK_EVERY.mul_f64(0.5 + uniform())) => {}
-                // All agents learn of a CA change at the same time, so spread their renewals out.
+                // Wait a random time before renewing the certificate, because all agents learn of a
+                // CA change at the same moment.
                 () = self.trusts_others.notified() => sleep(SPREAD.mul_f64(uniform())).await,
             }
             if !self

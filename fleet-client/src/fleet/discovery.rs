@@ -18,7 +18,8 @@ use crate::{clock, fleet::control::Control};
 /// How long a discovered endpoint list stays in use after its source has become unreachable.
 const STALE_FOR: Duration = Duration::from_mins(5);
 
-/// How often an unchanged endpoint count is reported to the control plane.
+/// How often the number of a backend's discovered endpoints is reported to the control plane while
+/// that number stays the same.
 const REPORT_EVERY: Duration = Duration::from_secs(2);
 
 /// The result of querying a service discovery source.
@@ -26,10 +27,11 @@ const REPORT_EVERY: Duration = Duration::from_secs(2);
 pub enum Finding {
     /// The sorted list of endpoints to send requests to, which may be empty.
     Listed(Vec<Endpoint>),
-    /// The source responded, but has no usable list. Contains the reason.
-    Unusable(String),
-    /// The source is unreachable or denies access, which says nothing about the endpoints. Contains
+    /// The service discovery source responded, but has no usable endpoint list. The string gives
     /// the reason.
+    Unusable(String),
+    /// The service discovery source is unreachable or denies access, so the endpoints are unknown.
+    /// The string gives the reason.
     Unreachable(String),
 }
 
@@ -55,16 +57,19 @@ pub struct Discovery {
     pub source: String,
     /// The discovered endpoints, or `None` if the fleet file's endpoints are used.
     pub list: Option<Vec<Endpoint>>,
-    /// Why there is no up-to-date endpoint list, if there is none.
+    /// The reason why service discovery has no up-to-date endpoint list, or `None` if discovery is
+    /// working.
     pub problem: Option<String>,
-    /// When the source became unreachable, if it is.
+    /// When the service discovery source became unreachable, or `None` while it is reachable.
     pub stale_since: Option<Timestamp>,
-    /// The endpoint count that was last reported, and the time of that report.
+    /// The number of discovered endpoints that was last reported to the control plane, and the time
+    /// of that report.
     reported: Option<(usize, Timestamp)>,
 }
 
 impl Discovery {
-    /// Creates the state for a source that has not responded yet.
+    /// Creates a backend's service discovery state, with no endpoint list yet. `source` describes
+    /// the discovery source.
     pub fn new(source: String) -> Self {
         Self {
             source,
@@ -96,7 +101,8 @@ impl Discovery {
             .is_some()
     }
 
-    /// Describes the current discovery problem in a sentence, if there is one.
+    /// Returns a sentence that says why service discovery is failing for `backend` and which
+    /// endpoints are used meanwhile, or `None` if discovery is working.
     pub(crate) fn sentence(&self, backend: &BackendName) -> Option<String> {
         let used = if self.list.is_some() {
             "the last discovered endpoints"
@@ -153,7 +159,8 @@ impl Control {
         expired.iter().for_each(|name| self.apply_list(name));
     }
 
-    /// Applies the current discovered list, or its absence, to the backend's addresses.
+    /// Makes the backend use the endpoints that service discovery has found, or the fleet file's
+    /// endpoints if there is no discovered list.
     pub(super) fn apply_list(&mut self, name: &BackendName) {
         let list = self
             .discovery
@@ -169,8 +176,9 @@ impl Control {
         }
     }
 
-    /// Returns the endpoint counts that are due to be reported, for backends whose capacity is
-    /// configured per endpoint.
+    /// Returns the due reports of how many endpoints service discovery has found. Only backends
+    /// whose capacity is configured per endpoint are reported, because only their capacity depends
+    /// on that number.
     pub(super) fn endpoint_reports(&mut self, now: Timestamp) -> Vec<v1::EndpointsReport> {
         let table = self.table.load();
         let due = self.discovery.iter_mut().filter_map(|(name, discovery)| {

@@ -1,5 +1,5 @@
-//! Collects the counts of diverted requests that have not been reported to the control plane yet.
-//! They are sent in a separate message.
+//! Counts the requests that this agent diverted from one region to another, until the counts are
+//! reported to the control plane. These counts have their own report message.
 
 use std::collections::BTreeMap;
 
@@ -15,12 +15,13 @@ use crate::{
     fleet::{control::Control, report::MAX_AGE},
 };
 
-/// The maximum number of entries in one report, which keeps it within 150 KiB. Services that do not
-/// fit wait for the next report.
+/// The maximum number of entries in one report of requests diverted to other regions. The limit
+/// keeps the report within 150 KiB. Services that do not fit wait for the next report.
 const MAX_REPORTED: usize = 1000;
 
 impl Control {
-    /// Takes the unreported diversions of all services, or returns `None` if there are none.
+    /// Builds a report for the control plane of the requests that were diverted to other regions
+    /// since the last such report. Returns `None` if no request was diverted.
     pub fn take_diversions(&mut self, now: Timestamp) -> Option<v1::DiversionsReport> {
         let mut report = v1::DiversionsReport::default();
         for service_state in self.services.values_mut() {
@@ -41,19 +42,22 @@ impl Control {
     }
 }
 
-/// One service's diversions since the last report.
+/// Tracks how many of one service's requests were diverted to other regions since the last report
+/// to the control plane.
 #[derive(Debug, Default)]
 pub(super) struct UnreportedDiversions {
-    /// The counts at the last report, for each backend that has ever had a diversion.
+    /// Each backend's cumulative counts of diverted requests as of the last report, from which the
+    /// next report's increase is computed. Backends that never had a request diverted are omitted.
     read: BTreeMap<BackendIndex, DiversionCounts>,
-    /// When the service had its first request after the last report.
+    /// When the service had its first request after the last report of diverted requests. The next
+    /// report covers the period from this time.
     since: Option<Timestamp>,
 }
 
 impl UnreportedDiversions {
-    /// Uses the backends' current diversion counts as the starting point. They may be above zero,
-    /// because a backend keeps its counters when it is removed from the configuration and added
-    /// again.
+    /// Starts tracking a service's diverted requests from the backends' current counts. Those
+    /// counts may be above zero, because a backend keeps its counters when it is removed from the
+    /// configuration and added again.
     pub(super) fn new(service: &Service) -> Self {
         let backends = service.regions.iter();
         let read = backends.map(|backend| (backend.index, DiversionCounts::of(backend)));
@@ -63,13 +67,15 @@ impl UnreportedDiversions {
         }
     }
 
-    /// Records that the service has had requests.
+    /// Records that the service has had requests. The first call after a report starts the period
+    /// that the next report of diverted requests covers.
     pub(super) fn note_requests(&mut self, service: &Service, now: Timestamp) {
         self.expire(service, now);
         self.since.get_or_insert(now);
     }
 
-    /// Takes the unreported diversion counts.
+    /// Returns how many requests were diverted from each backend since the last call, with one
+    /// entry per backend and reason.
     fn take(&mut self, service: &Service) -> Vec<v1::DiversionReport> {
         let before = std::mem::replace(self, Self::new(service)).read;
         let mut reports = Vec::new();

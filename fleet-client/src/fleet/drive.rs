@@ -14,7 +14,8 @@ use tokio::{
 
 use crate::fleet::control::Control;
 
-/// The minimum time between two ticks, so that many failures do not cause a busy loop.
+/// The minimum time between two runs of the background task. Each failed request wakes the task, so
+/// without this minimum many failures would cause a busy loop.
 const MIN_TURN: Duration = Duration::from_millis(2);
 
 /// A handle to the background state, shared by the tasks on its thread. The lock is never held
@@ -39,7 +40,8 @@ pub async fn stopped(stop: &mut watch::Receiver<bool>) {
     let _ = stop.wait_for(|stop| *stop).await;
 }
 
-/// Runs background ticks until stopped.
+/// Runs the agent's background work every 20 ms, and also when a request wakes it, until `stop`
+/// becomes true.
 pub async fn run(control: Shared, mut stop: watch::Receiver<bool>) {
     let wake = control.lock().wake.clone();
     let mut tick = interval(SLOT);

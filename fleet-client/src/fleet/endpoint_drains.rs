@@ -11,7 +11,8 @@ use rampmeter_api::{
 
 use crate::fleet::control::Control;
 
-/// The expiry time of each drain, by backend and endpoint.
+/// The endpoints that operators have drained (taken out of service), by backend, each with the time
+/// at which its drain expires.
 #[derive(Debug, Default)]
 pub(super) struct EndpointDrains {
     ends: BTreeMap<BackendName, BTreeMap<String, Timestamp>>,
@@ -19,7 +20,8 @@ pub(super) struct EndpointDrains {
 }
 
 impl Control {
-    /// Replaces all drains with the control plane's list.
+    /// Replaces this agent's list of endpoints that operators have drained (taken out of service)
+    /// with the list from the control plane.
     pub(crate) fn take_drained_endpoints(&mut self, list: v1::DrainedEndpoints, now: Timestamp) {
         let ends = &mut self.endpoint_drains.ends;
         ends.values_mut().for_each(BTreeMap::clear);

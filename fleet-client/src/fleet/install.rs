@@ -62,7 +62,8 @@ impl Control {
         self.install_file(source, revision, config.into(), now)
     }
 
-    /// Activates a fleet file.
+    /// Makes a parsed fleet file this agent's active configuration, and records where the file came
+    /// from.
     pub fn install_file(
         &mut self,
         source: ConfigSource,
@@ -82,7 +83,8 @@ impl Control {
         Ok(())
     }
 
-    /// Switches requests over to this fleet file.
+    /// Starts routing requests by the fleet file `file`. `is_staged` means that a rollout is only
+    /// testing the file at this agent.
     pub(super) fn switch_to(
         &mut self,
         file: FleetFile,
@@ -155,8 +157,8 @@ impl Control {
         self.table.store(Arc::new(next));
         self.configure_probes(now);
         self.apply_endpoint_drains(now);
-        // Reapply the discovered lists, because a backend that was removed and added again may
-        // still have its old one.
+        // Reapply the endpoint lists from service discovery, because a backend that was removed and
+        // added again may still have an outdated list.
         for name in Vec::from_iter(self.backends.keys().cloned()) {
             self.apply_list(&name);
         }
@@ -175,8 +177,8 @@ impl Control {
             };
             self.services.insert(name.clone(), service_state);
         }
-        // Drop the decisions for removed services, because a service that is later added under the
-        // same name is a new one.
+        // Drop the control plane's decisions about removed services, so that they do not apply to a
+        // new service that is later added under the same name.
         self.steerings
             .retain(|name| next.is_staged() || next.services.contains_key(name));
     }

@@ -15,44 +15,50 @@ use crate::{
     clock, dice,
 };
 
-/// The maximum number of time steps in one report. The newest are kept.
+/// The maximum number of time steps of concurrency measurements in one report to the control plane.
+/// Older steps are dropped.
 const MOST_STEPS: usize = 300;
 
 /// The utilisation of the concurrency limit above which the agent reports to the control plane more
 /// often, because limiting may soon be needed.
 const NEAR: f64 = 0.7;
 
-/// The cap on `LocalLimit::credit`, in seconds. It keeps an agent with a fractional concurrency
-/// limit from saving up a long period of using one extra slot.
+/// The most time, in seconds, that an agent can save up in `LocalLimit::credit` for using one extra
+/// concurrency slot. An agent earns such time when its limit is fractional, such as 2.25. The cap
+/// keeps it from using the extra slot for a long stretch.
 const MOST_CREDIT: f64 = 0.2;
 
-/// The inputs of the learned concurrency limit, other than the backend's requests.
+/// The settings that control how a backend's learned concurrency limit is computed and applied at
+/// this agent.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Settings {
-    /// Whether the fleet file and the active breaker mode enable the limit.
+    /// Whether the learned concurrency limit is enforced. It must be enabled in the fleet file, and
+    /// the breaker must be in enforce mode.
     pub(super) is_on: bool,
-    /// Whether a control plane is granting limits to this agent.
+    /// Whether this agent takes its concurrency limit from the control plane, instead of computing
+    /// the limit itself.
     pub(super) obeys_fleet: bool,
-    /// Whether this agent prefers another region to this backend.
+    /// Whether this backend is a standby for this agent, meaning that another region comes first in
+    /// the agent's order of preference.
     pub(super) is_standby: bool,
     pub(super) latency_target: Option<Duration>,
 }
 
-/// The state of one backend's learned concurrency limit. It is created on the backend's first
-/// request or grant.
+/// The state of one backend's learned concurrency limit. It is created when the backend gets its
+/// first request, or when the control plane first sends a limit for it.
 #[derive(Debug, Default)]
 pub(super) struct LocalLimit {
     law: Law,
     meter: Meter,
-    /// The concurrency limit that the agent computed itself, or `None` if that limit is not the one
-    /// in use.
+    /// The concurrency limit that the agent computed itself. It is `None` if no limit is needed,
+    /// limiting is off, or the control plane sets the limit.
     own: Option<Limit>,
     granted: Option<Grant>,
     granted_replaces_throttle: bool,
     is_in_force: bool,
-    /// The time, in seconds, for which the agent may still use one concurrency slot more than the
-    /// whole part of its limit. A limit of 2.25, for example, earns a third slot for a quarter of
-    /// the time.
+    /// The time, in seconds, for which the agent may still use one extra concurrency slot. This is
+    /// how fractional limits work: a limit of 2.25, for example, gives two slots all the time and a
+    /// third slot for a quarter of the time.
     credit: f64,
     sampled: Timestamp,
     wanted: ByPriority,
@@ -70,14 +76,15 @@ impl LocalLimit {
     }
 
     /// Returns the share of requests that can be served under the concurrency limit that the agent
-    /// computed itself, or `None` if all can.
+    /// computed itself, or `None` if all requests can be served.
     pub(super) fn share(&self) -> Option<f64> {
         self.own
             .map(|limit| limit.share)
             .filter(|share| *share < 1.0)
     }
 
-    /// Returns whether a concurrency limit is active or may be needed soon.
+    /// Returns whether a concurrency limit is active or may be needed soon, in which case the agent
+    /// reports to the control plane more often.
     pub(super) fn is_hot(&self) -> bool {
         let own = self.law.memory();
         let is_near =
@@ -85,8 +92,8 @@ impl LocalLimit {
         self.is_in_force || self.granted.is_some() || own.is_limiting || is_near
     }
 
-    /// Returns whether any requests have arrived, are queued or are in flight, so that sampling
-    /// must continue.
+    /// Returns whether any requests have arrived, are queued or are in flight. While this is
+    /// `true`, the agent keeps taking measurements for the backend's concurrency limit.
     pub(super) fn is_busy(&self) -> bool {
         self.unreported
             .in_flight
@@ -195,8 +202,9 @@ impl LocalLimit {
         }
     }
 
-    /// Resets the state for a new stream to the control plane. Drops the last granted limit. Also
-    /// drops the unreported samples, because the control plane would mistake them for recent ones.
+    /// Resets the concurrency limit's state for a new stream to the control plane. Forgets the
+    /// limit that the control plane last granted, and drops unreported measurements because the
+    /// control plane would mistake them for recent ones.
     pub(super) fn begin_stream(&mut self) {
         self.steps.clear();
         (
@@ -206,11 +214,13 @@ impl LocalLimit {
         ) = Default::default();
     }
 
-    /// Builds a report from the samples that have not been reported yet.
+    /// Builds a report of the request counts and latencies measured since the last report. The
+    /// control plane learns the backend's concurrency limit from them.
     pub(super) fn report(&mut self, backend: &Backend, is_hot: bool) -> v1::FlowReport {
         let mut report = v1::FlowReport::from(self.unreported);
         (self.unreported.wanted, self.unreported.unserved) = Default::default();
-        // Add one, because a new time step may have begun while the sample was taken.
+        // Date the report one time step after the last measurement, because a new step may have
+        // begun while that measurement was taken.
         (report.now, report.is_hot) = (step_of(self.sampled) + 1, is_hot);
         for (at, step) in std::mem::take(&mut self.steps) {
             let mut wire = v1::FlowStep::from(step);

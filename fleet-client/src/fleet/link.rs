@@ -27,10 +27,11 @@ use crate::{
 /// reports, even at the short interval that is used while a backend has problems.
 pub const QUEUE: usize = 64;
 
-/// The report interval in steady state, unless the `Welcome` message sets another.
+/// The default interval between reports to the control plane while a backend is healthy. The
+/// control plane's `Welcome` message can set a different interval.
 pub const CALM: Duration = reporting::CALM;
-/// The shorter report interval that is used while a backend has problems. [`CALM`] applies
-/// otherwise.
+/// The default interval between reports to the control plane while a backend has problems. Healthy
+/// backends use the longer [`CALM`].
 pub const HOT: Duration = reporting::HOT;
 
 /// An upper bound, in bytes, on one backend's or service's entry in a report. The largest backend
@@ -45,22 +46,23 @@ pub struct Link {
     up: Outbox,
     /// Sequence number of the last report.
     sequence: u64,
-    /// The report interval in steady state.
+    /// The interval between reports to the control plane while a backend is healthy.
     pub calm: Duration,
     /// The shorter report interval that is used while a backend has problems.
     pub hot: Duration,
     /// When the last report was sent.
     pub(crate) told: Timestamp,
-    /// The schedule on which all backends and services in steady state report together.
+    /// The shared schedule on which all healthy backends and services are reported, so that their
+    /// reports fit into one message.
     pub(crate) calm_round: CalmRound,
 }
 
-/// The queue's sending end.
+/// The sending end of the queue of messages to the control plane.
 #[derive(Debug)]
 enum Outbox {
     Messages(mpsc::Sender<AgentMessage>),
-    /// A queue of `ConnectRequest`s, the message type of the first releases. It lacks the fields
-    /// that were added later.
+    /// A queue of `ConnectRequest`s, kept for compatibility with the first releases. That message
+    /// type lacks the fields that were added to `AgentMessage` later.
     Requests(mpsc::Sender<v1::ConnectRequest>),
 }
 
@@ -92,7 +94,8 @@ pub(crate) enum Due {
     Service(ServiceName),
 }
 
-/// The state from which reports are built.
+/// References to the backend, service and rollout state from which reports to the control plane are
+/// built.
 #[derive(Debug)]
 pub(crate) struct Sources<'a> {
     pub(crate) backends: &'a mut BTreeMap<BackendName, Box<BackendState>>,
@@ -100,23 +103,25 @@ pub(crate) struct Sources<'a> {
     pub(super) stage: &'a Stage,
 }
 
-/// The number and size of the reports that were queued.
+/// The number and total size of the reports that one call queued for the control plane.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Sent {
-    /// The number of reports.
+    /// The number of reports that were queued for the control plane.
     pub reports: u64,
     /// The total size of the reports, in bytes.
     pub bytes: u64,
 }
 
 impl Link {
-    /// Creates a link that sends through a queue of [`QUEUE`] messages.
+    /// Creates the sending side of a stream to the control plane, using `up`, a queue of [`QUEUE`]
+    /// messages. `calm` is the normal report interval, and `hot` is the shorter one for backends
+    /// with problems.
     pub fn new(up: mpsc::Sender<v1::ConnectRequest>, calm: Duration, hot: Duration) -> Self {
         Self::over(Outbox::Requests(up), calm, hot)
     }
 
-    /// Creates a link whose queue carries full `AgentMessage`s, including the fields added after
-    /// the first releases.
+    /// Creates the sending side of a stream to the control plane. Unlike `new`, it sends full
+    /// `AgentMessage`s, which include the fields added after the first releases.
     pub(super) fn of_messages(
         up: mpsc::Sender<AgentMessage>,
         calm: Duration,
@@ -136,7 +141,8 @@ impl Link {
         }
     }
 
-    /// Queues a trial's result. Returns `false` if the queue is full.
+    /// Queues the result of a recovery trial request for the control plane. Returns `false` if the
+    /// outgoing queue is full.
     pub fn trial_result(&self, result: &v1::TrialResult) -> bool {
         self.up.send(wrap(Up::TrialResult(result.clone())))
     }
@@ -152,7 +158,8 @@ impl Link {
         self.up.send(message);
     }
 
-    /// Queues reports for everything in `due`, in one or more messages, until the queue is full.
+    /// Queues reports to the control plane for the backends and services in `due`, split over as
+    /// many messages as needed. Stops early if the outgoing queue is full.
     pub(crate) fn report(
         &mut self,
         due: Vec<Due>,
@@ -253,7 +260,7 @@ impl Link {
     }
 }
 
-/// Wraps a message for the wire.
+/// Wraps a payload in the `AgentMessage` envelope that is sent to the control plane.
 pub(crate) fn wrap(message: Up) -> AgentMessage {
     let message = Some(message);
     v1::ConnectRequest { message }.into()
@@ -281,7 +288,7 @@ pub struct LinkStatus {
 pub struct Connected {
     /// The control plane's address.
     pub address: String,
-    /// The replica's name.
+    /// The name of the control plane replica that this agent is connected to.
     pub replica: String,
     /// Start of the connection, in Unix milliseconds.
     pub since_unix_ms: u64,

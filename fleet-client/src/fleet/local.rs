@@ -1,5 +1,6 @@
-//! Drives the agent's local breaker, [`breaker_core::local`]. That code is pure, so this module
-//! supplies its random numbers and makes its trial lease available to requests.
+//! Drives the agent's local breaker, [`breaker_core::local`]. The breaker's code has no side
+//! effects, so this module supplies its random numbers and passes its permissions for trial
+//! requests (leases) on to requests.
 
 use std::{sync::Arc, time::Duration};
 
@@ -28,8 +29,9 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// Creates an identity with the given name, or else the saved name, or else a newly generated
-    /// one. Also returns whether the name still has to be saved to the state directory.
+    /// Creates the agent's identity. The name is the first available of: `given`, the name saved in
+    /// `dir`, a newly generated name. The returned flag is `true` if the name still has to be saved
+    /// to the state directory.
     ///
     /// # Errors
     /// Fails if no valid agent name can be generated from the POP's name.
@@ -41,8 +43,8 @@ impl Identity {
         if let Some(agent) = given {
             return Ok((Self { agent, pop }, false));
         }
-        // Truncate the POP's name to leave room for the suffix. An agent name may have at most 63
-        // characters, and the POP's name alone can be that long.
+        // A generated agent name is the POP's name plus a random suffix. Truncate the POP's name,
+        // because it may already use all 63 characters that an agent name can have.
         let start: String = pop.as_str().chars().take(40).collect();
         let fresh = AgentId::new(&format!("{start}-{:016x}", random()))?;
         let (agent, is_unsaved) = match dir.map(|dir| dir.agent_id(fresh.clone())) {
@@ -62,14 +64,16 @@ pub struct Moment<'a> {
     pub retry_after: Option<Duration>,
     /// The service's total timeout, which is the longest that a request can take.
     pub total: Duration,
-    /// Whether the service has recently had idempotent requests.
+    /// Whether the service has recently had idempotent requests. If so, those are preferred as
+    /// trial requests, which test whether the backend has recovered.
     pub idempotent: bool,
     /// Whether the control plane's decisions are up to date. If so, the local breaker leaves
     /// overload to the control plane's throttle.
     pub metered: bool,
     /// Whether no other region of the service can take this backend's requests.
     pub alone: bool,
-    /// The URLs and clients whose requests are failing.
+    /// The URLs, clients and endpoints whose requests are failing, so that the breaker can evaluate
+    /// the backend without the worst offender.
     pub accused: Vec<Accused>,
     /// The current time.
     pub now: Timestamp,
@@ -79,7 +83,8 @@ pub struct Moment<'a> {
 #[derive(Debug)]
 pub struct Local {
     breaker: LocalBreaker,
-    /// The breaker's trial leases in the form that requests claim, with the newest last.
+    /// The leases that the local breaker has granted, newest last. A request claims a lease to
+    /// become the trial that tests whether the backend has recovered.
     leases: Vec<Arc<Lease>>,
     pub(super) configured: Arc<BreakerPolicy>,
 }
@@ -105,12 +110,14 @@ impl Local {
         self.circuit().state()
     }
 
-    /// Returns the trial lease that the breaker granted most recently.
+    /// Returns the local breaker's most recent permission (lease) to send a trial request, which
+    /// tests whether the backend has recovered.
     pub fn lease(&self) -> Option<&Arc<Lease>> {
         self.leases.last()
     }
 
-    /// Returns whether the breaker has nothing to evaluate.
+    /// Returns whether the local breaker is idle, so that the background task can skip evaluating
+    /// it until new requests arrive.
     pub fn is_quiet(&self) -> bool {
         self.breaker.is_quiet()
     }
@@ -121,7 +128,8 @@ impl Local {
         self.breaker.set_policy(self.configured.clone());
     }
 
-    /// Records request outcomes.
+    /// Adds request outcomes to the statistics from which the local breaker decides whether to
+    /// open.
     pub fn record(&mut self, now: Timestamp, seen: Seen) {
         self.breaker.record(now, seen);
     }
@@ -139,8 +147,8 @@ impl Local {
         self.breaker.rejoined();
     }
 
-    /// Notifies the breaker that a drain has left the backend without an alternative region. See
-    /// [`LocalBreaker::left_alone_by_drain`].
+    /// Notifies the local breaker that this backend no longer has an alternative region, because an
+    /// operator has drained that region. See [`LocalBreaker::left_alone_by_drain`].
     pub(super) fn left_alone_by_drain(&mut self, now: Timestamp) {
         self.breaker.left_alone_by_drain(now);
         self.withdraw_ended_leases();
@@ -153,13 +161,14 @@ impl Local {
         self.withdraw_ended_leases();
     }
 
-    /// Evaluates the recorded outcomes, deadlines and trials, and returns the resulting events.
+    /// Advances the local breaker, based on recent request outcomes, expired timers and finished
+    /// trial requests. Returns the resulting events, such as state changes.
     pub fn evaluate(&mut self, moment: &Moment<'_>) -> Vec<Happening> {
         self.evaluate_with(moment, Tuning::default(), QueueState::default())
     }
 
-    /// Like `evaluate`, but also takes the service's `tuning` and the state of the backend's
-    /// `queue` into account.
+    /// Advances the local breaker and returns the resulting events, such as state changes. Unlike
+    /// `evaluate`, it also considers the service's `tuning` and the backend's `queue`.
     pub(super) fn evaluate_with(
         &mut self,
         moment: &Moment<'_>,
@@ -187,23 +196,26 @@ impl Local {
         happenings
     }
 
-    /// See [`LocalBreaker::reach`].
+    /// Returns how far back the local breaker looks at request outcomes. With little traffic, this
+    /// can be longer than the configured window. See [`LocalBreaker::reach`].
     pub(super) fn reach(&self, now: Timestamp) -> Duration {
         self.breaker.reach(now)
     }
 
-    /// See [`LocalBreaker::is_failing`].
+    /// Returns whether the local breaker's recent request outcomes show that the backend is
+    /// failing. See [`LocalBreaker::is_failing`].
     pub(super) fn is_failing(&self, now: Timestamp) -> bool {
         self.breaker.is_failing(now)
     }
 
-    /// Returns whether calls have been much slower than the baseline for a while.
+    /// Returns whether the backend's responses have been much slower than its baseline latency for
+    /// a while.
     pub fn is_slow(&self, now: Timestamp) -> bool {
         self.breaker.is_slow(now)
     }
 
-    /// Returns the result of a finished trial, if there is one. A lease that no request claimed in
-    /// time is given back.
+    /// Returns the result of a finished trial request, if there is one. A trial that no request
+    /// started before its deadline is reported as returned unused.
     fn ended_trial(&self, now: Timestamp) -> Option<TrialResult> {
         self.leases.iter().find_map(|lease| {
             if now >= lease.claim_until {
@@ -218,7 +230,8 @@ impl Local {
         })
     }
 
-    /// Keeps requests from claiming leases that the breaker no longer holds.
+    /// Withdraws the permissions for trial requests (leases) that the local breaker has dropped, so
+    /// that no request can still use them.
     fn withdraw_ended_leases(&mut self) {
         for ended in self
             .leases

@@ -19,19 +19,23 @@ use crate::{
     fleet::{apply::Offer, control::Control},
 };
 
-/// The longest trial lease that is accepted: the maximum total timeout plus one second.
+/// The longest validity that the agent accepts for the control plane's permission to send a trial
+/// request. It is the maximum total timeout of a request plus one second.
 const MAX_LEASE: Duration = Duration::from_secs(3601);
 
-/// The longest quota grant that is accepted.
+/// The longest validity that the agent accepts when the control plane grants it a share of a quota.
+/// A longer grant is ignored as invalid.
 const MAX_GRANT: Duration = Duration::from_secs(60);
 
-/// The time that the control plane gets to replace outdated decisions after its store recovers.
+/// The time that the control plane gets to replace outdated decisions after its store recovers from
+/// an outage. During this time, heartbeats do not extend the validity of the agent's stored
+/// decisions.
 const DECIDES_AGAIN: Duration = Duration::from_secs(3);
 
 impl Control {
-    /// Records which fleet the connected control plane belongs to. If it is a different fleet than
-    /// before, the earlier fleet's decisions are dropped, even if their versions are higher. Older
-    /// control planes send an empty name, which is treated as no change.
+    /// Records which fleet the connected control plane belongs to. If the fleet has changed, the
+    /// previous fleet's decisions are dropped, even if their versions are higher. Older control
+    /// planes send an empty `fleet`, which counts as no change.
     pub fn enter(&mut self, fleet: &str, now: Timestamp) {
         if fleet.is_empty() || fleet == self.fleet {
             return;
@@ -109,7 +113,8 @@ impl Control {
         applied
     }
 
-    /// Applies decisions about services. Returns how many were new.
+    /// Applies the control plane's decisions on how each service is routed among its regions.
+    /// Returns how many decisions were new.
     fn apply_services(&mut self, services: &[v1::ServiceDecision], now: Timestamp) -> usize {
         let mut applied = 0;
         for wire in services {
@@ -177,7 +182,8 @@ impl Control {
         }
     }
 
-    /// Accepts a trial lease, or gives it back immediately if it cannot be used.
+    /// Handles the control plane's permission (a lease) to send one trial request to a backend. If
+    /// this agent cannot use the lease, it gives the lease back immediately.
     pub fn grant(&mut self, grant: &v1::TrialGrant, now: Timestamp) {
         let backend_state = self
             .backends
@@ -212,7 +218,8 @@ impl Control {
         }
     }
 
-    /// Applies quota grants.
+    /// Applies the request rates that the control plane has granted to this agent as its shares of
+    /// fleet-wide quotas.
     pub fn lend(&mut self, grant: &v1::QuotaGrant, now: Timestamp) {
         for quota in &grant.quotas {
             let left = duration_up_to("expires_in", quota.expires_in.as_ref(), MAX_GRANT);
@@ -225,7 +232,8 @@ impl Control {
                     until: nanos(now + left),
                     alone: quota.rate_alone,
                 }),
-                // The configuration may not have arrived yet, or the service was removed.
+                // Ignore a quota grant for an unknown service, because the configuration may not
+                // have arrived yet or the service may have been removed.
                 (None, _) => {}
                 _ => tracing::warn!(
                     ?quota,
@@ -235,8 +243,8 @@ impl Control {
         }
     }
 
-    /// Applies a newer decision about a backend. Leases for trial requests that were granted in an
-    /// earlier round of trials become invalid.
+    /// Passes the control plane's newer decision on to the named backend's state. If the decision
+    /// ends a round of trial requests, unused permissions from that round are handed back.
     fn decided(&mut self, name: &BackendName, now: Timestamp) {
         let held = self.decisions.get(name.as_str()).map(|held| &held.decision);
         if let (Some(backend_state), Some(decision)) = (self.backends.get_mut(name), held) {

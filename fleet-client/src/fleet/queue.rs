@@ -12,7 +12,8 @@ use rampmeter_api::v1;
 
 use crate::{admit::backend::Backend, fleet::report::MAX_AGE};
 
-/// The interval between two samples, unless a report needs one sooner.
+/// How often the wait times of a backend's requests are sampled to estimate its queue. Building a
+/// report takes an extra sample.
 const SAMPLED_EVERY: Duration = Duration::from_millis(100);
 
 /// This agent's estimate of one backend's queue. It is created on the backend's first request.
@@ -41,13 +42,14 @@ impl LocalQueue {
         self.monitor.state()
     }
 
-    /// Counts requests that are meant for the backend.
+    /// Adds `requests` to the count of requests meant for this backend, whether or not they were
+    /// admitted. The count feeds the estimate of the backend's queue.
     pub(super) fn want(&mut self, requests: u64) {
         self.wanted += requests;
     }
 
-    /// Takes a sample if one is due. `waiting` is the number of requests that are waiting for
-    /// response headers.
+    /// Updates the estimate of the backend's queue if `SAMPLED_EVERY` has passed since the last
+    /// update. `waiting` is the number of requests that are waiting for response headers.
     pub(super) fn follow(&mut self, backend: &Backend, waiting: u32, now: Timestamp) {
         if now.since(self.sampled) >= SAMPLED_EVERY {
             self.sample(backend, waiting, now);
@@ -62,8 +64,8 @@ impl LocalQueue {
         for shard in &backend.shards {
             shard.waits.take(&mut waits, now);
         }
-        // The control plane trusts long wait times only if other agents confirm them. This estimate
-        // uses only one agent's data, so treat all wait times as confirmed.
+        // Treat all wait times as confirmed. The control plane's estimate trusts a long wait only
+        // if other agents see it too, but this local estimate has no other agents to compare with.
         waits.confirmed = Duration::MAX;
         self.monitor.observe(&waits, now);
         backend.shared.avoid.set_loaded(self.monitor.is_loaded());
@@ -80,7 +82,8 @@ impl LocalQueue {
         self.unreported.waiting = waits.waiting;
     }
 
-    /// Builds a report from the wait times that have not been reported yet.
+    /// Builds a report for the control plane on how long this backend's requests have waited since
+    /// the last report.
     pub(super) fn report(
         &mut self,
         backend: &Backend,

@@ -17,25 +17,26 @@ use crate::{
     fleet::{control::Control, drive::Shared},
 };
 
-/// How often the connection to the control plane is examined. `AGAIN_AFTER` is the minimum time
-/// between two rounds of region checks.
+/// How often the agent checks whether it has lost the control plane, which triggers a round of
+/// connection tests to its regions. `AGAIN_AFTER` is the minimum time between two such rounds.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 const AGAIN_AFTER: Duration = Duration::from_secs(30);
 
-/// The interval between checks of a region that accepts no connections.
+/// How often the agent retries connecting to a region that has failed a connection test.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
-/// How long after its last request a service still counts as in use.
+/// How long after its last request a service still counts as in use. When the control plane is
+/// lost, only the regions of services in use are tested for reachability.
 const USED_FOR: Duration = Duration::from_secs(300);
 
-/// The maximum number of services whose regions are checked. The most recently used services are
-/// chosen. For each, up to `ENDPOINTS` endpoints are tried in the preferred region, and up to as
-/// many in the other regions together.
+/// The maximum number of services whose regions are tested for reachability when the control plane
+/// is lost. The most recently used services are chosen. Per service, up to `ENDPOINTS` endpoints
+/// are tried in the preferred region, and up to `ENDPOINTS` more across all other regions.
 const SERVICES: usize = 16;
 const ENDPOINTS: usize = 8;
 
-/// The endpoints to check for one service: those of its preferred region, and those of the other
-/// regions.
+/// The endpoints that the agent connects to in order to test whether one service's regions are
+/// reachable. `own` belongs to the preferred region, and `others` to the remaining regions.
 struct Check {
     backend: Arc<Backend>,
     own: Vec<Endpoint>,
@@ -43,7 +44,8 @@ struct Check {
     within: Duration,
 }
 
-/// Checks the regions whenever the control plane is lost. Runs until the future is dropped.
+/// Tests whether this agent's regions accept connections each time the control plane is lost,
+/// because the same outage may have taken a region down. Runs until the future is dropped.
 pub(super) async fn run(control: &Shared) -> std::convert::Infallible {
     let (mut was_guided, mut checked) = (false, None::<Instant>);
     let mut failing = Vec::new();
@@ -64,7 +66,8 @@ pub(super) async fn run(control: &Shared) -> std::convert::Infallible {
         let mut failed = join_all(failing.iter().map(|check| check.fails(control, has_failed)))
             .await
             .into_iter();
-        // Stop checking once the control plane makes decisions again.
+        // Keep retesting only the regions that are still unreachable, and stop altogether once the
+        // control plane makes decisions again.
         failing.retain(|_| failed.next() == Some(true) && !is_guided);
     }
 }

@@ -18,13 +18,14 @@ const REFUSED_FOR: Duration = Duration::from_secs(2);
 /// region may be on another continent.
 const UNKNOWN_LATENCY: f64 = 0.2;
 
-/// The share of a backend's requests that other regions must have capacity for, to count as able to
-/// take all of them. It is slightly below 1 to allow for rounding.
+/// Other regions count as able to take all of a backend's requests if they have capacity for at
+/// least this share of the requests. The value is slightly below 1 to allow for rounding.
 const ALL_FIT: f64 = 0.99;
 
 impl Control {
-    /// Returns whether no other region of the backend's service can take its requests, taking the
-    /// drains in `steering` into account.
+    /// Returns whether the backend `name` has no alternative, meaning that no other region of its
+    /// service can take its requests. Regions that `steering` marks as drained are not
+    /// alternatives.
     pub(super) fn is_alone(
         &self,
         name: &BackendName,
@@ -69,8 +70,8 @@ impl Control {
         })
     }
 
-    /// Returns the time, in seconds, that a request spends at the slowest of the service's other
-    /// regions.
+    /// Returns the time, in seconds, that a request spends at the slowest region of the service,
+    /// leaving out the backend `name`.
     pub(super) fn stay_elsewhere(&self, name: &BackendName) -> f64 {
         let table = self.table.load();
         let service = table.services.get(name.service());
@@ -107,7 +108,9 @@ impl Control {
         })
     }
 
-    /// Returns the age at which unconfirmed decisions about a service become stale.
+    /// Returns how long the control plane's decisions about `service` stay valid without
+    /// confirmation. The time is shorter if those decisions reject requests while the control plane
+    /// is not responding.
     pub(super) fn valid_for(&self, service: &str) -> Duration {
         match self.refusing.contains(service) {
             true => self.valid_for.min(REFUSED_FOR),
@@ -121,7 +124,8 @@ impl Control {
         self.refusing.clear();
     }
 
-    /// Returns whether a decision has recently caused requests to be rejected.
+    /// Returns whether a decision from the control plane has caused this agent to reject requests
+    /// within the last `REFUSED_FOR`.
     pub(super) fn is_refusing(&self, now: Timestamp) -> bool {
         self.refused_at
             .is_some_and(|at| now.since(at) < REFUSED_FOR)

@@ -21,8 +21,8 @@ use crate::admit::{
     outliers::counts::Blame,
 };
 
-/// The age at which unreported counts are dropped, because the control plane's window does not
-/// reach further back.
+/// The age at which request counts are dropped if they are still unreported, because the control
+/// plane does not evaluate older counts.
 pub const MAX_AGE: Duration = reporting::MAX_AGE;
 
 /// The maximum size of an encoded report, in bytes. The protocol's limit is 256 KiB, and the
@@ -32,7 +32,8 @@ pub const MAX_REPORT_BYTES: usize = 255 * 1024;
 /// A cumulative latency histogram, counted since the agent started.
 pub type Latencies = [u64; BUCKETS];
 
-/// Unreported counts, keyed by time slot number, oldest first.
+/// The request counts that have not been reported to the control plane yet, grouped into 20 ms time
+/// slots, oldest first.
 #[derive(Debug, Default)]
 pub struct Slots(VecDeque<(u64, Counters)>);
 
@@ -52,14 +53,16 @@ impl Slots {
         self.0.is_empty()
     }
 
-    /// Takes all time slots, each with its age.
+    /// Removes and returns the unreported request counts, as one entry per time slot together with
+    /// the slot's age.
     pub fn take(&mut self, now: Timestamp) -> impl ExactSizeIterator<Item = (Duration, Counters)> {
         self.expire(now);
         let slots = std::mem::take(&mut self.0).into_iter();
         slots.map(move |(index, counters)| (now.since(start(index)), counters))
     }
 
-    /// Drops slots older than [`MAX_AGE`].
+    /// Drops unreported request counts that are older than [`MAX_AGE`], because the control plane
+    /// no longer evaluates them.
     fn expire(&mut self, now: Timestamp) {
         while let Some((index, _)) = self.0.front() {
             if now.since(start(*index)) <= MAX_AGE {
@@ -80,12 +83,14 @@ pub struct Pending {
     /// The cumulative latency histogram as of the last report.
     latencies: Option<Box<Latencies>>,
     latencies_sent: Timestamp,
-    /// The numbers of `throttle` and `limit` rejections that still have to be reported. They were
-    /// held back because a report may not contain more rejections than requests.
+    /// The numbers of rejections with the reasons `throttle` and `limit`, in that order, that are
+    /// carried over to the next report. They did not fit into earlier reports, because a report may
+    /// not contain more rejections than requests.
     carried: [u64; 2],
 }
 
-/// The current values that are reported alongside the counts.
+/// A backend's instantaneous values, such as its number of requests in flight, which each report
+/// carries alongside the request counts.
 #[derive(Debug, Clone, Copy)]
 pub struct Gauges {
     /// The number of requests in flight.
@@ -113,7 +118,8 @@ impl Default for Pending {
 }
 
 impl Pending {
-    /// Adds counts to the time slot that contains `now`.
+    /// Adds new request counts to the backend's next report, dated `now`. `retry_after` is the
+    /// longest Retry-After that the backend sent for those requests.
     pub fn add(&mut self, now: Timestamp, delta: &Counters, retry_after: Duration) {
         self.slots.add(now, delta);
         self.max_retry_after = self.max_retry_after.max(retry_after);
@@ -122,24 +128,28 @@ impl Pending {
         }
     }
 
-    /// Ensures that the next periodic report is sent, even if it has no counts.
+    /// Ensures that the backend's next periodic report is sent even if no requests were counted,
+    /// because there is other news for the control plane.
     pub(super) fn note_news(&mut self, now: Timestamp) {
         if self.slots.is_empty() {
             self.slots.add(now, &Counters::default());
         }
     }
 
-    /// Returns whether the backend is being reported at the faster rate.
+    /// Returns whether the backend is reported to the control plane at the shorter interval that is
+    /// used while it has problems.
     pub fn is_hot(&self, now: Timestamp) -> bool {
         self.rhythm.is_hot(now)
     }
 
-    /// Switches to the faster report rate, because requests are queueing.
+    /// Starts reporting this backend to the control plane at the shorter interval, because its
+    /// requests are queueing.
     pub(super) fn heat(&mut self, now: Timestamp) {
         self.rhythm.heat(now);
     }
 
-    /// Requests an expedited report after a change of state.
+    /// Asks for this backend's next report to be sent ahead of schedule, so that the control plane
+    /// quickly learns of a breaker state change.
     pub fn hurry(&mut self) {
         self.rhythm.hurry();
     }
@@ -149,19 +159,21 @@ impl Pending {
         self.rhythm.put_off(now);
     }
 
-    /// Handles the control plane's request for an immediate report. That report is sent within one
-    /// time slot (20 ms), and the following ones are expedited too.
+    /// Handles the control plane's request for an immediate report on this backend. The report is
+    /// sent within 20 ms, and the next few reports are also sent ahead of schedule.
     pub fn asked(&mut self, now: Timestamp) {
         self.rhythm.asked(now);
     }
 
-    /// Returns whether an expedited report is due.
+    /// Returns whether this backend should be reported to the control plane now, ahead of the
+    /// periodic schedule.
     pub fn is_urgent(&self) -> bool {
         self.rhythm.is_urgent()
     }
 
-    /// Returns whether a periodic report is due. `closed` means that the breaker is CLOSED and
-    /// admits all requests.
+    /// Returns whether this backend's periodic report is due. `closed` means that the breaker is
+    /// CLOSED and admits all requests. `calm` is the normal report interval, and `hot` is the
+    /// shorter one for a backend with problems.
     pub fn is_due(&self, now: Timestamp, closed: bool, calm: Duration, hot: Duration) -> bool {
         match self.slots.is_empty() {
             true => self.rhythm.empty_due_at(now) == Some(now),
@@ -169,7 +181,8 @@ impl Pending {
         }
     }
 
-    /// Returns whether there is, or soon may be, something to report.
+    /// Returns whether this backend has, or may soon have, something to report to the control
+    /// plane. If so, the background task must keep evaluating the backend.
     pub fn is_awake(&self, now: Timestamp) -> bool {
         !self.slots.is_empty() || self.rhythm.is_urgent() || self.rhythm.is_hot(now)
     }
@@ -179,7 +192,8 @@ impl Pending {
         now.since(self.latencies_sent) >= calm
     }
 
-    /// Builds a report from all unreported counts, and resets them.
+    /// Builds one backend's report to the control plane from its unreported request counts, and
+    /// resets those counts.
     pub fn take(
         &mut self,
         backend: &str,
@@ -260,7 +274,8 @@ impl Pending {
     }
 }
 
-/// Takes the URLs and clients that have unreported failures, worst first.
+/// Returns the report entries for the URLs and clients that have failed since the last report,
+/// worst first. Their failures are then marked as reported.
 pub fn accused(blame: &mut Blame, now: Timestamp) -> Vec<v1::Accused> {
     let slots = |outcomes: &Window| {
         let slots = outcomes.seen();
@@ -282,7 +297,8 @@ pub fn accused(blame: &mut Blame, now: Timestamp) -> Vec<v1::Accused> {
     named.collect()
 }
 
-/// Converts counters to the form that the breaker uses.
+/// Extracts from a backend's counters the request outcomes that the breaker evaluates, including
+/// overdue and late responses.
 pub fn seen(counters: &Counters) -> Seen {
     Seen {
         counts: outcomes(counters),

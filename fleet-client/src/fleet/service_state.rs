@@ -24,8 +24,9 @@ use crate::{
 /// requests that piled up.
 const CATCHES_UP: Duration = Duration::from_secs(1);
 
-/// The interval between reports while a client is using a lot of its quota at this agent, meaning
-/// more than if the quota were split equally among all agents.
+/// The interval between reports to the control plane while a client is using much of its quota at
+/// this agent. "Much" means more than this agent would get if the quota were split equally among
+/// all agents.
 const BUSY_QUOTA_EVERY: Duration = Duration::from_millis(200);
 
 /// The background task's state for one service of the active configuration.
@@ -39,13 +40,14 @@ pub struct ServiceState {
     pub(super) diversions: UnreportedDiversions,
     /// The last period during which the agent's process was suspended, as (end, start).
     stood_still: Option<(Timestamp, Timestamp)>,
-    /// The time span that the last report's counts cover.
+    /// The period over which the request counts in this service's last report were collected.
     covered: Duration,
-    /// When idle clients were last removed from the service's quota.
+    /// When the token buckets of idle clients were last removed from the service's quota.
     tidied: Timestamp,
     /// Whether the control plane's decision was up to date when the routing was computed.
     fresh: bool,
-    /// When the next of the service's drains or drills expires.
+    /// The earliest time at which one of the service's region drains or failure drills expires. The
+    /// routing must be recomputed then.
     until: Option<Timestamp>,
 }
 
@@ -66,7 +68,7 @@ impl ServiceState {
         }
     }
 
-    /// Switches to the same service in a newer configuration.
+    /// Replaces the service's shared state with the version that was built for a new configuration.
     pub fn renew(&mut self, service: Arc<Service>) {
         self.diversions = UnreportedDiversions::new(&service);
         self.service = service;
@@ -77,13 +79,14 @@ impl ServiceState {
         self.read.get()
     }
 
-    /// Returns the active routing.
+    /// Returns how this service's requests are currently routed among its regions.
     pub fn way(&self) -> Arc<RegionRouting> {
         self.service.way.load_full()
     }
 
-    /// Collects the new counts from all cores. `stood_still` gives the end and start times of the
-    /// last suspension of the agent's process.
+    /// Collects the service's new request counts from all CPU cores, for the next report.
+    /// `stood_still` is the last period during which the agent's process was suspended, as (end,
+    /// start).
     pub fn drain(&mut self, now: Timestamp, stood_still: Option<(Timestamp, Timestamp)>) {
         self.tidy(now);
         self.stood_still = stood_still;
@@ -110,7 +113,8 @@ impl ServiceState {
         }
     }
 
-    /// Removes idle clients from the quota.
+    /// Periodically removes the token buckets of idle clients from the service's quota, and
+    /// discards usage counts that are too old to report.
     fn tidy(&mut self, now: Timestamp) {
         let Some(quota) = &self.service.quota else {
             return;
@@ -125,15 +129,19 @@ impl ServiceState {
         }
     }
 
-    /// Applies a quota grant from the control plane.
+    /// Applies the request rate that the control plane has granted to this agent as its share of
+    /// the service's quota.
     pub fn lend(&self, grant: &Grant) {
         if let Some(quota) = &self.service.quota {
             quota.lend(grant);
         }
     }
 
-    /// Returns whether the routing must be recomputed, because the decision's freshness has changed
-    /// or a drain or drill has expired.
+    /// Returns whether the service's routing must be recomputed, which is the case if either of
+    /// these holds:
+    ///
+    /// * The control plane's decision has become stale, or up to date again.
+    /// * A region drain or a failure drill has expired.
     pub fn is_outdated(
         &self,
         held: Option<&Held<Steering>>,
@@ -188,7 +196,7 @@ impl ServiceState {
         let drill = |routing: &RegionRouting| routing.drill.as_ref().map(|drill| drill.id.clone());
         let (was, is) = (drill(before), drill(routing));
         if was != is {
-            tracing::warn!(%service, from = ?was, to = ?is, "drill");
+            tracing::warn!(%service, from = ?was, to = ?is, "a drill started or ended");
         }
     }
 
@@ -196,33 +204,38 @@ impl ServiceState {
         self.until.is_some()
     }
 
-    /// Returns whether there is something to report.
+    /// Returns whether this service has anything to report to the control plane.
     pub fn is_awake(&self) -> bool {
         !self.slots.is_empty() || self.rhythm.is_urgent()
     }
 
-    /// Returns whether a report must be sent immediately.
+    /// Returns whether this service must be reported to the control plane now, ahead of the
+    /// periodic schedule.
     pub fn is_urgent(&self) -> bool {
         self.rhythm.is_urgent()
     }
 
-    /// Returns whether a periodic report is due. Urgent reports are handled separately.
+    /// Returns whether this service's periodic report to the control plane is due. `calm` is the
+    /// normal report interval, and `hot` is the shorter one for a service with problems. Urgent
+    /// reports are handled separately.
     pub fn is_due(&self, now: Timestamp, calm: Duration, hot: Duration) -> bool {
         !self.slots.is_empty() && self.rhythm.is_due(now, !self.rehearses(), (calm, hot))
     }
 
-    /// Returns whether a drill affects this service's requests at this agent. Drills need frequent
-    /// reports.
+    /// Returns whether a failure drill is injecting faults into this service's requests at this
+    /// agent. During a drill, the service is reported more often.
     pub fn rehearses(&self) -> bool {
         self.service.way.load().drill.is_some()
     }
 
-    /// Returns the time span that the last report's counts cover.
+    /// Returns the period over which the request counts in this service's last report were
+    /// collected.
     pub fn covered(&self) -> Duration {
         self.covered
     }
 
-    /// Builds a report from the counts that have not been reported yet.
+    /// Builds this service's report to the control plane from the request counts that have not been
+    /// reported yet.
     pub fn report(&mut self, now: Timestamp) -> v1::ServiceReport {
         let mut sum = Counters::default();
         let mut oldest = Duration::ZERO;

@@ -29,7 +29,8 @@ use crate::{
     },
 };
 
-/// The maximum number of problems in a host report. `/state` lists all of them.
+/// The maximum number of this host's configuration problems that are reported to the control plane.
+/// The admin port's `/state` page lists all problems.
 const PROBLEMS_REPORTED: usize = 5;
 
 /// The upper limit on how long the agent waits for a message from the control plane before it sends
@@ -37,8 +38,9 @@ const PROBLEMS_REPORTED: usize = 5;
 /// after which decisions become stale.
 const HEARD_LATELY_MOST: Duration = Duration::from_secs(15);
 
-/// While a decision is causing requests to be rejected, the silence after which the agent sends a
-/// heartbeat is divided by this factor. The agent then notices sooner if the control plane is gone.
+/// The factor by which the agent shortens its wait before sending a heartbeat, while a control
+/// plane decision is causing requests to be rejected. The agent then notices sooner if the control
+/// plane is gone.
 const SOONER: u32 = 5;
 
 /// The upper limit on the time by which the agent delays acknowledging decisions. The control plane
@@ -63,8 +65,8 @@ pub(crate) struct Session<'a> {
     up: mpsc::Sender<AgentMessage>,
     diversions: mpsc::Sender<v1::DiversionsReport>,
     activity: Pulse,
-    /// The sequence number of the newest decisions message that was applied. The next field holds
-    /// the time at which it was applied.
+    /// The sequence number of the newest `Decisions` message that this agent has applied, which it
+    /// acknowledges to the control plane. `applied` is the time at which the message was applied.
     decisions_sequence: u64,
     applied: Instant,
     /// The time within which decisions must be acknowledged, as set by [`v1::Welcome`].
@@ -72,10 +74,12 @@ pub(crate) struct Session<'a> {
     heartbeat_after: Duration,
     /// When to send the next acknowledgement, if any decisions are unacknowledged.
     acknowledge_at: Option<Instant>,
-    /// Whether the agent has received a quota grant. If so, it must send messages more often,
-    /// because a grant expires two seconds after the agent's last message.
+    /// Whether the control plane has granted this agent a share of a quota. If so, the agent must
+    /// send messages more often, because such a grant expires two seconds after the agent's last
+    /// message.
     has_quota: bool,
-    /// The last host report that was sent, or `None` before the first one.
+    /// The last report of this machine's host name and problems, kept so that only changes are
+    /// sent. It is `None` before the first report.
     host_reported: Option<v1::HostReport>,
 }
 
@@ -189,13 +193,15 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// Returns whether the agent has no configuration and has not rejected one.
+    /// Returns whether the agent is still waiting for a configuration: none is active, and none has
+    /// been rejected as invalid.
     fn lacks_config(&self) -> bool {
         let control = self.control.lock();
         !control.is_ready() && control.config_error.is_none()
     }
 
-    /// Returns whether both sides have sent messages recently enough that no heartbeat is needed.
+    /// Returns whether the agent and the control plane have both sent messages recently enough that
+    /// no heartbeat is needed.
     fn is_busy(&self) -> bool {
         let control = self.control.lock();
         let now = control.clock.now();
@@ -238,13 +244,14 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// Queues a message. Fails if the queue is full, which means that several seconds' worth of
-    /// messages are unsent.
+    /// Queues a message for the control plane. Fails if the outgoing queue is full, which means
+    /// that several seconds' worth of messages are unsent.
     fn say(&self, message: Up) -> Result<(), Deaf> {
         self.up.try_send(wrap(message)).map_err(|_| Deaf)
     }
 
-    /// Applies a message. Returns the reason if the stream must end.
+    /// Handles one message from the control plane. Returns `Some` with the reason if the stream
+    /// must now be closed.
     async fn take(&mut self, message: PlaneMessage) -> Option<End> {
         self.activity.received = Instant::now();
         self.activity.unanswered = 0;
@@ -281,7 +288,8 @@ impl<'a> Session<'a> {
         }
         // Unknown messages of a newer control plane are ignored.
         let said = match message.message? {
-            // The control plane sends `Welcome` again once it knows its fleet's identity.
+            // A control plane that did not know its fleet's identity when the stream began sends a
+            // second `Welcome` once it does.
             Down::Welcome(welcome) => {
                 self.to.trust(&welcome.authorities);
                 let mut control = self.control.lock();
@@ -387,9 +395,10 @@ impl<'a> Session<'a> {
                     };
                 }
                 Err(_) => {
-                    // Keep sending heartbeats while the file is parsed. Replies are not read until
-                    // parsing ends, so do not count these heartbeats as unanswered. A full outgoing
-                    // queue is also detected only then.
+                    // Keep sending heartbeats while the fleet file is being parsed. Do not count
+                    // them as unanswered, because replies are not read until parsing ends. A send
+                    // error can be ignored here, because a full outgoing queue is detected after
+                    // parsing.
                     let beat = self.activity.next();
                     self.activity.unanswered = 0;
                     let _ = self.say(Up::Heartbeat(beat));
@@ -401,8 +410,9 @@ impl<'a> Session<'a> {
     /// Acknowledges the decisions and configuration that this agent has applied, and includes the
     /// error if it rejected a configuration.
     fn acknowledge(&mut self) -> Result<(), Deaf> {
-        // Postpone the acknowledgement if the queue is filling up, because hundreds of decisions
-        // may arrive before the connection gets a chance to write.
+        // Postpone the acknowledgement if the outgoing queue is more than half full. Hundreds of
+        // decisions may arrive before the connection gets a chance to write, and acknowledging each
+        // would fill the queue.
         if self.up.capacity() < self.up.max_capacity() / 2 {
             self.acknowledge_at = Some(Instant::now() + ACKNOWLEDGE_AGAIN);
             return Ok(());
@@ -431,7 +441,8 @@ impl<'a> Session<'a> {
         let goodbye = v1::Goodbye {
             reason: "stopping".to_owned(),
         };
-        // If the queue is full or closed, the goodbye is lost.
+        // Ignore a full or closed queue, because the agent is stopping anyway. The `Goodbye`
+        // message is then lost.
         let _ = self.say(Up::Goodbye(goodbye));
         drop((self.up, self.diversions));
         let rest = async { while let Ok(Some(_)) = down.try_next().await {} };
@@ -458,8 +469,9 @@ struct Pulse {
 
 impl Pulse {
     fn new() -> Self {
-        // Start at a random value in the lower half of the range, so that the control plane's own
-        // nonces are unlikely to be mistaken for the agent's.
+        // Start the heartbeat nonces at a random value, so that the control plane's own nonces are
+        // unlikely to be mistaken for the agent's. The value is in the lower half of the range, so
+        // that counting up cannot overflow.
         let first = random() >> 1;
         Self {
             received: Instant::now(),

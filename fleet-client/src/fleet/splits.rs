@@ -36,26 +36,31 @@ pub struct WatchedSplit {
     pub service: ServiceName,
     pub target: ServiceName,
     pub state: Arc<SplitState>,
-    /// The original service's counts as of the last report or local evaluation. The next two fields
-    /// hold the split target's counts at that moment, and the time.
+    /// The original service's request counts when this traffic split was last reported or
+    /// evaluated. `taken_target` holds the counts of the split's target at that moment, and
+    /// `taken_at` holds the time.
     taken_own: [u64; 3],
     taken_target: GroupCounts,
     taken_at: Timestamp,
-    /// The statistics collected for a local rollback decision while there is no control plane.
+    /// The request statistics from which this agent decides by itself whether to roll the traffic
+    /// split back. They are collected only while no control plane is available.
     alone: Option<(Comparison, UserGroups)>,
-    /// Why this agent rolled the split back on its own, if it did.
+    /// The reason why this agent rolled the traffic split back without a control plane, or `None`
+    /// if it has not done so.
     pub local_rollback: Option<String>,
 }
 
-/// A split's request outcomes since the last report.
+/// The outcomes of a traffic split's requests since the last report to the control plane.
 struct NewOutcomes {
-    /// The outcomes of the route's own service, and of the split's target.
+    /// The request outcomes on the two sides of a traffic split: first the route's original
+    /// service, then the split's target.
     versions: [Outcomes; 2],
     user_groups: [Outcomes; USER_GROUPS],
 }
 
 impl Splits {
-    /// Applies a new fleet file, which clears the rollbacks that this agent decided on its own.
+    /// Rebuilds the list of traffic splits from a new fleet file. This clears the rollbacks that
+    /// this agent decided without a control plane.
     pub(super) fn configure(&mut self, table: &Snapshot) {
         let all = table
             .splits
@@ -74,8 +79,8 @@ impl Splits {
         self.apply();
     }
 
-    /// Replaces the list of splits that the control plane has rolled back. Returns whether the list
-    /// changed.
+    /// Stores the control plane's list of rolled-back traffic splits, and applies it to this
+    /// agent's splits. Returns whether the list changed.
     pub fn take_rollbacks(&mut self, list: v1::RolledBackSplits) -> bool {
         if self
             .of_fleet
@@ -115,10 +120,12 @@ impl Splits {
 }
 
 impl WatchedSplit {
-    /// Takes the split's new outcomes if a report is due. A report is due sooner if requests failed
-    /// or were slow, whether at the split's target or at the original service. Otherwise, in a
-    /// problem that affects both, the target's failures would arrive first and it would wrongly be
-    /// blamed.
+    /// Returns the traffic split's request outcomes since the last report, or `None` if no report
+    /// is due.
+    ///
+    /// Failed or slow requests make a report due sooner, whether they occur at the split's target
+    /// or at the original service. If only the target's failures were reported early, the target
+    /// would be blamed for a problem that affects both sides.
     fn take(&mut self, least_interval: Duration, now: Timestamp) -> Option<NewOutcomes> {
         let (own, target) = (self.state.own_counts(), self.state.target_counts());
         if (own, target) == (self.taken_own, self.taken_target) {
@@ -146,8 +153,8 @@ impl WatchedSplit {
         Some(new).filter(|_| !self.state.is_rolled_back())
     }
 
-    /// Evaluates the split from this agent's own requests, and returns whether it is rolled back as
-    /// a result.
+    /// Decides from this agent's own requests whether the traffic split must be rolled back, and
+    /// returns `true` if so. This is used while no control plane is available.
     fn judge_alone(&mut self, now: Timestamp) -> bool {
         let Some(new) = self.take(Duration::ZERO, now) else {
             return false;
@@ -180,8 +187,8 @@ impl WatchedSplit {
 }
 
 impl Control {
-    /// Reports the split outcomes that are due, or evaluates them locally if no control plane is
-    /// available.
+    /// Reports the request outcomes of traffic splits to the control plane when they are due. If no
+    /// control plane is available, the agent decides by itself whether to roll each split back.
     pub(super) fn watch_splits(&mut self, now: Timestamp) {
         let link = self.link.as_ref().filter(|_| self.is_guided());
         let (mut report, mut has_changed) = (v1::UsageReport::default(), false);

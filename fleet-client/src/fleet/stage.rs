@@ -11,21 +11,22 @@ use rampmeter_api::v1;
 use super::{control::Control, traffic};
 use crate::config::configuration::cut;
 
-/// How long after a rollout's staged fleet file is withdrawn failures may still be due to it,
-/// because requests that it routed are still in flight.
+/// How long failures are still attributed to a rollout's new fleet file after this agent has
+/// stopped using the file. Requests that the file routed may still be in flight during this time.
 const LINGERS: Duration = Duration::from_secs(3);
 
-/// The maximum number of services in one stage report, which must stay below 256 KiB. The busiest
-/// services are included.
+/// The maximum number of services in one report on a rollout's progress. The limit keeps the report
+/// below 256 KiB. The busiest services are included.
 const MOST_SERVICES: usize = 1200;
 
 #[derive(Debug, Default)]
 pub(super) struct Stage {
-    /// The last `Stage` message from the control plane, with its fleet file removed.
+    /// The control plane's last `Stage` message, which tells this agent its part in a gradual
+    /// rollout. The fleet file has been removed from the message.
     told: v1::Stage,
     refusal: String,
-    /// The services that the staged file affects. Once the file is withdrawn, they stay listed
-    /// until the time in `until`.
+    /// The services that are affected by the fleet file that a rollout is testing. After the agent
+    /// stops using that file, the services stay listed until the time in `until`.
     affected: BTreeSet<ServiceName>,
     until: Option<Timestamp>,
     is_isolated: bool,
@@ -41,7 +42,8 @@ impl Stage {
 }
 
 impl Control {
-    /// Returns the ID of the rollout whose staged file this agent is using, if any.
+    /// Returns the ID of the rollout whose new fleet file this agent is testing, or `None` if the
+    /// agent runs the fleet's active file.
     pub fn rollout(&self) -> Option<&str> {
         self.table
             .load()
@@ -49,8 +51,9 @@ impl Control {
             .then_some(&self.stage.told.rollout)
     }
 
-    /// Applies a `Stage` message. `file` is the result of parsing the message's fleet file, if it
-    /// had one.
+    /// Handles a `Stage` message, with which the control plane tells this agent to start or stop
+    /// testing a rollout's new fleet file. `file` is the result of parsing that file, if the
+    /// message contained one.
     pub(super) fn enter_stage(
         &mut self,
         told: v1::Stage,
@@ -98,13 +101,14 @@ impl Control {
         Err(cut(problem))
     }
 
-    /// Switches from the staged fleet file back to the active one.
+    /// Stops testing a rollout's new fleet file, and switches back to the fleet's active file.
     fn withdraw(&mut self, now: Timestamp) {
         let table = self.table.load_full();
         if !table.is_staged() {
             return;
         }
-        // Switching cannot fail, because the agent has already used this file.
+        // Switching back to the active fleet file cannot fail, because the agent has already used
+        // that file.
         let _ = self.switch_to(
             table.answers.fleet.clone().into(),
             table.revision,
@@ -131,7 +135,8 @@ impl Control {
         self.traffic.read(!self.stage.affected.is_empty(), now);
     }
 
-    /// Reads and reports the outcomes that clients see, if a report is due.
+    /// When a report is due, reads the counters of responses to clients and sends them to the
+    /// control plane: per route, and also per service during a rollout.
     pub(super) fn watch_traffic(&mut self, now: Timestamp) {
         let has_part = !self.stage.told.rollout.is_empty();
         if now.since(self.traffic.read_at)

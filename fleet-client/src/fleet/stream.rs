@@ -152,7 +152,8 @@ impl ControlPlane {
         connected.map_err(|error| End::Lost(with_causes(&error)))
     }
 
-    /// Renews the certificate while connected.
+    /// Keeps renewing the agent's certificate over this connection to the control plane. The future
+    /// never completes, and does nothing on a connection without TLS.
     async fn keep_valid(&self, connection: Connection) -> std::convert::Infallible {
         match (&self.credentials, &connection) {
             (Some(credentials), Connection::Grpc(channel)) => {
@@ -163,10 +164,10 @@ impl ControlPlane {
     }
 }
 
-/// The agent's messages on one stream.
+/// The stream of messages that the agent sends to the control plane.
 type Upstream = BoxStream<'static, AgentMessage>;
 
-/// The control plane's messages on one stream.
+/// The stream of messages that the agent receives from the control plane.
 pub(crate) type Downstream = BoxStream<'static, Result<PlaneMessage, Status>>;
 
 /// A connection to a control plane.
@@ -177,7 +178,8 @@ enum Connection {
 }
 
 impl Connection {
-    /// Starts a stream that sends these messages.
+    /// Opens the bidirectional stream to the control plane, sends `messages` on it, and returns the
+    /// incoming messages.
     async fn call(&self, messages: Upstream) -> Result<Downstream, Status> {
         match self {
             Self::Grpc(channel) => {
@@ -201,8 +203,8 @@ pub(crate) enum End {
     Refused(Status),
     /// The control plane asked the agent to reconnect after this delay.
     GoAway(Duration),
-    /// The connected replica cannot reach its store, so the agent moves to one that can. The value
-    /// is that replica's index in the address list.
+    /// The connected control plane replica cannot reach its store, so the agent moves to a replica
+    /// that can. The value is the new replica's index in the address list.
     Move(usize),
     /// To spread agents evenly, this agent should move to the control plane at this index in the
     /// address list.
@@ -222,17 +224,17 @@ pub struct Dialer {
     address: SocketAddr,
     /// The number of failed connection attempts since the last `Welcome` message.
     attempts: u32,
-    /// Whether the agent has finished choosing a replica, by comparing the response times of all of
-    /// them. It is reset when a connection is lost.
+    /// Whether the agent has made its final choice of control plane replica, after comparing the
+    /// response times of all replicas. The flag is reset when a connection is lost.
     is_settled: bool,
-    /// The time at which the agent lost the control plane, and the time at which it last logged
-    /// that.
+    /// When the agent lost the control plane, and when it last logged a warning about that loss.
+    /// The second time is used to limit how often the warning repeats.
     alone: (Instant, Option<Instant>),
 }
 
 impl Dialer {
-    /// Creates a dialer that connects to the first of `addresses` that responds. `address` is the
-    /// agent's own address.
+    /// Creates a `Dialer`, which connects to the first control plane in `addresses` that responds.
+    /// `address` is the agent's own address, which is shown to operators.
     pub fn new(control: Shared, addresses: Vec<ControlPlane>, address: SocketAddr) -> Self {
         Self {
             control,
@@ -324,7 +326,7 @@ impl Dialer {
         let connection = to.connect(&who).await?;
         let mut hello = wrap(Up::Hello(self.hello()));
         hello.backup = Some(self.control.lock().backup.for_hello().into());
-        // Sending cannot fail, because the queue is still empty.
+        // Sending `Hello` cannot fail, because the outgoing queue is still empty.
         let _ = up.try_send(hello);
         let answered = timeout(PATIENCE, async {
             let mut down = connection.call(messages).await?;

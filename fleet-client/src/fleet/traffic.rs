@@ -13,30 +13,35 @@ use rampmeter_api::v1;
 
 use crate::admit::counts::answers::Answers;
 
-/// How often the counters are read in steady state. In a small fleet, they are also reported at
-/// this interval.
+/// How often the per-route counters of responses to clients are read, outside of rollouts. In a
+/// small fleet, they are also reported to the control plane at this interval.
 pub(super) const EVERY: Duration = Duration::from_secs(2);
 
-/// The longest report interval, which applies in very large fleets.
+/// The longest interval between reports of per-route traffic to the control plane. The interval
+/// grows with the fleet, and only very large fleets reach this value.
 const SELDOM: Duration = Duration::from_secs(60);
 
-/// The maximum number of routes in one report, which must stay below 256 KiB.
+/// The maximum number of routes in one traffic report to the control plane. The limit keeps the
+/// report below 256 KiB.
 const MOST_ROUTES: usize = 250;
 
 #[derive(Debug, Default)]
 pub(super) struct Traffic {
     answers: Arc<Answers>,
-    /// The key and the service of each route.
+    /// For each route in the fleet file, the key that identifies the route in reports, and the
+    /// service that the route belongs to.
     routes: Vec<(u64, ServiceName)>,
     pub(super) meters: BTreeMap<ServiceName, Box<Meter>>,
     pub(super) read_at: Timestamp,
-    /// The totals as of the last report, by route index.
+    /// Each route's cumulative response counts as of the last traffic report, by route index. The
+    /// next report contains only the increase.
     reported: BTreeMap<Option<usize>, Box<Totals>>,
     reported_at: Timestamp,
 }
 
 impl Traffic {
-    /// Switches to the counters of a new fleet file.
+    /// Starts reading from `answers`, the per-route response counters that were created for a new
+    /// fleet file.
     pub(super) fn configure(&mut self, answers: &Arc<Answers>, now: Timestamp) {
         if Arc::ptr_eq(answers, &self.answers) {
             return;
@@ -70,10 +75,11 @@ impl Traffic {
         self.read_at = now;
     }
 
-    /// Builds a report of the routes that have had new requests, if one is due. Larger fleets
-    /// report less often: the interval is derived from `hot`, the control plane's short report
-    /// interval, which grows with the fleet. Routes that do not fit into the report wait for the
-    /// next one.
+    /// Builds a traffic report on the routes that have had new requests, or returns `None` if no
+    /// report is due. Routes that do not fit wait for the next report.
+    ///
+    /// Larger fleets report less often, because the interval is derived from `hot`, a report
+    /// interval that the control plane lengthens as the fleet grows.
     pub(super) fn report(&mut self, hot: Duration, now: Timestamp) -> Option<v1::TrafficReport> {
         let covers = now.since(self.reported_at);
         if covers

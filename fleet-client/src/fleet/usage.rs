@@ -1,7 +1,11 @@
 //! Reports this agent's usage of resources that the whole fleet shares, and applies the shares that
-//! the control plane grants. This covers learned concurrency limits, `fleet_concurrency` slots,
-//! heavy clients, the load that backends report, and the requests still in flight at drained
-//! backends.
+//! the control plane grants. This covers:
+//!
+//! * learned concurrency limits
+//! * `fleet_concurrency` slots, each of which allows one request in flight
+//! * the clients that send the most requests
+//! * the load that backends report
+//! * the requests still in flight at drained backends
 
 mod callers;
 mod slots;
@@ -17,11 +21,12 @@ use crate::{
     fleet::{control::Control, link::Link},
 };
 
-/// The minimum interval between two reports of a backend's concurrency slots.
+/// The minimum interval between two reports to the control plane of how many concurrent requests
+/// (slots) this agent needs for a backend.
 const SLOTS_EVERY: Duration = Duration::from_millis(60);
 
-/// The interval between reports of busy clients and backend load, as a multiple of the short report
-/// interval (`Link::hot`).
+/// The interval at which the agent reports its busiest clients and the backends' load to the
+/// control plane, as a multiple of the short report interval (`Link::hot`).
 const HOT_REPORTS: u32 = 3;
 
 /// The interval between reports of the requests still in flight at drained backends.
@@ -29,28 +34,33 @@ const DRAINS_EVERY: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
 pub(super) struct Usage {
-    /// Whether the connected control plane grants learned concurrency limits.
+    /// Whether the connected control plane grants this agent a share of the concurrency limits that
+    /// are learned for backends.
     pub(super) grants_limits: bool,
     limited: Vec<Limited>,
-    /// The latest slot grant for each backend. A grant may arrive before the configuration that
-    /// defines its backend.
+    /// The latest grant for each backend, which says how many concurrent requests (slots) the
+    /// control plane allows this agent. A grant may arrive before the configuration that defines
+    /// its backend.
     grants: BTreeMap<String, v1::SlotGrant>,
     /// The backends with `load_report`, each with the number of requests it had served at the last
     /// report.
     loaded: Vec<(Arc<Backend>, u64)>,
-    /// The services that have a shed key configured.
+    /// The services that have a shed key, which tells their clients apart when load is shed. The
+    /// agent reports the busiest clients of these services.
     keyed: Vec<Arc<Service>>,
-    /// The times at which three kinds of usage were last checked: concurrency slots, busy clients
-    /// together with backend load, and requests at drained backends.
+    /// When each of three kinds of usage report was last due, in this order: concurrency slots,
+    /// busy clients together with backend load, and requests at drained backends.
     looked: [Timestamp; 3],
 }
 
-/// A backend with `limits.fleet_concurrency`.
+/// This agent's usage of a backend whose concurrent requests are limited across the whole fleet by
+/// `limits.fleet_concurrency`.
 #[derive(Debug)]
 struct Limited {
     backend: Arc<Backend>,
     limit: u32,
-    /// The peak number of concurrency slots that requests have needed since the last check.
+    /// The peak number of requests that were in flight or queued for the backend since the last
+    /// slot report was due. The agent asks the control plane for this many concurrency slots.
     wanted: u32,
     reported: v1::SlotsReport,
 }
@@ -97,8 +107,8 @@ impl Usage {
 }
 
 impl Control {
-    /// Applies the slots, concurrency limits and list of heavy clients that the control plane has
-    /// sent.
+    /// Applies what the control plane has sent: this agent's share of each backend's concurrency
+    /// slots and learned limit, and the list of clients that send the most requests.
     pub(super) fn allow(&mut self, allowances: v1::Allowances) {
         for grant in allowances.slots {
             self.usage.grants.insert(grant.backend.clone(), grant);
@@ -128,7 +138,8 @@ impl Control {
         }
     }
 
-    /// Sends the usage reports that are due, unless the outgoing queue is full.
+    /// Sends the control plane the usage reports that are due, unless the queue of outgoing
+    /// messages is full.
     pub(super) fn report_usage(&mut self, now: Timestamp) {
         for Limited {
             backend, wanted, ..

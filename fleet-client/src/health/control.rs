@@ -17,7 +17,8 @@ impl Control {
             let by_file = self.source == ConfigSource::File;
             self.probing.configure(config.clone(), by_file, now);
         }
-        // Update all backends, including those whose health check was removed.
+        // Reapply endpoint health to every backend, so that a backend whose health check was
+        // removed no longer has endpoints marked as unhealthy.
         let backends: Vec<_> = self.backends.keys().cloned().collect();
         backends.iter().for_each(|name| self.apply_health(name));
         self.look_for_unchecked();
@@ -69,9 +70,10 @@ impl Control {
         }
     }
 
-    /// Updates which endpoints this agent health-checks beyond those assigned to it: all of them if
-    /// it has lost the control plane, and otherwise those at which requests have failed. Returns
-    /// the endpoints to check ahead of schedule.
+    /// Updates which endpoints this agent health-checks in addition to those that the control plane
+    /// has assigned to it. An agent that has lost the control plane checks every endpoint. A
+    /// connected agent adds the endpoints at which its requests have failed. Returns the endpoints
+    /// to check ahead of schedule.
     pub fn look_at_probes(&mut self, now: Timestamp) -> Vec<ProbeTarget> {
         if self.probing.look(now) {
             self.apply_all_health();
@@ -96,8 +98,9 @@ impl Control {
         sooner
     }
 
-    /// Updates the set of new endpoints that this agent checks itself. An endpoint that is already
-    /// known to be unhealthy is left to the agents assigned to check it.
+    /// Updates the set of new endpoints that await their first health check, which this agent runs
+    /// itself. An endpoint that is already known to be unhealthy is left to the agents assigned to
+    /// check it.
     fn look_for_unchecked(&mut self) {
         let mut unchecked = BTreeSet::new();
         for backend in &*self.probing.checked() {
@@ -121,8 +124,8 @@ impl Control {
         }
     }
 
-    /// Excludes unhealthy endpoints from requests. If all are unhealthy, other regions are
-    /// preferred.
+    /// Stops sending requests to the backend's unhealthy endpoints. If all of its endpoints are
+    /// unhealthy, requests prefer other regions.
     pub(crate) fn apply_health(&mut self, backend: &BackendName) {
         let Some(backend_state) = self.backends.get(backend) else {
             return;

@@ -22,11 +22,12 @@ use tokio::sync::Notify;
 /// all endpoints itself. Until then, it uses the last results that it received from the fleet.
 const ALONE_AFTER: u32 = 2;
 
-/// The maximum number of health check results in one report. With the longest names and errors,
-/// they take about 150 KiB.
+/// The maximum number of health check results in one report to the control plane. With the longest
+/// possible names and errors, a full report takes about 150 KiB.
 const MAX_IN_REPORT: usize = 256;
 
-/// One endpoint of one backend, written as in the fleet file.
+/// Identifies the target of a health check: one endpoint of one backend, written as in the fleet
+/// file.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ProbeTarget {
     pub backend: BackendName,
@@ -38,9 +39,9 @@ pub struct ProbeTarget {
 pub struct Job {
     pub endpoint: Endpoint,
     pub check: HealthCheck,
-    /// The value of the `Host` header to send.
+    /// The value of the `Host` header in health check requests.
     pub host: String,
-    /// Whether the service uses HTTP/2.
+    /// Whether the service uses HTTP/2, in which case health checks use HTTP/2 too.
     pub http2: bool,
 }
 
@@ -73,13 +74,15 @@ pub struct OwnFinding {
     pub error: String,
     /// The time of the last health check.
     pub at: Timestamp,
-    /// The number of health checks since the last report.
+    /// The number of health checks of this endpoint since its result was last reported to the
+    /// control plane.
     unreported: u32,
     /// Whether some, but not all, of the endpoint's addresses are unhealthy.
     fails_in_part: bool,
 }
 
-/// The number of health checks of one backend since the agent started.
+/// The numbers of successful and failed health checks that this agent has run on one backend since
+/// it started.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ProbeCounts {
@@ -96,23 +99,28 @@ pub struct Findings {
     /// Whether the agent runs from a local file without a control plane, so that no other agent
     /// runs health checks for it.
     by_file: bool,
-    /// Since when the agent has had no stream to the control plane, or `None` while it has one.
+    /// The time at which the agent lost its stream to the control plane, or `None` while it is
+    /// connected.
     away: Option<Timestamp>,
-    /// The services for which this agent checks all endpoints itself.
+    /// The services for which this agent health-checks every endpoint itself, because it has no
+    /// control plane to supply other agents' results.
     pub alone: BTreeSet<ServiceName>,
     /// The endpoints that the control plane has assigned to this agent for health checks.
     assigned: BTreeSet<ProbeTarget>,
-    /// The endpoints that were ejected because this agent's requests failed. The agent checks them
-    /// itself, even if they are assigned to other agents.
+    /// The endpoints that this agent took out of rotation (ejected) because its requests to them
+    /// failed. The agent health-checks these endpoints itself, even if they are assigned to other
+    /// agents.
     ejected: BTreeSet<ProbeTarget>,
     /// The new endpoints that are waiting for their first health check. The agent checks them
     /// itself, even if they are assigned to other agents.
     unchecked: BTreeSet<ProbeTarget>,
     found: BTreeMap<ProbeTarget, OwnFinding>,
-    /// Endpoints that the fleet finds unhealthy at this agent's POP.
+    /// For each backend, the endpoints that the fleet's health checks find unhealthy from this
+    /// agent's point of presence (POP).
     by_fleet: BTreeMap<BackendName, BTreeSet<String>>,
     pub counts: BTreeMap<BackendName, ProbeCounts>,
-    /// Whether a report must be sent on the next background tick.
+    /// Whether the health check results must be reported to the control plane on the background
+    /// task's next run, without waiting for the regular interval.
     urgent: bool,
     reported: Timestamp,
     /// Notified when the set of endpoints to check changes.
@@ -120,8 +128,8 @@ pub struct Findings {
 }
 
 impl Findings {
-    /// Creates the state for an agent that has no configuration and has been disconnected since
-    /// `now`.
+    /// Creates the initial health check state, for an agent that has no configuration yet and
+    /// counts as disconnected from the control plane starting at `now`.
     pub fn new(now: Timestamp) -> Self {
         Self {
             config: None,
@@ -141,7 +149,8 @@ impl Findings {
         }
     }
 
-    /// Applies a new configuration.
+    /// Updates which backends are health-checked after a configuration change, and drops the
+    /// results of removed backends.
     pub fn configure(&mut self, config: Arc<FleetConfig>, by_file: bool, now: Timestamp) {
         let exists = |backend: &BackendName| config.backend(backend).is_some();
         self.by_fleet.retain(|backend, _| exists(backend));
@@ -158,8 +167,8 @@ impl Findings {
     /// Records that the stream to the control plane was established (`up`) or closed.
     pub fn connected(&mut self, up: bool, now: Timestamp) {
         if up {
-            // The agent has just reconnected. Its own results are newer than those it last received
-            // from the fleet, so keep using them until the control plane sends new ones.
+            // The agent has just reconnected. Its own health check results are newer than the last
+            // ones from the fleet, so keep using its own until the control plane sends an update.
             for backend in &*self.checked() {
                 let mut unhealthy = self.unhealthy(backend);
                 let in_part = self
@@ -177,8 +186,9 @@ impl Findings {
         self.look(now);
     }
 
-    /// Updates the set of services whose endpoints this agent checks itself, which depends on each
-    /// service's check interval. Returns whether the set changed.
+    /// Updates the set of services whose endpoints this agent health-checks entirely by itself. A
+    /// service joins the set if the agent runs from a local file, or has been without a control
+    /// plane for `ALONE_AFTER` of the service's check intervals. Returns whether the set changed.
     pub fn look(&mut self, now: Timestamp) -> bool {
         let Some(config) = &self.config else {
             return false;
@@ -200,8 +210,9 @@ impl Findings {
         changed
     }
 
-    /// Applies the control plane's assignment of endpoints to check. Existing results are reported
-    /// immediately, because this replica may not have them.
+    /// Applies the control plane's list of endpoints that this agent must health-check. Existing
+    /// results are reported immediately, because the connected control plane replica may not have
+    /// them.
     pub fn assign(&mut self, assignment: &v1::ProbeAssignment) {
         let targets = assignment.targets.iter().filter_map(|target| {
             let backend = BackendName::parse(&target.backend).ok()?;
@@ -213,7 +224,8 @@ impl Findings {
         self.changed.notify_one();
     }
 
-    /// Sets the endpoints that were ejected because this agent's requests failed.
+    /// Sets the endpoints that this agent took out of rotation (ejected) because its requests to
+    /// them failed, so that the agent health-checks them itself.
     pub fn eject(&mut self, ejected: BTreeSet<ProbeTarget>) {
         if self.ejected != ejected {
             self.ejected = ejected;
@@ -239,8 +251,9 @@ impl Findings {
         self.alone.contains(target.backend.service()) || self.assigned.contains(target)
     }
 
-    /// Returns whether this agent checks each address of the endpoint. It does so if it is
-    /// responsible for the endpoint, or if other agents have found some of the addresses failing.
+    /// Returns whether this agent health-checks every IP address of the endpoint. That is the case
+    /// if the agent is responsible for the endpoint, or if other agents have found some of the
+    /// addresses failing.
     pub fn checks_all_addresses(&self, target: &ProbeTarget) -> bool {
         let by_fleet = self.by_fleet.get(&target.backend);
         self.is_ours(target)
@@ -248,8 +261,8 @@ impl Findings {
                 .is_some_and(|by_fleet| by_fleet.contains(&partly_unhealthy(&target.endpoint)))
     }
 
-    /// Records that some addresses of an otherwise healthy endpoint are failing. `error` describes
-    /// them, and is empty if there are none.
+    /// Records whether some IP addresses of an otherwise healthy endpoint fail their health checks.
+    /// `error` describes the failures, and is empty if no address fails.
     pub fn set_failing_addresses(&mut self, target: &ProbeTarget, error: String) {
         if let Some(found) = self
             .found
@@ -337,8 +350,8 @@ impl Findings {
         self.checked.clone()
     }
 
-    /// Returns the backend's unhealthy endpoints, according to the fleet's results or, if the agent
-    /// runs all checks itself, its own.
+    /// Returns the backend's unhealthy endpoints. The answer comes from the fleet's health check
+    /// results, or from this agent's own results if it runs all checks itself.
     pub fn unhealthy(&self, backend: &BackendName) -> BTreeSet<String> {
         let config = self
             .config
@@ -370,8 +383,9 @@ impl Findings {
         self.found.iter()
     }
 
-    /// Returns the reports that are due. After a change of health or a new stream, all results are
-    /// reported. Otherwise, new results are reported once per `calm` interval.
+    /// Returns the health check reports that are due to be sent to the control plane. After an
+    /// endpoint's health changes or the agent reconnects, all results are reported. At other times,
+    /// only new results are reported, once per `calm` interval.
     pub fn reports(&mut self, now: Timestamp, calm: Duration) -> Vec<v1::Report> {
         if !self.urgent && now.since(self.reported) < calm {
             return Vec::new();

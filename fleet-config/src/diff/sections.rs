@@ -31,7 +31,8 @@ pub(super) fn timeouts(timeouts: &Timeouts) -> Shown {
 }
 
 pub(super) fn breaker(policy: &BreakerPolicy) -> Shown {
-    // Destructure every field, so that the compiler reports a new field that is not shown.
+    // Destructure every field, so that adding a breaker setting without showing it here is a
+    // compile error.
     let BreakerPolicy {
         mode,
         failure_rate_threshold,
@@ -50,10 +51,11 @@ pub(super) fn breaker(policy: &BreakerPolicy) -> Shown {
         min_coverage,
         slow_call_factor,
         when_alone,
-        // Not shown, because it is derived from `timeouts.total`.
+        // `trial_timeout` is left out of diffs and listings, because it is derived from
+        // `timeouts.total`.
         trial_timeout: _,
-        // Not shown, because it is run-time state rather than a setting: whether no other region
-        // can serve.
+        // `is_alone` is left out of diffs and listings, because it is not a setting. It records at
+        // run time that no other region can take the backend's traffic.
         is_alone: _,
     } = policy;
     // Some breaker settings have a second default, which applies while no other region can take the

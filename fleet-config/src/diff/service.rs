@@ -14,7 +14,8 @@ use crate::{
 };
 
 pub(super) fn show(service: &Service) -> Shown {
-    // Destructure every field, so that the compiler reports a new field that is not shown.
+    // Destructure every field, so that adding a service setting without showing it here is a
+    // compile error.
     let Service {
         owner,
         routes,
@@ -170,8 +171,8 @@ impl Route {
     }
 }
 
-/// Formats what a route does with requests. Filters that the route inherits unchanged from
-/// `inherited` are left out.
+/// Formats the settings that say what a route does with its requests, such as redirects, rewrites
+/// and timeouts. Filters whose value is the same as in `inherited` are left out.
 fn actions(route: &Route, inherited: &Filters) -> Shown {
     let timeouts = route.timeouts.map(|timeouts| {
         let limit = |time| {

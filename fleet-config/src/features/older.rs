@@ -9,7 +9,8 @@ use super::{
 };
 use crate::{rewrite, tree::Value};
 
-/// The name of a placeholder region and POP that no agent uses.
+/// The name of a placeholder region and POP that no agent uses. Services that older agents must not
+/// serve get their only backend in this region.
 const NOWHERE: &str = "needs-newer-agent";
 
 /// The placeholder backend for services that older agents must not serve.
@@ -36,7 +37,8 @@ const SIGNS: [&str; 15] = [
     "split",
 ];
 
-/// The route keys that are match conditions. The last two were added at [`EDGE_LEVEL`].
+/// The keys of a route that decide which requests it matches. Agents below the feature level
+/// [`EDGE_LEVEL`] do not know the last two.
 const CONDITIONS: [&str; 7] = [
     "hosts",
     "path",
@@ -47,14 +49,15 @@ const CONDITIONS: [&str; 7] = [
     "query",
 ];
 
-/// Returns the fleet file rewritten for agents at `level`. Returns `None` if they can use it
+/// Rewrites the fleet file `text` so that agents at feature level `level` can parse it and do not
+/// serve services that need newer features. Returns `None` if those agents can use the file
 /// unchanged, or if `text` is not a fleet file.
 pub fn file_for(level: usize, text: &str) -> Option<String> {
     reduced(level, &read(text)?)
 }
 
-/// Returns the result of `file_for` for every level up to this version's, parsing the file only
-/// once.
+/// Returns the fleet file as `file_for` rewrites it for older agents, with one entry per feature
+/// level up to the current one. The file is parsed only once.
 pub fn files_by_level(text: &str) -> Vec<Option<String>> {
     let whole = read(text);
     (0..=LEVEL)
@@ -85,7 +88,8 @@ fn reduced(level: usize, whole: &Value) -> Option<String> {
             || implied(service, whole.get("defaults")).any(lacks)
         {
             closed += 1;
-            // Rename the service, so that agents do not serve its cached responses.
+            // Rename the service that is being disabled, so that older agents do not keep serving
+            // responses cached under its old name.
             let name: String = entry.key.chars().take(36).collect();
             entry.key = format!("{name}-{NOWHERE}-{closed}");
             *service = unserved(readable_routes(service, level, nth)?, [NOWHERE].into())?;
@@ -111,9 +115,9 @@ fn reduced(level: usize, whole: &Value) -> Option<String> {
     (file != *whole).then(|| rewrite::write(&file))?
 }
 
-/// Returns a service's routes with only their match conditions kept. A route is omitted if agents
-/// at `level` do not support one of its conditions. They would ignore that condition, and the route
-/// would then capture other services' requests.
+/// Returns a disabled service's routes for older agents, with only the match conditions kept. A
+/// route is omitted if agents at feature level `level` do not support one of its conditions. They
+/// would ignore that condition, and the route would then capture other services' requests.
 fn readable_routes(service: &Value, level: usize, nth: usize) -> Option<Value> {
     let mut routes = service.get("routes").map_or(&[][..], Value::items).to_vec();
     let is_newer = |route: &Value| CONDITIONS[5..].iter().any(|key| route.get(key).is_some());
@@ -135,8 +139,9 @@ fn unused_routes(nth: usize) -> Option<Value> {
     rewrite::read(&format!("[{{hosts: [n{nth}.{NOWHERE}.invalid], path: /}}]"))
 }
 
-/// Replaces default values that would make older agents reject the whole file. Services that
-/// inherit these values are already disabled for such agents.
+/// Removes or replaces the values under `defaults` that would make older agents reject the whole
+/// fleet file. This is safe because services that inherit these values are already disabled for
+/// such agents.
 fn make_readable(defaults: &mut Value) -> Option<()> {
     if defaults.get("affinity").is_some_and(has_cookie_affinity) {
         defaults.remove("affinity");

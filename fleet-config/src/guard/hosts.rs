@@ -17,9 +17,10 @@ pub(crate) struct BackendHosts {
     fixed: Vec<String>,
     /// Whether any of the route's backends receives the client's `Host` unchanged.
     keeps_client_host: bool,
-    /// The route's `hosts`.
+    /// The patterns in the route's `hosts` setting, which say which `Host` values from clients the
+    /// route matches.
     patterns: Vec<HostPattern>,
-    /// A host that the route matches.
+    /// An example of a host name that the route matches.
     pub(crate) example: String,
 }
 

@@ -1,6 +1,6 @@
 //! Works out which paths on which servers a route's requests can reach after rewrites, so that
-//! bypasses of access rules can be detected. Paths are compared in folded form (see `paths::fold`),
-//! which ignores case and other differences that some servers ignore.
+//! bypasses of access rules can be detected. Paths are compared in the canonical form of
+//! `paths::fold`, which drops case and other differences that some servers ignore.
 
 use std::{borrow::Cow, collections::HashMap};
 
@@ -13,14 +13,14 @@ use crate::{
     paths,
 };
 
-/// A server that a backend sends requests to, and the base path that is prepended to those
-/// requests.
+/// A server that receives a backend's requests, and the base path that the agent prepends to the
+/// paths of those requests.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Root {
     /// An ID for the server. Backends that [may be one server](super::servers) have the same ID.
     pub(crate) server: usize,
-    /// The backend's `path` setting in the canonical form of `paths::fold`, or empty if it has
-    /// none.
+    /// The base path that is prepended to request paths: the backend's `path` setting in the
+    /// canonical form of `paths::fold`, or empty if the backend has no such setting.
     pub(crate) base: String,
 }
 
@@ -34,7 +34,7 @@ impl Root {
         }
     }
 
-    /// Prepends the base path, giving the path that the server receives.
+    /// Prepends the backend's base path to `path`, giving the path that the server receives.
     pub(crate) fn join<'p>(&self, path: &'p str) -> Cow<'p, str> {
         match self.base.as_str() {
             "" => path.into(),
@@ -43,7 +43,8 @@ impl Root {
     }
 }
 
-/// The servers and base paths of each service.
+/// For each service, the servers that receive its requests and the base path that is prepended for
+/// each server.
 pub(crate) struct Roots<'f> {
     fleet: &'f Fleet,
     by_service: HashMap<&'f ServiceName, Vec<Root>>,
@@ -69,8 +70,8 @@ impl<'f> Roots<'f> {
         Self { fleet, by_service }
     }
 
-    /// Returns the servers and base paths of a route's service, and of its split and mirror
-    /// targets.
+    /// Returns the servers that a route's requests can reach, each with its base path. This
+    /// includes the servers of services to which the route splits or mirrors traffic.
     pub(super) fn of(&self, entry: RouteEntry<'_>) -> Vec<Root> {
         let roots = entry
             .services()
@@ -145,8 +146,8 @@ impl Reach {
         }
     }
 
-    /// Returns the fixed text that every rewritten path starts with, in the canonical form of
-    /// `paths::fold`. Returns `None` if the route does not rewrite paths.
+    /// Returns the literal text that every path starts with after the route's rewrite, in the
+    /// canonical form of `paths::fold`. Returns `None` if the route does not rewrite paths.
     pub(crate) fn fixed_start(&self) -> Option<String> {
         let (Rewrite::Prefix(to) | Rewrite::Whole(to)) = self.rewrite.as_ref()?;
         to.split('$').next().map(paths::fold)
@@ -180,8 +181,8 @@ impl Area<'_> {
         paths::fold(&self.root.join(&self.reach.rewritten(path)))
     }
 
-    /// Returns whether `other` can reach every server path that this route can reach. Only this
-    /// route's example paths are tested.
+    /// Returns whether the route of `other` can reach every path on the server that this route can
+    /// reach. The answer is approximate, because only this route's example paths are tested.
     pub(crate) fn is_inside(self, other: Area<'_>) -> bool {
         self.reach
             .examples
@@ -189,9 +190,9 @@ impl Area<'_> {
             .all(|path| other.has(&self.path_for(path)))
     }
 
-    /// Returns whether the fleet file deliberately lets this route reach `path`, one of the
-    /// protected paths in `guarded`. If not, a request for it is a bypass of the access rule. It
-    /// counts as deliberate in three cases:
+    /// Returns whether the fleet file deliberately lets this route reach `path`, one of the paths
+    /// that an access rule protects (`guarded`). A request that reaches the path in any other way
+    /// bypasses the rule. Reaching the path is deliberate if at least one of these holds:
     ///
     /// * The route forwards the path unchanged.
     /// * The route's rewrite names exactly that path.

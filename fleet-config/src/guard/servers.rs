@@ -1,7 +1,9 @@
-//! Decides which backends may be the same server, so that an access rule of one also covers the others.
+//! Decides which backends may be the same server, so that an access rule for one backend also
+//! covers every backend on that server.
 //!
-//! Two backends share a server if they have an address in common: an endpoint, a Kubernetes Service or an SRV name.
-//! They count as separate only if the file proves it, with two different `host_header` names or two different ports.
+//! Two backends share a server if they have an address in common: an endpoint, a Kubernetes Service
+//! or an SRV name. Despite a common address, they count as separate servers if the fleet file gives
+//! them different `host_header` names or different ports.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -10,9 +12,10 @@ use std::{
 
 use crate::model::{Backend, Endpoint, Fleet, Service};
 
-/// The maximum number of listeners (virtual host and port) at one address that are told apart. If
-/// an address has more, and a backend without a fixed `Host` could reach any of them, they all
-/// count as one server. This bounds the work for each request.
+/// The maximum number of listeners (pairs of virtual host and port) at one address that count as
+/// separate servers for access rules. If an address has more listeners, and a backend without a
+/// fixed `Host` could reach any of them, they all count as one server. This bounds the work for
+/// each request.
 const MAX_LISTENERS: usize = 64;
 
 /// An address that identifies a backend's server. It omits details such as the scheme, because
@@ -48,11 +51,13 @@ enum Port<'f> {
     OfService(u16),
 }
 
-/// One virtual host and port at an address. Less specific listeners sort first.
+/// One virtual host and port at a backend address, used to tell apart servers that share the
+/// address. A listener without a fixed host or port sorts before more specific ones.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Listener<'f> {
-    /// The virtual host's name, or `None` if the backend has no fixed `Host`. `None` can reach any
-    /// virtual host, because the client chooses the name or the server's default host responds.
+    /// The virtual host's name, or `None` if the backend has no fixed `Host` header. Such a backend
+    /// can reach any virtual host, because the client chooses the name or the server's default host
+    /// responds.
     host: Option<String>,
     port: Port<'f>,
 }
@@ -67,8 +72,8 @@ impl Listener<'_> {
     }
 }
 
-/// The ID of each server in a fleet, by address and listener. A server's ID is the index, in name
-/// order, of the first service that uses it.
+/// Maps each backend address and listener (virtual host and port) to the ID of the server behind
+/// it. A server's ID is the index, in name order, of the first service that uses the server.
 pub(crate) struct Servers<'f>(HashMap<Address<'f>, BTreeMap<Listener<'f>, usize>>);
 
 impl<'f> Servers<'f> {
@@ -94,9 +99,10 @@ impl<'f> Servers<'f> {
 
     /// Returns the IDs of the servers that a backend's requests can reach.
     ///
-    /// A backend without a fixed `Host` or port gets the ID of every more specific listener that it
-    /// could reach, but those listeners do not get its ID. For example, backends with the hosts
-    /// `a.example` and `b.example` stay separate servers even if a third backend can reach both.
+    /// A backend without a fixed `Host` or port can reach every virtual host or port at its
+    /// address, so all of their IDs are returned. That does not merge those servers. For example,
+    /// backends with the hosts `a.example` and `b.example` stay separate servers even if a third
+    /// backend can reach both.
     pub(crate) fn of(&self, service: &'f Service, backend: &'f Backend) -> Vec<usize> {
         let mut servers = Vec::new();
         for (address, own) in listeners(service, backend) {

@@ -38,7 +38,8 @@ impl Placed<'_> {
     }
 }
 
-/// A route, with the paths that it can reach on one server.
+/// One of the two routes that are compared when looking for an access bypass, with the paths that
+/// the route can reach on one server.
 type Side<'p> = (&'p Placed<'p>, Area<'p>);
 
 /// Warns about routes that bypass another route's access rule. `places` has the file location of
@@ -81,9 +82,9 @@ pub(crate) fn check(fleet: &Fleet, places: &BTreeMap<ServiceName, Vec<At<'_>>>) 
     }
 }
 
-/// Warns about a route that matches on a header which another route's `access` sets, such as a user
-/// ID from a JWT, but which its own `access` does not set. The route would be matching on an
-/// unverified value.
+/// Warns if a route matches on an identity header, such as a user ID from a JWT, that is set by
+/// another route's `access` checks but not by its own. The route would be matching on an unverified
+/// value.
 fn check_conditions(routes: &[Placed<'_>]) {
     let mut set_at = HashMap::new();
     for route in routes.iter().rev() {
@@ -187,9 +188,9 @@ fn warning(
     )
 }
 
-/// Returns request paths to try when looking for a bypass, in which a request through the route
-/// `open` reaches one of the protected paths in `guarded`. They are the example paths of both
-/// routes, alone and combined.
+/// Returns request paths to try when looking for an access bypass, in which a request through the
+/// route `open` reaches one of the protected paths in `guarded`. The candidates are the example
+/// paths of the two routes, alone and combined.
 fn candidates(open: Area<'_>, guarded: Area<'_>) -> Vec<String> {
     let (own, start) = (
         &open.reach.examples,
@@ -219,8 +220,9 @@ fn candidates(open: Area<'_>, guarded: Area<'_>) -> Vec<String> {
         .collect()
 }
 
-/// Returns a host for an example request that bypasses an access rule. The route `open` matches the
-/// host, and the backend may treat the request like one for the protected route `guarded`.
+/// Returns a host name for an example request that bypasses the access rule of the route `guarded`
+/// through the route `open`. The host must match `open`, and the backend must be able to mistake
+/// the request for one sent through `guarded`.
 fn host(open: &Placed<'_>, guarded: &Placed<'_>) -> Option<String> {
     let is_renamed_alike = |host: &str| open.reach.hosts.meets(host, &guarded.reach.hosts);
     let open = open.entry;
@@ -246,7 +248,8 @@ fn host(open: &Placed<'_>, guarded: &Placed<'_>) -> Option<String> {
     })
 }
 
-/// Returns a method that both routes match.
+/// Returns an HTTP method that both `open` and `guarded` match, for use in an example request that
+/// bypasses an access rule.
 fn method<'r>(open: &'r Route, guarded: &'r Route) -> Option<&'r str> {
     let has = |route: &Route, method: &str| {
         route.methods.is_empty() || route.methods.iter().any(|own| own == method)

@@ -21,8 +21,8 @@ pub struct HostLimits {
     pub header_read_timeout: Duration,
     /// The maximum time for which a request or response body may stall, from 100 ms to 1 h.
     pub body_idle_timeout: Duration,
-    /// Whether `body_idle_timeout` also applies to responses without a known length. This is true
-    /// if the host file sets `body_idle_timeout` explicitly. Otherwise those responses use
+    /// Whether `body_idle_timeout` also applies to responses without a known length, which is the
+    /// case if the host file sets that timeout explicitly. If false, those responses use
     /// `stream_idle_timeout`.
     pub body_idle_ends_streams: bool,
     /// The idle timeout for streams that pause by design: gRPC, server-sent events, WebSocket and
@@ -36,7 +36,7 @@ pub struct HostLimits {
     /// The time allowed for connection draining before the remaining connections are closed, from 0
     /// s to 1 h.
     pub drain_timeout: Duration,
-    /// The maximum size of a request target in bytes, from 256 B to 64 KiB.
+    /// The maximum size in bytes of a request target (the path and query), from 256 B to 64 KiB.
     pub max_target_bytes: u32,
     /// The maximum size of one request header in bytes, from 256 B to 64 KiB.
     pub max_field_bytes: u32,
@@ -44,7 +44,7 @@ pub struct HostLimits {
     pub max_header_bytes: u32,
     /// The maximum number of headers in a request, from 10 to 1,000.
     pub max_headers: u32,
-    /// The maximum number of concurrent streams on an HTTP/2 connection, from 1 to 1,000.
+    /// The maximum number of concurrent streams on a client's HTTP/2 connection, from 1 to 1,000.
     pub max_streams: u32,
 }
 
@@ -138,7 +138,8 @@ pub struct UpstreamLimits {
     pub max_header_bytes: u32,
     /// The maximum number of headers in a response, from 10 to 1,000.
     pub max_headers: u32,
-    /// The maximum number of concurrent streams on an HTTP/2 connection, from 1 to 1,000.
+    /// The maximum number of concurrent streams on an HTTP/2 connection to a backend, from 1 to
+    /// 1,000.
     pub max_streams: u32,
     /// The time after which an unused backend connection is closed, from 1 s to 1 h.
     pub idle_timeout: Duration,

@@ -39,13 +39,14 @@ pub struct Cluster {
     pub api_server: Option<String>,
     /// The file with the API server's CA certificate.
     pub ca_file: PathBuf,
-    /// The file with the bearer token, which is reread for each API call.
+    /// The file with the bearer token that authenticates the agent to the Kubernetes API. The file
+    /// is reread for each API call.
     pub token_file: PathBuf,
 }
 
 impl HostOptions {
-    /// Lists the settings in the same form as
-    /// [`HostConfig::settings`](super::HostConfig::settings).
+    /// Returns the Kubernetes and DNS settings as (key, value) pairs for display, in the same form
+    /// as [`HostConfig::settings`](super::HostConfig::settings).
     pub fn settings(&self) -> Vec<(String, String)> {
         let kubernetes = self.kubernetes.as_ref().map(|cluster| {
             given([

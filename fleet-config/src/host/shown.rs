@@ -78,13 +78,14 @@ fn listener_tls(tls: &ListenerTls) -> Shown {
 }
 
 fn limits(limits: &HostLimits) -> Shown {
-    // Destructure every field, so that the compiler reports a new field that is not shown.
+    // Destructure every field, so that adding a limit without showing it here is a compile error.
     let HostLimits {
         max_connections,
         max_connections_per_address,
         header_read_timeout,
         body_idle_timeout,
-        // Not shown, because it only records whether the file sets `body_idle_timeout`.
+        // `body_idle_ends_streams` is left out of the listing, because it is not a setting. It only
+        // records whether the host file sets `body_idle_timeout`.
         body_idle_ends_streams: _,
         stream_idle_timeout,
         keep_alive_timeout,

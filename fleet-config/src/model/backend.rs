@@ -6,7 +6,7 @@ use breaker_core::ids::BackendName;
 
 use crate::{discovery::KubernetesService, headers::HeaderChanges, naming::HostHeader};
 
-/// One service in one region.
+/// The settings of a backend, which is the deployment of one service in one region.
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub struct Backend {
@@ -23,7 +23,8 @@ pub struct Backend {
     pub path: Option<String>,
     /// The changes to request headers for this backend, applied after the route's changes.
     pub request_headers: HeaderChanges,
-    /// The Kubernetes Service from which agents in this region's cluster discover endpoints.
+    /// The Kubernetes Service from which the backend's endpoints are discovered. Only agents that
+    /// run in this region's cluster use it.
     pub kubernetes: Option<KubernetesService>,
     /// The DNS name whose SRV records list the endpoints.
     pub srv: Option<String>,
@@ -31,7 +32,8 @@ pub struct Backend {
     pub srv_scheme: Scheme,
     /// The capacity of each ready endpoint, in requests per second.
     pub capacity_rps_per_endpoint: Option<f64>,
-    /// The Envoy cluster names that map to this backend, in addition to `SERVICE-REGION`.
+    /// The names of the Envoy clusters that stand for this backend, in addition to the default name
+    /// `SERVICE-REGION`.
     pub envoy_clusters: Vec<String>,
     /// The relative weights by which an Envoy divides this backend's traffic, if it has several
     /// clusters for the backend. The keys are cluster names.
@@ -69,7 +71,8 @@ impl Backend {
             .map(|joint| format!("{}{joint}{}", self.name.service(), self.name.region()))
     }
 
-    /// Returns the Envoy cluster names that the fleet file assigns to this backend.
+    /// Returns the Envoy cluster names that the fleet file explicitly assigns to this backend,
+    /// under `envoy_clusters` or `envoy_weights`.
     pub fn named_clusters(&self) -> impl Iterator<Item = &String> {
         self.envoy_clusters.iter().chain(self.envoy_weights.keys())
     }

@@ -24,7 +24,7 @@ pub struct Route {
     pub hosts: Vec<HostPattern>,
     /// The condition on the request's normalised path.
     pub path: PathMatch,
-    /// The methods to match, sorted. Empty matches every method.
+    /// The HTTP methods that the route matches, sorted. An empty list matches every method.
     pub methods: Vec<String>,
     /// The headers that a request must have, with exactly these values. Names are in lower case,
     /// and the list is sorted.
@@ -32,17 +32,19 @@ pub struct Route {
     /// The query parameters that a request must have, with exactly these values. Names are
     /// case-sensitive.
     pub query: Vec<(String, String)>,
-    /// The priority of the route's requests.
+    /// The priority of the route's requests, which decides what is rejected first when load is
+    /// shed.
     pub priority: Option<Priority>,
     /// The maximum size of a request body in bytes, or `None` for no limit.
     pub max_request_bytes: Option<u64>,
-    /// The replacement for the part of the path that `path` matches, or `None` to leave it
-    /// unchanged. It has no trailing slash unless it is `/`.
+    /// The text that replaces the matched part of the request path before forwarding, or `None` to
+    /// leave the path unchanged. The text has no trailing slash unless it is `/`.
     pub prefix_rewrite: Option<String>,
     /// Whether backends receive the normalised path instead of the path that the client sent.
     /// Routing always uses the normalised path.
     pub normalize_path: bool,
-    /// The route's filters, including those inherited from its service.
+    /// The route's filters, such as access checks and header changes, including those inherited
+    /// from its service.
     pub filters: Filters,
     /// The redirect that the route returns instead of forwarding requests.
     pub redirect: Option<Redirect>,
@@ -53,9 +55,11 @@ pub struct Route {
     pub path_rewrite: Option<String>,
     /// The route's timeouts. If `None`, the service's timeouts apply.
     pub timeouts: Option<Timeouts>,
-    /// The other services that serve a share of the route's requests.
+    /// The services to which part of the route's traffic goes instead of to its own service, each
+    /// with its share of the requests.
     pub split: Shares,
-    /// The other services that receive copies of a share of the route's requests.
+    /// The services to which the route's requests are also copied, each with the share of the
+    /// requests that it receives.
     pub mirror: Shares,
     /// Which of the route's requests may safely be sent to backends twice.
     pub repeatable: Repeatable,
@@ -67,8 +71,8 @@ impl Route {
         self.path.regex()
     }
 
-    /// Returns a hash of the route's match conditions. It is the same in every process, and never
-    /// 0.
+    /// Returns a hash of the route's match conditions, which identifies the route. The hash is the
+    /// same in every process, and never 0.
     pub fn key(&self) -> u64 {
         let values = self
             .headers
@@ -99,8 +103,8 @@ impl Route {
         with(&RouteRequest::new(host, method, &query, &has_header))
     }
 
-    /// Returns how specific the route is. Among the matching routes of one host, the highest value
-    /// wins.
+    /// Returns a rank for how specific the route's conditions are. If several routes for the same
+    /// host match a request, the one with the highest rank wins.
     pub(crate) fn specificity(&self) -> [usize; 5] {
         let (kind, length) = match &self.path {
             PathMatch::Exact(path) => (2, path.len()),
@@ -156,7 +160,7 @@ impl HostPattern {
         }
     }
 
-    /// Returns whether `host` matches. It must be in lower case and without a port.
+    /// Returns whether this pattern matches `host`, which must be in lower case and without a port.
     pub fn matches(&self, host: &str) -> bool {
         match self {
             Self::Exact(exact) => host == exact,
@@ -205,7 +209,7 @@ impl PathMatch {
         matches!(self, Self::Regex(_)).then(|| self.as_str())
     }
 
-    /// Returns a few example paths that match.
+    /// Returns a few example request paths that meet this path condition.
     pub fn examples(&self) -> Vec<String> {
         match self {
             Self::Regex(regex) => crate::pattern::examples(regex),
@@ -229,7 +233,7 @@ impl fmt::Display for PathMatch {
 #[derive(Debug, Clone, Copy)]
 #[non_exhaustive]
 pub struct RouteEntry<'f> {
-    /// The service's name.
+    /// The name of the service that the route belongs to.
     pub name: &'f ServiceName,
     /// The service that the route belongs to.
     pub service: &'f Service,

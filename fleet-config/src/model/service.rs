@@ -34,13 +34,14 @@ pub struct Service {
     pub backends: BTreeMap<RegionName, Backend>,
     /// The timeouts for requests to the service's backends.
     pub timeouts: Timeouts,
-    /// Whether the file sets `timeouts.connect` explicitly.
-    pub fixed_connect: bool,
-    /// The maximum time that a request waits for an endpoint while none accepts connections. It is
-    /// at most `timeouts.total`. If `None`, requests do not wait.
-    pub wait_for_endpoint: Option<Duration>,
-    /// The value of `timeouts.drain`. If `None`, [`drain_time`](Self::drain_time) returns its
+    /// Whether the fleet file sets `timeouts.connect` explicitly, instead of leaving it at its
     /// default.
+    pub fixed_connect: bool,
+    /// The maximum time that a request waits while no endpoint accepts connections. The time is at
+    /// most `timeouts.total`. If `None`, requests do not wait.
+    pub wait_for_endpoint: Option<Duration>,
+    /// The `timeouts.drain` setting: the grace period within which long-lived connections to a
+    /// drained region are closed. If `None`, [`drain_time`](Self::drain_time) returns the default.
     pub(crate) drain: Option<Duration>,
     /// The circuit breaker settings for each of the service's backends.
     pub breaker: BreakerPolicy,
@@ -70,11 +71,11 @@ pub struct Service {
     /// The protocols that an `Upgrade` header may switch to, in lower case and sorted. Empty allows
     /// none.
     pub upgrades: Vec<String>,
-    /// The settings for temporarily ejecting a failing endpoint.
+    /// The settings for ejection, which temporarily stops sending requests to a failing endpoint.
     pub ejection: Ejection,
     /// The rule that sends related requests to the same endpoint, or `None` if affinity is off.
     pub affinity: Option<Affinity>,
-    /// The `SameSite` attribute of the affinity cookies.
+    /// The `SameSite` attribute of the affinity cookies, which pin a client to one endpoint.
     pub affinity_same_site: SameSite,
     /// The rule that gives requests their priority, which decides what is shed first.
     pub priority: PriorityRule,
@@ -87,14 +88,17 @@ pub struct Service {
     pub quota: Option<Quota>,
     /// The settings of the response cache.
     pub fallback: Option<Fallback>,
-    /// Additional headers that the cache treats as credentials, because they identify a client.
+    /// Additional request headers that identify a client, and that the response cache therefore
+    /// treats as credentials.
     pub credential_headers: Vec<String>,
     /// Request headers that the response cache may ignore because they do not identify a user. They
     /// extend the cache's built-in list.
     pub harmless_headers: Vec<String>,
-    /// The web origins that may read responses which the gateway generates itself.
+    /// The CORS settings that say which web origins may read the responses that the agent generates
+    /// itself, such as rejections.
     pub cors: Option<Cors>,
-    /// The additional CORS settings, set if the gateway handles CORS for all responses.
+    /// The additional CORS settings that apply if the agent also handles CORS for backends'
+    /// responses. `None` if it handles CORS only for its own responses.
     pub cors_answers: Option<CorsOptions>,
     /// The settings for moving traffic between regions.
     pub failover: Option<Failover>,
@@ -102,15 +106,17 @@ pub struct Service {
     pub health_check: Option<HealthCheck>,
     /// The [features](crate::features) that an agent must support to serve this service.
     pub requires: Vec<String>,
-    /// The filters that the service's routes inherit.
+    /// The filters, such as access checks and header changes, that the service's routes inherit.
     pub filters: Filters,
     /// The request and response header changes set on the service itself, excluding those from
-    /// `defaults`. They also apply to requests that the service receives from a split or mirror.
+    /// `defaults`. They also apply to requests that another service's route splits or mirrors to
+    /// this service.
     pub own_headers: [HeaderChanges; 2],
 }
 
 impl Service {
-    /// Returns the filters of the service and of each of its routes.
+    /// Returns the filters (access checks, header changes and so on) of the service and of each of
+    /// its routes.
     pub fn all_filters(&self) -> impl Iterator<Item = &Filters> {
         self.routes
             .iter()
@@ -168,7 +174,7 @@ pub enum Affinity {
     /// Requests with the same value of this header go to the same endpoint. The name is in lower
     /// case.
     Header(String),
-    /// Requests with the same value of this cookie go to the same endpoint. The gateway sets the
+    /// Requests with the same value of this cookie go to the same endpoint. The agent sets the
     /// cookie.
     Cookie(String),
 }
@@ -197,7 +203,7 @@ pub enum SameSite {
 }
 
 /// The settings for reading a backend's load from its `endpoint-load-metrics` response header
-/// (ORCA): which metric to use, and which value means full.
+/// (ORCA): which metric to use, and at which value the backend counts as fully loaded.
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub struct LoadReport {

@@ -17,16 +17,20 @@ use crate::model::Fleet;
 pub enum KeyClass {
     /// The key affects only its own service, so a team may set any value.
     Confined,
-    /// Some values affect other services. Those need a grant under `owners`, or must be applied by an admin.
+    /// Some values of the key affect other services. A team may set such a value only with a
+    /// permission that an admin has granted under `owners`. Without one, an admin must apply the
+    /// change.
     NeedsGrant,
     /// A team cannot change the key or anything below it.
     AdminOnly,
 }
 
-/// A key class, with the code that enforces it.
+/// Whether a team may change a fleet file key, together with the function that enforces the
+/// restriction.
 enum Rule {
     Confined,
-    /// The key may need a grant. The function returns the reasons to reject a change.
+    /// A team may need an admin's permission for some values of the key. The function returns the
+    /// reasons to reject a team's change.
     NeedsGrant(fn(&Change<'_>) -> Vec<String>),
     /// Only an admin may change the key. The function returns whether the key differs between two
     /// fleets.
@@ -39,8 +43,8 @@ enum Rule {
 /// several levels (service, route or backend).
 type Keys = &'static [(&'static str, &'static str)];
 
-/// The rule for every key of the fleet file. A key is in several rows if it can affect other
-/// services in several ways.
+/// For every key of the fleet file, the rule that says whether a team may change it. A key is in
+/// several rows if it can affect other services in several ways.
 const TABLE: &[(Rule, Keys)] = &[
     (
         Rule::AdminOnly(|a, b| a.pops != b.pops),
@@ -159,8 +163,8 @@ fn names(keys: Keys) -> impl Iterator<Item = String> {
     })
 }
 
-/// Returns every key with its class. Names that the user chooses are left out of a key, as in
-/// `services.backends.endpoints`.
+/// Returns every fleet file key with its class, which says whether a team may change it. Names that
+/// the user chooses are left out of a key, as in `services.backends.endpoints`.
 pub fn key_classes() -> BTreeMap<String, KeyClass> {
     let mut classes = BTreeMap::new();
     for (rule, keys) in TABLE {
@@ -189,7 +193,8 @@ pub(super) fn objections(change: &Change<'_>) -> Vec<String> {
     for (rule, keys) in TABLE {
         match rule {
             Rule::AdminOnly(differs) if differs(change.live, change.next) => {
-                // Stop here, because the remaining rows assume that admin-only keys are unchanged.
+                // Reject the change without running further checks, because the remaining checks in
+                // `TABLE` assume that admin-only keys are unchanged.
                 let objection = |key| {
                     format!("it changes {key}, which only an admin of the whole fleet may change")
                 };
@@ -199,7 +204,7 @@ pub(super) fn objections(change: &Change<'_>) -> Vec<String> {
             Rule::AdminOnly(_) | Rule::Confined => {}
         }
     }
-    // Remove duplicates, because several rows can report the same problem.
+    // Remove duplicate objections, because several checks in `TABLE` can report the same problem.
     let mut seen = BTreeSet::new();
     all.retain(|objection| seen.insert(objection.clone()));
     all

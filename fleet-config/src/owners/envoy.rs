@@ -72,10 +72,12 @@ impl Change<'_> {
         found.collect()
     }
 
-    /// Rejects changes that would alter how Envoy clusters are mapped to backends automatically.
-    /// That can happen in two ways. A new service would control any cluster named `SERVICE-REGION`.
-    /// Adding another owner's endpoint address would break the mapping by that address, because a
-    /// shared address is mapped to neither backend.
+    /// Rejects a team's change if it would alter how Envoy clusters are automatically mapped to
+    /// backends. That can happen in two ways:
+    ///
+    /// * A new service would control any cluster named `SERVICE-REGION`.
+    /// * A service adds an endpoint address that another owner uses. Clusters would no longer be
+    ///   mapped by that address, because a shared address maps to neither backend.
     pub(super) fn implicit_clusters(&self) -> Vec<String> {
         let in_use = BTreeSet::from_iter(self.own_live().flat_map(addresses));
         let mut of_others = HashMap::new();

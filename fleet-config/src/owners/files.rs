@@ -1,4 +1,4 @@
-//! Checks the files that an owner's services make agents read.
+//! Checks that a team's change makes agents read only files that the team is allowed to use.
 
 use std::{
     collections::BTreeSet,
@@ -8,8 +8,8 @@ use std::{
 use super::{Change, grant_key};
 use crate::model::Service;
 
-/// Returns the secret files of a service: those whose contents it sends as header values, and its
-/// TLS client key.
+/// Returns the files with secrets that a service uses: its TLS client key, and the files whose
+/// contents are sent as header values.
 pub(super) fn secret(service: &Service) -> Vec<&PathBuf> {
     let key = service.tls.client.iter().map(|pair| &pair.key_file);
     service.value_files().chain(key).collect()

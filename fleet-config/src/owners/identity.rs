@@ -40,9 +40,10 @@ fn setters(fleet: &Fleet) -> Setters<'_> {
 }
 
 impl Change<'_> {
-    /// Rejects a change in how the owners' services verify a header that another owner's route
-    /// matches on. Starting to verify it, or verifying it on an additional route, would expose that
-    /// route's requests to these owners. Ceasing to verify it would let clients forge the header.
+    /// Rejects a team's change to how its services verify a header that another team's route
+    /// matches on. If the team started to verify the header, or verified it on an additional route,
+    /// it could see the requests meant for the other team's route. If it stopped verifying the
+    /// header, clients could forge it.
     pub(super) fn foreign_identity_headers(&self) -> Vec<String> {
         let setters = [self.live, self.next].map(setters);
         let granted = BTreeSet::from_iter(self.grants().flat_map(|owner| &owner.identity_headers));
@@ -58,8 +59,9 @@ impl Change<'_> {
         all
     }
 
-    /// Returns the reason to reject the change if it affects how `header` is verified for the route
-    /// `other`. `before` and `after` are the services that set `header`.
+    /// Returns the reason to reject a team's change if it affects how `header` is verified for
+    /// `other`, a route of another team. `before` and `after` are the services that set `header` in
+    /// the old and the new fleet file.
     fn changed_verification(
         &self,
         header: &str,

@@ -62,17 +62,18 @@ impl<'f> Inbound<'f> {
     }
 }
 
-/// A way in which a service of the owners who make a change interferes with another owner's
-/// backend.
+/// A way in which a service of the team that makes a change interferes with another team's backend
+/// on the same server.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Conflict {
-    /// The two backends share a server, and a route to one of them has an access rule.
+    /// The team's backend shares a server with the other team's backend, and a route to either
+    /// backend has an access rule.
     Shared,
-    /// The access rule of the owners' route with this [`fingerprint`] covers paths that the other
-    /// service uses.
+    /// One of the team's routes, identified by this [`fingerprint`], has an access rule that covers
+    /// paths used by the other team's service.
     Blocks(String),
-    /// The owners' route with this [`fingerprint`] reaches paths that the other service protects
-    /// with an access rule.
+    /// One of the team's routes, identified by this [`fingerprint`], reaches paths that the other
+    /// team's service protects with an access rule.
     Bypasses(String),
 }
 
@@ -87,8 +88,9 @@ fn fingerprint(fleet: &Fleet, route: &Route, backend: &Backend) -> String {
     format!("{} {rewrites:?} {host}", route.key())
 }
 
-/// The conflicts with other owners' backends. Each key is the other owner's backend and the kind of
-/// conflict. Each value is the service that causes the conflict, and an address that the two share.
+/// The access rule conflicts between a team's services and other teams' backends on shared servers.
+/// Each key is the other team's backend and the kind of conflict. Each value is the service that
+/// causes the conflict, and an address that it shares with that backend.
 type Conflicts<'f> = BTreeMap<(&'f BackendName, Conflict), (&'f str, Address<'f>)>;
 
 impl Change<'_> {
@@ -181,8 +183,9 @@ impl Change<'_> {
     }
 }
 
-/// Returns the conflicts between the routes to the owners' `backend` and the routes to another
-/// backend at the same server.
+/// Returns the access rule conflicts between two backends on the same server. `own` has the routes
+/// to `backend`, which belongs to the team making the change, and `others` has the routes to
+/// another team's backend.
 fn between(
     fleet: &Fleet,
     backend: &Backend,

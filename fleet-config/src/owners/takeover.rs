@@ -15,8 +15,8 @@ use crate::{
     ties::contradict,
 };
 
-/// A route paired with one of its host patterns. A route with several hosts has one `Claim` for
-/// each.
+/// A route paired with one of its host patterns, used to check whether the route takes requests
+/// away from another. A route with several hosts has one `Claim` for each.
 struct Claim<'f> {
     route: &'f Route,
     host: Option<&'f HostPattern>,
@@ -56,7 +56,8 @@ impl Change<'_> {
                 .flat_map(|own| claims(own.route, own.number))
                 .chain(granted),
         );
-        // Other owners' routes are the same in both files, except for their positions.
+        // Pair up the other owners' routes in the old and the new fleet file. The team cannot
+        // change those routes, so only their positions can differ.
         let [before, after] =
             [self.live, self.next].map(|fleet| fleet.routes().filter(|entry| !is_own(entry)));
         let others = Vec::from_iter(before.zip(after).flat_map(|(before, after)| {
@@ -77,8 +78,8 @@ impl Change<'_> {
 }
 
 impl Claim<'_> {
-    /// Returns whether the router prefers this route to `other`, if `other` is at position
-    /// `number`.
+    /// Returns whether the router prefers this route to `other` for a request that matches both.
+    /// `number` is the position of `other` among the fleet's routes, which breaks ties.
     fn beats(&self, other: &Self, number: usize) -> bool {
         let rank = |claim: &Self| {
             let of_host = match claim.host {

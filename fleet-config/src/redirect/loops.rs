@@ -59,8 +59,8 @@ fn changes_nothing(redirect: &Redirect, route: &Route) -> bool {
         && redirect.host.as_ref().is_none_or(is_own)
 }
 
-/// Returns example URLs that the route may match. For a `path_regex` route, the redirect's own
-/// target path is used.
+/// Returns example URLs that the route may match, from which the search for a redirect loop starts.
+/// For a `path_regex` route, the URLs use the redirect's own target path.
 fn starts(route: &Route, redirect: &Redirect) -> Vec<Location> {
     let path = match route.regex() {
         None => route.path.as_str().to_owned(),
@@ -71,8 +71,8 @@ fn starts(route: &Route, redirect: &Redirect) -> Vec<Location> {
     hosts.flat_map(both).collect()
 }
 
-/// Follows redirects from `start`, using a request that meets the conditions of `route`. Returns
-/// the first few URLs if they form a loop.
+/// Follows redirects from `start`, using a request that meets the conditions of `route`. If the
+/// redirects form a loop, returns the first few URLs for the error message.
 fn follow(
     router: &Router<(RouteEntry<'_>, PathMatcher)>,
     route: &Route,
@@ -85,8 +85,8 @@ fn follow(
         let (entry, matcher) = route.with_request(&url.host, method, |request| {
             router.route(request, &url.path)
         })?;
-        // Stop at a non-default port, or at a host that no route names, because a different server
-        // may handle it.
+        // Stop following redirects at a non-default port, or at a host that no route names, because
+        // a server outside this fleet may handle that URL.
         if url.port.is_some() || (url.host != start.host && entry.route.hosts.is_empty()) {
             return None;
         }

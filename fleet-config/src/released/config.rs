@@ -126,7 +126,8 @@ impl Route {
         all.filter_map(|(name, value)| Some((name.strip_prefix(QUERY_MARK)?, value.as_str())))
     }
 
-    /// Describes the route's match conditions. See [`model::Route::conditions`].
+    /// Describes the route's match conditions as text with secrets hidden, such as
+    /// `path_prefix /pay; methods GET`. See [`model::Route::conditions`].
     pub fn conditions(&self) -> String {
         self.over(model::Route::default()).conditions()
     }
@@ -140,7 +141,8 @@ impl PathMatch {
         }
     }
 
-    /// Returns whether `path` matches. It must be normalised and have no query.
+    /// Returns whether `path` meets this path condition. The path must be normalised and have no
+    /// query.
     pub fn matches(&self, path: &str) -> bool {
         match self {
             Self::Exact(exact) => path == exact,

@@ -32,13 +32,14 @@ use crate::{
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub struct FleetFile {
-    /// The POPs, the services and their settings from the first release.
+    /// The POPs and services, with those settings that already existed in the first release.
     pub config: FleetConfig,
-    /// The service settings that were added later.
+    /// The service settings that were added after the first release.
     pub options: FleetOptions,
 }
 
-/// Wraps a configuration, using default values for all newer options.
+/// Converts a `FleetConfig` into a complete fleet file, using defaults for all settings that were
+/// added after the first release.
 impl From<FleetConfig> for FleetFile {
     fn from(config: FleetConfig) -> Self {
         let options = FleetOptions::default();
@@ -50,7 +51,8 @@ impl From<FleetConfig> for FleetFile {
 #[derive(Debug, Clone, Default)]
 pub struct FleetOptions {
     pub(super) fleet: Arc<model::Fleet>,
-    /// The options of the services that do not use the defaults, computed on first use.
+    /// Each service's settings that were added after the first release, computed on first use. A
+    /// service is left out if all of them have their default values.
     pub(super) services: Arc<OnceLock<BTreeMap<ServiceName, ServiceOptions>>>,
 }
 
@@ -73,24 +75,26 @@ impl FleetOptions {
         })
     }
 
-    /// Returns the services, in file order, that have routes which could match a request equally
-    /// well as another route. In such a tie, the earliest service wins.
+    /// Returns the services whose routes can tie, in file order. Two routes tie if they match a
+    /// request equally well, and the route of the earlier service then wins.
     pub fn route_order(&self) -> &[ServiceName] {
         &self.fleet.route_order
     }
 
-    /// Returns the options of one service, or the defaults if there is no such service.
+    /// Returns a service's settings that were added after the first release, or their defaults if
+    /// there is no such service.
     pub fn of(&self, service: &str) -> &ServiceOptions {
         static DEFAULTS: LazyLock<ServiceOptions> = LazyLock::new(ServiceOptions::default);
         self.services().get(service).unwrap_or(&DEFAULTS)
     }
 
-    /// Returns the options of one backend, if it has any that differ from the defaults.
+    /// Returns a backend's settings that were added after the first release, or `None` if all of
+    /// them have their default values.
     pub fn of_backend(&self, name: &BackendName) -> Option<&BackendOptions> {
         self.of(name.service()).backends.get(name.region())
     }
 
-    /// Returns the filters of all services and routes.
+    /// Returns the filters (access checks, header changes and so on) of all services and routes.
     pub fn filters(&self) -> impl Iterator<Item = &Filters> {
         self.services().values().flat_map(|service| {
             let of_routes = service.routes.iter().map(|route| &route.filters);
@@ -103,7 +107,8 @@ impl FleetOptions {
         self.fleet.value_files()
     }
 
-    /// Returns the traffic splits and their shares. See [`model::Fleet::splits`].
+    /// Returns each pair of a service and another service to which it sends part of its requests,
+    /// with the largest share that any one route sends there. See [`model::Fleet::splits`].
     pub fn splits(&self) -> BTreeMap<(ServiceName, ServiceName), f64> {
         self.fleet.splits()
     }
@@ -134,7 +139,8 @@ pub struct ServiceOptions {
 }
 
 impl ServiceOptions {
-    /// Returns the options of the route at `index`.
+    /// For the service's route at `index`, returns the settings that were added after the first
+    /// release, or their defaults if there is no such route.
     pub fn route(&self, index: usize) -> &RouteOptions {
         static DEFAULTS: LazyLock<RouteOptions> = LazyLock::new(RouteOptions::default);
         self.routes.get(index).unwrap_or(&DEFAULTS)

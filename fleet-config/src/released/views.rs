@@ -1,5 +1,6 @@
-//! Converts between the model and the released configuration types. Both directions are needed,
-//! because programs may modify a released type or build one by hand.
+//! Converts between the current configuration types (the model) and the types that earlier releases
+//! made public (the released types). Both directions are needed, because programs may modify a
+//! released type or build one by hand.
 
 use std::sync::Arc;
 
@@ -23,7 +24,8 @@ impl From<Arc<Fleet>> for FleetFile {
 }
 
 impl Fleet {
-    /// Converts the fleet to the released `FleetConfig` type, which lacks the newer settings.
+    /// Converts this configuration to `FleetConfig`, the public type from earlier releases.
+    /// Settings that were added later are left out.
     pub fn view(&self) -> FleetConfig {
         let services = self
             .services
@@ -36,7 +38,8 @@ impl Fleet {
         }
     }
 
-    /// Reconstructs the fleet from the released types, including any changes made to `config`.
+    /// Rebuilds a `Fleet` from the public types of earlier releases. `config` supplies the older
+    /// settings, including any that the caller has changed, and `options` supplies the newer ones.
     pub fn of_views(config: &FleetConfig, options: &FleetOptions) -> Arc<Self> {
         let known = &options.fleet;
         if known.view() == *config {

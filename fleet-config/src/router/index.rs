@@ -10,7 +10,8 @@ pub(super) struct Index(Vec<Start>);
 #[derive(Debug)]
 struct Start {
     text: Box<str>,
-    /// The position in the index of the longest other entry that is a prefix of `text`.
+    /// The index position of the entry with the longest text that is a proper prefix of this
+    /// entry's `text`. Lookups follow these links to find every prefix of a path.
     parent: Option<usize>,
     /// The numbers of the routes with this prefix, in ascending order.
     routes: Vec<usize>,
@@ -45,8 +46,8 @@ impl Index {
             .skip_while(move |at| !path.starts_with(&*self.0[*at].text))
     }
 
-    /// Returns the lowest-numbered route for which `path` starts with the route's prefix and
-    /// `matches` returns true.
+    /// Returns the lowest route number that passes two tests: the route's prefix is a prefix of
+    /// `path`, and `matches` returns true for the number.
     #[inline]
     pub(super) fn first(&self, path: &str, matches: impl Fn(usize) -> bool) -> Option<usize> {
         self.starts_of(path).fold(None, |best, at| {

@@ -18,15 +18,17 @@ use crate::{
 
 const OPTIONS: &str = "OPTIONS";
 
-/// Which preflights of a service the agent responds to itself.
+/// Which of a service's CORS preflight requests the agent responds to itself, instead of forwarding
+/// them to a backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum OwnPreflights {
-    /// The service has no `cors`.
+    /// The agent responds to no preflight itself, because the service has no `cors` section.
     None,
     /// The agent responds itself only to a preflight that it would otherwise reject, and forwards
     /// the others.
     Rejected,
-    /// With `answers: all`, no preflight reaches a backend.
+    /// The agent responds to every preflight itself, so no preflight reaches a backend. Selected by
+    /// `answers: all`.
     All,
 }
 
@@ -41,7 +43,9 @@ impl OwnPreflights {
 }
 
 impl<'a> RouteRequest<'a> {
-    /// Marks the request as a CORS preflight if it is one. `header` returns the first value for a name in lower case.
+    /// Marks the request as a CORS preflight if it is an OPTIONS request with `Origin` and
+    /// `Access-Control-Request-Method` headers. `header` must return the first value of the request
+    /// header with the given lower-case name.
     #[inline]
     #[must_use]
     pub fn detect_preflight(mut self, header: impl Fn(&str) -> Option<&'a str>) -> Self {
@@ -88,8 +92,9 @@ impl<T> Rule<T> {
         match self.own_preflights {
             OwnPreflights::All => true,
             OwnPreflights::Rejected => !skips_checks,
-            // Do not move the preflight to a route with additional access checks either. A
-            // preflight has no credentials, so those checks would reject it.
+            // Keep the preflight on the route that matches OPTIONS unless both routes have the same
+            // access checks. Fewer checks would let clients bypass them, and additional checks
+            // would reject the preflight because it has no credentials.
             OwnPreflights::None => !skips_checks && !self.asks_more_than(other.guard.as_ref()),
         }
     }
@@ -99,7 +104,8 @@ fn lists_options(route: &Route) -> bool {
     route.methods.iter().any(|method| method == OPTIONS)
 }
 
-/// Warns about routes with `cors` whose preflights get 404, or go to a service without `cors`.
+/// Warns about each route of a service with `cors` whose preflight requests would get 404 or go to
+/// a service without `cors`. Browsers would not send cross-origin requests to such a route.
 pub(crate) fn warn_of_lost(fleet: &Fleet, places: &BTreeMap<ServiceName, Vec<At<'_>>>) {
     let mut router = None;
     for entry in fleet.routes() {

@@ -8,9 +8,9 @@ use fleet_client::admit::{
 };
 use serde_json::{Value, json};
 
-/// Lists the reasons why the agent currently avoids this backend and tries other regions first.
-/// Each reason comes with the time left until it expires, unless it is renewed. That time is null
-/// if the reason does not expire, but lasts until health checks pass.
+/// Lists the reasons why the agent currently avoids this backend and tries other regions first. For
+/// each reason, `ends_in_ms` is the time left until the reason expires if it is not renewed.
+/// `ends_in_ms` is null for a reason that has no deadline and lasts until health checks pass.
 pub(super) fn avoided(backend: &Backend, now: Timestamp) -> Vec<Value> {
     let avoid = &backend.shared.avoid;
     let entry = |reason: DiversionReason| {
@@ -23,7 +23,8 @@ pub(super) fn avoided(backend: &Backend, now: Timestamp) -> Vec<Value> {
     avoid.reasons(now).map(entry).collect()
 }
 
-/// Returns the number of requests diverted from this backend since the agent started, by reason.
+/// Returns a JSON object that gives, for each reason, the number of requests that the agent has
+/// diverted from this backend to other regions since it started.
 pub(super) fn moved(backend: &Backend) -> Value {
     let counts = DiversionCounts::of(backend).by_reason();
     let counts = counts.map(|(reason, count)| (reason.as_str().to_owned(), count.moved.into()));

@@ -8,8 +8,8 @@ use fleet_client::{
     fleet::{backend_state::BackendState, control::Control, service_state::ServiceState},
 };
 
-/// The fleet size up to which `/metrics` lists everything. If there are more backends than this,
-/// unused backends are omitted, and likewise for services.
+/// The number of backends or services up to which `/metrics` lists all of them. Above this number,
+/// unused backends or services are omitted to keep the page small.
 const USUAL: usize = 1000;
 
 /// Returns the backends to list in the metrics. In a very large fleet, these are only the backends
@@ -24,8 +24,8 @@ pub(super) fn backends(control: &Control, all: bool) -> impl Iterator<Item = &Ba
     })
 }
 
-/// Returns the services to list. In a very large fleet, unused services are omitted unless `all` is
-/// set.
+/// Returns the services to list in the metrics. In a very large fleet, services that this agent has
+/// not used are omitted to keep the page small, unless `all` is set.
 pub(super) fn services(control: &Control, all: bool) -> impl Iterator<Item = &ServiceState> {
     let all = all || control.services.len() <= USUAL;
     let services = control.services.values().map(Box::as_ref);

@@ -14,9 +14,9 @@ use program::metrics::{Families, Labels};
 
 use crate::attached::Serving;
 
-/// The names of the labels that identify a backend. `region` and `backend_name` have the same
-/// meaning here as in the control plane's metrics. Beware that the label `backend` differs: in the
-/// control plane's metrics, it holds the region.
+/// The names of the metric labels that identify a backend. `region` and `backend_name` have the
+/// same meaning here as in the control plane's metrics. Beware that the label `backend` holds the
+/// backend's name here, but holds the region in the control plane's metrics.
 pub(super) const BACKEND: [&str; 4] = ["service", "backend", "region", "backend_name"];
 
 /// Renders the `/metrics` page. In a fleet with thousands of backends and services, only those in
@@ -30,14 +30,14 @@ pub fn page_of_all(control: &Control) -> String {
     of_control(control, true).to_string()
 }
 
-/// Returns the metrics of `/metrics`, without samples for the agent's certificate or for the
-/// certificates in its host file.
+/// Returns the metric families that `/metrics` serves, but without samples for the agent's own
+/// certificate or for the certificates listed in its host configuration file.
 pub fn families(control: &Shared) -> Families {
     super::port::families(control, None, None)
 }
 
-/// Collects the metrics that are derived from `control`. With `lists_all`, unused backends and
-/// services are included.
+/// Collects the agent's backend, service and status metrics from its control state, `control`. If
+/// `lists_all` is set, unused backends and services are included even in a very large fleet.
 pub(crate) fn of_control(control: &Control, lists_all: bool) -> Families {
     let mut all = Families::default();
     agent(control, &mut all);
@@ -100,7 +100,7 @@ fn agent(control: &Control, all: &mut Families) {
     .set(status.connected.is_some());
     all.counter(
         "rampmeter_agent_streams_total",
-        "Streams from this agent that the control plane accepted.",
+        "Connections (gRPC streams) from this agent that the control plane accepted.",
     )
     .set(status.streams);
     all.gauge(

@@ -51,7 +51,8 @@ const LAST_ANSWERS: Duration = Duration::from_millis(250);
 /// The maximum time from accepting a connection to receiving the complete request headers.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The active host settings, as shown on `/state`.
+/// The settings of this machine that are currently in effect, such as listeners and limits, for
+/// display on the `/state` page.
 #[derive(Debug, Clone)]
 pub(crate) struct HostInForce {
     pub(crate) host: SharedHost,
@@ -81,8 +82,8 @@ impl HostInForce {
     }
 }
 
-/// Serves the admin port without TLS until `finish` is set. Once `stopping` is set, `/readyz`
-/// reports that the agent is not ready.
+/// Serves the admin port without TLS until `finish` is set. `stopping` is set when the agent begins
+/// to shut down, and makes `/readyz` report that the agent is not ready.
 pub async fn serve(
     socket: TcpListener,
     control: Shared,
@@ -92,8 +93,8 @@ pub async fn serve(
     serve_with(socket, control, None, None, stopping, finish).await;
 }
 
-/// Like [`serve`], but also shows the `host` settings on `/state`, and accepts TLS if `credentials`
-/// are given.
+/// Serves the admin port like [`serve`], but also shows this machine's settings (`host`) on
+/// `/state`, and accepts TLS connections if `credentials` are given.
 pub(crate) async fn serve_with(
     socket: TcpListener,
     control: Shared,
@@ -154,13 +155,15 @@ pub(crate) async fn serve_with(
                 .timer(TokioTimer::new())
                 .header_read_timeout(HEADER_TIMEOUT)
                 .serve_connection(TokioIo::new(stream), service);
-            // A connection error affects only this client, so it is ignored.
+            // Serve the admin connection until it closes or reaches its maximum lifetime. A
+            // connection error affects only this client, so the error is ignored.
             let _ = timeout(MAX_CONNECTION, connection).await;
         });
     }
     drop(socket);
     let last = async { while connections.join_next().await.is_some() {} };
-    // Connections that are still open after the timeout, such as idle ones, are closed.
+    // Give unfinished admin responses a short time to complete. Connections that are still open
+    // afterwards, such as idle ones, are closed.
     let _ = timeout(LAST_ANSWERS, last).await;
 }
 

@@ -162,7 +162,9 @@ fn kept(service_state: &ServiceState) -> Option<Value> {
     Some(Value::Object(counts.collect()))
 }
 
-/// Returns the name of the strategy that selects a region for the service's requests.
+/// Returns the name that `/state` shows for the way in which the agent chooses a region for a
+/// service's requests: in the configured order, by a failover plan, or by a plan that has gone
+/// stale.
 fn course(routing: &RegionRouting) -> &'static str {
     match routing.course {
         Strategy::InOrder(_) => "IN_ORDER",
@@ -260,7 +262,8 @@ fn endpoints(backend_state: &BackendState) -> Vec<Value> {
     targets.iter().map(endpoint).collect()
 }
 
-/// Describes a URL or client whose requests have recently failed.
+/// Returns the `/state` entry for a URL or client whose requests have recently failed: its hash,
+/// and its counts of requests, failures, overloads and slow responses.
 fn accused(accused: &Accused) -> Value {
     let seen = accused.outcomes.seen_since(Timestamp::default());
     let outcomes = seen.as_slow();
@@ -314,8 +317,9 @@ fn mode_name(mode: Mode) -> &'static str {
     }
 }
 
-/// Returns the source of the decision that is currently rejecting requests to the backend: `FLEET`,
-/// `POP`, `AGENT` or `OPERATOR`. Returns `None` if no decision is rejecting requests.
+/// Returns which kind of breaker decision is currently rejecting requests to the backend: one for
+/// the whole fleet (`FLEET`), one for this agent's POP (`POP`), this agent's own (`AGENT`), or an
+/// operator's override (`OPERATOR`). Returns `None` if no decision is rejecting requests.
 fn decided_by(
     control: &Control,
     rule: &AdmissionRule,

@@ -23,12 +23,14 @@ use crate::backend::{
 /// How long a backend request stays open after its client has disconnected, before it is cancelled.
 const KEPT_FOR: Duration = Duration::from_secs(10);
 
-/// A future that waits for the response headers. If the future is dropped before it completes, the
-/// client has disconnected, and the backend request may be kept open.
+/// A future that waits for a backend's response headers. Dropping it before it completes means that
+/// the client has disconnected. The backend request may then be kept open in the background, so
+/// that it still counts towards the backend's concurrency limit.
 pub(super) struct KeptOpen<'a, F: Future<Output = Sent> + 'static> {
     pub(super) header: Option<HeaderWithin<'a, Pin<Box<F>>>>,
-    /// The endpoint's pool. `None` if the wait has completed, or if the request must be cancelled
-    /// as soon as its client disconnects.
+    /// The connection pool of the request's endpoint, needed to keep the request counted as load
+    /// after its client disconnects. `None` if the wait for response headers has ended, or if the
+    /// request must be cancelled as soon as its client disconnects.
     pub(super) pool: Option<&'a Rc<Pool>>,
 }
 

@@ -32,8 +32,8 @@ use crate::{
     stream::Stream,
 };
 
-/// The largest body of an auth service's rejection that is relayed to the client, in bytes. A
-/// larger body is omitted.
+/// The maximum size in bytes of the response body that is relayed to the client when the auth
+/// service rejects a request. A larger body is omitted.
 const MAX_BODY_BYTES: usize = 256 << 10;
 
 /// The `User-Agent` sent to the auth service when the client did not send one.
@@ -62,7 +62,8 @@ pub(crate) struct Reply {
     pub(crate) body: Option<Bytes>,
 }
 
-/// The auth service pools of one configuration, keyed by address and by the set of trusted CAs.
+/// The connection pools for the `forward_auth` services of one configuration, keyed by the
+/// service's address and by the set of trusted CAs.
 pub(crate) struct AuthPools {
     connections: Rc<Connections>,
     pools: HashMap<(HeaderValue, Option<*const FileValue<Authorities>>), Rc<AuthPool>>,
@@ -76,8 +77,8 @@ impl AuthPools {
         }
     }
 
-    /// Returns the pool for `url`, creating it if needed. `authorities` holds the trusted CAs, and
-    /// is `None` for plain HTTP.
+    /// Returns the connection pool for the auth service at `url`, creating the pool if needed.
+    /// `authorities` holds the trusted CAs, and is `None` for plain HTTP.
     pub(crate) fn get(
         &mut self,
         url: &Url,
@@ -113,11 +114,11 @@ pub(crate) struct AuthPool {
     port: u16,
     authority: HeaderValue,
     authorities: Option<Arc<FileValue<Authorities>>>,
-    /// The TLS configuration and the CAs that it was built from. It is built on first use and
-    /// rebuilt when the CAs change.
+    /// The trusted CAs and the TLS client configuration built from them. The configuration is built
+    /// on first use and rebuilt when the CAs change.
     tls: RefCell<Option<(Arc<Authorities>, Arc<ClientConfig>)>>,
-    /// The most recent DNS lookup. New connections share a lookup that is still running, because
-    /// each lookup needs a file descriptor and cannot be cancelled.
+    /// The most recent DNS lookup of the auth service's host name. New connections share a lookup
+    /// that is still running, because each lookup needs a file descriptor and cannot be cancelled.
     lookup: RefCell<Option<Lookup>>,
     /// The idle connections with their expiry times, oldest first.
     idle: RefCell<VecDeque<(Sender, Instant)>>,
@@ -130,7 +131,8 @@ impl AuthPool {
         &self.host
     }
 
-    /// Sends a GET request and reads the response. Dropping the future closes the connection.
+    /// Sends a GET request to the auth service and reads the response. Dropping the future closes
+    /// the connection.
     pub(crate) async fn ask(&self, target: &Uri, mut fields: HeaderMap) -> Result<Reply, AskError> {
         fields.insert(header::HOST, self.authority.clone());
         fields.entry(header::USER_AGENT).or_insert(USER_AGENT);
@@ -140,8 +142,8 @@ impl AuthPool {
         let mut request = Request::new(Empty::new());
         (*request.uri_mut(), *request.headers_mut()) = (target.clone(), fields);
         let tls = self.tls()?;
-        // Try an idle connection first. The auth service may have just closed it, so a failure
-        // falls through to a new connection.
+        // Try an idle connection first. If sending on it fails, fall back to a new connection,
+        // because the auth service may have just closed the idle one.
         if let Some(mut sender) = self.take_idle()
             && sender.ready().await.is_ok()
             && let Ok(response) = sender.send_request(request.clone()).await
@@ -180,7 +182,8 @@ impl AuthPool {
             .find(|sender| !sender.is_closed())
     }
 
-    /// Closes an idle connection. Returns whether there was one.
+    /// Closes one idle connection to the auth service, to make room for another connection. Returns
+    /// `false` if no connection was idle.
     pub(crate) fn close_idle(&self) -> bool {
         self.take_idle().is_some()
     }

@@ -27,16 +27,17 @@ use crate::backend::{
     upload::Upload,
 };
 
-/// The error from a send that produced no response. It contains the request if no part of the
-/// request was written.
+/// The error returned when sending a request to a backend produced no response. If no part of the
+/// request was written, the error contains the request so that it can be sent again.
 pub(crate) type Unsent = Box<TrySendError<Request<Upload>>>;
 
 /// An upstream connection that one request has borrowed from a pool.
 #[derive(Debug)]
 pub(crate) struct Connection {
     kind: Kind,
-    /// Whether the connection has been used before, in which case the endpoint may be about to
-    /// close it.
+    /// Whether the connection has carried an earlier request. The endpoint may close such a
+    /// connection just as it is reused, so a failed request may need to be resent on a new
+    /// connection.
     pub(crate) reused: bool,
     pub(crate) alarm: Alarm,
     pub(crate) owner: Owner,
@@ -121,17 +122,18 @@ impl Connection {
         }
     }
 
-    /// Stops new requests from using this connection after a GOAWAY. hyper would notice the GOAWAY
-    /// only with the next request.
+    /// Records that the endpoint has sent an HTTP/2 GOAWAY, so that no new request uses this
+    /// connection. This is tracked here because hyper would notice the GOAWAY only when the next
+    /// request is sent.
     pub(crate) fn note_go_away(&self) {
         if let Kind::Http2 { stream, .. } = &self.kind {
             stream.all.going_away.set(true);
         }
     }
 
-    /// Records that the request has waited far longer than the backend's normal latency. If its
-    /// HTTP/2 connection is receiving no data at all, the connection is marked as silent and gets
-    /// no new requests.
+    /// Records that the request has waited far longer than the backend's normal latency. If the
+    /// request's HTTP/2 connection is receiving no data at all, the connection is marked as
+    /// possibly dead ("silent") and gets no new requests.
     pub(crate) fn note_overdue(&self) {
         if let Kind::Http2 { stream, .. } = &self.kind {
             stream.all.check_silence(Instant::now());
@@ -142,9 +144,10 @@ impl Connection {
     /// request may still have been queued for a free HTTP/2 stream, in which case the timeout is
     /// not the endpoint's fault.
     ///
-    /// If the HTTP/2 connection received no data during the wait, it is marked as silent and gets
-    /// no new requests. This is skipped if `by_caller` is set, which means that the client's own
-    /// deadline expired. Such a deadline may be too short to show that the connection is dead.
+    /// If the HTTP/2 connection received no data during the wait, the connection is marked as
+    /// possibly dead ("silent") and gets no new requests. No mark is set if `by_caller` is true,
+    /// meaning that the client's own deadline expired, because such a deadline may be too short to
+    /// show that the connection is dead.
     pub(crate) fn ran_out_of_time(&self, waited: Duration, by_caller: bool) -> bool {
         let Kind::Http2 { stream, .. } = &self.kind else {
             return false;
@@ -177,14 +180,16 @@ impl Connection {
         }
     }
 
-    /// Records that the response is complete while the request body is still being sent.
+    /// Records that the backend has sent its complete response while the request body is still
+    /// being sent, so that no more data is expected from the backend on this HTTP/1 connection.
     pub(crate) fn answered_early(&self) {
         if let Kind::Http1 { line, .. } = &self.kind {
             line.owes.set(StillExpected::Nothing);
         }
     }
 
-    /// Returns the connection to its pool after a complete exchange.
+    /// Returns an HTTP/1 connection to its pool for reuse, once both the request and the response
+    /// are complete. An HTTP/2 stream is just released.
     pub(crate) fn give_back(self) {
         if let Kind::Http1 { line, pool, idle } = self.kind {
             pool.keep(line, idle, self.alarm, self.owner);
@@ -192,7 +197,7 @@ impl Connection {
     }
 }
 
-/// An HTTP/2 connection that requests share, each with a stream.
+/// An HTTP/2 connection to an endpoint. Several requests share it, each using its own stream.
 #[derive(Debug, Clone)]
 pub(crate) struct Multiplexed {
     sender: http2::SendRequest<Upload>,
@@ -206,30 +211,33 @@ struct Streams {
     used: Cell<bool>,
     /// Whether the endpoint has sent GOAWAY.
     going_away: Cell<bool>,
-    /// Marks when the connection began waiting for data: the read count ([`Received::reads`]) and
-    /// the time at which a request was sent. Further requests do not update the mark until data has
-    /// arrived.
+    /// The connection's read count ([`Received::reads`]) and the time, both recorded when a request
+    /// was sent. Later requests update this value only if data has arrived in between. It shows how
+    /// long the connection has been waiting for data, which is used to detect a dead connection.
     asked: Cell<Option<(u64, Instant)>>,
-    /// The read count ([`Received::reads`]) at which the connection was marked as silent, meaning
-    /// possibly dead. The mark applies only while the count is unchanged, so any new data clears
-    /// it.
+    /// Set when the connection is suspected to be dead ("silent"), to the connection's read count
+    /// ([`Received::reads`]) at that moment. The suspicion holds only while the read count is
+    /// unchanged, so any new data clears it.
     silent: Cell<Option<u64>>,
     /// The configured maximum number of concurrent streams on the connection.
     most: u32,
     idle: Duration,
-    /// The time at which the most recent stream ended.
+    /// The time at which the connection's most recent stream ended, from which the idle timeout is
+    /// measured.
     ended: Cell<Instant>,
 }
 
 impl Streams {
-    /// Returns when the connection began waiting for data, which is when the oldest request since
-    /// the last read was sent. Returns `None` if no request has been sent since the last read.
+    /// Returns the time at which the connection began waiting for data, which is when the first
+    /// request was sent after data last arrived. Returns `None` if no request has been sent since
+    /// data last arrived.
     fn unanswered_since(&self) -> Option<Instant> {
         let (reads, since) = self.asked.get()?;
         (reads == self.line.received.reads()).then_some(since)
     }
 
-    /// Records that a request is being sent.
+    /// Records that a request is being sent. Starts measuring how long the connection waits for
+    /// data, unless an earlier request has already started the measurement.
     fn ask(&self) {
         if self.unanswered_since().is_none() {
             let reads = self.line.received.reads();
@@ -237,8 +245,8 @@ impl Streams {
         }
     }
 
-    /// Marks the connection as silent (possibly dead) if a request was sent at least `NOTICED` ago
-    /// and no data has arrived since. Called when a request is overdue or abandoned.
+    /// Marks the connection as possibly dead ("silent") if no data has arrived for at least the
+    /// duration `NOTICED` after a request was sent. Called when a request is overdue or abandoned.
     fn check_silence(&self, now: Instant) {
         if self
             .unanswered_since()
@@ -294,9 +302,10 @@ impl Multiplexed {
         idles.then(|| self.streams.ended.get() + self.streams.idle)
     }
 
-    /// Returns whether the connection can take another stream within both the configured limit and
-    /// the endpoint's limit. Until the endpoint's limit is known, only one stream is allowed,
-    /// because h2 would queue any excess.
+    /// Returns whether this HTTP/2 connection can take another stream without exceeding the
+    /// configured stream limit or the endpoint's own limit. Until the endpoint has announced its
+    /// limit, only one stream is allowed, because the h2 library would queue any streams over that
+    /// limit.
     pub(crate) fn has_room(&self) -> bool {
         let Streams {
             line, open, most, ..
@@ -309,8 +318,8 @@ impl Multiplexed {
         }
     }
 
-    /// Returns a handle for awaiting the endpoint's HTTP/2 settings, or `None` if its stream limit
-    /// is already known.
+    /// Returns a handle with which to wait for the endpoint's HTTP/2 settings, which include its
+    /// stream limit. Returns `None` if there is no need to wait because the limit is already known.
     pub(crate) fn unsettled(&self) -> Option<Rc<Received>> {
         let received = &self.streams.line.received;
         (!received.is_settled()).then(|| received.clone())

@@ -33,12 +33,12 @@ use crate::{
 const TIMES_WHAT_IS_LEFT: u32 = 4;
 
 /// Limits one `forward_auth` service's connections to this multiple of the connections that are
-/// still free. A factor of 1 gives it at most half of the total. The other half is needed because
-/// each request that it allows also needs a backend connection.
+/// still free. A factor of 1 gives the service at most half of the total. The other half must stay
+/// free because each request that the service approves also needs a backend connection.
 const AUTH_TIMES_WHAT_IS_LEFT: u32 = 1;
 
-/// The divisor that gives the limit on mirrored requests. With 4, all mirrors together may use at
-/// most a quarter of the core's upstream connections.
+/// Limits mirrored requests to one per this many upstream connections that a core may open. With 4,
+/// all mirrors together may use at most a quarter of those connections.
 const CONNECTIONS_PER_COPY: u32 = 4;
 
 /// One core's upstream connection counts and limits.
@@ -48,14 +48,16 @@ pub(crate) struct Connections {
     host: SharedHost,
     /// The number of upstream connections that the file descriptor limit allows, across all cores.
     descriptors: u32,
-    /// The number of `descriptors` that are reserved for endpoint discovery.
+    /// The number of file descriptors that are reserved for endpoint discovery, and so cannot be
+    /// used for upstream connections.
     reserved: Cell<u32>,
     /// The upstream limits from the host file, refreshed every few seconds.
     limits: Cell<UpstreamLimits>,
     open: Cell<u32>,
     pools: RefCell<Vec<Weak<Pool>>>,
     auth_pools: RefCell<Vec<Weak<AuthPool>>>,
-    /// A counter of mirrored requests in flight. Each one holds a clone of this `Rc`.
+    /// Counts the mirrored requests in flight, so that their number can be limited. Each mirrored
+    /// request holds a clone of this `Rc`, so the reference count serves as the counter.
     copies: Rc<()>,
 }
 
@@ -74,8 +76,8 @@ impl Drop for Counted {
 }
 
 impl Connections {
-    /// Creates the counters for one core. `descriptors` is the number of connections that the file
-    /// descriptor limit allows, or `None` for no limit.
+    /// Creates the upstream connection counters for one core. `descriptors` is the number of
+    /// connections that the file descriptor limit allows across all cores, or `None` for no limit.
     pub(crate) fn new(share: Share, host: SharedHost, descriptors: Option<usize>) -> Rc<Self> {
         let descriptors = descriptors.and_then(|n| u32::try_from(n).ok());
         let limits = Cell::new(host.load().config.upstream);
@@ -97,8 +99,8 @@ impl Connections {
         self.limits.get()
     }
 
-    /// Reloads the limits from the host file, forgets dropped pools, and closes expired
-    /// `forward_auth` connections.
+    /// Rereads the upstream limits from the active host settings, unregisters connection pools that
+    /// have been dropped, and closes `forward_auth` connections whose idle timeout has expired.
     pub(crate) fn refresh(&self) {
         self.limits.set(self.host.load().config.upstream);
         let gone = |pool: &Weak<Pool>| pool.strong_count() == 0;
@@ -109,8 +111,9 @@ impl Connections {
             .retain(|pool| pool.upgrade().map(sweep).is_some());
     }
 
-    /// Reserves one file descriptor for each of the discovery `sources`, but always leaves half of
-    /// the descriptors for requests.
+    /// Reserves one file descriptor for each endpoint discovery source, of which there are
+    /// `sources`. At most half of the descriptors are reserved, so that the rest remain for
+    /// requests.
     pub(crate) fn reserve(&self, sources: usize) {
         let sources = u32::try_from(sources).unwrap_or(u32::MAX);
         self.reserved.set(sources.min(self.descriptors / 2));
@@ -121,20 +124,22 @@ impl Connections {
         HeaderLimits::from(&self.limits.get())
     }
 
-    /// Registers a backend pool, so that its connections can be closed when another pool needs one.
+    /// Registers a backend's connection pool, so that its connections can be closed when the
+    /// connection limit is reached and another pool needs to open a connection.
     pub(crate) fn add(&self, pool: &Rc<Pool>) {
         self.pools.borrow_mut().push(Rc::downgrade(pool));
     }
 
-    /// Registers a `forward_auth` pool, so that its idle connections can be closed when another
-    /// pool needs one.
+    /// Registers a `forward_auth` service's connection pool, so that its idle connections can be
+    /// closed when the connection limit is reached and another pool needs to open a connection.
     pub(crate) fn add_auth(&self, pool: &Rc<AuthPool>) {
         self.auth_pools.borrow_mut().push(Rc::downgrade(pool));
     }
 
-    /// Aborts the request whose client has been stalled (not reading or sending) the longest.
-    /// Searches all pools for which `fits` returns true, including pools of removed endpoints.
-    /// Returns whether a request was aborted.
+    /// Frees a connection or concurrency slot, as `wanted` specifies, by aborting the request whose
+    /// client has been stalled (not reading or sending) the longest. Searches all connection pools
+    /// for which `fits` returns true, including those of removed endpoints. Returns whether a
+    /// request was aborted.
     pub(crate) fn evict_one(
         &self,
         search: &Search,
@@ -167,13 +172,16 @@ impl Connections {
         (Rc::strong_count(&self.copies) <= most).then(|| self.copies.clone())
     }
 
-    /// Counts one more connection of a backend, if the limits allow it.
+    /// Counts a new backend connection in both the core's total and the backend's own counter,
+    /// `of_backend`, until the returned guard is dropped. Returns `None` if the connection limits
+    /// allow no more connections.
     pub(crate) fn count(self: &Rc<Self>, of_backend: &Rc<Cell<u32>>) -> Option<Counted> {
         self.count_within(of_backend, TIMES_WHAT_IS_LEFT)
     }
 
-    /// Counts one more connection to a `forward_auth` service, if the limits allow it. To get below
-    /// the limit, this may close idle connections, but it never aborts a stalled client's request.
+    /// Counts a new connection to a `forward_auth` service until the returned guard is dropped.
+    /// Returns `None` if the connection limits allow no more connections. To get below the limits,
+    /// this may close idle connections, but it never aborts a stalled client's request.
     pub(crate) async fn count_auth(self: &Rc<Self>, of_service: &Rc<Cell<u32>>) -> Option<Counted> {
         let count = || self.count_within(of_service, AUTH_TIMES_WHAT_IS_LEFT);
         let mut counted = count();
@@ -200,13 +208,13 @@ impl Connections {
         })
     }
 
-    /// Frees a connection so that `pool` can open one, and returns whether a connection is about to
-    /// close.
+    /// Frees a connection so that `pool` can open a new one, and returns whether a connection is
+    /// about to close.
     ///
-    /// The oldest idle connection is closed if there is one. Otherwise the request whose client has
-    /// been stalled longest is aborted. That request may belong to any backend if the core's total
-    /// limit is reached. If just the per-backend limit is reached, it must belong to the same
-    /// backend as `pool`.
+    /// The oldest idle connection is closed if there is one. If no connection is idle, the request
+    /// whose client has been stalled longest is aborted. That request may belong to any backend if
+    /// the core's total limit is reached. If just the per-backend limit is reached, the request
+    /// must belong to the same backend as `pool`.
     pub(crate) fn make_room(&self, pool: &Pool) -> bool {
         let fits = |other: &Pool| self.left() == 0 || other.is_sibling_of(pool);
         self.close_idle() || self.evict_one(&pool.search, Wanted::Connection, fits)
@@ -236,8 +244,10 @@ pub(crate) async fn closed() {
     }
 }
 
-/// Spawns a task that drives a connection until it closes. Driving it from the request's task was
-/// measured to be 5% slower. Connection errors are reported to the requests, not here.
+/// Spawns a task that drives a backend connection until it closes, and then drops the guard `open`.
+/// A separate task is used because driving the connection from the request's task was measured to
+/// be 5% slower. Connection errors are ignored here, because they are reported to the affected
+/// requests.
 pub(crate) fn run(task: impl Future + 'static, open: impl Sized + 'static) {
     tokio::task::spawn_local(async move {
         task.await;

@@ -25,8 +25,9 @@ use crate::{
     },
 };
 
-/// A response extension that marks a body that ends when the connection closes or the region is
-/// drained. Truncation of such a body cannot be detected.
+/// A response extension that marks a body with no explicit end: it simply stops when the backend
+/// closes the connection or its region is drained. The agent therefore cannot tell whether such a
+/// body is complete or truncated.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct UntilClose;
 
@@ -84,8 +85,8 @@ pub(crate) fn deliver(
         {
             exchange.connection.expires_after(promised);
         }
-        // `Content-Length` alongside `Transfer-Encoding` would give the body two conflicting
-        // lengths (RFC 9112 §6.3).
+        // Drop `Content-Length` if the response also has `Transfer-Encoding`, because together they
+        // would give the body two conflicting lengths (RFC 9112 §6.3).
         if hop_by_hop.has(OfConnection::TransferEncoding) {
             parts.headers.remove(header::CONTENT_LENGTH);
         }
@@ -110,9 +111,9 @@ pub(crate) fn deliver(
             parts.extensions.insert(UntilClose);
         }
         let mut relay = Relay::new(body, exchange, patience, grpc, parts.status);
-        // Let a region drain end gRPC and server-sent event streams, because their clients
-        // reconnect automatically. An event stream in response to a POST is left running, because
-        // the client could not resume it.
+        // End gRPC and server-sent event streams when an operator drains the backend's region,
+        // because their clients reconnect automatically. An event stream in response to a POST is
+        // left running, because the client could not resume it.
         if grpc || (call.trip.info.idempotent && !sized && is_event_stream(&parts.headers)) {
             relay.leave_when_drained();
             if !grpc {
@@ -120,7 +121,8 @@ pub(crate) fn deliver(
             }
         }
         if let Some(deadline) = call.trip.deadline {
-            // A body with a `Content-Length` cannot carry trailers.
+            // Allow an expired deadline to be reported in trailers only if the response has no
+            // `Content-Length`, because a body with that header cannot carry trailers.
             let sized = parts.headers.contains_key(header::CONTENT_LENGTH);
             relay.expire_at(deadline.at, deadline.trailers && !sized);
         }
@@ -133,8 +135,9 @@ pub(crate) fn deliver(
     }
 }
 
-/// Removes duplicate `Content-Length` values, and the `Content-Length` of a 204 response (RFC 9110
-/// §8.6). hyper accepts both, but clients may reject them.
+/// Repairs a response's `Content-Length` header: duplicate values are reduced to one, and the
+/// header is removed from a 204 response (RFC 9110 §8.6). hyper accepts both mistakes, but clients
+/// may reject them.
 fn mend_length(parts: &mut http::response::Parts, body: &Incoming) {
     let Some(length) = parts.headers.get(header::CONTENT_LENGTH) else {
         return;
@@ -149,8 +152,8 @@ fn mend_length(parts: &mut http::response::Parts, body: &Incoming) {
     if !repeats && is_number(&length.as_bytes()) {
         return;
     }
-    // In a response to HEAD or a 304, `Content-Length` describes no actual body, so hyper has not
-    // validated it.
+    // Check that the first `Content-Length` value is a number. hyper has not validated the header
+    // in a 304 or in a response to HEAD, because those responses have no body.
     let first = length.as_bytes().split(|byte| *byte == b',').next();
     let first = first.map(<[u8]>::trim_ascii).filter(is_number);
     let first = first.and_then(|first| HeaderValue::from_bytes(first).ok());
@@ -162,8 +165,8 @@ fn mend_length(parts: &mut http::response::Parts, body: &Incoming) {
 }
 
 /// Chooses the timeouts for a response body. gRPC and server-sent event streams pause by design, so
-/// they get `stream_idle_timeout` instead of `body_idle_timeout`. By default, so does any body of
-/// unknown length, because it may also be a stream, such as JSON lines.
+/// they get `stream_idle_timeout` instead of `body_idle_timeout`. By default, any body of unknown
+/// length also gets `stream_idle_timeout`, because it may be a stream too, such as JSON lines.
 fn patience(headers: &HeaderMap, sized: bool, left: Option<Duration>, call: Call<'_>) -> Patience {
     let streams = call.grpc || is_event_stream(headers);
     let limits = call.trip.limits();

@@ -88,8 +88,9 @@ pub(crate) async fn dial(
     }
 }
 
-/// Opens a TCP connection. If the future is dropped while connecting, the connection is reset
-/// instead of closed normally (see `reset_on_close`).
+/// Opens a TCP connection to `address`. If the future is dropped while it is still connecting, the
+/// socket is closed with a TCP reset rather than the normal closing handshake. The `reset_on_close`
+/// module explains why.
 async fn connect(address: SocketAddr) -> io::Result<TcpStream> {
     let socket = match address {
         SocketAddr::V4(_) => TcpSocket::new_v4(),

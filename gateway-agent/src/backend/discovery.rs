@@ -48,7 +48,8 @@ impl fmt::Display for Source {
     }
 }
 
-/// Runs one discovery task per source, following configuration changes, until `stop` is set.
+/// Runs one endpoint discovery task for each backend that uses Kubernetes or SRV records, until
+/// `stop` is set. Tasks are started and stopped as the configuration changes.
 pub(crate) async fn run(control: Shared, host: SharedHost, mut stop: watch::Receiver<bool>) {
     let (mut tasks, mut running) = (
         JoinSet::new(),
@@ -91,8 +92,9 @@ pub(crate) async fn run(control: Shared, host: SharedHost, mut stop: watch::Rece
     }
 }
 
-/// Returns the number of discovery sources that this agent watches. Each source uses one connection
-/// or DNS lookup at a time.
+/// Returns the number of endpoint discovery sources (Kubernetes Services and SRV names) that this
+/// agent watches. Each source uses one connection or DNS lookup at a time, so one file descriptor
+/// must be reserved for it.
 pub(crate) fn count(table: &Snapshot, host: &HostOptions) -> usize {
     sources(table, host).len()
 }

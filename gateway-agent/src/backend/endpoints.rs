@@ -28,8 +28,9 @@ use crate::backend::{
     stalled::{Search, Wanted},
 };
 
-/// The maximum number of stalled clients' requests that a core aborts in one periodic sweep.
-/// Aborting them frees concurrency slots for requests on other cores.
+/// The maximum number of requests that a core aborts in one periodic cleanup because their clients
+/// have stopped sending or reading. Aborting these requests frees concurrency slots for requests on
+/// other cores.
 const ROOM_AT_ONCE: u32 = 16;
 
 /// A core's index and the total number of cores, used to divide limits between cores.
@@ -40,8 +41,8 @@ pub(crate) struct Share {
 }
 
 impl Share {
-    /// Returns this core's share of the limit `all`, which is at least 1. The remainder goes to the
-    /// lowest-numbered cores.
+    /// Divides the agent-wide limit `all` evenly between the cores, and returns this core's share,
+    /// but never less than 1. The remainder of the division goes to the lowest-numbered cores.
     pub(crate) fn of(self, all: u32) -> u32 {
         let cores = u32::try_from(self.cores.max(1)).unwrap_or(u32::MAX);
         let more = (self.core as u64) < u64::from(all % cores);
@@ -49,7 +50,8 @@ impl Share {
     }
 }
 
-/// One core's view of a backend's endpoints.
+/// One core's connection pools for a backend's endpoints, from which it picks an endpoint for each
+/// request.
 #[derive(Debug)]
 pub(crate) struct Endpoints {
     shared: Arc<SharedState>,
@@ -58,9 +60,9 @@ pub(crate) struct Endpoints {
     open: Rc<Cell<u32>>,
     siblings: Rc<Siblings>,
     search: Search,
-    /// The value of `SharedState::missed` at the previous sweep. That counter rises whenever a
-    /// request on any core finds no free concurrency slot, so a change means that stalled clients
-    /// should be evicted.
+    /// The value of the counter `SharedState::missed` at the previous periodic cleanup. The counter
+    /// rises whenever a request on any core finds no free concurrency slot. If it has risen, this
+    /// core should free slots by aborting requests whose clients have stalled.
     missed: Cell<u32>,
     view: RefCell<View>,
 }
@@ -68,16 +70,18 @@ pub(crate) struct Endpoints {
 /// A cached view of the backend's endpoints, rebuilt when they change.
 #[derive(Debug, Default)]
 struct View {
-    /// The value of the address list's change counter when the view was built, or `None` if it has
-    /// not been built yet.
+    /// The value that the change counter of the backend's address list had when this cached view
+    /// was built. If the counter now differs, the view must be rebuilt. `None` if the view has not
+    /// been built yet.
     seen: Option<u64>,
     /// The time at which the next ejected (temporarily excluded) endpoint returns to service, so
     /// that this view must be rebuilt.
     until: Option<Instant>,
     /// One connection pool per endpoint address.
     pools: Vec<Rc<Pool>>,
-    /// The pools of addresses that DNS no longer returns, each with the time it disappeared. Their
-    /// connections are kept until the idle timeout, because the addresses may come back.
+    /// The connection pools of addresses that DNS no longer returns, each with the time at which
+    /// its address disappeared. Their connections are kept until the idle timeout, because the
+    /// addresses may come back.
     resting: Vec<(Rc<Pool>, Instant)>,
     /// The indexes of the `pools` that may receive requests.
     usable: Vec<usize>,
@@ -111,8 +115,9 @@ impl Endpoints {
         view.pools.get(*at).cloned()
     }
 
-    /// Returns the endpoint that has a connection reserved for this client by NTLM or Negotiate
-    /// authentication, if any.
+    /// Returns the pool of the endpoint that has a connection reserved for this client, if any.
+    /// Connections are reserved because NTLM and Negotiate authenticate a connection rather than a
+    /// request.
     pub(crate) fn pick_own(&self, tie: Tie<'_>) -> Option<Rc<Pool>> {
         self.refresh();
         let view = self.view.borrow();
@@ -120,8 +125,9 @@ impl Endpoints {
     }
 
     /// Picks the endpoint for a session affinity `key` by rendezvous hashing, so that every agent
-    /// picks the same one. While that endpoint is unusable, another is picked. `is_wanted`
-    /// restricts the choice: it is called with the hash that identifies each candidate endpoint.
+    /// picks the same endpoint. While that endpoint is unusable, another is picked. `is_wanted` is
+    /// called with the hash that identifies a candidate endpoint, and can return false to exclude
+    /// it.
     pub(crate) fn pick_for(
         &self,
         key: ShedKey,
@@ -140,9 +146,12 @@ impl Endpoints {
         Some(pool.clone())
     }
 
-    /// Picks an endpoint for a retry, avoiding those in `tried`. Endpoints in service come first.
-    /// Next come endpoints that were ejected for failing, because they may have recovered. If all
-    /// have been tried, picks any endpoint.
+    /// Picks an endpoint for a retry, in this order of preference:
+    ///
+    /// 1. A usable endpoint that is not in `tried`.
+    /// 2. An untried endpoint that was ejected from load balancing for failing, because it may have
+    ///    recovered.
+    /// 3. An endpoint that has already been tried.
     pub(crate) fn pick_other(&self, roll: u64, tried: &[Rc<Pool>]) -> Option<Rc<Pool>> {
         self.refresh();
         let view = self.view.borrow();
@@ -153,8 +162,8 @@ impl Endpoints {
     }
 
     /// Picks a usable endpoint that is not in `tried` and is not repeatedly rejecting requests.
-    /// Returns `None` if there is none, because more attempts would only add load to overloaded
-    /// endpoints.
+    /// Returns `None` if no endpoint qualifies, because more attempts would only add load to
+    /// overloaded endpoints.
     pub(crate) fn pick_serving(&self, roll: u64, tried: &[Rc<Pool>]) -> Option<Rc<Pool>> {
         self.refresh();
         let view = self.view.borrow();
@@ -197,9 +206,9 @@ impl Endpoints {
         }
     }
 
-    /// Frees a concurrency slot by aborting one request whose client has stalled, and returns
-    /// whether there was such a request. If this core has none, another core may abort one later,
-    /// in its [`Self::sweep`].
+    /// Frees one of the backend's concurrency slots by aborting a request whose client has stalled,
+    /// and returns whether a request was aborted. If this core has no such request, the shortage is
+    /// recorded so that another core can abort a request during its next [`Self::sweep`].
     pub(crate) fn make_room(&self) -> bool {
         let made = self.evict_one();
         if !made {
@@ -214,10 +223,12 @@ impl Endpoints {
             .evict_one(&self.search, Wanted::Place, ours)
     }
 
-    /// Closes connections that have exceeded the idle timeout. Also evicts stalled clients if
-    /// requests have failed to get a concurrency slot since the last call.
+    /// Closes connections that have exceeded the idle timeout. If requests have failed to get a
+    /// concurrency slot since the last call, also frees slots by aborting requests whose clients
+    /// have stalled.
     pub(crate) fn sweep(&self) {
-        // Pools are created on the first request, so an unused backend has nothing to sweep.
+        // Skip a backend that this core has never used. Its connection pools are created on the
+        // first request, so there is nothing to clean up yet.
         if self.view.borrow().seen.is_none() {
             return;
         }
@@ -244,7 +255,8 @@ impl Endpoints {
         });
     }
 
-    /// Retires all pools, because the backend was removed from the configuration.
+    /// Takes all of the backend's connection pools out of use. Called when the backend has been
+    /// removed from the configuration.
     pub(crate) fn retire(&self) {
         let view = self.view.borrow();
         let resting = view.resting.iter().map(|(pool, _)| pool);
@@ -254,8 +266,8 @@ impl Endpoints {
             .for_each(|pool| pool.retire());
     }
 
-    /// Rebuilds the view if the endpoints have changed. When nothing has changed, this costs a
-    /// single read.
+    /// Rebuilds the cached list of connection pools and usable endpoints if the backend's endpoints
+    /// have changed. When nothing has changed, this costs only one read of a change counter.
     fn refresh(&self) {
         let changes = self.shared.addresses.changes();
         let view = &mut *self.view.borrow_mut();
@@ -268,8 +280,9 @@ impl Endpoints {
         self.sort_out(view);
     }
 
-    /// Creates pools for new addresses. The pools of removed addresses take no new requests, but
-    /// finish those in flight.
+    /// Updates `view` to match the backend's current addresses, creating a connection pool for each
+    /// new address. The pools of removed addresses take no new requests, but finish the requests in
+    /// flight.
     fn follow(&self, view: &mut View) {
         let targets = self.shared.addresses.undrained();
         let same = view.pools.len() == targets.len()

@@ -25,11 +25,13 @@ use crate::backend::{
     upload::{Progress, UploadFault},
 };
 
-/// One request in flight to one endpoint. Dropping an `Exchange` releases its resources and closes
-/// the connection, whose state is then unknown.
+/// One request in flight to one endpoint. Dropping an `Exchange` before the response is complete
+/// releases its resources and closes the connection, because a connection in an unknown state
+/// cannot be reused.
 #[derive(Debug)]
 pub(crate) struct Exchange {
-    /// The admission permit, or `None` once the outcome has been recorded.
+    /// The permit that admitted the request to the backend. It holds a concurrency slot and is used
+    /// to record the request's outcome. `None` once the outcome has been recorded.
     permit: Option<Permit>,
     pub(crate) connection: Connection,
     upload: Rc<Progress>,
@@ -56,12 +58,14 @@ impl Exchange {
         self.load.shared()
     }
 
-    /// Registers the client with the pool, so that it can be evicted if it stalls.
+    /// Registers the request's client with the endpoint's connection pool, so that the request can
+    /// be aborted to free resources if the client stops sending or reading.
     pub(crate) fn may_stand(&self, client: Weak<dyn Stands>) {
         self.load.may_stand(client);
     }
 
-    /// Returns whether evicting this request would free the `wanted` resource.
+    /// Returns whether aborting this request would free the `wanted` resource, which is either a
+    /// concurrency slot or a connection.
     pub(crate) fn has(&self, wanted: Wanted) -> bool {
         match wanted {
             Wanted::Place => self.permit.is_some(),
@@ -82,7 +86,8 @@ impl Exchange {
         }
     }
 
-    /// Records that successful response headers arrived after `waited`.
+    /// Records in the endpoint's load-balancing statistics that the headers of a successful
+    /// response took `waited` to arrive.
     pub(crate) fn observe(&self, waited: Duration, now: Instant) {
         self.load.observe(waited, now);
     }
@@ -93,15 +98,15 @@ impl Exchange {
         self.upload.cut(UploadFault::Over);
     }
 
-    /// Handles a backend error that arrived just as the client's deadline expired. If the backend
-    /// had enough time to respond, the error counts against it. Otherwise the deadline was too
-    /// short, and the error counts as a client disconnect.
+    /// Decides who is at fault for a backend error that arrived just as the client's deadline
+    /// expired. If the backend had enough time to respond, the error counts against the backend. If
+    /// the deadline was too short, the error counts as a client disconnect.
     pub(crate) fn met_deadline(&mut self, waited: Duration) {
         self.permit.take_if(|permit| !permit.is_late(waited));
     }
 
-    /// Ends the request to evict its stalled client. This counts as a client disconnect, not as a
-    /// backend failure.
+    /// Aborts the request to free its resources, because its client has stopped sending or reading.
+    /// This counts as a client disconnect, not as a backend failure.
     pub(crate) fn evict(mut self) {
         if let Some(permit) = self.permit.take() {
             permit.evict();
@@ -109,7 +114,8 @@ impl Exchange {
         self.give_up();
     }
 
-    /// Records the request's outcome. Later calls do nothing.
+    /// Records the request's outcome for its backend and endpoint. Only the first call has an
+    /// effect, so that each request is counted once.
     pub(crate) fn settle(&mut self, verdict: Verdict) {
         if let Some(mut permit) = self.permit.take() {
             self.load.judge_attempt(verdict.class, &mut permit);
@@ -117,7 +123,8 @@ impl Exchange {
         }
     }
 
-    /// Records the outcome of an attempt that may be retried.
+    /// Records the outcome of an attempt that may be retried. Returns the pending outcome, which
+    /// the retry code must settle, or `None` if an outcome has already been recorded.
     pub(crate) fn settle_attempt(&mut self, verdict: Verdict) -> Option<PendingOutcome> {
         let mut permit = self.permit.take()?;
         self.load.judge_attempt(verdict.class, &mut permit);
@@ -135,8 +142,9 @@ impl Exchange {
     }
 }
 
-/// Holds a request's admission permit until the response begins. A client that stalls while sending
-/// its body can be evicted, which releases the permit.
+/// Holds a request's admission permit, and with it a concurrency slot, until the response begins.
+/// If the client stalls while sending its body, the request can be aborted to release the permit
+/// for another request.
 #[derive(Debug)]
 pub(crate) enum SendingPermit {
     Whole(RefCell<Option<Permit>>),
@@ -151,8 +159,9 @@ pub(crate) struct Uploading {
 }
 
 impl SendingPermit {
-    /// Wraps the permit of a request whose body is still being uploaded, and registers the request
-    /// with its pool for possible eviction.
+    /// Wraps the admission permit of a request whose body is still being uploaded. Also registers
+    /// the request with its connection pool, so that the request can be aborted to free resources
+    /// if the upload stalls.
     pub(crate) fn part(
         permit: Permit,
         progress: Rc<Progress>,
@@ -168,14 +177,15 @@ impl SendingPermit {
         Self::Part(uploading)
     }
 
-    /// Wraps the permit of a request that is not subject to eviction during its upload, such as one
-    /// without a body.
+    /// Wraps the admission permit of a request that is never aborted for a stalled upload, such as
+    /// a gRPC call or a request without a body.
     pub(crate) fn whole(permit: Permit) -> Self {
         Self::Whole(RefCell::new(Some(permit)))
     }
 
-    /// Reports that the request has waited `owed` for the backend's response headers. Returns the
-    /// wait time at which to call this again.
+    /// Tells the request's admission permit that the request has so far waited for the duration
+    /// `owed` for the backend's response headers. Returns the total wait time at which to call this
+    /// again, or `None` if no further call is needed.
     pub(crate) fn owed_for(&self, owed: Duration) -> Option<Duration> {
         self.with(|permit| permit.owed_for(owed))
     }
@@ -216,8 +226,8 @@ impl Stands for Uploading {
         (frees && !evicted).then(|| self.progress.stands_since())?
     }
 
-    /// Aborts the upload and releases its permit, with the same error as when the client exceeds
-    /// the body idle timeout.
+    /// Aborts a stalled upload and releases its admission permit for another request. The client
+    /// gets the same error as if it had exceeded the body idle timeout.
     fn evict(&self) {
         if let Some(permit) = self.permit.take() {
             permit.evict();

@@ -22,8 +22,8 @@ pub(crate) enum Failure {
     Oversized(Excess),
     /// The response uses a transfer coding that the agent did not request.
     Coded,
-    /// A timeout expired. `per_try` is set if it was the timeout of one attempt rather than of the
-    /// whole request.
+    /// A timeout expired before the response headers arrived. `per_try` is true for the timeout of
+    /// a single attempt, and false for a timeout of the whole request.
     Timeout {
         per_try: bool,
     },
@@ -80,7 +80,8 @@ impl Failure {
         self.remote_http2_error().is_some_and(h2::Error::is_go_away)
     }
 
-    /// Returns the RST_STREAM or GOAWAY that the endpoint sent.
+    /// Returns the HTTP/2 error if this failure was caused by an RST_STREAM or GOAWAY frame from
+    /// the endpoint, or `None` for any other failure.
     fn remote_http2_error(&self) -> Option<&h2::Error> {
         let Self::Reset(error) = self else {
             return None;
@@ -125,8 +126,9 @@ impl Failure {
     }
 }
 
-/// Returns whether a response has a transfer coding other than chunked. The client would receive
-/// the encoded bytes without the `Transfer-Encoding` header needed to decode them.
+/// Returns whether a response has a transfer coding other than chunked. Such a response cannot be
+/// relayed, because the client would receive the encoded bytes without the `Transfer-Encoding`
+/// header needed to decode them.
 fn is_coded(headers: &HeaderMap) -> bool {
     let codings = headers.get_all(header::TRANSFER_ENCODING).iter();
     let mut codings = codings.flat_map(|value| value.as_bytes().split(|byte| *byte == b','));

@@ -46,7 +46,8 @@ use crate::{
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Call<'a> {
     pub(crate) grpc: bool,
-    /// The retry settings, or `None` if they allow no further attempt.
+    /// The service's retry settings, or `None` if the request may not be retried after this
+    /// attempt.
     pub(crate) retry: Option<&'a Retry>,
     /// Whether the request may go to another endpoint or region if this endpoint rejects it.
     pub(crate) may_move: bool,
@@ -103,7 +104,9 @@ pub(crate) fn forward(
     async move {
         let load = pool.enter();
         let progress = request.body().progress().clone();
-        // gRPC streams pause by design, so their clients are not evicted for a stalled upload.
+        // Allow the request to be aborted if its upload stalls, unless the upload is already
+        // complete or the request is a gRPC call. gRPC streams are exempt because they pause by
+        // design.
         let sending = match progress.ended() || call.grpc {
             true => SendingPermit::whole(permit),
             false => {
@@ -189,14 +192,15 @@ pub(super) struct Answered {
 /// An attempt that produced no response.
 pub(crate) struct Failed {
     pub(crate) why: Failure,
-    /// The request, if it can be sent again because none of it was written or because it is safe to
-    /// repeat.
+    /// The request, kept so that it can be sent again. Present only if no part of the request was
+    /// written, or if the request is safe to repeat.
     pub(crate) again: Option<Box<Request<Upload>>>,
 }
 
 impl Failed {
-    /// Records this failed attempt in the statistics of its backend and endpoint. If the request
-    /// may be retried, the backend's outcome is left pending for the retry code to settle.
+    /// Records this failed attempt in the statistics of its backend and endpoint, and returns the
+    /// attempt's result. If the request may be retried, the outcome for the backend is not final
+    /// yet, and is returned for the retry code to record.
     pub(crate) fn conclude(
         self,
         mut permit: Permit,
@@ -209,8 +213,9 @@ impl Failed {
         let timed_out = matches!(self.why, Failure::Timeout { .. });
         let may_go_on = call.retry.is_some() || (call.may_resend && !timed_out);
         let mut kind = self.why.held_against_backend();
-        // If connecting failed, keep the request even when it has no retries left, because it may
-        // still be allowed to wait until a connection succeeds.
+        // If connecting failed, keep the request for another attempt even when it has no retries
+        // left, because the request may be allowed to wait until an endpoint accepts connections
+        // again.
         let unsent = kind == Some(FailureKind::Connect);
         let leaves = call.trip.has_moved();
         let hopeful = unsent || leaves || (may_go_on && self.why.is_worth_it());
@@ -221,8 +226,8 @@ impl Failed {
         if !unsent && call.runs_out() && !permit.is_late(waited) {
             kind = None;
         }
-        // A request that hung and moved to another region has already been counted against its
-        // region, so do not also count it against the endpoint.
+        // Count the failure against the endpoint, unless the request hung and was moved to another
+        // region. Such a request has already been counted against the region that it left.
         if let Some(kind) = kind.filter(|_| !leaves) {
             load.judge_attempt(OutcomeClass::Failure(kind), &mut permit);
             if kind == FailureKind::Timeout {
@@ -237,7 +242,8 @@ impl Failed {
             (Some(kind), None) => permit.finish(OutcomeClass::Failure(kind), None),
             (None, _) if fault == AgentError::Limit => permit.withdraw(RefusalReason::Limit),
             (None, _) if self.why.is_unfit_answer() => permit.unfit_answer(),
-            // The client caused the failure. Dropping the permit records a client disconnect.
+            // The client caused the failure, so nothing is counted against the backend. Dropping
+            // the request's admission permit records the outcome as a client disconnect.
             (None, _) => {}
         }
         Attempt {
@@ -248,8 +254,8 @@ impl Failed {
     }
 }
 
-/// Sends a request, and resends it on a new connection if the endpoint turns out to have closed the
-/// pooled one.
+/// Sends a request to the endpoint, on a pooled connection if one is free. If the endpoint turns
+/// out to have closed that connection, the request is resent on a new connection.
 ///
 /// New connections are rare and their futures are large, so those futures are boxed to keep every
 /// request's future small.
@@ -426,7 +432,8 @@ pub(super) async fn attempt_afresh(
     }
 }
 
-/// A failed send, with the request if nothing of it was written.
+/// The reason why sending a request failed, together with the request itself if no part of it was
+/// written, so that it can be sent again.
 struct FailedSend {
     why: Failure,
     unsent: Option<Box<Request<Upload>>>,
@@ -452,7 +459,8 @@ fn judge(
             },
             unsent: None,
         }),
-        // A 101 is an error here, because the `Upgrade` header was not forwarded with this request.
+        // Treat 101 Switching Protocols as a failure, because the request was forwarded without an
+        // `Upgrade` header and so did not ask to switch protocols.
         Some(Ok(response)) if response.status() == StatusCode::SWITCHING_PROTOCOLS => {
             Err(FailedSend {
                 why: Failure::Upgraded,
@@ -487,11 +495,13 @@ fn spare(request: &Request<Upload>, call: Call<'_>) -> Option<Box<RetryCopy>> {
     (is_free || retention(http2, call).is_some()).then(|| RetryCopy::of(request))?
 }
 
-/// Returns the reason to buffer a request's body for a retry, or `None` if it is not buffered.
+/// Returns the reason to buffer a request's body for a retry, or `None` if the body is not
+/// buffered.
 ///
 /// Buffering costs memory, so for HTTP/1 backends it must be enabled in the fleet file. For HTTP/2
-/// backends, even requests that are unsafe to repeat are buffered. An HTTP/2 server can report that
-/// it did not process a request, which makes resending it safe ([`unprocessed`]).
+/// backends, even requests that are unsafe to repeat are buffered, because an HTTP/2 server can
+/// report that it did not process a request, which makes resending the request safe (see
+/// [`unprocessed`]).
 pub(crate) fn retention(http2: bool, call: Call<'_>) -> Option<Retention> {
     if !call.may_resend {
         None
@@ -504,7 +514,8 @@ pub(crate) fn retention(http2: bool, call: Call<'_>) -> Option<Retention> {
     }
 }
 
-/// Returns whether the connection closed before any byte of the response arrived.
+/// Returns whether the attempt failed because the connection closed before any byte of the response
+/// arrived. On a reused connection, this suggests that the endpoint had already closed it as idle.
 fn went_stale(why: &Failure, connection: &Connection) -> bool {
     matches!(why, Failure::Reset(error) if !error.is_parse()) && connection.is_closed()
 }

@@ -20,8 +20,9 @@ use crate::{
     stream::Stream,
 };
 
-/// The number of frames that each request adds to the backend's frame allowance. They cover the
-/// response headers, trailers, a reset and window updates.
+/// The number of additional HTTP/2 frames that a backend may send for each request without being
+/// treated as flooding the agent. These frames cover the response headers, trailers, a reset and
+/// window updates.
 const FRAMES_PER_REQUEST: u32 = 4;
 
 /// An HTTP/2 backend connection that fails if the backend floods it with control frames or empty
@@ -32,8 +33,9 @@ pub(crate) struct FrameLimited {
     received: Rc<Received>,
     came: FrameLimit,
     sent: Frames,
-    /// The frame allowance that the backend has gained from frames that the agent sent. It is added
-    /// to the limiter `came` on the next read.
+    /// The number of additional frames that the backend may send in response to the frames that the
+    /// agent has sent since the last read. The next read credits this number to `came`, the limiter
+    /// for incoming frames.
     owed: u32,
 }
 
@@ -68,8 +70,8 @@ impl FrameLimited {
 }
 
 impl Drop for FrameLimited {
-    /// Wakes any requests that are waiting for the backend's HTTP/2 settings, which will never
-    /// arrive.
+    /// Wakes any requests that are waiting for the backend's HTTP/2 settings, because the settings
+    /// can no longer arrive once the connection is dropped.
     fn drop(&mut self) {
         self.received.settle();
     }

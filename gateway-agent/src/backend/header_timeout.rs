@@ -32,11 +32,12 @@ pub(crate) struct Limit {
     pub(crate) per_try: bool,
 }
 
-/// Returns the time remaining for the response headers, after `spent` was used for connecting.
+/// Returns the time remaining for the response headers, after the duration `spent` was used for
+/// connecting.
 ///
-/// The `total` timeout covers all attempts together. This matters for a half-open breaker's trial
-/// request, because the control plane's permission to send it expires, and assumes that the request
-/// ends within `total`.
+/// The result never exceeds what is left of the `total` timeout, which covers all attempts
+/// together. A half-open breaker's trial request relies on this, because the control plane's
+/// permission to send the trial expires on the assumption that the request ends within `total`.
 pub(crate) fn header_limit(timeouts: &Timeouts, spent: Duration) -> Limit {
     let left = timeouts.total.saturating_sub(spent);
     let limit = timeouts.response_headers.min(left);
@@ -52,21 +53,23 @@ pub(crate) fn header_limit(timeouts: &Timeouts, spent: Duration) -> Limit {
     }
 }
 
-/// A timer that a connection keeps between requests. Leaving it running is cheaper than setting and
-/// cancelling a timer per request, because the next request usually needs a later deadline.
+/// A timer for the response header timeout, which a connection keeps between requests. Leaving the
+/// timer running is cheaper than setting and cancelling one per request, because the next request
+/// usually needs a later deadline.
 #[derive(Debug, Default)]
 pub(crate) struct Alarm {
     sleep: Option<Pin<Box<Sleep>>>,
-    /// The time at which the timer should next fire during the current wait, used to detect that it
-    /// is late.
+    /// The time at which the timer should next fire while waiting for response headers. It is
+    /// compared with the actual time to detect that the process was suspended.
     due: Option<Instant>,
-    /// Whether the timer fired late during the current wait.
+    /// Whether the timer fired late while waiting for the current response's headers, which
+    /// indicates that the process was suspended or the core was busy.
     late: bool,
 }
 
 impl Alarm {
-    /// Returns whether the process was suspended during the wait, which makes the measured latency
-    /// meaningless.
+    /// Returns whether the process seems to have been suspended while waiting for the response
+    /// headers, judging by how late the timer is. The measured latency is meaningless in that case.
     pub(crate) fn overslept(&self, now: Instant) -> bool {
         self.late || self.due.is_some_and(|due| now >= due + LATE)
     }
@@ -90,14 +93,16 @@ impl Alarm {
 /// The parameters of a wait for response headers.
 #[derive(Debug)]
 pub(crate) struct Wait<'a> {
-    /// The timeout, which runs only while the request is waiting for the backend.
+    /// The timeout for the response headers. It counts only time spent waiting for the backend, not
+    /// time spent waiting for the client's request body.
     pub(crate) limit: Duration,
     /// The time at which the request was sent.
     pub(crate) since: Instant,
     /// The progress of the request body's upload.
     pub(crate) progress: Rc<Progress>,
     pub(crate) alarm: Alarm,
-    /// The request's admission permit. It is notified when the response headers are overdue.
+    /// The permit that admitted the request to the backend. The permit is told how long the request
+    /// has waited whenever the response headers are overdue.
     pub(crate) sending: Option<&'a SendingPermit>,
     /// A periodic check that can end the wait early to move the request to another region.
     pub(crate) lookout: Option<Lookout<'a>>,
@@ -111,17 +116,19 @@ pin_project! {
         sent: F,
         wait: Wait<'a>,
         until: Instant,
-        // How long the request must have waited before its permit (`wait.sending`) is next notified
-        // that the response headers are overdue.
+        // The total wait time at which the request's admission permit (`wait.sending`) must next be
+        // told that the response headers are overdue, or `None` if no further notice is needed.
         overdue: Option<Duration>,
-        // Whether the grace period after a late timer has been used.
+        // Whether the timeout has already been extended because its timer fired late. It is
+        // extended at most once.
         forgiven: bool,
     }
 }
 
 impl<'a> Wait<'a> {
-    /// Returns a future that waits for the response headers. The future's output includes the
-    /// timer, so that it can be reused.
+    /// Returns a future that waits for `sent` to yield the response headers, subject to the
+    /// timeout. The future's output includes the timer, so that the connection can reuse the timer
+    /// for its next request.
     pub(crate) fn header<F: Future>(self, sent: F) -> HeaderWithin<'a, F> {
         let first = self.lookout.as_ref().map_or(NOTICED, Lookout::first);
         let until = self.since + self.limit.min(first);
@@ -134,7 +141,9 @@ impl<'a> Wait<'a> {
         }
     }
 
-    /// Returns `Ok` if the wait should end, or `Err` with the time of the next check.
+    /// Checks whether to stop waiting for the response headers. Returns `Ok` if the timeout has
+    /// expired or the request has been moved to another region. Returns `Err` with the time of the
+    /// next check if the wait continues.
     fn is_over(&mut self, now: Instant, overdue: &mut Option<Duration>) -> Result<(), Instant> {
         let owed_since = self.progress.owed_since(self.since).unwrap_or(now);
         let owed = now.saturating_duration_since(owed_since);
@@ -173,7 +182,9 @@ impl<F: Future> Future for HeaderWithin<'_, F> {
             Poll::Pending => loop {
                 ready!(this.wait.alarm.poll(cx, *this.until));
                 let now = Instant::now();
-                // The timer fired late, so a response may be waiting unread. Extend the wait once.
+                // If the timer fired late, the agent was suspended or busy, and a response may have
+                // arrived without being read. Extend the timeout once, so that the response can
+                // still be read.
                 if now >= *this.until + LATE && !*this.forgiven {
                     *this.forgiven = true;
                     *this.until = now + GRACE;

@@ -25,17 +25,20 @@ type Driver = http2::Connection<TokioIo<FrameLimited>, Upload, Holding<Open>>;
 /// The state of one HTTP/2 connection, shared by its task and its streams.
 #[derive(Default)]
 pub(crate) struct Http2State {
-    /// hyper's connection, or `None` before the handshake and after the connection has ended.
+    /// hyper's connection future, which must be polled to send and receive HTTP/2 frames. `None`
+    /// before the handshake and after the connection has ended.
     driver: RefCell<Option<Driver>>,
     pub(crate) received: Rc<Received>,
 }
 
-/// A record of the read activity on a connection.
+/// Tracks incoming data on an HTTP/2 connection, to detect that the connection is dead or that the
+/// backend's settings have arrived.
 #[derive(Debug)]
 pub(crate) struct Received {
     /// The time at which data last arrived.
     last: Cell<Instant>,
-    /// The number of reads that returned data.
+    /// The number of reads on the connection that returned data. Comparing it with an earlier value
+    /// shows whether any data has arrived in between.
     reads: Cell<u64>,
     /// Whether the backend's HTTP/2 settings have arrived, or the agent has stopped waiting for
     /// them.
@@ -65,7 +68,8 @@ impl Received {
         self.reads.get()
     }
 
-    /// Marks the settings as known and wakes requests that wait for them.
+    /// Records that the backend's HTTP/2 settings have arrived or are no longer expected, and wakes
+    /// the requests that are waiting for those settings.
     pub(crate) fn settle(&self) {
         if !self.settled.replace(true) {
             self.waiting.notify_waiters();
@@ -90,13 +94,13 @@ impl Received {
 }
 
 impl Http2State {
-    /// Stores the hyper connection that `poll` drives.
+    /// Stores hyper's connection future after the handshake, so that `poll` can run it.
     pub(crate) fn drive(&self, driver: Driver) {
         *self.driver.borrow_mut() = Some(driver);
     }
 
-    /// Drives the connection, and returns `Ready` when it has ended. The driver is then dropped,
-    /// which delivers the error to any pending requests.
+    /// Polls hyper's HTTP/2 connection future, and returns `Ready` when the connection has ended.
+    /// The future is then dropped, so that any pending requests fail with the connection's error.
     pub(crate) fn poll(&self, cx: &mut Context<'_>) -> Poll<()> {
         let mut driver = self.driver.borrow_mut();
         let ended = match &mut *driver {

@@ -15,8 +15,8 @@ use crate::{
     request::{deadline::Deadline, hanging::ShutWatch},
 };
 
-/// The minimum interval between checks of a waiting request. The interval grows to an eighth of the
-/// time waited, so that long polls cost little.
+/// The minimum interval between checks on a request that is waiting for response headers. The
+/// interval grows to an eighth of the time waited, so that checking on long polls costs little.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 
 /// Periodically checks one request that is waiting for response headers. If the request's HTTP/2
@@ -27,7 +27,8 @@ pub(crate) struct Lookout<'a> {
     sending: &'a SendingPermit,
     connection: &'a Connection,
     call: &'a Call<'a>,
-    /// A copy of the request, present only if the request may move to another region.
+    /// A copy of the request to send to another region if the current region's breaker opens.
+    /// `None` if the request may not be moved to another region.
     spare: Option<&'a RetryCopy>,
     shut: ShutWatch,
 }
@@ -49,7 +50,8 @@ impl<'a> Lookout<'a> {
         }
     }
 
-    /// Returns the delay before the first check.
+    /// Returns how long the request waits for response headers before it is first checked for a
+    /// dead connection or an open breaker.
     pub(crate) fn first(&self) -> Duration {
         match self.spare {
             Some(_) => LOOK_EVERY,
@@ -57,9 +59,10 @@ impl<'a> Lookout<'a> {
         }
     }
 
-    /// Checks a request that has waited `owed` for response headers. Returns `Break` if another
-    /// region has admitted the request. Otherwise returns the total wait time at which to check
-    /// again, if any.
+    /// Checks on a request that has waited for response headers for the duration `owed`. Returns
+    /// `Break` if the request should stop waiting because another region has admitted it. Returns
+    /// `Continue` with the total wait time at which to check again, or with `None` if no further
+    /// check is needed.
     pub(crate) fn look(&mut self, owed: Duration) -> ControlFlow<(), Option<Duration>> {
         if owed < self.first() {
             return ControlFlow::Continue(Some(self.first()));
@@ -85,8 +88,9 @@ impl<'a> Lookout<'a> {
     }
 }
 
-/// A guard that records the outcome of a gRPC call that the client cancels at its deadline. The
-/// client's timer races with the agent's, and the outcome must be the same whichever fires first.
+/// A guard that, when dropped, records the outcome of a gRPC call that the client has cancelled
+/// because its deadline expired. The guard is needed because the client's timer races with the
+/// agent's timer, and the recorded outcome must be the same whichever fires first.
 pub(crate) struct Cancelled<'a> {
     pub(crate) deadline: &'a Deadline,
     pub(crate) sending: &'a SendingPermit,
@@ -102,8 +106,9 @@ impl Drop for Cancelled<'_> {
             return;
         };
         let waited = since.elapsed();
-        // If the backend's normal latency is not known yet, there is no way to tell whether it was
-        // too slow. Count the call as an ordinary client disconnect.
+        // If the backend's normal latency is not known yet, there is no way to tell whether the
+        // backend was too slow. In that case, return early so that the call counts as an ordinary
+        // client disconnect.
         let Some(had_time) = permit.had_time(waited) else {
             return;
         };

@@ -11,7 +11,8 @@ use std::{
 
 use http::{HeaderMap, header};
 
-/// The identity of a client connection, created when it first needs a pinned backend connection.
+/// Identifies a client connection, so that backend connections can be reserved for it. The identity
+/// is created when the client first sends NTLM or Negotiate credentials.
 #[derive(Debug, Default)]
 pub(crate) struct Ties(OnceCell<Rc<()>>);
 
@@ -24,12 +25,14 @@ pub(crate) struct Tie<'a> {
     ties: bool,
 }
 
-/// The client that a backend connection is reserved for, if any.
+/// The client connection that a backend connection is reserved for because of NTLM or Negotiate
+/// authentication, or `None` if any client may use the backend connection.
 pub(crate) type Owner = Option<Weak<()>>;
 
 impl Ties {
-    /// Returns the `Tie` for a request with these headers, or `None` if its client connection has
-    /// never sent NTLM or Negotiate credentials.
+    /// Returns the handle with which a request with these headers reserves or finds a backend
+    /// connection for its client. Returns `None` if the client connection has never sent NTLM or
+    /// Negotiate credentials, and so needs no reserved connection.
     pub(crate) fn of(&self, headers: &HeaderMap) -> Option<Tie<'_>> {
         let ties = names_a_connection(headers);
         let to = match ties {

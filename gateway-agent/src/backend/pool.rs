@@ -45,7 +45,7 @@ const READY_AGAIN: Duration = Duration::from_secs(1);
 pub(crate) enum Protocol {
     /// HTTP/1.1.
     Http1,
-    /// HTTP/2 with prior knowledge.
+    /// HTTP/2, used from the first byte without an upgrade from HTTP/1 ("prior knowledge").
     Http2,
 }
 
@@ -61,12 +61,13 @@ pub(crate) struct Pool {
     of_backend: Rc<Cell<u32>>,
     record: Record,
     siblings: Rc<Siblings>,
-    /// The time at which a TLS failure was last logged for this endpoint.
+    /// The time at which a TLS failure was last logged for this endpoint, used to limit how often
+    /// such failures are logged.
     tls_logged: Cell<Option<Instant>>,
     open: Cell<u32>,
     in_flight: Cell<u32>,
-    /// Whether the endpoint was removed from the configuration, in which case connections are not
-    /// pooled.
+    /// Whether the endpoint was removed from the configuration. If so, its connections are closed
+    /// after use instead of being kept for reuse.
     retired: Cell<bool>,
     idle: RefCell<VecDeque<Idle>>,
     /// The pool's in-flight requests that may be aborted to free capacity if their clients stop
@@ -88,7 +89,7 @@ struct Idle {
 }
 
 impl Pool {
-    /// Creates an empty pool for `target`.
+    /// Creates an empty connection pool for the endpoint address `target`.
     pub(crate) fn new(
         target: Arc<TargetAddress>,
         shared: Arc<SharedState>,
@@ -132,12 +133,12 @@ impl Pool {
         Arc::ptr_eq(&self.target, target)
     }
 
-    /// Returns whether this pool belongs to the backend with the state `shared`.
+    /// Returns whether this connection pool belongs to the backend whose shared state is `shared`.
     pub(crate) fn is_of_backend(&self, shared: &Arc<SharedState>) -> bool {
         Arc::ptr_eq(&self.shared, shared)
     }
 
-    /// Returns whether both pools belong to the same backend.
+    /// Returns whether this connection pool and `other` belong to the same backend.
     pub(crate) fn is_sibling_of(&self, other: &Self) -> bool {
         self.is_of_backend(&other.shared)
     }
@@ -187,7 +188,8 @@ impl Pool {
         self.multiplexed.borrow_mut().retain(other);
     }
 
-    /// Takes a pooled connection, or a stream on one, if any is available.
+    /// Takes an idle HTTP/1 connection from the pool, or a stream on an open HTTP/2 connection,
+    /// depending on `protocol`. Returns `None` if none is available.
     pub(crate) fn take(
         self: &Rc<Self>,
         protocol: Protocol,
@@ -229,8 +231,9 @@ impl Pool {
         }
     }
 
-    /// Takes an idle HTTP/1 connection, preferring one that is reserved for this client.
-    /// Connections reserved for other clients are never used.
+    /// Takes an idle HTTP/1 connection from the pool, preferring one that NTLM or Negotiate
+    /// authentication has reserved for the client that `tie` identifies. Connections reserved for
+    /// other clients are never used.
     fn take_idle(self: &Rc<Self>, now: Instant, tie: Option<Tie<'_>>) -> Option<Connection> {
         let mut idle = self.idle.borrow_mut();
         loop {
@@ -251,7 +254,8 @@ impl Pool {
         }
     }
 
-    /// Returns whether the pool has an idle connection that is reserved for this client.
+    /// Returns whether the pool has an idle connection that NTLM or Negotiate authentication has
+    /// reserved for the client that `tie` identifies.
     pub(crate) fn has_own(&self, tie: Tie<'_>) -> bool {
         self.idle.borrow().iter().any(|idle| tie.is(&idle.owner))
     }

@@ -1,7 +1,8 @@
 //! Streams a backend's response body to the client.
 //!
-//! The relay holds the request's permit and records the outcome exactly once: when the body ends,
-//! breaks or stalls. A relay that is dropped earlier records a client disconnect.
+//! The `Relay` holds the request's permit (its admission to the backend) and records the request's
+//! outcome exactly once: when the body ends, breaks or stalls. A `Relay` that is dropped before
+//! then records a client disconnect.
 
 use std::{
     cell::RefCell,
@@ -35,10 +36,10 @@ pub(crate) enum Broken {
     /// The backend closed the connection or reset the stream.
     #[error("the backend aborted the response: {0}")]
     Reset(#[from] hyper::Error),
-    /// A timeout expired. The value is the name of the timeout setting.
+    /// The response body timed out. The value is the name of the setting whose timeout expired.
     #[error("the response body timed out ({0})")]
     Stalled(&'static str),
-    /// The client's deadline has passed.
+    /// The deadline that the client set for the request passed before the response body ended.
     #[error("the client's deadline passed")]
     Deadline,
     /// The response was aborted because its client had stopped reading, and another request needed
@@ -51,7 +52,8 @@ pub(crate) enum Broken {
 }
 
 impl Broken {
-    /// Returns the reason code, in the form used by the `x-rampmeter` header.
+    /// Returns a short code for why the response body ended early, in the form used by the
+    /// `x-rampmeter` header.
     pub(crate) const fn reason(&self) -> &'static str {
         match self {
             Self::Reset(_) => "reset",
@@ -87,14 +89,15 @@ enum Source {
 #[derive(Debug)]
 pub(crate) struct Patience {
     pub(crate) watchdog: Watchdog,
-    /// The name of the setting that limits a pause in the body, for error reports.
+    /// The name of the timeout setting that limits how long the backend may pause within the
+    /// response body. Error reports name this setting.
     pub(crate) pause: &'static str,
     /// Whether the body has a known length, in which case a stall counts as a backend failure. A
     /// body of unknown length may be a stream that pauses by design.
     pub(crate) sized: bool,
 }
 
-/// The gRPC client's deadline for a response.
+/// The deadline that a gRPC client set for its call. The agent ends the response at this time.
 #[derive(Debug)]
 struct Expiry {
     sleep: Pin<Box<Sleep>>,
@@ -102,7 +105,8 @@ struct Expiry {
     trailers: bool,
 }
 
-/// Tracks whether a streaming response must end because its region is drained.
+/// Tracks whether a streaming response must end because the backend's region is being drained of
+/// traffic.
 enum Leaving {
     Never,
     /// The stream must end if its region is drained, but nothing is watching for a drain yet.
@@ -118,11 +122,13 @@ impl std::fmt::Debug for Leaving {
     }
 }
 
-/// A shared handle to a relay, which lets the pool evict a stalled client.
+/// A shared handle to a response body that is being streamed. It is shared so that the connection
+/// pool can abort the response if the client stops reading.
 pub(crate) type SharedRelay = Rc<RefCell<Relay>>;
 
-/// Polls for the next frame of the body. If the response has more than one frame, it is registered
-/// with its pool, so that it can be aborted to free capacity if the client stops reading.
+/// Polls for the next frame of the response body. A response with more than one frame is registered
+/// with the connection pool, so that it can be aborted to free capacity if the client stops
+/// reading.
 pub(crate) fn poll(
     relay: &SharedRelay,
     cx: &mut Context<'_>,
@@ -145,12 +151,14 @@ pub(crate) fn poll(
 #[derive(Debug)]
 pub(crate) struct Relay {
     body: Source,
-    /// The request's resources, or `None` once the outcome is recorded and they are released.
+    /// The resources that the request holds, such as its backend connection. `None` once the
+    /// request's outcome has been recorded and the resources released.
     exchange: Option<Exchange>,
-    /// The time since which the relay has been waiting for the client to take the next frame.
+    /// The time at which the agent began waiting for the client to take the next frame of the
+    /// response. Used to find clients that have stopped reading.
     stands_since: Option<Instant>,
-    /// Whether the response is registered with its pool as one that may be aborted if the client
-    /// stops reading.
+    /// Whether the response has been registered with the connection pool, which may then abort the
+    /// response if the client stops reading.
     known: bool,
     patience: Patience,
     expiry: Option<Expiry>,
@@ -250,14 +258,15 @@ impl Relay {
         })
     }
 
-    /// Arranges for the response to end at the client's deadline, `at`.
+    /// Arranges for the response to end at the client's deadline, `at`. `trailers` says whether the
+    /// client can receive a gRPC status in trailers at that point.
     pub(crate) fn expire_at(&mut self, at: Instant, trailers: bool) {
         let sleep = Box::pin(sleep_until(at));
         self.expiry = Some(Expiry { sleep, trailers });
     }
 
-    /// Arranges for the response to end if its region is drained. The response is ended only while
-    /// the backend has no data ready to send.
+    /// Arranges for this streaming response to end if the backend's region is drained of traffic.
+    /// The response is ended only while the backend has no data ready to send.
     pub(crate) fn leave_when_drained(&mut self) {
         self.leaving = Leaving::Later;
     }
@@ -272,8 +281,8 @@ impl Relay {
         due.poll_unpin(cx).is_ready()
     }
 
-    /// Ends the stream in a way that makes the client reconnect. A gRPC call ends with
-    /// `UNAVAILABLE`.
+    /// Ends a streaming response from a region that is being drained, in a way that makes the
+    /// client reconnect. A gRPC call ends with `UNAVAILABLE`.
     fn leave(&mut self) -> Poll<Option<Result<Frame<Bytes>, Broken>>> {
         self.body = Source::Expired;
         if let Some(exchange) = self.exchange.take() {
@@ -300,8 +309,8 @@ impl Relay {
         self.expiry.as_ref().is_some_and(late)
     }
 
-    /// Ends the response at the deadline: with gRPC trailers if the client can receive them, and
-    /// otherwise by aborting it.
+    /// Ends the response because the client's deadline has passed. A client that can receive
+    /// trailers gets a gRPC status; for any other client, the response is aborted.
     fn expire(&mut self) -> Poll<Option<Result<Frame<Bytes>, Broken>>> {
         self.body = Source::Expired;
         if let Some(exchange) = self.exchange.take() {
@@ -326,8 +335,9 @@ impl Relay {
         }
     }
 
-    /// Returns whether the backend is waiting for the client's request body. A pause in the
-    /// response is then not the backend's fault, and the upload's own timeout ends both directions.
+    /// Returns whether the backend is waiting for more of the client's request body. If so, a pause
+    /// in the response is not the backend's fault, and it is left to the upload timeout to end the
+    /// request and the response.
     fn client_owes(&self) -> bool {
         self.exchange.as_ref().is_some_and(Exchange::client_owes)
     }
@@ -366,7 +376,8 @@ impl Stands for RefCell<Relay> {
         exchange.has(wanted).then_some(relay.stands_since)?
     }
 
-    /// Aborts the response. This counts as a client disconnect, not as a backend failure.
+    /// Aborts the response to free capacity, because its client has stopped reading. This counts as
+    /// a client disconnect, not as a backend failure.
     fn evict(&self) {
         let mut relay = self.borrow_mut();
         relay.body = Source::Evicted;

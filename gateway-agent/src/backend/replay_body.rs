@@ -25,13 +25,14 @@ const MAX_KEPT_BYTES: usize = 64 << 10;
 /// such as prompts for a language model.
 const MAX_LARGE_BYTES: usize = 1 << 20;
 
-/// One core's memory budget for buffering request bodies, in bytes. If the fleet file enables
-/// buffering for a request, the first [`MAX_KEPT_BYTES`] of its body are free, and only the rest
-/// counts. A body that is buffered only because the backend uses HTTP/2 counts in full.
+/// One core's memory budget for buffering request bodies for retries, in bytes. If the fleet file
+/// enables retries for a request, only the part of its body beyond [`MAX_KEPT_BYTES`] counts
+/// against the budget. A body counts in full if it is buffered only because an HTTP/2 backend may
+/// ask for it to be resent.
 const BUDGET_BYTES: usize = 32 << 20;
 
-/// The minimum number of bytes that each chunk counts as, because even a tiny chunk has memory
-/// overhead.
+/// The minimum number of bytes that each buffered chunk of a request body counts towards the buffer
+/// limits, because even a tiny chunk has memory overhead.
 const PIECE_BYTES: usize = 256;
 
 thread_local! {
@@ -42,12 +43,13 @@ thread_local! {
 /// The reason for buffering a request body, which determines how much memory the body may use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Retention {
-    /// The backend uses HTTP/2, so it may report that it did not process the request, which is then
-    /// resent.
+    /// The body is buffered because an HTTP/2 backend may report that it did not process the
+    /// request, which must then be resent.
     Http2,
-    /// The service has a `retry:` section in the fleet file.
+    /// The body is buffered because the service has a `retry:` section in the fleet file.
     Retry,
-    /// The route's `repeatable` setting declares that its requests are safe to send twice.
+    /// The body is buffered because the route's `repeatable` setting declares that its requests are
+    /// safe to send twice.
     RepeatableRoute,
 }
 
@@ -77,22 +79,25 @@ pub(crate) struct ReplayBody(RefCell<Inner>);
 struct Inner {
     /// The unread part of the client's body, or `None` once it has ended.
     rest: Option<ClientBody>,
-    /// The maximum total size of the body, in bytes.
+    /// The largest request body that the client is allowed to send, in bytes.
     max_bytes: u64,
     bytes: Vec<Bytes>,
     size: usize,
     retention: Retention,
-    /// The number of bytes that this body contributes to `CHARGED_BYTES`.
+    /// The number of bytes that this body takes from the core's buffering budget. They are included
+    /// in `CHARGED_BYTES`.
     charged: usize,
     trailers: Option<HeaderMap>,
     /// Whether the body can no longer be replayed, for example because it exceeded the buffer
     /// limit.
     lost: bool,
-    /// The number of the attempt that is currently allowed to read the body.
+    /// The number of the newest attempt to send the request. Only that attempt may read the body,
+    /// because a failed attempt's connection may linger.
     attempt: u32,
 }
 
-/// One attempt's read position in a buffered request body.
+/// A read position in a buffered request body. Each attempt to send the request has its own, so
+/// that a retry can read the body from the start.
 #[derive(Debug)]
 pub(crate) struct Cursor {
     kept: Rc<ReplayBody>,
@@ -105,7 +110,8 @@ pub(crate) struct Cursor {
 }
 
 impl Cursor {
-    /// Creates the first attempt's cursor for a body that has not been read yet.
+    /// Starts buffering a request body that has not been read yet, and returns the cursor from
+    /// which the first attempt to send the request reads it.
     pub(crate) fn new(body: ClientBody, max_bytes: u64, retention: Retention) -> Self {
         let inner = Inner {
             rest: Some(body),
@@ -131,17 +137,19 @@ impl Cursor {
         }
     }
 
-    /// Creates the cursor for the next attempt. Call [`Self::restart`] on it before reading.
+    /// Creates a cursor at the start of the buffered request body, for a retry. Call
+    /// [`Self::restart`] on the new cursor before reading.
     pub(crate) fn another(&self) -> Self {
         Self::at_start(self.kept.clone(), self.attempt + 1)
     }
 
-    /// Returns the maximum total size of the body, in bytes.
+    /// Returns the size of the largest request body that the client is allowed to send, in bytes.
     pub(crate) fn max_bytes(&self) -> u64 {
         self.kept.0.borrow().max_bytes
     }
 
-    /// Makes this cursor the active reader, so that the previous attempt receives no more data.
+    /// Makes this cursor the only one that may read the request body, so that the previous attempt
+    /// to send the request receives no more data.
     pub(crate) fn restart(&self) {
         self.kept.0.borrow_mut().attempt = self.attempt;
     }
@@ -184,7 +192,8 @@ impl Cursor {
                 Some(Err(UploadFault::of(&error)))
             }
             Some(Ok(frame)) => {
-                // If this is the only cursor, no retry can follow, so stop buffering.
+                // Stop buffering if no other cursor refers to this request body, because a retry
+                // would need a cursor of its own.
                 match Rc::strong_count(&self.kept) {
                     1 => inner.lose(),
                     _ => inner.keep(&frame),

@@ -37,7 +37,8 @@ pub(crate) struct ResetOnClose {
     stuck: Option<Pin<Box<Sleep>>>,
 }
 
-/// The part of the backend's latest response that has not arrived yet.
+/// How much of the backend's latest response has yet to arrive. This decides whether closing the
+/// connection sends a TCP reset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) enum StillExpected {
     #[default]
@@ -64,8 +65,9 @@ impl ResetOnClose {
         }
     }
 
-    /// Handles the result of a write or flush. If the backend has responded completely and stopped
-    /// reading, discards the data and reports `all` of it as written.
+    /// Handles the result of a write or flush to the backend. If the backend has sent its whole
+    /// response and stopped reading, discards the data and reports it as written, so that the
+    /// client can finish its upload. `all` supplies the result for that case.
     fn poll_taken<T>(
         &mut self,
         cx: &mut Context<'_>,

@@ -25,7 +25,8 @@ pub(crate) const UNAVAILABLE: u8 = 14;
 const WINDOW_SECONDS: usize = 10;
 
 /// The number of retries per second that each service is always allowed, across the whole agent.
-/// Without this floor, a percentage of very little traffic would round to zero.
+/// The retry budget is otherwise a percentage of the requests, which would round to zero for a
+/// service with very little traffic.
 const FLOOR_PER_SECOND: usize = 3;
 
 /// Returns whether a request is safe to send again even though a backend may have acted on it. The
@@ -55,7 +56,8 @@ pub(crate) fn is_unavailable(grpc: bool, status: StatusCode, headers: &HeaderMap
         || (grpc && grpc_code(headers) == Some(UNAVAILABLE) && !headers.contains_key(PUSHBACK))
 }
 
-/// Returns whether the response headers carry a gRPC status that is listed in `grpc_codes`.
+/// Returns whether the response headers carry a gRPC status that the service's `grpc_codes` setting
+/// lists as retryable.
 pub(crate) fn has_listed_code(settings: &Retry, headers: &HeaderMap) -> bool {
     grpc_code(headers).is_some_and(|code| settings.grpc_codes.contains(&code))
 }
@@ -96,13 +98,15 @@ pub(crate) fn backoff(settings: &Retry, nth: u32, roll: f64) -> Duration {
         .mul_f64(roll)
 }
 
-/// One core's retry budget for one service.
+/// One core's retry budget for one service. It limits retries to a share of the recent requests, so
+/// that retries cannot turn a brief fault into an outage.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Budget {
     seconds: [Second; WINDOW_SECONDS],
 }
 
-/// The numbers of requests and retries in one second of the window.
+/// The numbers of requests and retries in one second of the sliding window over which the retry
+/// budget is calculated.
 #[derive(Debug, Clone, Copy, Default)]
 struct Second {
     /// The second that these counts belong to, counted from an arbitrary start.
@@ -112,14 +116,15 @@ struct Second {
 }
 
 impl Budget {
-    /// Counts an original request (not a retry) in the second `now`.
+    /// Counts an original request (not a retry) in the second `now`. Each such request increases
+    /// the number of retries that the budget allows.
     pub(crate) fn request(&mut self, now: u64) {
         self.second(now).requests += 1;
     }
 
-    /// Takes one retry from the budget, and returns whether one was available. The budget is
-    /// `percent` of the requests in the sliding window. With little traffic, a fixed minimum
-    /// applies instead, which is divided among the `cores`.
+    /// Takes one retry from the retry budget, and returns whether one was available. The budget is
+    /// `percent` percent of the requests in the sliding window. With little traffic, the budget is
+    /// instead this core's share of a fixed minimum that is divided among all `cores`.
     pub(crate) fn take(&mut self, now: u64, percent: f64, cores: usize) -> bool {
         self.second(now);
         let (mut requests, mut retries) = (0, 0);
@@ -137,7 +142,8 @@ impl Budget {
         left
     }
 
-    /// Refunds a retry that was taken from the budget in the second `paid` but never sent.
+    /// Returns an unused retry to the retry budget. `paid` is the second in which the retry was
+    /// taken from the budget.
     pub(crate) fn give_back(&mut self, paid: u64) {
         let second = &mut self.seconds[(paid % WINDOW_SECONDS as u64) as usize];
         if second.at == paid {
@@ -157,7 +163,8 @@ impl Budget {
     }
 }
 
-/// Returns one core's share of the retries that are always allowed per window, which is at least 1.
+/// Returns the minimum number of retries that one core may send per sliding window, however little
+/// traffic there is. The agent's minimum is divided among the `cores`, and each gets at least 1.
 fn floor(cores: usize) -> u64 {
     (FLOOR_PER_SECOND * WINDOW_SECONDS / cores.max(1)).max(1) as u64
 }

@@ -17,7 +17,8 @@ pub(crate) struct RetryCopy {
 }
 
 impl RetryCopy {
-    /// Copies a request before it is sent. Returns `None` if its body can be read only once.
+    /// Copies a request before it is sent, so that it can be retried. Returns `None` if the
+    /// request's body can be read only once.
     pub(crate) fn of(request: &Request<Upload>) -> Option<Box<Self>> {
         let body = request.body().another()?;
         Some(Box::new(Self {
@@ -33,7 +34,7 @@ impl RetryCopy {
         &self.body
     }
 
-    /// Rebuilds the request from the copy.
+    /// Rebuilds the original request from this saved copy, so that it can be sent as a retry.
     pub(crate) fn unpack(self) -> Box<Request<Upload>> {
         let mut request = Request::new(self.body);
         *request.method_mut() = self.method;
@@ -44,16 +45,17 @@ impl RetryCopy {
     }
 }
 
-/// Headers packed into one buffer. Each entry holds the name's length, the value's length, a
-/// sensitivity flag, the name and the value.
+/// A request's headers, packed into one buffer so that saving them for a retry is cheap. Each entry
+/// holds the name's length, the value's length, a sensitivity flag, the name and the value.
 #[derive(Debug)]
 struct Packed(Vec<u8>);
 
-/// The size in bytes of the prefix before each header name: two 4-byte lengths and a flag.
+/// The size in bytes of the prefix of each header in the packed buffer. The prefix holds the
+/// lengths of the name and the value (4 bytes each) and a sensitivity flag.
 const LENGTHS: usize = 9;
 
-/// The initial buffer capacity, in bytes. The headers of most requests fit, and larger buffers are
-/// slower to allocate.
+/// The initial capacity, in bytes, of the buffer that a request's headers are packed into. It is no
+/// larger because the headers of most requests fit, and larger buffers are slower to allocate.
 const MOSTLY: usize = 1_000;
 
 impl Packed {

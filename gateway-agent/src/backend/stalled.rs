@@ -24,17 +24,19 @@ const PATIENCE: Duration = Duration::from_secs(5);
 /// every client, so repeating it for each rejected request would be too expensive.
 const SEARCH_AGAIN: Duration = Duration::from_millis(100);
 
-/// The resource that a new request needs, and that an eviction should free.
+/// The resource that a new request lacks, and that the agent tries to free by aborting the request
+/// of a stalled client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Wanted {
-    /// A concurrency slot.
+    /// One of the slots that limit the number of concurrent requests to the backend.
     Place,
-    /// An upstream connection. Evicting an HTTP/2 request frees none, because its connection is
-    /// shared.
+    /// A connection to the backend. Aborting an HTTP/2 request frees no connection, because other
+    /// requests share it.
     Connection,
 }
 
-/// A request that can be evicted if its client stalls.
+/// A request that can be aborted to free capacity if its client stops reading the response or
+/// sending the request body.
 pub(crate) trait Stands {
     /// Returns the time at which the client stopped making progress. Returns `None` if the client
     /// is still making progress, or if aborting its request would not free the `wanted` resource.
@@ -45,7 +47,8 @@ pub(crate) trait Stands {
     fn evict(&self);
 }
 
-/// The requests in one pool that can be evicted if their clients stall.
+/// The requests in one connection pool that can be aborted to free capacity if their clients stop
+/// reading or sending.
 #[derive(Default)]
 pub(crate) struct Clients(RefCell<Vec<Weak<dyn Stands>>>);
 
@@ -59,8 +62,8 @@ impl Clients {
     pub(crate) fn add(&self, client: Weak<dyn Stands>) {
         let mut clients = self.0.borrow_mut();
         if clients.len() == clients.capacity() {
-            // Most entries belong to finished requests. Remove them first, so that the list grows
-            // only with live ones.
+            // The list is full, but most entries belong to finished requests. Remove those first,
+            // so that the list grows only when more requests are in flight.
             clients.retain(|client| client.strong_count() > 0);
             let more = clients.len().max(16);
             clients.reserve(more);
@@ -68,13 +71,14 @@ impl Clients {
         clients.push(client);
     }
 
-    /// Removes the entries of finished requests.
+    /// Removes finished requests from this list of requests that can be aborted.
     pub(crate) fn sweep(&self) {
         let mut clients = self.0.borrow_mut();
         clients.retain(|client| client.strong_count() > 0);
     }
 
-    /// Returns the client that has been stalled longest, with the time at which it stalled.
+    /// Returns the client that has been stalled longest, with the time at which it stalled. Only
+    /// clients whose eviction would free the `wanted` resource are considered.
     fn longest(&self, wanted: Wanted, now: Instant) -> Option<(Instant, Rc<dyn Stands>)> {
         let clients = self.0.borrow();
         let standing = clients.iter().filter_map(|client| {
@@ -86,15 +90,18 @@ impl Clients {
     }
 }
 
-/// A rate-limited search for stalled clients.
+/// A search for clients that have stopped reading or sending, whose requests can be aborted to free
+/// capacity. It is rate-limited because it visits every client.
 #[derive(Debug, Default)]
 pub(crate) struct Search {
-    /// The time of the last search that found no stalled client.
+    /// The time of the last search that found no stalled client. Further searches are skipped for
+    /// `SEARCH_AGAIN` after this time.
     in_vain: Cell<Option<Instant>>,
 }
 
 impl Search {
-    /// Evicts the client stalled longest in these pools. Returns whether there was one.
+    /// Frees the `wanted` resource by aborting the request of the client that has been stalled
+    /// longest in `pools`. Returns whether a request was aborted.
     pub(crate) fn evict_one(
         &self,
         pools: impl Iterator<Item = Rc<Pool>>,

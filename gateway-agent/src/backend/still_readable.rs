@@ -15,11 +15,13 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::stream::Stream;
 
-/// A backend connection that discards writes once the peer has stopped accepting them.
+/// A backend connection that silently discards writes once the backend has stopped accepting them,
+/// so that an early response can still be read.
 #[derive(Debug)]
 pub(crate) struct StillReadable {
     inner: Stream,
-    /// Whether writes are discarded, because the peer no longer accepts them.
+    /// Whether writes are silently discarded, because the backend no longer accepts data on this
+    /// connection.
     deaf: bool,
 }
 
@@ -39,8 +41,9 @@ impl StillReadable {
         self.deaf = true;
     }
 
-    /// Passes the result of a write through, but reports `all` of the data as written if the peer
-    /// has closed the connection.
+    /// Returns the result of a write, unless the write failed because the backend closed the
+    /// connection. In that case returns success with the value from `all`, so that the backend's
+    /// response can still be read.
     fn wrote<T>(&mut self, written: io::Result<T>, all: impl FnOnce() -> T) -> io::Result<T> {
         let gone = [ErrorKind::BrokenPipe, ErrorKind::ConnectionReset];
         match written {

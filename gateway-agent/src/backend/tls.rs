@@ -82,8 +82,9 @@ impl Tls {
         }
     }
 
-    /// Loads changed TLS settings. If the new client certificate has expired or is not valid yet,
-    /// the certificate from `before` stays in use until the new one is valid.
+    /// Loads the TLS files after the settings have changed. If the new client certificate has
+    /// expired or is not valid yet, the certificate from the previous configuration, `before`,
+    /// stays in use until the new one is valid.
     pub(crate) fn load_after(before: Option<&Self>, settings: &UpstreamTls) -> Self {
         let mut next = Self::load(settings);
         let Some(Err(why)) = next.client_expiry().map(Expiry::check) else {
@@ -141,8 +142,9 @@ impl Tls {
         self.settings.client.as_ref().and(self.expiries.last())
     }
 
-    /// Reloads the TLS files if they have changed. Returns `None` if they are unchanged or the new
-    /// ones are invalid.
+    /// Returns a new TLS configuration if the TLS files have changed. Returns `None` if the files
+    /// are unchanged or the changed files are invalid, so that the current configuration stays in
+    /// use.
     pub(crate) fn reload(&self) -> Option<Self> {
         let has_changed = stamps(&self.settings) != self.stamps || self.system_has_changed();
         // If the last load failed, try again even though the files are unchanged, because the
@@ -178,8 +180,8 @@ impl Tls {
         self.settings.ca_file.is_none() && own_authorities().is_ok_and(is_new)
     }
 
-    /// Returns the error from loading the TLS files, if any. No connection can be made while there
-    /// is one.
+    /// Returns the error from loading the TLS files, if any. While the error persists, no TLS
+    /// connection to the backend can be made.
     pub(crate) fn error(&self) -> Option<&str> {
         self.loaded.as_ref().err().map(String::as_str)
     }
@@ -288,7 +290,8 @@ fn authorities(path: &Path) -> Result<RootCertStore, String> {
     Ok(roots)
 }
 
-/// Returns the system's CA certificates. The same `Arc` is returned until they change.
+/// Returns the system's CA certificates. The same `Arc` is returned until the certificates change,
+/// so that callers can detect a change by comparing pointers.
 fn own_authorities() -> Result<Arc<RootCertStore>, String> {
     static OWN: Mutex<(Option<Instant>, Option<Arc<RootCertStore>>)> = Mutex::new((None, None));
     let (read_at, known) = &mut *OWN.lock().unwrap_or_else(PoisonError::into_inner);

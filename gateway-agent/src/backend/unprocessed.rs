@@ -26,12 +26,14 @@ const MAX_AFTER_CLOSE: u8 = 3;
 /// because that error can also mean that the endpoint is overloaded.
 const MAX_AFTER_REFUSED_STREAM: u8 = 1;
 
-/// Returns whether the request of a failed send is resent to the same endpoint.
+/// Returns whether a failed request may be resent to the same endpoint. That is allowed a few times
+/// for an HTTP/2 request that the endpoint did not process, if its body is still available.
 pub(super) fn may_resend(failed: &Failed, call: &Call<'_>) -> bool {
     let limit = match &failed.why {
         why if why.is_go_away() => MAX_AFTER_CLOSE,
         why if why.left_undone() => MAX_AFTER_REFUSED_STREAM,
-        // The connection closed while the request was still queued in the agent.
+        // The request is safe to resend, because the connection closed while the request was still
+        // queued in the agent.
         Failure::Reset(error) if error.is_canceled() => MAX_AFTER_CLOSE,
         _ => 0,
     };
@@ -41,7 +43,9 @@ pub(super) fn may_resend(failed: &Failed, call: &Call<'_>) -> bool {
         })
 }
 
-/// Resends the request while [`may_resend`] allows it. All sends share the timeouts of the attempt that began at `started`.
+/// Resends a request that an HTTP/2 endpoint did not process, for as long as [`may_resend`] allows.
+/// The resends get no timeouts of their own: they share those of the original attempt, which began
+/// at `started`.
 pub(super) async fn resend(
     mut failed: Failed,
     pool: &Rc<Pool>,

@@ -38,7 +38,8 @@ pub(crate) enum UploadFault {
     /// The body is larger than the route allows.
     #[error("the client's body is too large")]
     TooLarge,
-    /// The request has already ended. This is not the client's fault.
+    /// The upload was stopped because the request has already ended. This is not the client's
+    /// fault.
     #[error("the request has already ended")]
     Over,
     /// A retry has taken over reading the body. This is not the client's fault.
@@ -59,7 +60,8 @@ impl UploadFault {
     }
 }
 
-/// The side that an upload is currently waiting for.
+/// Whether the upload of a request body is waiting for the client or for the backend. This is
+/// tracked so that a slow client does not count against the backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ActsNext {
     Client,
@@ -79,7 +81,8 @@ pub(crate) struct Progress {
     /// The time since which the client has made no progress, or `None` while the upload is waiting
     /// for the backend.
     stands_since: Cell<Option<Instant>>,
-    /// The reason for aborting the upload, once `cut` has been called.
+    /// The reason why the upload must be aborted, or `None` unless `cut` has been called to abort
+    /// it.
     cut: Cell<Option<UploadFault>>,
     /// The waker of the task that polls the body, woken when the upload is aborted.
     waker: RefCell<Option<Waker>>,
@@ -98,7 +101,7 @@ impl Progress {
         }
     }
 
-    /// Returns whether the whole body has been sent.
+    /// Returns whether the whole request body has been sent to the backend.
     pub(crate) fn ended(&self) -> bool {
         self.ended.get()
     }
@@ -128,7 +131,7 @@ impl Progress {
         self.bytes.get()
     }
 
-    /// Resets the progress for a new attempt.
+    /// Resets the upload's progress, because a retry sends the request body again from the start.
     fn restart(&self, ended: bool) {
         self.ended.set(ended);
         self.turn.set(ActsNext::Backend);
@@ -137,8 +140,8 @@ impl Progress {
         self.bytes.set(0);
     }
 
-    /// Returns the time since which the client has made no progress, if the upload is waiting for
-    /// it.
+    /// Returns the time at which the client stopped making progress with its request body, or
+    /// `None` if the upload is not waiting for the client.
     pub(crate) fn stands_since(&self) -> Option<Instant> {
         self.stands_since.get()
     }
@@ -209,12 +212,12 @@ pub(crate) struct BodyPace {
     pub(crate) trickle: Option<Duration>,
 }
 
-/// A request body on its way to a backend. Most requests have no body, so the sending state is
-/// boxed.
+/// A request body on its way to a backend. The state needed to send it is boxed to keep this type
+/// small, because most requests have no body.
 #[derive(Debug)]
 pub(crate) struct Upload {
     progress: Rc<Progress>,
-    /// The sending state, or `None` if the body is empty or has ended.
+    /// The state needed to send the request body, or `None` if the body is empty or has ended.
     sending: Option<Box<Sending>>,
 }
 
@@ -241,8 +244,9 @@ impl Sending {
         })
     }
 
-    /// Counts `length` received bytes. The timeout is renewed only after `LEAST_PROGRESS` bytes, so
-    /// that trickling single bytes does not count as progress.
+    /// Counts `length` bytes of request body received from the client. The slow-upload timeout is
+    /// renewed only after every `LEAST_PROGRESS` bytes, so that a client cannot avoid it by
+    /// trickling single bytes.
     fn came(&mut self, length: usize) {
         self.progressed += length;
         if self.progressed >= LEAST_PROGRESS {
@@ -253,12 +257,14 @@ impl Sending {
 }
 
 impl Upload {
-    /// Creates an upload of `body` that is limited to `max_bytes` and must keep up with `pace`.
+    /// Creates an upload that streams the client's `body` to a backend. The upload fails if the
+    /// body exceeds `max_bytes` or arrives more slowly than `pace` allows.
     pub(crate) fn new(body: ClientBody, max_bytes: Option<u64>, pace: BodyPace) -> Self {
         Self::of(body, max_bytes, pace, Source::Client)
     }
 
-    /// Like `new`, but buffers the body so that a retry can replay it.
+    /// Creates an upload that streams the client's `body` to a backend and, unlike `new`, also
+    /// buffers it so that a retry can replay it.
     pub(crate) fn kept(
         body: ClientBody,
         max_bytes: Option<u64>,
@@ -311,7 +317,8 @@ impl Upload {
         })
     }
 
-    /// Starts the next attempt. Earlier attempts receive no more data.
+    /// Prepares the request body to be sent again from the start, for a retry. Earlier attempts to
+    /// send it receive no more data.
     pub(crate) fn restart(&self) {
         self.progress.restart(self.is_end_stream());
         if let Some(Source::Kept(cursor)) = self.source() {
@@ -319,7 +326,7 @@ impl Upload {
         }
     }
 
-    /// Returns whether the complete body is still available for sending.
+    /// Returns whether the complete request body is still available, which a retry requires.
     pub(crate) fn is_whole(&self) -> bool {
         match self.source() {
             None | Some(Source::Client(_)) => true,
@@ -327,7 +334,7 @@ impl Upload {
         }
     }
 
-    /// Returns the shared progress of the upload.
+    /// Returns the upload's progress, which is shared with the code that waits for the response.
     pub(crate) fn progress(&self) -> &Rc<Progress> {
         &self.progress
     }

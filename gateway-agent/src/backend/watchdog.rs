@@ -14,19 +14,21 @@ use tokio::time::{Instant, Sleep, sleep_until};
 /// time that the peer waits for the agent.
 #[derive(Debug)]
 pub(crate) struct Watchdog {
-    /// The maximum duration of a single wait.
+    /// The longest that the agent waits for the next piece of the body before timing out.
     idle: Duration,
-    /// The maximum total duration of all waits, or `None` for no limit.
+    /// The longest that the agent waits for the body's data in total, over all pauses, or `None`
+    /// for no limit.
     budget: Option<Duration>,
-    /// The total duration of the completed waits.
+    /// The total time spent waiting for the body's data so far, excluding any wait that is still in
+    /// progress.
     waited: Duration,
     waiting_since: Option<Instant>,
     sleep: Option<Pin<Box<Sleep>>>,
 }
 
 impl Watchdog {
-    /// Creates a watchdog that expires after `idle` without data, or once all waits together exceed
-    /// `budget`.
+    /// Creates a timeout for reading a body. It expires after `idle` without data, or once the
+    /// total time spent waiting for data exceeds `budget`.
     pub(crate) fn new(idle: Duration, budget: Option<Duration>) -> Self {
         Self {
             idle,
@@ -37,33 +39,36 @@ impl Watchdog {
         }
     }
 
-    /// Records that data has arrived, which ends the current wait.
+    /// Records that body data has arrived, which ends the current wait for data and adds its
+    /// duration to the total time waited.
     pub(crate) fn fed(&mut self) {
         if let Some(since) = self.waiting_since.take() {
             self.waited += since.elapsed();
         }
     }
 
-    /// Returns when the current wait would have started if all waits so far had been one continuous
-    /// wait. For example, after an earlier wait of 3 s, this is 3 s before the current wait began.
-    /// Returns `None` if no wait is in progress.
+    /// Returns the start of the current wait for body data, moved back by the total duration of the
+    /// earlier waits. For example, after an earlier wait of 3 s, this is 3 s before the current
+    /// wait began. Returns `None` if no wait is in progress.
     pub(crate) fn waits_since(&self) -> Option<Instant> {
         self.waiting_since?.checked_sub(self.waited)
     }
 
-    /// Resets the total time waited, which restores the full budget.
+    /// Resets the total time spent waiting for body data, so that the limit on that total starts
+    /// afresh.
     pub(crate) fn renew(&mut self) {
         self.waited = Duration::ZERO;
     }
 
-    /// Returns whether the total budget is used up, as opposed to a single wait having timed out.
+    /// Returns whether the total time spent waiting for body data has reached its limit. This
+    /// distinguishes a body that is too slow overall from one that paused too long once.
     pub(crate) fn is_spent(&self) -> bool {
         let waited = self.waited + self.waiting_since.map_or(Duration::ZERO, |s| s.elapsed());
         self.budget.is_some_and(|budget| waited >= budget)
     }
 
-    /// Restarts the timeout of the current wait. Used when the timeout expired through no fault of
-    /// the peer.
+    /// Restarts the timeout of the current wait for body data. Call this when the timeout expired
+    /// but the body's sender was not at fault.
     pub(crate) fn forgive(&mut self) {
         let now = Instant::now();
         self.waiting_since = Some(now);

@@ -17,7 +17,8 @@ use http::HeaderValue;
 use identity::jwt::{KeySource, Keys};
 use network::fetch::Authorities;
 
-/// The external resources of one configuration.
+/// The resources outside the fleet file that one configuration refers to: header values stored in
+/// files, JWT keys and CA certificates.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct External {
     values: BTreeMap<PathBuf, Arc<FileValue<HeaderValue>>>,
@@ -28,8 +29,8 @@ pub(crate) struct External {
 }
 
 impl External {
-    /// Builds the resources for a new configuration. Resources already in `self` are reused, and
-    /// new files are read.
+    /// Loads the header values, JWT keys and CA certificates that the new configuration `fleet`
+    /// refers to. Those already loaded in `self` are reused instead of being read again.
     pub(crate) fn next(&self, fleet: &Fleet) -> Self {
         let mut next = Self::default();
         for path in fleet.value_files() {
@@ -80,7 +81,8 @@ impl External {
         of_files.for_each(|(_, file)| file.read());
     }
 
-    /// Returns an error message for each resource that currently cannot be read.
+    /// Returns an error message for each header value file, CA file or JWT key source that
+    /// currently cannot be read.
     pub(crate) fn problems(&self) -> impl Iterator<Item = String> {
         let values = self.values.values().filter_map(|file| file.problem());
         let authorities = self.authorities.values().filter_map(|file| file.problem());
@@ -121,15 +123,17 @@ fn new_keys(jwt: &Jwt) -> Arc<Keys> {
     Arc::new(keys)
 }
 
-/// The most recent valid content of a file.
+/// A value loaded from a file that is reread from time to time. If a read fails, the last valid
+/// value stays in use.
 pub(crate) struct FileValue<T> {
     load: Box<dyn Fn() -> Result<T, String> + Send + Sync>,
     value: ArcSwapOption<T>,
-    /// The error from the latest read, if it failed. Requests never take this lock.
+    /// The error from the latest read of the file, if that read failed. Requests never take this
+    /// lock, so it cannot delay them.
     problem: Mutex<Option<String>>,
 }
 
-/// Omits the file's content, which may be a secret.
+/// Leaves the file's content out of the debug output, because it may be a secret.
 impl<T> fmt::Debug for FileValue<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("FileValue").finish_non_exhaustive()

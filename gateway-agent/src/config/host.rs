@@ -32,10 +32,12 @@ use crate::serve::{tls, tls::ServerTls};
 /// How often to check the host file and its certificates for changes.
 const LOOK: Duration = Duration::from_secs(5);
 
-/// A shared handle to the active host settings.
+/// A shared handle to the active settings from the host file (`--host-config`), which are swapped
+/// when the file is reloaded.
 pub type SharedHost = Arc<ArcSwap<Host>>;
 
-/// The loaded host settings.
+/// This machine's settings, loaded from the host file (`--host-config`): listeners, limits and
+/// trusted proxies.
 #[derive(Debug, Default)]
 pub struct Host {
     /// The listeners, in the order of the host file. If empty, the agent has one plain HTTP
@@ -45,7 +47,8 @@ pub struct Host {
     pub limits: HostLimits,
     /// The parsed host file.
     pub config: HostConfig,
-    /// The host file settings that `HostConfig` has no field for.
+    /// Further settings from the host file, kept separately because `HostConfig` has no fields for
+    /// them.
     pub(crate) options: HostOptions,
     /// The validity periods of the certificates that the host file refers to.
     pub(crate) expiries: Vec<Expiry>,
@@ -129,7 +132,8 @@ pub struct HostFile {
     /// The hash of the host file and its certificate files as of the last load, whether or not they
     /// were valid. It is used to detect changes.
     seen: u64,
-    /// The file contents from which `host` was loaded.
+    /// The contents of the host file and its certificate files from which the active settings were
+    /// loaded. If a renewed certificate is not valid, the version kept here stays in use.
     in_use: Files,
     hasher: RandomState,
     host: SharedHost,
@@ -212,7 +216,8 @@ impl HostFile {
     }
 }
 
-/// Checks that a new host file has the same listener addresses as the active one.
+/// Checks that a changed host file has the same listener addresses as the active one, because
+/// changing the addresses requires a restart.
 fn fits(path: &Path, running: &Host, config: HostConfig) -> Result<HostConfig, String> {
     let addresses = config.listeners.iter().map(|listener| listener.address);
     match addresses.eq(running.addresses()) {

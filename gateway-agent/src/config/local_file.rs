@@ -29,8 +29,8 @@ pub fn read(path: &Path) -> Result<(String, FleetConfig), String> {
     read_file(path).map(|(text, file)| (text, file.config))
 }
 
-/// Like [`read`], but returns the whole `FleetFile`, including the options that `FleetConfig`
-/// lacks.
+/// Reads a fleet file, and returns its text and the parsed `FleetFile`. Unlike the result of
+/// [`read`], this includes the options that `FleetConfig` has no fields for.
 pub(crate) fn read_file(path: &Path) -> Result<(String, FleetFile), String> {
     let named = path.display().to_string();
     let text =

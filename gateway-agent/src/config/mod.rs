@@ -8,6 +8,6 @@ pub mod local_file;
 
 pub use fleet_client::config::{configuration, persist, state_dir};
 
-// Re-exported so that the paths from the first release keep working.
+// Re-exported so that code that uses the module paths of the first release keeps compiling.
 #[doc(hidden)]
 pub use self::{local_file as alone, persist as memory};

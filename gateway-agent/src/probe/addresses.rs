@@ -1,5 +1,5 @@
-//! Tracks the health of each IP address of an endpoint whose host name resolves to several. The
-//! endpoint is healthy while at least one address is.
+//! Tracks the health of each IP address of an endpoint whose host name resolves to several
+//! addresses. The endpoint counts as healthy while at least one of its addresses is healthy.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use fleet_client::{addresses::TargetAddress, admit::backend::SharedState, clock}
 
 use super::ask::CANNOT_CONNECT;
 
-/// An address and the result of one health check of it.
+/// One IP address of an endpoint, and the result of one health check of that address.
 pub(super) type Probed = (Arc<TargetAddress>, Result<(), String>);
 
 /// The health check state of all addresses of one host name.
@@ -25,8 +25,8 @@ impl AddressHealth {
         }
     }
 
-    /// Stops tracking an address. If it disappeared from DNS while unhealthy, it must pass a health
-    /// check when it comes back.
+    /// Stops tracking the health of an endpoint's address. If the address disappeared from DNS
+    /// while unhealthy, it must pass a health check before it is used again.
     fn release(&self, target: &TargetAddress) {
         if target.is_failing() && target.may_return() {
             target.await_check();

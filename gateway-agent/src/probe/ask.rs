@@ -29,7 +29,8 @@ use crate::{
 /// The `User-Agent` header of health check requests.
 const AGENT: &str = concat!("rampmeter-health/", env!("CARGO_PKG_VERSION"));
 
-/// The maximum number of bytes read from a gRPC health check response. A normal response has seven.
+/// The maximum number of bytes read from a gRPC health check response. A normal response is only
+/// seven bytes long.
 const MAX_ANSWER_BYTES: usize = 4 << 10;
 
 /// A hint added to the error when an HTTP health check fails against an HTTP/2 server that may
@@ -68,8 +69,9 @@ pub(crate) async fn ask(
     })
 }
 
-/// Connects and sends the health check request. Uses the same HTTP version as the service's
-/// traffic, because many servers support only one.
+/// Connects to the endpoint, sends the health check request and evaluates the response. The check
+/// uses the same HTTP version as the service's traffic, because many servers support only one
+/// version.
 async fn exchange(
     job: &Job,
     address: Option<SocketAddr>,
@@ -94,8 +96,8 @@ async fn exchange(
                 },
                 Err(why) => why,
             };
-            // `/` is the default path, which a gRPC-only server does not serve. Fall back to a gRPC
-            // health check.
+            // The HTTP health check has failed. If it used the default path, `/`, the server may
+            // support only gRPC, so try a gRPC health check before giving up.
             match path.as_str() {
                 "/" => {
                     let called = answers_calls(connect().await?, job, limits).await;
@@ -134,7 +136,8 @@ fn request<B>(job: &Job, method: Method, path: &str, body: B) -> Result<Request<
     fields.insert(USER_AGENT, HeaderValue::from_static(AGENT));
     fields.insert(ACCEPT, HeaderValue::from_static("*/*"));
     for (name, value) in &job.check.headers {
-        // The headers were already validated when the fleet file was parsed.
+        // Parsing cannot fail, because the health check's headers were validated when the fleet
+        // file was parsed.
         if let (Ok(name), Ok(value)) = (HeaderName::try_from(name), HeaderValue::try_from(value)) {
             fields.insert(name, value);
         }
@@ -149,7 +152,7 @@ async fn http1(
     limits: &UpstreamLimits,
 ) -> Result<(), String> {
     let (mut sender, connection) = http1_builder(limits)
-        // Some servers compare header names case-sensitively.
+        // Write header names in title case, because some servers compare them case-sensitively.
         .title_case_headers(true)
         .handshake(io)
         .await
@@ -214,7 +217,7 @@ struct Answer {
     _driver: JoinSet<hyper::Result<()>>,
 }
 
-/// `grpc.health.v1.HealthCheckRequest`.
+/// The request message of the standard gRPC health check, `grpc.health.v1.HealthCheckRequest`.
 #[derive(Clone, PartialEq, Message)]
 struct CheckRequest {
     #[prost(string, tag = "1")]
@@ -268,8 +271,8 @@ fn framed(message: &impl Message) -> Bytes {
     frame.into()
 }
 
-/// Checks `grpc-status`, which is in the trailers or, if the call was rejected outright, in the
-/// response headers.
+/// Returns an error unless the `grpc-status` in `fields` is 0 (OK). `fields` are the response's
+/// trailers or, if the call was rejected outright, its headers.
 fn check_status(fields: &HeaderMap) -> Result<(), String> {
     let field = |name| fields.get(name).and_then(|value| value.to_str().ok());
     match field("grpc-status") {

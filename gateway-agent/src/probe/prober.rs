@@ -35,20 +35,20 @@ pub(crate) const AT_A_TIME: usize = 128;
 /// because it has no control plane, and which checks should run ahead of schedule.
 const LOOK: Duration = Duration::from_millis(100);
 
-/// The divisor of the health check interval for endpoints that refuse connections or have been
-/// ejected for failing requests. Checking them more often returns them to service sooner. The wait
-/// before a new endpoint's first check is shortened in the same way.
+/// How many times more often than usual an endpoint is health-checked if it refuses connections or
+/// was ejected for failing requests. Frequent checks return it to service sooner. The wait before a
+/// new endpoint's first check is divided by the same number.
 const SOONER: u32 = 5;
 
-/// The random variation of the check interval, as a fraction. It keeps agents from checking in
-/// lockstep.
+/// The random variation of the health check interval, as a fraction of that interval. It keeps
+/// agents from all checking at the same moment.
 const JITTER: f64 = 0.1;
 
 /// The task that health-checks one endpoint.
 struct ProbeTask {
     job: Job,
     task: AbortHandle,
-    /// Wakes the task to run its next check early.
+    /// Wakes the task so that it runs the endpoint's next health check ahead of schedule.
     sooner: Rc<Notify>,
 }
 
@@ -116,7 +116,8 @@ async fn watch(
     // The backend has been removed from the configuration, so there is nothing to check.
     let Some(shared) = shared else { return };
     let probe = async |address: Option<SocketAddr>| {
-        // The semaphore is never closed, so acquiring cannot fail.
+        // Wait until the limit on concurrent health checks allows another. Acquiring cannot fail,
+        // because the semaphore is never closed.
         let _place = places.acquire().await;
         // Health checks use the same TLS settings as requests.
         let (tls, limits) = (

@@ -42,7 +42,8 @@ impl Affinity {
         }
     }
 
-    /// Returns the request's affinity key, or `None` if it has none and may go to any endpoint.
+    /// Returns the hash that identifies the request's client for session affinity. Returns `None`
+    /// if the request lacks the configured header or cookie, and so may go to any endpoint.
     pub(crate) fn key(&self, client: &Client, headers: &HeaderMap) -> Option<ShedKey> {
         match self {
             Self::Address => Some(client.address_key(headers)),
@@ -51,8 +52,9 @@ impl Affinity {
         }
     }
 
-    /// Picks the client's endpoint. The client's pin cookie records which endpoint it used before.
-    /// If that cookie does not name the picked endpoint, an updated cookie is also returned.
+    /// Picks the endpoint for a client with session affinity, preferring the one that the client
+    /// used before, as recorded in its pin cookie. If that cookie does not name the picked
+    /// endpoint, an updated cookie is also returned.
     pub(crate) fn pick(
         &self,
         client: &Client,
@@ -100,8 +102,8 @@ impl Affinity {
     }
 }
 
-/// Returns whether the affinity cookies get `SameSite=None`. Browsers accept that only with
-/// `Secure`, so plain HTTP always gets `Lax`.
+/// Returns whether the session affinity cookies are set with `SameSite=None`. Browsers accept that
+/// value only together with `Secure`, so over plain HTTP the cookies always get `SameSite=Lax`.
 pub(super) fn is_sent_cross_site(same_site: SameSite, scheme: Scheme) -> bool {
     same_site == SameSite::None && scheme == Scheme::Https
 }

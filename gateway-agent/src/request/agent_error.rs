@@ -19,9 +19,10 @@ pub(crate) const GRPC_MESSAGE: HeaderName = HeaderName::from_static("grpc-messag
 /// An error for which the agent generates the response itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum AgentError {
-    /// The request is malformed or too large. See [`Invalid`].
+    /// The request is malformed or too large. The [`Invalid`] value says what is wrong with it.
     Invalid(Invalid),
-    /// The request has already passed through this agent.
+    /// The request has already passed through this agent, so forwarding it again would create a
+    /// loop.
     Loop,
     /// No route matches the request.
     NoRoute,
@@ -61,13 +62,13 @@ pub(crate) enum AgentError {
     Oversized(Excess),
     /// The endpoint's body has a transfer coding that was not requested.
     Coded,
-    /// The backend did not respond within one of the configured timeouts.
+    /// The backend did not respond before one of the configured timeouts expired.
     Timeout,
-    /// A drill injected a failure of this kind.
+    /// A drill (a deliberate failure test) simulated a backend failure of this kind.
     Drill(FailureKind),
     /// The client sent `Cache-Control: only-if-cached`, and no usable response is cached.
     OnlyIfCached,
-    /// A bug in the agent.
+    /// The request failed because of a bug in the agent.
     Internal,
 }
 
@@ -94,8 +95,8 @@ pub(super) struct Face {
     pub(super) grpc: u8,
     pub(super) reason: &'static str,
     pub(super) detail: Detail,
-    /// Whether to close the connection, because the rest of the request is unwanted or cannot be
-    /// read safely.
+    /// Whether to close the client's connection after this error response, because the rest of the
+    /// request is unwanted or cannot be read safely.
     pub(super) close: bool,
 }
 
@@ -147,12 +148,14 @@ pub(super) mod code {
 }
 
 impl AgentError {
-    /// Returns the reason code for the `x-rampmeter` header.
+    /// Returns the short code that identifies this error to the client in the `x-rampmeter`
+    /// response header.
     pub(crate) const fn reason(self) -> &'static str {
         self.face().reason
     }
 
-    /// Returns the specific cause, for reason codes that can have several causes.
+    /// Returns a description of what exactly went wrong, for errors whose reason code covers
+    /// several causes. Returns `None` for all other errors.
     pub(crate) const fn cause(self) -> Option<Detail> {
         match self {
             Self::Invalid(_) | Self::Oversized(_) | Self::Unauthenticated(_) => {

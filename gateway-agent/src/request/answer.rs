@@ -25,7 +25,8 @@ const RATE_LIMIT_POLICY: HeaderName = HeaderName::from_static("ratelimit-policy"
 const PROBLEM: HeaderValue = HeaderValue::from_static("application/problem+json");
 const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
 
-/// The value of the `Allow` header. It omits CONNECT, the only method that the agent rejects.
+/// The value of the `Allow` header in the agent's 405 responses. It omits CONNECT, the only method
+/// that the agent rejects.
 pub(crate) const METHODS: HeaderValue =
     HeaderValue::from_static("GET, HEAD, POST, PUT, PATCH, DELETE, OPTIONS, TRACE");
 
@@ -49,8 +50,8 @@ pub(crate) const BODY_TIMEOUT: &str = "HTTP/1.1 408 Request Timeout\r\n\
     {\"type\":\"about:blank\",\"title\":\"Request Timeout\",\"status\":408,\
     \"detail\":\"the rest of the request body did not come in time\",\"reason\":\"body_stalled\"}\n";
 
-/// Builds the 503 response for a request that was not admitted to a backend. This is the fail-fast
-/// path.
+/// Builds the 503 response for a request that the agent rejects without contacting the backend, for
+/// example because the backend's breaker is open.
 pub(crate) fn refused(refusal: &Refusal, grpc: bool) -> Response<Body> {
     let face = face(
         StatusCode::SERVICE_UNAVAILABLE,
@@ -93,7 +94,7 @@ pub(crate) fn over_quota(over: &OverQuota, grpc: bool) -> Response<Body> {
     let wait = whole_seconds(over.retry_after);
     let headers = response.headers_mut();
     let mut field = |name, text: String| {
-        // This cannot fail, because the text is always a valid header value.
+        // The conversion cannot fail, because the rate limit text is always a valid header value.
         if let Ok(value) = HeaderValue::from_maybe_shared(Bytes::from(text)) {
             headers.insert(name, value);
         }
@@ -103,13 +104,14 @@ pub(crate) fn over_quota(over: &OverQuota, grpc: bool) -> Response<Body> {
     response
 }
 
-/// The longest time window advertised in the `RateLimit-Policy` header, in seconds. The exception
-/// is a quota so low that this window would not allow one whole request.
+/// The longest time window advertised in the `RateLimit-Policy` header, in seconds. A longer window
+/// is used only if the quota is so low that this one would not allow one whole request.
 const MAX_WINDOW: u64 = 60;
 
-/// Converts a `rate` per second into a pair of integers, (requests, window in seconds). For
-/// example, 2.5 becomes 5 requests per 2 seconds. The request count is rounded down, and the
-/// shortest window with a rounding error below 0.1% is chosen.
+/// Converts a quota's `rate` per second into the two integers of the `RateLimit-Policy` header: a
+/// number of requests and a window in seconds. For example, 2.5 becomes 5 requests per 2 seconds.
+/// The request count is rounded down, and the shortest window with a rounding error below 0.1% is
+/// chosen.
 fn policy(rate: f64) -> (u64, u64) {
     let least = (1.0 / rate).ceil().max(1.0) as u64;
     let within = |window: u64| ((rate * window as f64 + 1e-9) as u64, window);
@@ -120,8 +122,9 @@ fn policy(rate: f64) -> (u64, u64) {
         .unwrap_or_else(|| within(least.max(MAX_WINDOW)))
 }
 
-/// Builds the error response for a failed request. If the request was admitted, `at` holds its
-/// backend and the version of the decision that admitted it.
+/// Builds the error response for a failed request. If the request was admitted to a backend, `at`
+/// holds the backend's name and the version of the decision that admitted the request. Both are
+/// reported to the client.
 pub(crate) fn fault(fault: AgentError, at: Option<(&str, Version)>, grpc: bool) -> Response<Body> {
     // These errors are temporary, so tell the client to retry after a second.
     let wait = matches!(

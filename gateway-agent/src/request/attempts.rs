@@ -34,7 +34,8 @@ use crate::{
     telemetry::request_record::RequestRecord,
 };
 
-/// Charges the request to its quota, admits it to a region, and returns the service's response.
+/// Counts the request against the service's quota, chooses a region whose backend admits it,
+/// forwards it there, and returns the response.
 pub(crate) async fn run(
     context: &Context,
     asked: Box<ClientRequest>,
@@ -96,7 +97,7 @@ pub(crate) async fn forward(
     Ok(answer)
 }
 
-/// The first attempt at a request, with the state needed to handle its response.
+/// The first attempt to send a request to a backend, with the state needed to handle the response.
 struct Begun<'a> {
     attempt: LocalBoxFuture<'a, Attempt>,
     upstream: &'a Upstream,
@@ -109,9 +110,10 @@ struct Begun<'a> {
     pins: Option<Box<NewPins>>,
 }
 
-/// Prepares an admitted request and starts its first attempt.
+/// Picks an endpoint for an admitted request, builds the backend request and starts the first
+/// attempt to send it.
 ///
-/// This is deliberately not an `async fn`, since it never waits. As an `async fn`, its local
+/// This is deliberately not an `async fn`, because it never waits. As an `async fn`, its local
 /// variables would enlarge every request's future, which hyper copies in memory.
 fn begin<'a>(
     trip: &'a Trip<'a>,
@@ -268,8 +270,8 @@ fn upload(trip: &Trip<'_>, body: ClientBody, retention: Option<Retention>) -> Up
     }
 }
 
-/// Returns the timeouts for the first attempt, and passes the client's gRPC deadline on to the
-/// backend.
+/// Returns the timeouts for the first attempt to send a request. If the client set a gRPC deadline,
+/// the timeouts are capped at it, and the deadline is passed on to the backend.
 #[inline]
 fn timeouts(trip: &Trip<'_>, permit: &Permit, request: &mut Request<Upload>) -> Timeouts {
     let timeouts = patience(trip.destination.timeouts, trip.grpc, permit);
@@ -281,9 +283,9 @@ fn timeouts(trip: &Trip<'_>, permit: &Permit, request: &mut Request<Upload>) -> 
     deadline.bound(timeouts)
 }
 
-/// Returns the timeouts for one attempt. gRPC calls get longer timeouts, because they may be
-/// streams. A half-open breaker's trial request does not, because it must finish before the control
-/// plane's permission to send it expires.
+/// Returns the timeouts for one attempt to send a request. gRPC calls get longer timeouts, because
+/// they may be streams. The exception is a trial request that tests a half-open breaker: it must
+/// finish before the control plane's permission to send it expires.
 pub(crate) fn patience(timeouts: Timeouts, grpc: bool, permit: &Permit) -> Timeouts {
     match grpc && !permit.is_trial() {
         true => timeouts.of_call(),
@@ -291,8 +293,9 @@ pub(crate) fn patience(timeouts: Timeouts, grpc: bool, permit: &Permit) -> Timeo
     }
 }
 
-/// Starts one attempt. The future is boxed to keep the enclosing one small: hyper moves each
-/// request's future, and moving kilobytes per request has a measurable cost.
+/// Starts one attempt to send a request to an endpoint. The returned future is boxed to keep the
+/// request's own future small: hyper moves that future, and moving kilobytes per request has a
+/// measurable cost.
 pub(crate) fn send<'a>(
     permit: Permit,
     (upstream, pool): (&Upstream, Rc<Pool>),
@@ -336,8 +339,9 @@ pub(crate) fn conclude(
     answer.map_err(|fault| Rejection::ErrorAt(fault, upstream.name.clone(), decision))
 }
 
-/// Returns the host that the client requested, or the endpoint's own if the client gave none or an
-/// empty one. Also returns whether the `Host` header already has this value.
+/// Returns the host to send to the backend, and a flag that says whether the `Host` header already
+/// has this value. The host is the one that the client requested, or the endpoint's own if the
+/// client's is missing or empty.
 fn client_host(parts: &Parts, pool: &Pool) -> (HeaderValue, bool) {
     let target = parts.uri.authority();
     let target = target.and_then(|target| HeaderValue::from_str(target.as_str()).ok());
@@ -360,7 +364,8 @@ fn as_http2(parts: &mut Parts) -> Result<(), AgentError> {
     Ok(())
 }
 
-/// Converts a request to HTTP/1.1. `host` is given if the `Host` header must be set.
+/// Converts a request to HTTP/1.1 for sending to a backend. If `host` is given, it replaces the
+/// `Host` header.
 #[inline]
 fn as_http1(parts: &mut Parts, body: &Upload, host: Option<&HeaderValue>) {
     if parts.version == http::Version::HTTP_2 {

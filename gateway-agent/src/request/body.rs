@@ -17,7 +17,7 @@ use crate::{
     telemetry::recorded_body::RecordedBody,
 };
 
-/// A response to a client. Boxed, as it is moved often.
+/// A response to a client. It is boxed because it is moved often, and moving a pointer is cheaper.
 pub(crate) type BoxedResponse = Box<Response<Body>>;
 
 /// The body of a response to a client.
@@ -39,8 +39,8 @@ pub(crate) enum Body {
     Gzip(Box<Gzip>),
     /// A gRPC response body whose trailers are watched for the final status.
     CallEnd(Box<CallEnd>),
-    /// No body, because the backend has switched protocols. Holds the backend connection to join to
-    /// the client's.
+    /// No body, because the backend has switched protocols. Holds the upgraded backend connection,
+    /// which is then joined to the client's connection.
     Tunnel(Box<Tunnel>),
 }
 

@@ -11,8 +11,9 @@ use crate::{
 /// The gRPC status code that tells a client that it may retry the call.
 const UNAVAILABLE: u16 = 14;
 
-/// Returns the trailers that end a broken call. Returns `None` if the client is gone or has already
-/// been given a result.
+/// Returns `UNAVAILABLE` trailers for a gRPC response that the backend aborted or left stalled, so
+/// that the client can retry the call. Returns `None` if the client is gone or has already been
+/// given a result.
 pub(crate) fn trailers(broken: &Broken) -> Option<HeaderMap> {
     let (detail, why) = match broken {
         Broken::Reset(_) => ("the backend aborted the response", "reason=reset"),

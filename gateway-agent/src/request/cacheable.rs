@@ -35,21 +35,24 @@ pub(crate) struct Sharing {
     /// A hash of the route and of the changes it makes to requests. Cached responses stay valid
     /// across fleet file changes that leave this hash the same.
     route: u64,
-    /// The request headers that the fleet file uses to distinguish clients.
+    /// The request headers that the fleet file uses to distinguish clients. The cache treats them
+    /// as credentials, because the response may depend on the user.
     credentials: Vec<HeaderName>,
-    /// The service's `harmless_headers`.
+    /// The request headers that the service's `harmless_headers` setting declares not to identify a
+    /// user, so that they do not prevent sharing a cached response.
     harmless: Vec<HeaderName>,
     /// The request headers that the route matches on. They cannot identify a user, because all
     /// requests on the route have the same values in them.
     matched: Vec<HeaderName>,
-    /// Whether every request on the route counts as personal, because the route has an `access`
-    /// check or tells clients apart by their address.
+    /// Whether the cache treats every request on the route as identifying a user. This is the case
+    /// if the route has an `access` check or tells clients apart by their address.
     identifies_all: bool,
 }
 
 impl Sharing {
-    /// Computes the sharing rules for a route's requests to `target`, which is the route's own
-    /// service or the target of a split.
+    /// Works out which clients may share the cached responses to a route's requests. `target` is
+    /// the service that receives the requests: the route's own service or the target of a traffic
+    /// split.
     pub(crate) fn new(entry: RouteEntry<'_>, target: &Service) -> Self {
         if target.fallback.is_none() {
             return Self::default();
@@ -95,8 +98,9 @@ impl Sharing {
         }
     }
 
-    /// Determines what could identify the user of a request. `sent` are the client's headers, and
-    /// `forwarded` are the headers that backends receive.
+    /// Finds anything in a request that could identify its user, which limits whether the cached
+    /// response may be shared. `sent` are the headers from the client, and `forwarded` are the
+    /// headers that backends receive.
     fn identify(
         &self,
         client: &Client,
@@ -140,7 +144,8 @@ impl Sharing {
 pub(crate) enum Identifier {
     /// The route identifies every client, through an `access` check or by client address.
     Route,
-    /// The client has used NTLM or Negotiate on this connection.
+    /// The client has authenticated this connection with NTLM or Negotiate, so every request on it
+    /// identifies that user.
     Connection,
     Certificate,
     Header(HeaderName),
@@ -169,7 +174,8 @@ impl fmt::Display for Identifier {
 }
 
 /// Hashes the route's match conditions, and the settings that change what the backends of `service`
-/// receive.
+/// receive. Cached responses are tied to this hash, so changing any of these settings stops them
+/// from being served.
 fn hash_route(entry: RouteEntry<'_>, service: &Service, hasher: &mut impl Hasher) {
     let route = entry.route;
     (entry.name, &route.hosts, &route.path).hash(hasher);
@@ -229,8 +235,8 @@ impl Question {
                 path: asked.path().to_owned(),
             }));
         }
-        // Only the backend knows what the body of a GET means, so such requests are forwarded
-        // (CVE-2025-4366).
+        // Bypass the cache for a GET that has a body, because only the backend knows how the body
+        // affects the response (CVE-2025-4366).
         if !get || !asked.body.is_end_stream() || is_not_for_caches(&parts.headers) {
             return Self::Other;
         }
@@ -262,8 +268,8 @@ impl Question {
     }
 }
 
-/// Returns whether the request asks for a protocol upgrade or has a precondition that only the
-/// backend can evaluate.
+/// Returns whether the request must bypass the cache because it asks for a protocol upgrade or has
+/// a precondition that only the backend can evaluate.
 fn is_not_for_caches(headers: &HeaderMap) -> bool {
     let names = [
         header::UPGRADE,
@@ -297,7 +303,9 @@ impl Get {
         }
     }
 
-    /// Returns the part of this request that keeps a response out of the cache, if any does.
+    /// Returns the part of this request that may identify a user and so keeps the response out of
+    /// the shared cache. Returns `None` if there is no such part, or if the `response` headers
+    /// explicitly allow sharing.
     pub(crate) fn prevents_sharing(&self, response: &HeaderMap) -> Option<&Identifier> {
         let identifier = self.identifier.as_ref();
         identifier.filter(|_| !keeping::is_marked(&freshness::directives(response)))
@@ -307,14 +315,14 @@ impl Get {
         Asker::new(self.route, &self.headers, self.credentials)
     }
 
-    /// Returns the key for request coalescing. Concurrent requests with the same key may wait for
-    /// one response.
+    /// Returns the key by which concurrent cache misses are grouped, so that requests with the same
+    /// key can wait for one backend response.
     pub(crate) fn flight(&self) -> Key {
         self.key.of_route(self.route)
     }
 
-    /// Returns whether the request is an unconditional, unauthenticated GET for the full response,
-    /// so that it can be coalesced with others.
+    /// Returns whether the request is an unconditional, unauthenticated GET for the full response.
+    /// Only such requests may share one backend response after a cache miss.
     pub(crate) fn is_plain(&self, sent: &HeaderMap) -> bool {
         let names = [
             header::AUTHORIZATION,

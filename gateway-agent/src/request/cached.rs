@@ -42,8 +42,8 @@ use crate::{
     telemetry::request_record::RequestRecord,
 };
 
-/// The minimum age at which a cached response is replaced by a newer one, in a cache that is used
-/// only during outages. The delay avoids copying every response for a busy URL.
+/// How old a cached response must be before a newer one replaces it, if the cache is used only
+/// during outages. The delay avoids copying every response for a busy URL.
 const REPLACE_AFTER: Duration = Duration::from_secs(1);
 
 /// A request's context together with its service's cache.
@@ -81,7 +81,8 @@ pub(crate) async fn run(
     }
 }
 
-/// Describes why the cache forwards a request to a backend, and what depends on the response.
+/// Why the cache forwards a request to a backend, together with the cache entry and the other
+/// requests that depend on the response.
 #[derive(Debug)]
 struct Forward {
     why: &'static str,
@@ -173,7 +174,8 @@ impl Cache {
         self.ask(get, asked, forward, record).await
     }
 
-    /// Revalidates a stale response in the background. At most one such request runs per key.
+    /// Asks the backend in the background whether a stale cached response is still valid, so that
+    /// the client need not wait. At most one such request runs per cache key.
     fn ask_beside(&self, get: Box<Get>, mut asked: Box<ClientRequest>, stored: Arc<Stored>) {
         let Role::Lead(leading) = self.context.core.flights.join(&get.flight()) else {
             return;
@@ -201,7 +203,8 @@ impl Cache {
         self.kept.store.find_for(&get.key, get.asker())
     }
 
-    /// Forwards the request, and falls back to a stale response if that fails.
+    /// Forwards the request to a backend and updates the cache with the response. If forwarding
+    /// fails, serves a cached response instead where one is allowed, even if it is stale.
     async fn ask(
         &self,
         mut get: Box<Get>,
@@ -361,8 +364,8 @@ impl Cache {
     }
 
     /// Refreshes a cached response that the backend confirmed with a 304. Returns the refreshed
-    /// response, and whether it was stored. If it must not be shared with other clients, it is
-    /// served to this client but not stored.
+    /// response, and whether it was stored in the cache. A response that must not be shared with
+    /// other clients is served to this client but not stored.
     fn renew(
         &self,
         get: &Get,
@@ -378,9 +381,9 @@ impl Cache {
             kept.store.invalidate(&get.key);
             return (stored.clone(), false);
         }
-        // If the 304 sets a cookie, only the 304's own cache directives can allow sharing. The
-        // stored directives do not count, because they were sent with a response that did not set
-        // this cookie.
+        // If the 304 response sets a cookie, only its own cache directives can allow sharing it
+        // with other clients. The cached response's directives do not count, because that response
+        // did not set this cookie.
         let marks = match unchanged.contains_key(header::SET_COOKIE) {
             true => freshness::directives(unchanged),
             false => said,
@@ -433,8 +436,8 @@ impl Cache {
     }
 }
 
-/// Adds the cached response's validators to the request, if possible. Returns the response that is
-/// being revalidated.
+/// Makes the request conditional, if possible, so that the backend can confirm the cached response
+/// `found` with a 304. Returns that cached response, or `None` if the request was left unchanged.
 fn validate(
     found: Option<Arc<Stored>>,
     get: &Get,

@@ -9,20 +9,21 @@ use crate::config::host::Host;
 
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 
-/// The number of bytes kept of an `X-Forwarded-For` entry that is not an IP address. An IP address
-/// has at most 45.
+/// The maximum number of bytes that are kept from an `X-Forwarded-For` entry that is not an IP
+/// address. For comparison, an IP address is at most 45 bytes long.
 const MAX_BYTES: usize = 64;
 
-/// Returns the last `X-Forwarded-For` entry that is not a trusted proxy, without its port, or the
-/// first entry if all are trusted. Call this only for requests that come from a trusted proxy.
+/// Returns the original client's address, without its port. This is the last `X-Forwarded-For`
+/// entry that is not a trusted proxy, or the first entry if all are trusted. Call this only for
+/// requests that come from a trusted proxy.
 pub(crate) fn forwarded<'h>(host: &Host, headers: &'h HeaderMap) -> Option<&'h [u8]> {
     let fields = headers.get_all(FORWARDED_FOR).into_iter().rev();
     let hops = fields.flat_map(|field| field.as_bytes().rsplit(|byte| *byte == b','));
     let mut client = None;
     for hop in hops.map(<[u8]>::trim_ascii).filter(|hop| !hop.is_empty()) {
         let Some((address, text)) = parse(hop) else {
-            // Stop at an entry that is not an address, because the client may have forged
-            // everything before it.
+            // The list is read from right to left. Stop at an entry that is not an IP address,
+            // because the client may have forged everything to its left.
             return Some(&hop[..hop.len().min(MAX_BYTES)]);
         };
         client = Some(text.as_bytes());

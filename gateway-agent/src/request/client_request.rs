@@ -24,9 +24,11 @@ pub(crate) struct Client {
     pub(crate) key: ShedKey,
     /// The scheme that the client used (`http` or `https`), as a header value to send to backends.
     pub(crate) scheme: HeaderValue,
-    /// Whether the client is a trusted proxy.
+    /// Whether the client is a trusted proxy, whose `Forwarded` and `X-Forwarded-*` headers are
+    /// accepted.
     pub(crate) trusted: bool,
-    /// The host settings that were active when the client connected.
+    /// The settings from the agent's host file that were active when the client connected. Later
+    /// reloads do not affect this connection.
     pub(crate) host: Arc<Host>,
     pub(crate) ties: Ties,
     /// Whether the client presented a certificate in the TLS handshake.
@@ -64,7 +66,7 @@ impl Client {
     }
 }
 
-/// A client's request. Boxed from its arrival on, because it is moved often.
+/// A request received from a client. It is boxed as soon as it arrives, because it is moved often.
 #[derive(Debug)]
 pub(crate) struct ClientRequest {
     pub(crate) parts: Parts,
@@ -80,10 +82,11 @@ pub(crate) struct ClientRequest {
 }
 
 impl ClientRequest {
-    /// Returns the request's class. Each class has its own baseline (normal) latency, so that a
-    /// request is compared only with similar requests.
+    /// Returns the request's class, which is derived from its method, path and body size. Each
+    /// class has its own baseline (normal) latency, so that a request's latency is compared only
+    /// with that of similar requests.
     pub(crate) fn class(&self) -> RequestClass {
-        // gRPC requests declare no length and are small, so they are classed as having no body.
+        // Classify gRPC requests as having no body, because they declare no length and are small.
         let body = match self.grpc {
             true => Some(0),
             false => http_body::Body::size_hint(&self.body).exact(),

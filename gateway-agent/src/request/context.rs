@@ -20,7 +20,8 @@ pub(crate) struct Context {
     pub(crate) table: Rc<Table>,
     pub(crate) client: Rc<Client>,
     pub(crate) destination: Rc<Destination>,
-    /// The route's original destination, set if a traffic split has chosen a different one.
+    /// The destination that the route would normally use. Set only if a traffic split has sent the
+    /// request to a different service.
     pub(crate) split_from: Option<Rc<Destination>>,
 }
 
@@ -48,14 +49,14 @@ impl Context {
             done = caller.watch(work) => Some(done),
             () = end.begun() => None,
         };
-        // If shutdown has reached its final moment, reject the request even though its wait
-        // succeeded. Other requests free their concurrency slots as they finish, but a request
-        // forwarded this late would be cut off.
+        // If the time allowed for shutting down is almost over, reject the request even though its
+        // wait succeeded. Finishing requests may still free a concurrency slot for it, but a
+        // request forwarded this late would be cut off.
         done.filter(|_| !end.has_begun())
             .ok_or(AgentError::ShuttingDown)
     }
 
-    /// Returns a copy of this context with a different destination.
+    /// Returns a copy of this request context that sends the request to `destination` instead.
     pub(crate) fn towards(&self, destination: &Rc<Destination>) -> Self {
         Self {
             destination: destination.clone(),

@@ -37,7 +37,9 @@ impl Counting {
         Self { answers, in_force }
     }
 
-    /// Starts counting a request. `route` is the number of the route that actually handles it.
+    /// Starts tracking a request for the per-route outcome statistics. `route` is the number of the
+    /// route that actually handles the request. During a rollout, the request is instead counted
+    /// under the route that the active fleet file would choose.
     #[inline]
     pub(super) fn begin(
         &self,
@@ -71,7 +73,8 @@ impl Counting {
     }
 }
 
-/// Classifies a response, other than a rejection by the agent, as served, failed or a client error.
+/// Classifies a response for the per-route statistics as served, failed or a client error. Not for
+/// responses with which the agent itself rejects a request.
 #[inline]
 pub(super) fn answer_of(response: &BoxedResponse, grpc: bool) -> Answer {
     let (status, fields) = (response.status(), response.headers());

@@ -29,7 +29,8 @@ const GRAIN: Duration = Duration::from_millis(1);
 pub(crate) struct Deadline {
     arrived: Instant,
     pub(crate) at: Instant,
-    /// Whether the client can receive trailers. Over HTTP/1.1 they are usually lost.
+    /// Whether the client can receive trailers, and so can be sent a gRPC status at the deadline.
+    /// Over HTTP/1.1, trailers are usually lost.
     pub(crate) trailers: bool,
 }
 
@@ -47,8 +48,8 @@ impl Deadline {
         })
     }
 
-    /// Returns the deadline of a request if it is a gRPC call. Few requests have one, so it is
-    /// boxed to keep every request's future small.
+    /// Returns the request's deadline, if it is a gRPC call with a `grpc-timeout` header. The
+    /// deadline is boxed to keep every request's future small, because few requests have one.
     #[inline]
     pub(crate) fn of_request(asked: &ClientRequest) -> Option<Box<Self>> {
         asked
@@ -80,7 +81,8 @@ impl Deadline {
         }
     }
 
-    /// Sets `grpc-timeout` in the backend request to the time remaining.
+    /// Sets the backend request's `grpc-timeout` header to the time left until the deadline, so
+    /// that the backend does not work on an expired call.
     pub(crate) fn pass_on(self, headers: &mut HeaderMap) {
         if self.arrived.elapsed() < GRAIN {
             return;

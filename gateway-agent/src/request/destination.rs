@@ -31,8 +31,8 @@ pub(crate) struct Destination {
     pub(crate) number: usize,
     /// The route's filters, or `None` if it has none.
     pub(crate) filters: Option<Filters>,
-    /// Whether the destination is part of a traffic split, so that its outcomes are compared with
-    /// those of another version.
+    /// Whether the route divides its traffic between versions of a service. If so, this
+    /// destination's request outcomes are compared with those of another version.
     pub(crate) is_split: bool,
     /// The rules that give each request its priority and its shed key, a value such as a user ID by
     /// which requests are grouped for load shedding.
@@ -45,7 +45,8 @@ pub(crate) struct Destination {
     pub(crate) fixed_connect: bool,
     /// How long a request may wait while no endpoint accepts connections.
     pub(crate) wait_for_endpoint: Option<Duration>,
-    /// The HTTP statuses that are retried. If empty, the default statuses apply.
+    /// The HTTP response statuses for which a request is retried. If the list is empty, the default
+    /// statuses are retried.
     pub(crate) retry_statuses: Box<[u16]>,
     /// The maximum size of a request body, in bytes.
     pub(crate) max_request_bytes: Option<u64>,
@@ -53,11 +54,11 @@ pub(crate) struct Destination {
     pub(crate) upgrades: Box<[String]>,
     /// Whether any backend receives a different host, path or headers than the client sent.
     pub(crate) renames: bool,
-    /// Whether paths are forwarded without normalisation.
+    /// Whether request paths are forwarded exactly as the client sent them, without normalisation.
     pub(crate) as_it_came: bool,
-    /// Whether another route protects other paths on the same servers with an access rule that this
-    /// route lacks. If so, headers that override the path are removed even from trusted proxies,
-    /// because they could bypass that rule.
+    /// Whether this route shares its servers with another route that has an access rule that this
+    /// route lacks. If so, headers that override the request path are removed even if a trusted
+    /// proxy sent them, because they could be used to reach the other route's protected paths.
     pub(crate) is_beside_guard: bool,
     pub(crate) repeatable: Repeatable,
     pub(crate) sharing: Sharing,
@@ -108,7 +109,8 @@ impl Builder<'_> {
             .map(Rc::new)
     }
 
-    /// Builds the destination for a route's requests that go to the service `name`.
+    /// Precomputes the settings that the route `entry` needs to send its requests to the service
+    /// `name`.
     fn destination(
         &self,
         entry: RouteEntry<'_>,

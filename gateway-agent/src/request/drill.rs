@@ -1,5 +1,6 @@
-//! Injects a drill's fault into an admitted request. The fault looks like a real backend failure,
-//! so that the drill also exercises everything that reacts to one.
+//! Injects a fault into an admitted request during a drill (a deliberate failure test). The fault
+//! looks like a real backend failure, so that the drill also exercises everything that reacts to
+//! real failures.
 
 use std::{rc::Rc, time::Duration};
 
@@ -22,7 +23,8 @@ use crate::{
     request::{agent_error::AgentError, upgrade::Upgrade},
 };
 
-/// Fails or delays a request as the drill specifies. A delayed request is then forwarded normally.
+/// Fails or delays a request as a drill (a deliberate failure test) specifies. A delayed request is
+/// then forwarded normally.
 pub(crate) async fn rehearse(
     mut permit: Permit,
     fault: steering::Fault,
@@ -34,7 +36,8 @@ pub(crate) async fn rehearse(
     let (kind, waited) = match fault {
         steering::Fault::Error => (FailureKind::Http5xx, Duration::ZERO),
         steering::Fault::Dead => (FailureKind::Connect, Duration::ZERO),
-        // A delay that exceeds the timeout becomes a timeout, and the request is never forwarded.
+        // If the injected delay would exceed the timeout for response headers, simulate that
+        // timeout instead, and never forward the request.
         steering::Fault::Delay(by) if by >= timeouts.response_headers => {
             sleep(timeouts.response_headers).await;
             (FailureKind::Timeout, timeouts.response_headers)
@@ -66,7 +69,8 @@ pub(crate) async fn rehearse(
     }
 }
 
-/// Returns whether a real failure of this `kind` would be retried.
+/// Returns whether a real failure of this `kind` would be retried, so that a simulated failure can
+/// be treated in the same way.
 fn is_worth_it(kind: FailureKind, call: Call<'_>) -> bool {
     let is_listed =
         |retry: &Retry| call.trip.may_retry_answer() && retry.grpc_codes.contains(&UNAVAILABLE);

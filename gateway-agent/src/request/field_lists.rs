@@ -9,13 +9,14 @@ pub(crate) const FORWARDED_PREFIX: HeaderName = HeaderName::from_static("x-forwa
 
 /// The request headers that are never forwarded, even from a trusted proxy.
 pub(super) static NEVER: [HeaderName; 3] = [
-    // The agent handles `Expect` itself.
+    // `Expect` is not forwarded, because the agent handles it itself.
     header::EXPECT,
-    // This header tells a backend who a client certificate belongs to. Only the agent could verify
-    // that, and it never sets the header, so any incoming value is unverified.
+    // Never forwarded, because this header tells a backend who a client certificate belongs to.
+    // Only the agent could verify that, and it never sets the header, so any incoming value is
+    // unverified.
     HeaderName::from_static("x-forwarded-client-cert"),
-    // CGI turns this header into `HTTP_PROXY`, which makes libraries send their requests to that
-    // address (CVE-2016-5385).
+    // Never forwarded, because CGI turns this header into the variable `HTTP_PROXY`, which makes
+    // libraries send their requests to the address in it (CVE-2016-5385).
     HeaderName::from_static("proxy"),
 ];
 
@@ -56,7 +57,7 @@ pub(super) static HOP_BY_HOP: [(OfConnection, HeaderName); 6] = [
     (OfConnection::Te, header::TE),
 ];
 
-/// The header list that a header name belongs to.
+/// The category of a header name, which determines whether the header is forwarded.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Group {
     /// A hop-by-hop header, listed in [`HOP_BY_HOP`].
@@ -68,8 +69,9 @@ pub(super) enum Group {
     Other,
 }
 
-/// Returns the list that `name` belongs to. This runs for every header of every message, so it uses
-/// a `match`, which rules out most names by length alone.
+/// Returns the category of the header `name`, which determines whether it is forwarded. This runs
+/// for every header of every message, so it uses a `match`, which rules out most names by length
+/// alone.
 pub(super) fn group(name: &HeaderName) -> Group {
     match name.as_str() {
         "connection" => Group::HopByHop(OfConnection::Connection),
@@ -85,8 +87,9 @@ pub(super) fn group(name: &HeaderName) -> Group {
     }
 }
 
-/// A bit set of the [`HOP_BY_HOP`] headers that a message has. It is built in one pass over the
-/// header names, because each map lookup would cost a hash.
+/// A mask with one bit for each hop-by-hop header in [`HOP_BY_HOP`], set if a message has that
+/// header. It is built in one pass over the header names, because looking up each header would cost
+/// a hash.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct HopByHop(u8);
 
@@ -107,7 +110,8 @@ impl HopByHop {
         self.0 & 1 << field as u8 != 0
     }
 
-    /// Removes the hop-by-hop headers in this set, and the headers that `Connection` names.
+    /// Removes from `headers` the hop-by-hop headers that this mask records, and any headers listed
+    /// in `Connection`.
     pub(crate) fn strip(self, headers: &mut HeaderMap) {
         let named = match self.has(OfConnection::Connection) {
             true => connection_options(headers),
@@ -129,7 +133,8 @@ pub(crate) fn strip_hop_by_hop(headers: &mut HeaderMap) {
 /// that the backend must receive, because a client could otherwise get that header stripped by
 /// naming it in `Connection`.
 pub(crate) fn remove_connection_options(headers: &mut HeaderMap) {
-    // Keep `Host` and the hop-by-hop headers for now, because later steps still read them.
+    // Keep `Host` and the hop-by-hop headers even if `Connection` lists them, because later steps
+    // still read them.
     let is_end_to_end =
         |name: &&HeaderName| !matches!(group(name), Group::HopByHop(_)) && **name != header::HOST;
     for name in connection_options(headers).iter().filter(is_end_to_end) {
@@ -151,7 +156,8 @@ pub(crate) fn connection_options(headers: &HeaderMap) -> Vec<HeaderName> {
     names.collect()
 }
 
-/// Returns whether a `Connection` token is `close` or `keep-alive`, which name no header to remove.
+/// Returns whether a token in the `Connection` header is `close` or `keep-alive`. Unlike other
+/// tokens, these two do not name a header to remove.
 fn is_about_connection(token: &[u8]) -> bool {
     token.eq_ignore_ascii_case(b"close") || token.eq_ignore_ascii_case(b"keep-alive")
 }

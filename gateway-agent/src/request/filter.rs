@@ -59,8 +59,8 @@ enum Filter {
 #[derive(Debug)]
 pub(crate) struct Filters {
     all: Box<[Filter]>,
-    /// The number of filters at the start of the list, up to and including `access`. `identify`
-    /// runs these, and `on_request` runs the rest.
+    /// The number of filters at the start of the list, up to and including the `access` filter. The
+    /// method `identify` runs these filters, and `on_request` runs the rest.
     identifying: usize,
 }
 
@@ -81,14 +81,16 @@ impl From<AgentError> for Stop {
 /// The result of a filter's `on_request`: either immediate, or a future to await.
 enum Step<'a> {
     Done(Result<(), Stop>),
-    /// The filter must wait. The future is boxed, so that only requests that wait pay for it.
+    /// The filter cannot decide yet, and this future delivers its result. The future is boxed, so
+    /// that it takes up memory only for requests that must wait.
     Waits(LocalBoxFuture<'a, Result<(), Stop>>),
 }
 
 /// Information about a request that filters save for processing its response.
 #[derive(Debug, Default)]
 pub(crate) struct Notes {
-    /// The saved information that few requests need. It is boxed to keep this struct small.
+    /// The less common information that filters save for the response, such as cookies and the
+    /// request ID. It is boxed to keep this struct small, because few requests need it.
     more: Option<Box<More>>,
     gzip: gzip::Asked,
 }
@@ -114,8 +116,8 @@ impl Notes {
         self.more.as_ref()?.request_id.as_ref()
     }
 
-    /// Records that the request passed the `access` check of `route`, and is moving to another
-    /// route.
+    /// Records that the request passed the `access` check of `route` before being rerouted, so that
+    /// the next route need not repeat the same authentication.
     pub(crate) fn come_from(&mut self, route: &Rc<Destination>) {
         self.more().first_route = Some(route.clone());
     }
@@ -164,9 +166,9 @@ impl Notes {
 }
 
 impl Filters {
-    /// Runs the filters up to and including `access` on a routed request. `checked` is the result
-    /// of validating the request against its route. If that failed, only the filters needed for the
-    /// error response run.
+    /// Runs the route's first filters, up to and including the `access` check. `checked` is the
+    /// result of validating the request against its route. If validation failed, only the filters
+    /// that the error response needs (request ID and CORS) are run.
     pub(crate) fn identify(
         &self,
         context: &Context,
@@ -183,7 +185,8 @@ impl Filters {
         )
     }
 
-    /// Runs `on_request` for the filters that come after `access`.
+    /// Runs the route's remaining filters on a request that has passed the `access` check. Any of
+    /// them may respond to the request or reject it.
     pub(crate) fn on_request(
         &self,
         context: &Context,
@@ -211,7 +214,7 @@ impl Filters {
         Ok(())
     }
 
-    /// Applies the route's `request_headers` setting.
+    /// Changes the request's `headers` as the route's `request_headers` setting specifies.
     pub(crate) fn change_request_headers(&self, headers: &mut HeaderMap) {
         for filter in &self.all {
             if let Filter::RequestHeaders(changes) = filter {

@@ -9,7 +9,9 @@ use http_body::Body;
 
 use crate::serve::framing::CHUNKED;
 
-/// Adds `Content-Length` or `Transfer-Encoding`, if missing.
+/// Adds the framing header that an HTTP/1.1 backend needs, if it is missing:
+/// `Transfer-Encoding: chunked` for a body of unknown length, or `Content-Length: 0` for a POST,
+/// PUT or PATCH without a body.
 pub(crate) fn say_length(method: &Method, headers: &mut HeaderMap, body: &impl Body) {
     if !body.is_end_stream() {
         if body.size_hint().exact().is_none()

@@ -1,5 +1,6 @@
-//! Moves a hanging request to another region when the circuit breaker of its current region opens.
-//! The request keeps waiting in its current region until another one has admitted it.
+//! Moves a request that is still waiting for its response to another region, when the circuit
+//! breaker of its current region opens. The request keeps waiting in its current region until
+//! another region has admitted it.
 
 use std::time::Duration;
 
@@ -13,7 +14,8 @@ use crate::request::trip::Trip;
 /// closes the breaker again within this time.
 const SHUT_FOR: Duration = Duration::from_secs(1);
 
-/// What a waiting request has observed about its region's breaker.
+/// Tracks how long a region's breaker has been open while a request waits for a response from that
+/// region, in order to decide when to move the request elsewhere.
 #[derive(Debug, Default)]
 pub(crate) enum ShutWatch {
     #[default]
@@ -42,9 +44,9 @@ impl ShutWatch {
 }
 
 impl Trip<'_> {
-    /// Tries to get the request admitted to another region, excluding the region of `permit` and
-    /// those in `refused`. Regions whose breaker is open are also skipped, because they could
-    /// accept the request only as a trial to test their recovery.
+    /// Tries to get a permit from another region for a request that is hanging in the region of
+    /// `permit`. Skips the regions in `refused`. Also skips regions whose breaker is open, because
+    /// they could accept the request only as a trial to test their recovery.
     pub(crate) fn leave(
         &self,
         permit: &Permit,
@@ -63,8 +65,9 @@ impl Trip<'_> {
         gate.readmit(self.service(), &self.info, permit.backend(), &out)
     }
 
-    /// Like `leave`, but charges the move to the retry budget, because the first backend may still
-    /// be working on the request.
+    /// Tries to get a permit from another region for a hanging request, as `leave` does. The move
+    /// is charged to the retry budget, because the first backend may still be working on the
+    /// request.
     pub(crate) fn leave_paid(
         &self,
         permit: &Permit,

@@ -1,13 +1,14 @@
-//! Detects and removes header names that backends may confuse with protected ones.
+//! Detects and removes header names that a backend may confuse with headers that only the agent or
+//! a trusted proxy may set.
 //!
-//! CGI and similar interfaces treat `_` as `-` (RFC 3875 §4.1.18), and some do so for all
-//! punctuation. `X_Real_IP` would then be read as `X-Real-IP`, which only the gateway or a trusted
-//! proxy may set.
+//! CGI and similar interfaces treat `_` as `-` (RFC 3875 §4.1.18), and some treat all punctuation
+//! that way. A client's `X_Real_IP` would then be read as `X-Real-IP`.
 
 use http::{HeaderMap, HeaderName};
 use response_cache::sharing::is_read_as;
 
-/// The protected header names, which clients must not imitate with a different spelling.
+/// The framing and forwarding headers that the agent controls. Clients must not imitate them with a
+/// different spelling, such as `x_real_ip`.
 static OWNED: [&str; 13] = [
     "content-length",
     "grpc-timeout",
@@ -24,11 +25,12 @@ static OWNED: [&str; 13] = [
     "x-real-ip",
 ];
 
-/// A bit set of the lengths of the `OWNED` names. Most request headers can be ruled out by their
-/// length alone.
+/// A mask in which bit n is set if a header name in `OWNED` has n characters. It rules out most
+/// request headers without comparing strings.
 static LENGTHS: u32 = lengths(&OWNED);
 
-/// Returns a bit set of the lengths of `names`.
+/// Returns a mask in which bit n is set if one of `names` has n characters. The mask rules out most
+/// headers without comparing strings.
 pub(super) const fn lengths(names: &[&str]) -> u32 {
     let (mut lengths, mut at) = (0, 0);
     while at < names.len() {
@@ -38,8 +40,9 @@ pub(super) const fn lengths(names: &[&str]) -> u32 {
     lengths
 }
 
-/// Returns whether a server may read `name` as one of `names`. The last argument is the result of
-/// [`lengths`] for `names`.
+/// Returns whether a server that treats any punctuation as `-` would read the header `name` as one
+/// of `names`. To speed up the check, the last argument must be the mask that [`lengths`] computes
+/// for `names`.
 #[inline]
 pub(super) fn passes_for(name: &HeaderName, names: &[&str], lengths: u32) -> bool {
     let name = name.as_str().as_bytes();
@@ -54,13 +57,15 @@ pub(super) fn passes_for(name: &HeaderName, names: &[&str], lengths: u32) -> boo
         .any(|known| name.len() == known.len() && name.iter().zip(known.as_bytes()).all(same))
 }
 
-/// Returns whether a backend could mistake the header `name` for one of [`OWNED`].
+/// Returns whether `name` is an alternative spelling, such as `x_real_ip`, that a backend could
+/// mistake for one of the headers that the agent controls ([`OWNED`]).
 pub(crate) fn is_disguised(name: &HeaderName) -> bool {
     let odd = |byte: u8| !byte.is_ascii_alphanumeric() && byte != b'-';
     passes_for(name, &OWNED, LENGTHS) && name.as_str().bytes().any(odd)
 }
 
-/// Removes headers that a backend could mistake for one of `names`. Exact matches are kept.
+/// Removes headers that a backend could mistake for one of `names` because they differ only in
+/// punctuation, such as `_` for `-`. Headers that match one of `names` exactly are kept.
 pub(crate) fn strip_aliases<'n>(
     headers: &mut HeaderMap,
     names: impl Iterator<Item = &'n HeaderName> + Clone,
@@ -74,7 +79,8 @@ pub(crate) fn strip_aliases<'n>(
     }
 }
 
-/// Removes all headers that a backend could mistake for one of [`OWNED`].
+/// Removes all headers with an alternative spelling, such as `x_real_ip`, that a backend could
+/// mistake for one of the headers that the agent controls ([`OWNED`]).
 pub(crate) fn strip_disguised(headers: &mut HeaderMap) {
     let disguised = headers.keys().filter(|name| is_disguised(name));
     for name in disguised.cloned().collect::<Vec<_>>() {

@@ -18,8 +18,8 @@ use crate::{
     serve::framing::CHUNKED,
 };
 
-/// This agent's entry in `Via`. It contains the agent's name, so agents can be chained and
-/// loops are detected.
+/// The entry that this agent adds to the `Via` header. The entry contains the agent's name, so that
+/// a request can pass through several agents, while a loop back to the same agent is detected.
 #[derive(Debug)]
 pub(crate) struct Via {
     http10: HeaderValue,
@@ -36,7 +36,8 @@ impl Via {
             || "rampmeter".to_owned(),
             |agent| format!("rampmeter-{agent}"),
         );
-        // The fallback is never used, because agent names contain only token characters.
+        // The fallback value `1.1 rampmeter` is never used, because agent names contain only
+        // characters that are valid in a header.
         let field = |version| HeaderValue::try_from(format!("{version} {pseudonym}"));
         let field = |version| field(version).unwrap_or(HeaderValue::from_static("1.1 rampmeter"));
         Self {
@@ -77,8 +78,8 @@ pub(crate) const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarde
 /// The header that tells the backend which scheme the client used: `http` or `https`.
 pub(crate) const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 pub(crate) const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
-/// Trims whitespace around header values, which HTTP/2 clients would treat as malformed (RFC 9113
-/// §8.2.1).
+/// Trims whitespace around header values, because HTTP/2 clients treat a value with leading or
+/// trailing whitespace as malformed (RFC 9113 §8.2.1).
 pub(crate) fn trim_values(headers: &mut HeaderMap) {
     for value in headers.values_mut() {
         let trimmed = value.as_bytes().trim_ascii();
@@ -111,9 +112,11 @@ fn codings_of_content(headers: &HeaderMap) -> Option<HeaderValue> {
     (!plain).then(|| codings.clone())
 }
 
-/// Prepares a client's request headers for a backend. `Forwarded` and `X-Forwarded-*` from ordinary
-/// clients are replaced. Those from a trusted proxy are kept, and the proxy is appended. Returns
-/// whether any header had to be removed or rewritten.
+/// Prepares a client's request headers for a backend. Returns whether any header had to be removed
+/// or rewritten.
+///
+/// The `Forwarded` and `X-Forwarded-*` headers of an ordinary client are replaced. If the client is
+/// a trusted proxy, its values are kept and its own address is appended.
 pub(crate) fn prepare_request(
     headers: &mut HeaderMap,
     client: &Client,
@@ -144,7 +147,8 @@ pub(crate) fn join_cookies(headers: &mut HeaderMap) {
     }
 }
 
-/// Returns whether [`clean`] must remove or rewrite this header.
+/// Returns whether this request header, such as a hop-by-hop header, must be removed or rewritten
+/// by [`clean`] before the request goes to a backend.
 fn is_for_us(name: &HeaderName, value: &HeaderValue) -> bool {
     group(name) != Group::Other
         || is_disguised(name)
@@ -173,8 +177,8 @@ fn clean(headers: &mut HeaderMap, trusted: bool) {
     let codings = codings_of_content(headers);
     strip_hop_by_hop(headers);
     if let Some(codings) = codings {
-        // A backend that does not support the coding may misjudge where the body ends, so do not
-        // reuse the connection.
+        // Forward the client's `Transfer-Encoding`, but close the backend connection afterwards,
+        // because a backend that does not support the coding may misjudge where the body ends.
         headers.insert(header::TRANSFER_ENCODING, codings);
         headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
     }
@@ -219,11 +223,13 @@ fn replace_claims(headers: &mut HeaderMap, client: &Client, host: &HeaderValue) 
     headers.insert(FORWARDED_HOST, host.clone());
 }
 
-/// Returns a trusted proxy's `Forwarded` header with an entry for that proxy appended (RFC 7239
-/// §4), or `None` if it sent no such header.
+/// Appends the address of the trusted proxy that sent this request to the request's `Forwarded`
+/// list (RFC 7239 §4), and returns the new header value. Returns `None` if the request has no
+/// `Forwarded` header.
 fn forwarded(headers: &HeaderMap, client: &Client, host: &HeaderValue) -> Option<HeaderValue> {
     headers.get(header::FORWARDED)?;
-    // IPv6 addresses must be in brackets, and values that contain a colon must be quoted.
+    // Format the client's address for the `Forwarded` header, in which an IPv6 address must be in
+    // brackets and any value with a colon must be quoted.
     let address = client.address.to_str().ok()?;
     let address = match address.contains(':') {
         true => format!("\"[{address}]\""),
@@ -240,7 +246,8 @@ fn forwarded(headers: &HeaderMap, client: &Client, host: &HeaderValue) -> Option
 fn extend_claims(headers: &mut HeaderMap, client: &Client, host: &HeaderValue) {
     let before = headers.get_all(FORWARDED_FOR).iter();
     let hops = before.chain([&client.address]).map(HeaderValue::as_bytes);
-    // Send the list as a single header, because many backends read only the first.
+    // Join all `X-Forwarded-For` addresses into one header, because many backends read only the
+    // first header with that name.
     let list = hops.collect::<Vec<_>>().join(&b", "[..]);
     let list = HeaderValue::from_maybe_shared(Bytes::from(list));
     headers.insert(FORWARDED_FOR, list.unwrap_or(client.address.clone()));

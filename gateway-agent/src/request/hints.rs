@@ -1,6 +1,6 @@
 //! Forwards 103 Early Hints (RFC 8297), which list the resources that a page will need before the
-//! page itself is ready. HTTP libraries may mistake a hint for the final response, so only browsers
-//! that navigate to a page over HTTP/2 get them.
+//! page itself is ready. Hints are sent only to browsers that navigate to a page over HTTP/2,
+//! because HTTP libraries may mistake a hint for the final response.
 
 use http::{HeaderValue, Method, Request, StatusCode, request::Parts};
 use hyper::ext::on_informational;
@@ -13,7 +13,8 @@ use crate::{
 /// The maximum number of Early Hints responses queued for one request.
 const MAX_WAITING: usize = 4;
 
-/// Returns whether the request is a browser's navigation to a page.
+/// Returns whether the request is a browser's navigation to a page. Only such requests are sent 103
+/// Early Hints, because other clients may mistake a hint for the final response.
 pub(crate) fn are_welcome(asked: &Parts) -> bool {
     let mode = || asked.headers.get("sec-fetch-mode");
     asked.method == Method::GET && mode() == Some(&HeaderValue::from_static("navigate"))
@@ -25,7 +26,7 @@ pub(crate) fn pass_on(request: &mut Request<Upload>, client: Voice) {
     let (sender, mut hints) = mpsc::channel(MAX_WAITING);
     on_informational(request, move |response| {
         if response.status() == StatusCode::EARLY_HINTS {
-            // Excess hints are dropped.
+            // Queue the hint for the client, or drop the hint if the queue is full.
             let _ = sender.try_send(response.headers().clone());
         }
     });

@@ -13,8 +13,8 @@ use crate::request::{
 const REASON: HeaderValue = HeaderValue::from_static("reason=max_forwards");
 const MESSAGE: HeaderValue = HeaderValue::from_static("message/http");
 
-/// The request headers that a TRACE response echoes. Other headers may contain secrets (RFC 9110
-/// §9.3.8).
+/// The request headers that the agent echoes in its response to a TRACE request. Other headers are
+/// left out because they may contain secrets (RFC 9110 §9.3.8).
 static REPEATED: [HeaderName; 4] = [
     header::HOST,
     header::MAX_FORWARDS,
@@ -22,8 +22,9 @@ static REPEATED: [HeaderName; 4] = [
     header::FORWARDED,
 ];
 
-/// Decrements `Max-Forwards`, or returns the agent's own response if it is already zero. An invalid
-/// value is forwarded unchanged.
+/// Decrements the `Max-Forwards` header of an OPTIONS or TRACE request. If the value is already
+/// zero, the request must not be forwarded, so this returns the agent's own response. An invalid
+/// value is left unchanged.
 pub(crate) fn count_down(parts: &mut Parts) -> Option<BoxedResponse> {
     if !matches!(parts.method, Method::OPTIONS | Method::TRACE) {
         return None;
@@ -31,7 +32,7 @@ pub(crate) fn count_down(parts: &mut Parts) -> Option<BoxedResponse> {
     let left = parts.headers.get(header::MAX_FORWARDS)?.as_bytes();
     let digits = !left.is_empty() && left.iter().all(u8::is_ascii_digit);
     let left = std::str::from_utf8(left).ok().filter(|_| digits)?;
-    // A value that overflows is treated as `u64::MAX`.
+    // Subtract one hop from `Max-Forwards`. A value too large to parse is treated as `u64::MAX`.
     match left.parse::<u64>().unwrap_or(u64::MAX).checked_sub(1) {
         Some(left) => {
             parts.headers.insert(header::MAX_FORWARDS, left.into());

@@ -1,4 +1,5 @@
-//! Decides which failures a cached response may replace (`stale-if-error`).
+//! Decides for which failures the client may get a stale cached response instead of the error
+//! (`stale-if-error`).
 
 use futures_util::FutureExt;
 use http::StatusCode;
@@ -6,11 +7,12 @@ use http_body_util::BodyExt;
 
 use crate::request::{agent_error::AgentError, body::Body, rejection::Rejection};
 
-/// The maximum number of frames read from a discarded error response, so that its connection can be
-/// reused.
+/// The maximum number of body frames to read from an error response that is being discarded.
+/// Reading the body to its end allows the backend connection to be reused.
 const LEFTOVERS: usize = 16;
 
-/// Returns whether RFC 5861 §4 allows a stale response in place of this status.
+/// Returns whether `status` is a server error that the agent may replace with a stale cached
+/// response (RFC 5861 §4).
 pub(crate) fn is_failure(status: StatusCode) -> bool {
     matches!(status.as_u16(), 500 | 502 | 503 | 504)
 }
@@ -44,8 +46,9 @@ pub(crate) fn is_forwarded(rejection: &Rejection) -> bool {
     matches!(rejection, Rejection::ErrorAt(fault, ..) if !matches!(fault, AgentError::Limit | AgentError::NoEndpoints))
 }
 
-/// Reads what has already arrived of a discarded error response's body, so that its connection can
-/// be reused. Opening new connections during an outage would be too expensive.
+/// Drains the body of an error response that is being discarded, as far as the body has already
+/// arrived. This lets the backend connection be reused, because opening new connections during an
+/// outage would be too expensive.
 pub(crate) fn finish(mut body: Body) {
     for _ in 0..LEFTOVERS {
         if !matches!(body.frame().now_or_never(), Some(Some(Ok(_)))) {

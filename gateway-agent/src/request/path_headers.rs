@@ -11,7 +11,8 @@ use http::{HeaderMap, HeaderName};
 use crate::request::header_aliases::{lengths, passes_for};
 
 static NAMES: [&str; 19] = [
-    // gunicorn copies these CGI variables from a local proxy's headers.
+    // gunicorn takes the path variables `PATH_INFO` and `SCRIPT_NAME` from these headers if the
+    // request comes from a local proxy.
     "path-info",
     "script-name",
     // WSGI and Plack middleware use these headers to remove a prefix from the path, and Pyramid
@@ -20,8 +21,8 @@ static NAMES: [&str; 19] = [
     "x-script-name",
     "x-traversal-path",
     "x-vhm-root",
-    // IIS's rewrite modules set these headers. Symfony, Zend and Yii have trusted them even when
-    // not running on IIS.
+    // IIS's URL rewrite modules report the original URL in these headers. Symfony, Zend and Yii
+    // have taken the path from them even when not running on IIS.
     "iis-wasurlrewritten",
     "unencoded-url",
     "x-original-url",
@@ -42,8 +43,9 @@ static NAMES: [&str; 19] = [
 
 static LENGTHS: u32 = lengths(&NAMES);
 
-/// Returns whether `name` is a header that overrides the path, with any punctuation in place of its
-/// hyphens.
+/// Returns whether `name` is a header, such as `x-original-url`, that makes some backends serve a
+/// different path from the one requested. Spellings with other punctuation in place of the hyphens
+/// match too.
 #[inline]
 pub(crate) fn overrides_path(name: &HeaderName) -> bool {
     passes_for(name, &NAMES, LENGTHS)

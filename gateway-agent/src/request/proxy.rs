@@ -57,8 +57,8 @@ pub(crate) async fn serve(
     record.respond(response)
 }
 
-/// Builds the error response for a request that was rejected at the connection level. `refused`
-/// describes the request if it could not be parsed.
+/// Builds the error response for a request that the connection handling code rejected before
+/// routing. If the request could not be parsed, `refused` describes it for the access log.
 pub(crate) fn refuse(
     core: &Core,
     client: &Client,
@@ -190,7 +190,8 @@ async fn handle(
             .as_ref()
             .filter(|_| asked.upgrade.is_none())
         {
-            // Few services have a cache, so this future is boxed to keep the common one small.
+            // Serve the request through the service's response cache. Few services have a cache, so
+            // this future is boxed to avoid enlarging the future of every request.
             Some(kept) => Box::pin(cached::run(&context, kept, asked, record))
                 .await
                 .map(Box::new),
@@ -243,8 +244,8 @@ async fn handle(
 fn mark_as_passed_on(core: &Core, response: &mut BoxedResponse) {
     let version = response.version();
     core.via.add_to(response.headers_mut(), version);
-    // Each hop sends its own HTTP version (RFC 9112 §2.3). hyper adapts the response to the
-    // client's version.
+    // Relabel a backend's HTTP/1.0 response as HTTP/1.1, because a proxy must send its own HTTP
+    // version (RFC 9112 §2.3). hyper then adapts the response to the client's version.
     if version == Version::HTTP_10 {
         *response.version_mut() = Version::HTTP_11;
     }

@@ -7,7 +7,8 @@ use fleet_client::admit::service::Service;
 use fleet_config::Scheme;
 use http::{HeaderMap, HeaderValue, Uri, header, uri::Authority};
 
-/// The scheme and host that a client requested.
+/// The scheme and host that a client requested. They replace the backend's own scheme and port in
+/// redirects, so that the client can follow those redirects.
 #[derive(Debug, Clone)]
 pub(crate) struct ClientOrigin {
     pub(crate) host: HeaderValue,
@@ -15,8 +16,9 @@ pub(crate) struct ClientOrigin {
 }
 
 impl ClientOrigin {
-    /// Rewrites `Location` to the client's scheme and host if it combines the client's host name
-    /// with the port of one of the service's endpoints.
+    /// Corrects a redirect that exposes a backend's port, which the client cannot reach. If
+    /// `Location` has the host name that the client requested, but the port of one of the service's
+    /// endpoints, it is rewritten to the scheme, host and port that the client used.
     #[cold]
     pub(crate) fn correct(&self, headers: &mut HeaderMap, service: &Service) {
         let is_endpoint = |scheme: &str, port| {

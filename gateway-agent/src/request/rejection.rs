@@ -19,7 +19,7 @@ pub(crate) enum Rejection {
     OverQuota(OverQuota),
     /// No backend admitted the request.
     Refused(Refusal),
-    /// The request was shed, because no region has spare capacity for it.
+    /// The request was rejected to shed load, because no region has spare capacity for it.
     Shed(Shed),
 }
 
@@ -41,7 +41,8 @@ impl From<AgentError> for Rejection {
 }
 
 impl Rejection {
-    /// Returns the error, or `None` if the agent rejected the request deliberately.
+    /// Returns the error that made the request fail, or `None` if the agent rejected the request
+    /// deliberately, for example to enforce a quota or to shed load.
     pub(crate) fn fault(&self) -> Option<AgentError> {
         match self {
             Self::Error(fault) | Self::ErrorAt(fault, ..) => Some(*fault),

@@ -35,11 +35,12 @@ use crate::{
     telemetry::request_record::RequestRecord,
 };
 
-/// The number of endpoints that a request tries in one region before it prefers another region.
-/// After this many failures, the whole region is probably at fault.
+/// The number of endpoints that a request tries in one region before its retries prefer another
+/// region. If this many endpoints have failed, the whole region is probably at fault.
 const ENDPOINTS_FIRST: u32 = 2;
 
-/// The reason why an attempt failed.
+/// The reason why an attempt to forward a request failed. It determines whether, when and where the
+/// request is retried.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Cause {
     /// No connection could be opened, so nothing was sent.
@@ -51,7 +52,7 @@ enum Cause {
     /// The backend rejected the request with 429. Retrying at another of its endpoints is
     /// pointless, because they apply the same quota.
     OverQuota,
-    /// Any other failure.
+    /// The attempt failed in another way, such as a response timeout or a 502.
     Failed,
 }
 
@@ -85,28 +86,31 @@ enum NextTry {
 /// The retry state of one request.
 pub(crate) struct Attempts<'a> {
     trip: &'a Trip<'a>,
-    /// The backend of the latest attempt. `here` counts the attempts at this backend.
+    /// The backend that the request's latest attempt went to. The field `here` counts the attempts
+    /// made at this backend.
     upstream: &'a Upstream,
     here: u32,
     tried: Vec<Rc<Pool>>,
-    /// The endpoints in `tried` that rejected the request.
+    /// The endpoints that rejected this request as overloaded. A retry never goes back to them.
     busy: Vec<Rc<Pool>>,
-    /// The backends that the request has moved away from.
+    /// The backends that this request has already tried and then left for another region.
     left: Vec<BackendIndex>,
-    /// The backends in `left` that the request must not return to, because they rejected it or
-    /// because the service has no `retry:` section.
+    /// The backends that this request has left and must not be retried at. A backend is listed if
+    /// it rejected the request, or if the service has no `retry:` section.
     refused: Vec<BackendIndex>,
-    /// The time used so far, which counts against `timeouts.total`.
+    /// The time that the request has spent on attempts and waiting so far, which counts against
+    /// `timeouts.total`.
     spent: Duration,
     retries: u32,
-    /// Whether the service has no `retry:` section, and every attempt so far was a connect timeout
-    /// [attributed to packet loss](Self::waits_for_packets). Such attempts stop counting as retries
-    /// once a connection succeeds.
+    /// Whether every attempt so far ended in a connect timeout [attributed to packet
+    /// loss](Self::waits_for_packets). If so, those attempts stop counting as retries once a
+    /// connection succeeds. Always false if the service has a `retry:` section.
     has_only_waited: bool,
 }
 
 impl<'a> Attempts<'a> {
-    /// Creates the retry state after the first attempt, which went to `pool`.
+    /// Creates a request's retry state after its first attempt, which went to the endpoint whose
+    /// connection pool is `pool`.
     pub(crate) fn new(trip: &'a Trip<'a>, upstream: &'a Upstream, pool: Rc<Pool>) -> Self {
         Self {
             trip,
@@ -170,8 +174,9 @@ impl<'a> Attempts<'a> {
             let call = trip.call(upstream, &pool, retries, used, &self.refused);
             let at = (upstream, pool.clone());
             last = send(permit, at, timeouts, (request, None), call, record).await;
-            // Discard any connection that was opened for this attempt but not used. That happens if
-            // a drill (an injected fault) ended the attempt first.
+            // Discard any backend connection that was opened in advance for this attempt but not
+            // used. A connection is left over if a drill (an injected fault) ended the attempt
+            // first.
             trip.connected.take();
             if let Some(renamed) = renamed {
                 renamed.answered(&mut last.answer, (upstream, &pool));
@@ -182,8 +187,9 @@ impl<'a> Attempts<'a> {
         conclude(trip, last.answer, self.upstream, decision)
     }
 
-    /// Classifies a failed attempt. If the service has `retry:`, a 503 without `Retry-After` counts
-    /// as a failure, like a 502, rather than as a rejection.
+    /// Classifies why an attempt failed, which determines how the request is retried. A 503 without
+    /// `Retry-After` normally counts as an overload rejection, but if the service has a `retry:`
+    /// section, it counts as an ordinary failure, like a 502.
     fn cause(&self, answer: &Result<BoxedResponse, AgentError>) -> Cause {
         let (status, fields) = match answer {
             Ok(answer) => (answer.status(), answer.headers()),
@@ -218,11 +224,13 @@ impl<'a> Attempts<'a> {
         retries.filter(|retries| retries.may_resend(self.retries))
     }
 
-    /// Chooses where the next attempt goes, trying these options in order:
-    /// 1. Another region that already admitted the request while the last attempt was hanging.
-    /// 2. A normal retry.
-    /// 3. Waiting until an endpoint accepts a connection. If the wait fails, `answer` is replaced
-    ///    with its error.
+    /// Chooses where the request's next attempt goes, trying these options in order:
+    ///
+    /// 1. Move to another region, if one already admitted the request while the last attempt was
+    ///    hanging.
+    /// 2. Make a normal retry.
+    /// 3. Wait until an endpoint accepts a connection. If none does, `answer` is replaced with the
+    ///    connection error.
     async fn next(
         &mut self,
         cause: Cause,
@@ -283,9 +291,10 @@ impl<'a> Attempts<'a> {
         (self.here, self.retries) = (1, 0);
     }
 
-    /// Returns whether the request is waiting out packet loss: connecting timed out, no other
-    /// region is available, and this region may recover soon. Such a request still counts as
-    /// waiting for the backend, so its client disconnecting does not shorten the agent's timeout.
+    /// Returns whether the request should be treated as waiting for packet loss to end. That is the
+    /// case if connecting timed out, no other region is available, and this region may recover
+    /// soon. Such a request still counts as waiting for the backend, so the agent's timeout is not
+    /// cut short if the client disconnects.
     fn waits_for_packets(&self, cause: Cause, owed: &PendingOutcome) -> bool {
         let may_recover =
             |permit: &Permit| permit.shard.shared.may_recover(self.trip.core.gate.now());
@@ -295,10 +304,12 @@ impl<'a> Attempts<'a> {
             && owed.permit().is_some_and(may_recover)
     }
 
-    /// Waits for the backoff and chooses the target of a retry, if one is allowed.
+    /// Waits for the backoff delay and chooses where to retry the request. Returns `None` if no
+    /// retry is allowed.
     ///
-    /// Only retries that add load are charged to the budget. A retry is free if the request was
-    /// never sent, or if its connection broke and it goes to a different endpoint.
+    /// Only retries that add load are charged to the retry budget. A retry is free in two cases:
+    /// the request was never sent, or its connection broke and the retry goes to a different
+    /// endpoint.
     async fn retry(&mut self, cause: Cause, owed: &mut PendingOutcome) -> Option<NextTry> {
         let (retries, upstream) = (self.retries_left()?, self.upstream);
         if !retries.regions && self.endpoint(cause).is_none() {
@@ -333,8 +344,8 @@ impl<'a> Attempts<'a> {
         next
     }
 
-    /// Returns the delay before the next retry, which is zero after a rejection. Returns `None` if
-    /// the delay would exceed the total timeout or the client's deadline.
+    /// Returns the delay before the next retry. The delay is zero if the backend rejected the last
+    /// attempt. Returns `None` if waiting would exceed the total timeout or the client's deadline.
     fn backoff(&self, retries: &Retries, cause: Cause) -> Option<Duration> {
         let roll = unit(self.trip.core.dice.roll());
         let wait = match cause.is_refusal() {
@@ -345,8 +356,8 @@ impl<'a> Attempts<'a> {
         (!given_up && self.spent + wait < self.trip.destination.timeouts.total).then_some(wait)
     }
 
-    /// Takes one retry from the budget. Returns the second that it was charged to, or `None` if the
-    /// budget is exhausted.
+    /// Charges one retry to the backend's retry budget. Returns the clock second in which the retry
+    /// was counted, which is needed for a refund, or `None` if the budget is exhausted.
     fn pay(&self, retries: &Retries) -> Option<u64> {
         let second = self.trip.core.second();
         let affordable = retries.take(second);
@@ -356,10 +367,11 @@ impl<'a> Attempts<'a> {
         affordable.then_some(second)
     }
 
-    /// Returns whether a failed attempt is reported to the backend's breaker immediately, before
-    /// the retry backoff. Reporting is postponed in two cases: another endpoint of the same backend
-    /// may still serve the request, or the request is waiting for a connection and has no other
-    /// region to go to.
+    /// Returns whether to report a failed attempt to the backend's breaker immediately, before the
+    /// retry backoff. Reporting is postponed if one of these holds:
+    ///
+    /// - Another endpoint of the same backend may still serve the request.
+    /// - The request is waiting for a connection and has no other region to go to.
     fn counts_at_once(&self, cause: Cause) -> bool {
         let (endpoints, only) = (
             &self.upstream.endpoints,
@@ -399,8 +411,9 @@ impl<'a> Attempts<'a> {
         match cause {
             Cause::OverQuota => None,
             Cause::Busy => endpoints.pick_serving(self.trip.core.dice.roll(), &self.tried),
-            // Pick only an untried endpoint. If there is none, the request waits for a connection
-            // instead, which tries the same endpoints again sooner than a retry with backoff would.
+            // The request was never sent, so retry only at an untried endpoint. If all have been
+            // tried, the request waits for a connection instead, because that reconnects to them
+            // sooner than a retry with backoff would.
             Cause::Unsent(error) if self.trip.may_wait(error).is_some() => not(&self.tried),
             Cause::Unsent(_) | Cause::Reset | Cause::Failed => {
                 let once_more = || self.is_configured().then(|| not(&self.busy))?;
@@ -429,8 +442,9 @@ impl<'a> Attempts<'a> {
         }
     }
 
-    /// Returns the backends that the retry must avoid. After a rejection, these include backends
-    /// that are repeatedly rejecting other requests.
+    /// Returns the backends that this request's retry must avoid, such as those that already
+    /// rejected it. If the last attempt was rejected, backends that keep rejecting other requests
+    /// are avoided too.
     fn shunned(&self, cause: Cause) -> Vec<BackendIndex> {
         let keeps_refusing = |index: &BackendIndex| {
             let upstream = self.trip.table.upstream(*index);

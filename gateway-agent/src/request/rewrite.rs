@@ -50,7 +50,8 @@ impl Naming {
         let host = match service.host_header_of(backend) {
             HostHeader::Client => Host::Client,
             HostHeader::Endpoint => Host::Endpoint,
-            // A validated host name is always a valid header value, so the fallback is never used.
+            // The fallback to the client's host is never used, because the configured name has been
+            // validated and is always a valid header value.
             HostHeader::Name(name) => HeaderValue::try_from(name).map_or(Host::Client, Host::Fixed),
         };
         Self {
@@ -90,14 +91,15 @@ pub(crate) struct Renamed {
     /// The path and query after the route's rewrite has been applied.
     target: PathAndQuery,
     rewrite: Option<Rc<Rewrite>>,
-    /// The original values of the headers that earlier attempts changed for their own region. They
-    /// are restored before the request goes to another region.
+    /// The original values of the request headers that earlier attempts changed for their backend.
+    /// The values are restored before each new attempt, so that a header meant for one backend
+    /// never reaches another.
     changed: RefCell<Vec<(HeaderName, Vec<HeaderValue>)>>,
 }
 
 impl Renamed {
-    /// Saves the host and path of `request`, to which no backend-specific rewriting has been
-    /// applied yet.
+    /// Saves the original host and path of `request`, so that each attempt can rewrite them for its
+    /// own backend. Must be called before any backend-specific rewriting.
     pub(crate) fn new(
         request: &Request<Upload>,
         ClientOrigin { host, scheme }: ClientOrigin,
@@ -188,9 +190,9 @@ impl Renamed {
         }
     }
 
-    /// Returns the public form of `location`, or `None` if `location` does not point to the backend
-    /// itself. `asked` is the host and `front` the path prefix with which the request was sent to
-    /// the backend.
+    /// Converts the URL `location` from a backend's response into the public URL that the client
+    /// can reach. Returns `None` if `location` does not point to the backend itself. `asked` is the
+    /// host that the agent sent to the backend, and `front` is the backend's path prefix.
     fn redirect(
         &self,
         location: &str,
@@ -210,7 +212,7 @@ impl Renamed {
                 }
                 (self.origin(scheme, endpoint.scheme)?, path)
             }
-            // Leave relative references and `//host` references unchanged.
+            // Leave a `Location` unchanged if it is a relative path or has the form `//host/path`.
             _ if !location.starts_with('/') || location.starts_with("//") => return None,
             _ => (String::new(), location),
         };

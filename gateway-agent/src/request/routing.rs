@@ -29,14 +29,16 @@ use crate::{
     serve::client_body::ClientBody,
 };
 
-/// How one route treats identity headers, which are set by an `access` filter and also used for
-/// route matching. Most fleets have no such headers.
+/// The identity headers that affect routing for one route. An identity header is one that an
+/// `access` filter sets to describe the client, such as a subscription plan. Most fleets have no
+/// routes that match on such headers.
 #[derive(Debug, Default)]
 pub(crate) struct IdentityFields {
-    /// The identity headers that this route matches on, but that its own `access` filter does not
-    /// set.
+    /// The headers describing the client's identity that this route matches on, but cannot verify,
+    /// because only another route's `access` filter sets them.
     unverified: Vec<String>,
-    /// The identity headers that this route removes when a client sends them.
+    /// The headers describing the client's identity that this route strips from incoming requests,
+    /// because only an `access` filter may set them.
     removed: Vec<String>,
 }
 
@@ -76,8 +78,8 @@ impl IdentityFields {
         }
     }
 
-    /// Returns whether a request may match a different route after this route's `access` filter has
-    /// run.
+    /// Returns whether a request must be routed again after this route's `access` filter has run,
+    /// because headers that other routes match on may have been removed or replaced.
     pub(crate) fn may_change_route(&self) -> bool {
         !self.removed.is_empty()
     }
@@ -86,8 +88,8 @@ impl IdentityFields {
 /// The result of routing a request.
 struct Routed {
     destination: Rc<Destination>,
-    /// The rewritten path, if any, and the request's offer to switch protocols, or an error if the
-    /// route does not accept the request.
+    /// The result of checking the request against the route. On success, holds the normalised path
+    /// (if it must replace the original) and the request's offer to switch protocols.
     fit: Result<(Option<String>, Offer), AgentError>,
 }
 
@@ -124,11 +126,11 @@ pub(super) fn route(
     Ok(routed.apply(asked))
 }
 
-/// Finds a route whose `access` filter can verify a request's identity headers. This is needed when
-/// the request matched the route `claimed` on identity headers that `claimed` cannot verify itself.
+/// Handles a request that matched the route `claimed` on headers describing the client's identity,
+/// which `claimed` cannot verify. Looks for another route whose `access` filter can verify them.
 ///
-/// The request is routed again without those headers. The resulting route is returned only if its
-/// `access` filter sets at least one of them.
+/// To do so, the request is routed again without those headers. The resulting route is returned
+/// only if its `access` filter sets at least one of them.
 #[cold]
 fn verifier(
     claimed: &Destination,
@@ -136,7 +138,9 @@ fn verifier(
     by: impl Fn(&HeaderMap) -> Result<Routed, AgentError>,
 ) -> Option<Routed> {
     let mut names = claimed.identity.unverified.clone();
-    // The loop terminates because each iteration removes a header that a route matched on.
+    // Keep removing unverified identity headers and routing again, until the request reaches a
+    // route that matches on no such header. The loop ends because each iteration removes at least
+    // one header.
     loop {
         for name in &names {
             fields.remove(name);
@@ -156,8 +160,8 @@ fn verifier(
 
 /// Runs the route's filters up to and including `access`, then routes the request again using the
 /// identity headers that `access` has verified. If that gives a different route, the new route's
-/// checks are run too. They may change the headers again, so the request must still match the new
-/// route afterwards.
+/// filters are run in the same way. If the request then no longer matches the new route, because
+/// those filters changed the headers again, it is rejected.
 pub(super) async fn route_by_identity(
     context: &mut Context,
     asked: &mut ClientRequest,

@@ -26,7 +26,8 @@ use crate::{
     serve::caller::Caller,
 };
 
-/// A request's context, together with the state that its attempts at one service share.
+/// The state shared by all attempts to send one request to a service, including retries and
+/// failovers, together with the request's context.
 pub(crate) struct Trip<'a> {
     context: &'a Context,
     pub(crate) info: RequestInfo,
@@ -36,11 +37,11 @@ pub(crate) struct Trip<'a> {
     pub(crate) caller: Caller,
     /// The deadline set by a gRPC client, after which the client abandons the call.
     pub(crate) deadline: Option<&'a Deadline>,
-    /// The binding to the client's connection that NTLM and Negotiate authentication need, because
-    /// they authenticate connections instead of requests.
+    /// Ties the backend connection to the client's connection. NTLM and Negotiate authentication
+    /// need this, because they authenticate connections instead of requests.
     pub(crate) tie: Option<Tie<'a>>,
-    /// A permit for another region, obtained while the current attempt was hanging. The next
-    /// attempt uses this permit.
+    /// Another region's permit to send the request there, obtained while the current attempt was
+    /// still waiting for a response. The next attempt uses this permit to move the request.
     pub(crate) moved: Cell<Option<Permit>>,
     /// A backend connection that was established while the request waited for an endpoint to accept
     /// connections. The next attempt uses this connection.
@@ -61,8 +62,9 @@ impl Deref for Trip<'_> {
 }
 
 impl<'a> Trip<'a> {
-    /// Creates the shared state for a request, and determines the request's priority, shed key and
-    /// client.
+    /// Creates the state that all attempts of a request share. This also determines the request's
+    /// priority, its client, and its shed key (the value, such as a user ID, that groups requests
+    /// for load shedding).
     #[inline]
     pub(crate) fn new(
         context: &'a Context,
@@ -105,9 +107,9 @@ impl Trip<'_> {
             .admit_paid(self.service(), &self.info, (now, left), &make_room)
     }
 
-    /// Queues a request that was denied because its backend is at its concurrency limit, and
-    /// rejects any other denied request. Queueing is rare, so its future is boxed to keep the
-    /// common path small.
+    /// Handles a request that was denied admission. If the reason is the backend's concurrency
+    /// limit, the request waits in a queue for a permit. Otherwise it is rejected. Queueing is
+    /// rare, so its future is boxed to avoid enlarging the future of every request.
     pub(crate) async fn wait_or_refuse(
         &self,
         denied: Denied,
@@ -161,7 +163,9 @@ impl Trip<'_> {
         upstream.is_some_and(|upstream| upstream.endpoints.make_room())
     }
 
-    /// Builds the context for an attempt at the endpoint `pool`, after `nth` earlier retries.
+    /// Builds the settings for one attempt to send the request, including whether it may be retried
+    /// if it fails. `pool` is the connection pool of the chosen endpoint, and `nth` is the number
+    /// of retries so far.
     pub(crate) fn call<'a>(
         &'a self,
         upstream: &Upstream,
@@ -196,7 +200,8 @@ impl Trip<'_> {
         self.is_repeatable && self.destination.repeatable != Repeatable::ByMethod
     }
 
-    /// Records that the request is sent again with these headers, although an earlier attempt may still be running.
+    /// Records that a retry resends the `Idempotency-Key` in `headers`, if there is one, while an
+    /// earlier attempt with that key may still be running.
     pub(crate) fn note_possible_duplicate(&self, headers: &HeaderMap) {
         if headers.contains_key(retry::IDEMPOTENCY_KEY) {
             self.has_duplicate_key.set(true);

@@ -72,7 +72,8 @@ pub(crate) enum Offer {
     /// The request offers no upgrade that the service allows. Any `Upgrade` header is not
     /// forwarded.
     None,
-    /// The request offers only upgrades that the service does not allow, and has a body.
+    /// The request has a body, and offers only upgrades that the service does not allow. It is
+    /// forwarded as an ordinary request, and the connection is closed afterwards.
     WithBody,
     /// The request offers an upgrade that the service allows.
     Accepted(Box<Upgrade>),
@@ -143,8 +144,8 @@ fn tokens(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = String>
 /// Adds `Connection: close` to a response, unless the response switches protocols.
 pub(crate) fn close_after(response: &mut BoxedResponse) {
     if response.status() != StatusCode::SWITCHING_PROTOCOLS {
-        // A 426 response names a protocol in its `Upgrade` header, which `Connection` must then
-        // list too.
+        // If the response has an `Upgrade` header, as a 426 does, `Connection` must list `upgrade`
+        // as well as `close`.
         let close = match response.headers().contains_key(header::UPGRADE) {
             true => HeaderValue::from_static("close, upgrade"),
             false => HeaderValue::from_static("close"),
@@ -153,7 +154,8 @@ pub(crate) fn close_after(response: &mut BoxedResponse) {
     }
 }
 
-/// A request that may switch protocols.
+/// A client's request to switch to a protocol that the service allows, such as WebSocket. The
+/// backend has yet to agree to the switch.
 #[derive(Debug)]
 pub(crate) struct Upgrade {
     /// The allowed protocols that the client offered, in lower case. Never empty.
@@ -176,7 +178,8 @@ impl Upgrade {
         call: Call<'_>,
     ) -> Attempt {
         let load = pool.enter();
-        // The upload is never marked as complete, which keeps the connection out of the pool.
+        // Never mark the request's upload as complete, so that the backend connection is not
+        // returned to the connection pool for reuse.
         let progress = Rc::new(Progress::new(false));
         let request = self.outgoing(request.map(|_| Upload::none(progress.clone())));
         let started = Instant::now();
@@ -239,11 +242,13 @@ impl Upgrade {
     fn outgoing(&self, mut request: Request<Upload>) -> Request<Upload> {
         let wanted = HeaderValue::try_from(self.wanted.join(", "));
         let headers = request.headers_mut();
-        // Tokens joined by commas are always a valid header value, so the fallback is never used.
+        // Tell the backend which protocols the client offered. The fallback `WEBSOCKET` is never
+        // used, because protocol names joined by commas are always a valid header value.
         headers.insert(header::UPGRADE, wanted.unwrap_or(WEBSOCKET));
         headers.insert(header::CONNECTION, SWITCH);
         headers.remove(header::TE);
-        // An HTTP/2 client sends no WebSocket key, but an HTTP/1.1 server needs one.
+        // Add the `Sec-WebSocket-Key` that the agent generated for an HTTP/2 client. Such clients
+        // send no key, but an HTTP/1.1 backend needs one.
         let key = self.key.as_ref().map(HeaderValue::try_from);
         if let Some(Ok(key)) = key {
             headers.insert(header::SEC_WEBSOCKET_KEY, key);
@@ -296,14 +301,16 @@ impl Upgrade {
         })
     }
 
-    /// Returns the protocol that the backend switched to, provided that the backend names exactly
-    /// one and the request offered it.
+    /// Returns the protocol that the backend switched to, according to its `Upgrade` header.
+    /// Returns `None` unless that header names exactly one protocol and the client offered that
+    /// protocol.
     fn chosen(&self, headers: &HeaderMap) -> Option<HeaderValue> {
         let mut named = tokens(headers, header::UPGRADE);
         let protocol = named.next().filter(|token| self.wanted.contains(token))?;
         named.next().is_none().then_some(())?;
-        // A client must close the connection if `Sec-WebSocket-Accept` does not match its key (RFC
-        // 6455 §4.1).
+        // If the agent generated the WebSocket key, it must also check the backend's
+        // `Sec-WebSocket-Accept` against that key, and fail the upgrade on a mismatch (RFC 6455
+        // §4.1).
         if let Some(key) = &self.key {
             let accepted = headers.get(header::SEC_WEBSOCKET_ACCEPT)?;
             (accepted.as_bytes() == accept(key).as_bytes()).then_some(())?;
@@ -320,11 +327,13 @@ struct Answered {
     then: Then,
 }
 
-/// What follows the response headers on the backend connection.
+/// What the backend connection carries after the headers of the response to an upgrade request: an
+/// HTTP body, or the new protocol.
 enum Then {
     /// An ordinary HTTP response body, because the backend did not switch protocols.
     Http(Connection),
-    /// The bytes of the protocol that the backend switched to, and that protocol's name.
+    /// The backend switched protocols. Holds the connection, which now carries the new protocol,
+    /// and that protocol's name.
     Switched(Switched, HeaderValue),
 }
 

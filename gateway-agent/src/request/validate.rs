@@ -27,7 +27,7 @@ pub(crate) enum Invalid {
     Connect,
 }
 
-/// A request's normalised target.
+/// The host and path that a request is addressed to, normalised for route matching.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct RequestTarget<'a> {
     /// The host and port as the client sent them, or an empty string if the request has no host.
@@ -125,8 +125,8 @@ fn check_values(headers: &HeaderMap) -> Result<(), Invalid> {
     }
 }
 
-/// Checks `Transfer-Encoding` and `Content-Length` again, as a second line of defence behind
-/// `serve/framing`.
+/// Rejects an HTTP/1 request whose `Transfer-Encoding` and `Content-Length` leave the end of the
+/// body ambiguous. This repeats the checks in `serve/framing` as a second line of defence.
 fn check_framing(headers: &HeaderMap) -> Result<(), Invalid> {
     let mut codings = headers.get_all(header::TRANSFER_ENCODING).iter();
     let Some(coding) = codings.next() else {
@@ -188,8 +188,9 @@ pub(crate) fn authority(request: &Parts) -> Result<&str, Invalid> {
 const IN_HOST: u8 = 1;
 const UPPER: u8 = 2;
 
-/// The flags for each byte value. This is a lookup table because every byte of every request's host
-/// is checked.
+/// A table that says for each byte value whether it is allowed in a host name (`IN_HOST`) and
+/// whether it is an upper-case letter (`UPPER`). A table is used for speed, because every byte of
+/// every request's host is checked.
 static HOST_BYTES: [u8; 256] = {
     let mut table = [0; 256];
     let mut byte: u8 = 0;

@@ -25,13 +25,15 @@ use crate::{
     request::{agent_error::AgentError, hanging::ShutWatch, rejection::Rejection, trip::Trip},
 };
 
-/// The minimum pause after a refused connection. The actual pause is random, up to twice as long,
-/// so that waiting requests do not all reconnect at once.
+/// The minimum pause before a request tries to connect again after an endpoint refused the
+/// connection. The actual pause is random, up to twice as long, so that waiting requests do not all
+/// reconnect at once.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// The upper limit on the timeout of one connection attempt, which doubles after each attempt that
-/// times out. Longer attempts would be slow to notice that the network has recovered, because the
-/// kernel waits longer and longer between retransmissions within one attempt.
+/// The maximum timeout of one attempt to connect to an endpoint. The timeout doubles after each
+/// attempt that times out, until it reaches this value. Longer attempts would be slow to notice
+/// that the network has recovered, because the kernel waits longer and longer between
+/// retransmissions within one attempt.
 const LONGEST_TRY: Duration = Duration::from_secs(8);
 
 /// The result of waiting for a backend connection.
@@ -39,7 +41,7 @@ pub(crate) enum Waited {
     Connected(Rc<Pool>, Box<Connection>),
     /// The breaker of the request's region has opened, and another region has admitted the request.
     Moved(Permit),
-    /// The wait timed out. Holds the last connection error.
+    /// No endpoint accepted a connection before the time ran out. Holds the last connection error.
     InVain(AgentError),
 }
 
@@ -57,10 +59,12 @@ impl Trip<'_> {
         }
     }
 
-    /// Waits for a connection to one of the backend's endpoints.
+    /// Keeps trying to connect to the backend's endpoints, for a request that could not be sent
+    /// yet.
     ///
-    /// `failed` holds the last error and the time that the request has already used. `refused`
-    /// lists the regions that the request must not move to, and `None` forbids moving at all.
+    /// `failed` holds the last connection error and the time that the request has already used.
+    /// While it waits, the request may move to any region that is not in `refused`. If `refused` is
+    /// `None`, it may not move at all.
     pub(crate) async fn wait_for_connection(
         &self,
         to: (&Upstream, Protocol),
@@ -129,8 +133,8 @@ impl Trip<'_> {
                     wait_for_turn(end - Instant::now()).await;
                     return Waited::Connected(pool, Box::new(connection));
                 }
-                // The connection limit is reached. Keep trying, because other requests that waited
-                // may soon release their connections.
+                // The limit on backend connections is reached. Keep trying to connect, because
+                // other requests that were also waiting may soon release their connections.
                 Ok(Err(ConnectError::Limit)) => {}
                 Ok(Err(why)) => error = Failure::Connect(why).fault(),
                 Err(_) => break,

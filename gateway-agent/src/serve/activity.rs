@@ -39,8 +39,9 @@ pub(crate) const LEAST_PROGRESS: usize = 1 << 10;
 /// of up to the same length is added.
 pub(crate) const REST_AFTER: Duration = Duration::from_secs(2);
 
-// A drain must be able to close an idle connection no later than when the connection frees its
-// buffers, because after that this module no longer checks its timeouts.
+// During a shutdown, an idle connection is closed after `LAST_REQUEST`. That must not be later than
+// `REST_AFTER`, when the connection frees its buffers, because this module stops checking the
+// connection's timeouts at that point.
 const _: () = assert!(LAST_REQUEST.as_millis() <= REST_AFTER.as_millis());
 
 /// The lower bound on the interval between routine timeout checks, so that a very short configured
@@ -56,14 +57,15 @@ pub(crate) struct Activity {
     requests: Cell<u32>,
     /// The number of requests whose response is complete.
     answered: Cell<u64>,
-    /// The task to wake when the next response is complete.
+    /// The task to wake when the next response on this connection is complete, so that input held
+    /// back behind that response can be processed.
     behind: RefCell<Option<Waker>>,
     /// Whether an HTTP/1 connection is still waiting for the headers of its first request.
     in_header: Cell<bool>,
     /// Whether a request's headers have been partly received.
     half_a_header: Cell<bool>,
-    /// Whether a request's headers are complete, but are held back until its small body has
-    /// arrived.
+    /// Whether a request's headers are complete, but are not passed to hyper yet because the agent
+    /// is waiting for the request's small body to arrive too.
     small_body: Cell<bool>,
     /// Whether a request body is still being received.
     in_body: Cell<bool>,
@@ -108,15 +110,17 @@ impl RequestLimit {
 struct Writing {
     /// The time when writes became blocked, or `None` if they are not blocked.
     stuck_since: Cell<Option<Instant>>,
-    /// The total time for which writes were blocked, not counting the current blocked period. It is
-    /// reset each time the client has read another [`LEAST_PROGRESS`] bytes.
+    /// The total time for which writes to the client were blocked, not counting the current blocked
+    /// period. It counts against the write timeout, and is reset each time the client has read
+    /// another [`LEAST_PROGRESS`] bytes.
     stuck_for: Cell<Duration>,
     taken: Cell<usize>,
     /// Whether a TLS flush is currently blocked.
     in_flush: Cell<bool>,
 }
 
-/// The reasons why a connection accepts no more requests.
+/// Flags that record why a client connection accepts no more requests, such as a rejected request
+/// or a protocol switch.
 #[derive(Debug, Default)]
 struct Ending {
     refused: OnceCell<Box<Refused>>,
@@ -135,8 +139,8 @@ pub(crate) enum Health {
     Resting(Instant),
     /// The keep-alive timeout expired without a new request.
     Idle,
-    /// The client took too long to send its HTTP/1 headers, or a small body that is buffered with
-    /// them.
+    /// The client took too long to send the headers of an HTTP/1 request, or to send a small body
+    /// that the agent waits for before handling the request.
     Late,
     /// The client stopped reading the response, or stalled while sending a body.
     Dead,
@@ -176,15 +180,17 @@ impl Activity {
         }
     }
 
-    /// Creates the state of an HTTP/1 connection that has been idle since `since`.
+    /// Recreates the activity state of an idle HTTP/1 connection that had freed its buffers.
+    /// `since` is the time when the connection became idle.
     pub(crate) fn resumed(since: Instant, host: Arc<Host>, crowd: RequestLimit) -> Self {
         let activity = Self::new(false, since, host, crowd);
         activity.in_header.set(false);
         activity
     }
 
-    /// Randomises the time at which this connection frees its buffers when idle. The allocator
-    /// returns little memory to the system if thousands of connections free theirs at once.
+    /// Randomises how long this connection must be idle before it frees its buffers, because the
+    /// allocator returns little memory to the system if thousands of connections free their buffers
+    /// at once.
     pub(crate) fn rests_at_random(mut self, dice: u64) -> Self {
         self.rest_after = REST_AFTER.mul_f64(1.0 + unit(dice));
         self
@@ -231,9 +237,9 @@ impl Activity {
         Health::Fine(next.map_or(later, |due| due.min(later)))
     }
 
-    /// Returns whether the client's time to send one last request has run out, during a shutdown
-    /// drain that began at `drain`. Over HTTP/1, that time starts only once the previous response
-    /// has been written.
+    /// Returns whether the client's grace period for sending one last request has run out, during a
+    /// graceful shutdown that began at `drain`. Over HTTP/1, the grace period starts only once the
+    /// previous response has been written.
     pub(crate) fn last_request_is_late(&self, drain: Instant, now: Instant) -> bool {
         let is_written = self.rests() && self.writing.stuck_since.get().is_none();
         let is_idle = is_written && self.since.get() + LAST_REQUEST <= now;
@@ -259,8 +265,8 @@ impl Activity {
         self.requests.get() == 0
     }
 
-    /// Returns and clears the result of the last response body poll: whether the body had data for
-    /// the client.
+    /// Returns whether the most recently polled response body had data for the client, and clears
+    /// that result. Returns `None` if no body was polled after the previous call.
     pub(crate) fn take_turn(&self) -> Option<bool> {
         self.turn.take()
     }
@@ -275,7 +281,9 @@ impl Activity {
         &self.host.limits
     }
 
-    /// Returns the number of response frames sent since the last call.
+    /// Returns the number of response frames sent on this connection since the last call. The
+    /// HTTP/2 flood protection uses this number to decide how many frames the client may send in
+    /// return.
     pub(crate) fn take_progress(&self) -> u32 {
         self.progress.take()
     }
@@ -317,7 +325,8 @@ impl Activity {
         self.in_body.get()
     }
 
-    /// Records whether a request's headers are being held back until its small body has arrived.
+    /// Records whether the agent has a request's complete headers, but is waiting for its small
+    /// body before passing the request to hyper.
     pub(crate) fn in_small_body(&self, small: bool) {
         self.small_body.set(small);
     }
@@ -336,20 +345,24 @@ impl Activity {
     pub(crate) fn wrote(&self, count: Option<usize>) {
         let rest = count.is_some() && self.writing.stuck_since.get().is_some();
         if rest && self.rests() && !self.in_header.get() && !self.half_a_header.get() {
-            // A blocked write of the last response has completed, so the idle time starts here.
+            // The client has now read the part of the last response that was blocked, so the
+            // connection's idle time starts here.
             self.since.set(Instant::now());
         }
         self.writing.wrote(count);
     }
 
-    /// Records a flush of the socket. `stuck` says whether the flush was blocked.
+    /// Records a flush of the client's socket, so that time spent in a blocked flush counts against
+    /// the write timeout. `stuck` says whether the flush was blocked.
     pub(crate) fn flushed(&self, stuck: bool) {
         self.writing.flushed(stuck);
     }
 
-    /// Records that the next request is rejected. Nothing after that request is passed on.
+    /// Records why the next request on this connection is rejected before parsing. No input that
+    /// follows the rejected request is passed to hyper.
     pub(crate) fn refuse(&self, refused: Refused) {
-        // Only the first rejection matters, because nothing after it is parsed.
+        // Keep only the connection's first rejection, because no input after the rejected request
+        // is parsed.
         let _ = self.ending.refused.set(Box::new(refused));
         self.half_a_header.set(false);
     }
@@ -358,8 +371,9 @@ impl Activity {
         self.ending.refused.get().is_some()
     }
 
-    /// Returns why a request was rejected, if `method` is `REFUSED`. When the agent rejects a
-    /// request before parsing, it gives hyper a placeholder request with that method.
+    /// Returns why a request was rejected before parsing, or `None` for an ordinary request. The
+    /// agent gives hyper a placeholder in place of such a rejected request, and the placeholder is
+    /// recognised by its `method`, `REFUSED`.
     pub(crate) fn refusal(&self, method: &Method) -> Option<&Refused> {
         let refused = self.ending.refused.get()?;
         (method.as_str() == REFUSED).then_some(refused)
@@ -388,8 +402,9 @@ impl Activity {
         self.ending.dead.get()
     }
 
-    /// Gives up on the connection of a tunnel whose client has stopped reading. Does nothing over
-    /// HTTP/2, where the tunnel is only one stream and the connection may carry others.
+    /// Marks the client connection as dead, because the client has stopped reading from its tunnel
+    /// (such as a WebSocket). Does nothing over HTTP/2, where the tunnel is only one stream and the
+    /// connection may carry others.
     pub(crate) fn give_up(&self) {
         if !self.http2 {
             self.ending.dead.set(true);
@@ -459,12 +474,14 @@ impl RunningRequest {
         Self(activity.clone())
     }
 
-    /// Counts one more request as in progress on the same connection.
+    /// Returns a second guard, which counts one more request as in progress on the same connection
+    /// until it is dropped.
     pub(crate) fn again(&self) -> Self {
         Self::new(&self.0)
     }
 
-    /// Stores the tunnel that takes over the connection after this request's response.
+    /// Stores the tunnel to the backend (such as a WebSocket) that takes over the client connection
+    /// once this request's response has been sent.
     pub(crate) fn ends_in(&self, tunnel: Box<Tunnel>) {
         *self.0.tunnel.borrow_mut() = Some(tunnel);
     }
@@ -474,18 +491,21 @@ impl RunningRequest {
         &self.0
     }
 
-    /// Records that the response headers are being sent, which counts as one frame.
+    /// Adds the response headers, as one frame, to the connection's count of sent frames, which the
+    /// HTTP/2 flood protection uses.
     pub(crate) fn answers(&self) {
         self.sends(1);
     }
 
-    /// Adds `frames` to the count of response frames sent on the connection.
+    /// Adds `frames` to the connection's count of sent response frames. The HTTP/2 flood protection
+    /// lets the client send more frames as this count grows.
     pub(crate) fn sends(&self, frames: u32) {
         self.0.progress.update(|n| n.saturating_add(frames));
     }
 
-    /// Records a poll of the response body. `piece` is the number of bytes produced, or `None` if
-    /// no data was ready.
+    /// Records whether a poll of the response body produced data, and counts the estimated number
+    /// of frames needed to send that data. `piece` is the number of bytes produced, or `None` if no
+    /// data was ready.
     pub(crate) fn polled(&self, piece: Option<usize>) {
         self.0.turn.set(Some(piece.is_some()));
         if let Some(bytes) = piece {

@@ -34,8 +34,8 @@ impl Caller {
         Self((!activity.is_http2()).then(|| activity.clone()))
     }
 
-    /// Waits for `work` while checking that the client is still connected. If the client has
-    /// closed, the connection drops the request and this function never returns.
+    /// Awaits `work` while checking periodically that the HTTP/1 client is still connected. If the
+    /// client has disconnected, the request's future is dropped, so this function never returns.
     pub(crate) async fn watch<T>(&self, mut work: Pin<&mut impl Future<Output = T>>) -> T {
         let Some(activity) = &self.0 else {
             return work.await;
@@ -53,8 +53,9 @@ impl Caller {
     }
 }
 
-/// Asks the socket to check whether the client has closed. The socket checks when it is flushed,
-/// which hyper does after each poll of a request.
+/// Asks the client's socket to check whether the client has disconnected, and yields so that the
+/// check can run. The socket checks when it is flushed, and hyper flushes it after each poll of a
+/// request.
 async fn check(activity: &Activity) {
     activity.wants_close_check.set(true);
     yield_now().await;

@@ -15,8 +15,8 @@ use crate::{
     probe::prober,
 };
 
-/// The file descriptors reserved for the admin port and health checks, plus 64 for the control
-/// plane stream, files and DNS lookups.
+/// The number of file descriptors that are not available for proxied connections. They cover the
+/// admin port and health checks, plus 64 for the control plane stream, files and DNS lookups.
 const RESERVE: u64 = 64 + (port::MAX_CONNECTIONS + prober::AT_A_TIME) as u64;
 
 /// The number of file descriptors that each core's tokio runtime uses.

@@ -16,15 +16,18 @@ use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use tokio::time::{Duration, timeout};
 
-/// The maximum time spent discarding an unread request body, like nginx's `lingering_time`.
+/// The maximum time spent reading and discarding the rest of a request body, so that a client that
+/// is still sending does not miss the response. It corresponds to nginx's `lingering_time`.
 pub(crate) const LINGER: Duration = Duration::from_secs(30);
 pub(crate) const LINGER_IDLE: Duration = Duration::from_secs(2);
 
-/// A request body that, over HTTP/2, discards its unread remainder in the background when dropped.
+/// The body of a client's request. If an HTTP/2 body is dropped early, the rest is read and
+/// discarded in the background, so that the stream is not reset before the client has seen the
+/// response.
 #[derive(Debug)]
 pub(crate) struct ClientBody {
-    /// The streaming body. `None` if the whole body is in `ahead`, or was moved to the task that
-    /// discards it.
+    /// The request body as it streams in from the client. `None` if the whole body is already
+    /// buffered in `ahead`, or if the stream was moved to a background task that discards it.
     body: Option<Incoming>,
     http2: bool,
     /// Body bytes that have been read but not yet forwarded. Boxed because few requests have any.

@@ -35,7 +35,7 @@ use crate::{
     stream::Stream,
 };
 
-/// The maximum number of bytes per read, the same as in hyper.
+/// The maximum number of bytes taken from a client's socket in one read. hyper uses the same limit.
 const READ_BYTES: usize = 64 << 10;
 
 /// The maximum number of bytes buffered after an `Upgrade` request while its response is pending.
@@ -60,7 +60,8 @@ thread_local! {
     static READ: RefCell<Box<[u8]>> = RefCell::new(vec![0; READ_BYTES].into());
 }
 
-/// The validator for received bytes, which depends on the HTTP version.
+/// The validator that checks a client's bytes before hyper sees them. It checks request framing for
+/// HTTP/1, and limits floods of control frames for HTTP/2.
 #[derive(Debug)]
 enum Guard {
     /// The HTTP/1 framing checks, boxed because they are far larger than the other variant.
@@ -143,7 +144,8 @@ impl ClientSocket {
         match written {
             Poll::Pending => self.activity.wrote(None),
             Poll::Ready(Ok(count)) => self.activity.wrote(Some(*count)),
-            // A write error closes the connection, so there is nothing to record.
+            // A failed write is not recorded in the connection's activity state, because the error
+            // closes the connection anyway.
             Poll::Ready(Err(_)) => {}
         }
     }
@@ -248,7 +250,8 @@ impl ClientSocket {
         match &mut self.guard {
             Guard::Http2(meter) if meter.turn_is_over() => {
                 meter.take_turn();
-                // One poll of `yield_now` wakes this task again after the other tasks have run.
+                // Poll `yield_now` once, which makes tokio wake this task again after the core's
+                // other tasks have run.
                 pin!(yield_now()).poll(cx).is_pending()
             }
             _ => false,
@@ -263,8 +266,9 @@ impl ClientSocket {
         }
     }
 
-    /// Handles the end of the client's input. Returns `Ready` once hyper may see the close, which
-    /// also cancels the current request.
+    /// Handles end-of-file on the client's socket. Returns `Ready` when the end-of-file may be
+    /// reported to hyper, which then cancels any request in progress. The report is delayed for a
+    /// client that may still be waiting for its response.
     fn poll_end(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let activity = &self.activity;
         let whole = !activity.is_in_body() && !activity.waits_for_more() && self.waiting.is_empty();
@@ -274,8 +278,9 @@ impl ClientSocket {
         self.poll_left(cx)
     }
 
-    /// Returns an error if a waiting request [watches its client](super::caller) and the client has
-    /// disconnected.
+    /// Returns an error if the client has disconnected while its request is waiting to be
+    /// forwarded, so that the request is cancelled. The check runs only if the request [has asked
+    /// for it](super::caller).
     #[inline]
     fn check_caller(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         let has_closed = |inner: &TokioIo<Stream>| caller::has_closed(inner.inner().socket());
@@ -339,7 +344,8 @@ impl Drop for ClientSocket {
             && let Some(inner) = &self.inner
         {
             let socket = SockRef::from(inner.inner().socket());
-            // If this fails, the kernel's own timeout applies.
+            // A linger time of zero makes closing the socket reset the connection. A failure to set
+            // it is ignored, because the kernel's own timeout then ends the connection.
             let _ = socket.set_linger(Some(Duration::ZERO));
         }
     }
@@ -357,8 +363,8 @@ impl Read for ClientSocket {
         }
         let room = buffer.remaining();
         if this.passed.is_empty() {
-            // hyper holds no buffered body data now, because it reads from the socket again only
-            // after it has passed on what it had.
+            // Record that hyper has no request body data buffered. This is known because hyper
+            // reads from the socket again only after it has passed on all earlier data.
             this.activity.holds_body(false);
         }
         if !this.waiting.is_empty() {
@@ -378,8 +384,8 @@ impl Read for ClientSocket {
                 return Poll::Ready(Ok(()));
             }
             if this.activity.has_ended() {
-                // Return an error once, so that a malformed body can be told apart from a truncated
-                // one.
+                // The request body is malformed. Report an error to hyper once, and end-of-file
+                // after that, so that a malformed body can be told apart from a truncated one.
                 return Poll::Ready(
                     match std::mem::replace(&mut this.reported_malformed, true) {
                         false => Err(io::ErrorKind::InvalidData.into()),
@@ -393,8 +399,9 @@ impl Read for ClientSocket {
                 return this.inner()?.poll_read(cx, buffer);
             }
             if !this.waiting.is_empty() {
-                // The buffered bytes may be held back until the current response is complete. Ask
-                // to be woken at that point, because hyper may not poll the socket again by itself.
+                // The input buffered in `waiting` may be blocked until the current response is
+                // complete. Ask to be woken when it completes, because hyper may not poll the
+                // socket again by itself.
                 this.activity.wait_behind(cx.waker());
             }
             let enough = this.waiting.len() >= MAX_WAITING && !this.activity.waits_for_more();
@@ -440,13 +447,15 @@ impl Write for ClientSocket {
         if !self.activity.is_in_body() {
             self.activity.wants_close_check.set(false);
         }
-        // h2 flushes only after whole frames, so interim responses can safely be inserted here.
+        // Insert any pending interim (1xx) responses now. This cannot split one of h2's frames,
+        // because h2 flushes only after whole frames.
         let this = &mut *self;
         if let Some(interim) = &this.activity.interim {
             interim.add_to(&mut this.between, cx);
         }
         ready!(self.poll_between(cx))?;
-        // TLS buffers writes, so a flush may block.
+        // Record whether the flush blocks, so that the write timeout covers it. A flush can block
+        // because TLS buffers written data.
         let flushed = self.inner()?.poll_flush(cx);
         self.activity.flushed(flushed.is_pending());
         flushed

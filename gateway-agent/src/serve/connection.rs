@@ -168,8 +168,8 @@ impl ConnectionState {
                 Either::Right(proxy::serve(core, client, asked))
             }
         };
-        // Errors are sent in gRPC trailers only over HTTP/2, because HTTP/1.1 trailers rarely reach
-        // the client.
+        // Allow errors to be reported in gRPC trailers only over HTTP/2, because HTTP/1.1 trailers
+        // rarely reach the client.
         let grpc = grpc && self.http2;
         let session = self.clone();
         answer.map(move |mut response| {
@@ -186,8 +186,9 @@ impl ConnectionState {
         })
     }
 
-    /// Waits for the client's next request. Resolves to `false` if the keep-alive timeout expires
-    /// first.
+    /// Waits for the next request on an HTTP/1 connection that has been idle since `since`.
+    /// Resolves to `true` when the client sends data or closes, and to `false` if the keep-alive
+    /// timeout expires first.
     fn is_used_again<'a>(&'a self, stream: &'a Stream, since: Instant) -> Rest<'a> {
         let until = since + self.client.host.limits.keep_alive_timeout;
         Rest::until(until, stream.socket(), &self.core.drain)
@@ -249,14 +250,16 @@ async fn serve_http1(
     let ended = drive(Pin::new(&mut connection), &activity, drain, None).await;
     let tunnel = activity.take_tunnel();
     match ended {
-        // All responses have been sent, so hyper's state can be dropped.
+        // The connection is idle and all responses have been sent, so keep only the stream and drop
+        // hyper's state to save memory.
         Ended::Resting => {
             let stream = connection.into_parts().io.into_stream()?;
             return Some((stream, activity.since()));
         }
         Ended::Late => {
             let mut stream = connection.into_parts().io.into_stream()?;
-            // Send a timeout response on a best-effort basis, since the client may already be gone.
+            // Tell the client that its headers or body took too long to arrive. A failure to send
+            // this response is ignored, because the client may already be gone.
             let (reason, response) = match activity.is_in_small_body() {
                 true => ("body_stalled", answer::BODY_TIMEOUT),
                 false => ("header_timeout", answer::HEADER_TIMEOUT),
@@ -266,10 +269,13 @@ async fn serve_http1(
         }
         Ended::Whole => {
             if let Some(tunnel) = tunnel {
-                // The tunnel reads `read_buf` first, followed by any bytes that `io` held back.
+                // Take the client's socket back from hyper for the tunnel. The tunnel first
+                // forwards `read_buf`, the bytes that hyper has already read, and then any bytes
+                // that `io` held back.
                 let Parts { io, read_buf, .. } = connection.into_parts();
                 let runs = RunningRequest::new(&activity);
-                // Boxed to keep every connection's future small.
+                // The tunnel's future is boxed so that it does not enlarge the future of every
+                // connection.
                 Box::pin(tunnel.run(TokioIo::new(io), read_buf, drain, runs)).await;
             } else if activity.is_in_body() {
                 let stream = connection.into_parts().io.into_stream()?;
@@ -312,8 +318,8 @@ fn announce_end(response: &mut Response<Body>, activity: &Activity, version: Ver
         response.headers_mut().insert(header::CONNECTION, close);
     }
     if version == Version::HTTP_10 && response.headers().contains_key(header::CONNECTION) {
-        // Use the request's HTTP/1.0 in the response too. Otherwise hyper would change the
-        // `Connection` header to `close, keep-alive`.
+        // Respond to an HTTP/1.0 request with HTTP/1.0. With HTTP/1.1, hyper would change the
+        // response's `Connection` header to `close, keep-alive`.
         *response.version_mut() = version;
     }
 }
@@ -322,7 +328,8 @@ fn announce_end(response: &mut Response<Body>, activity: &Activity, version: Ver
 fn tracked(response: Response<Body>, runs: RunningRequest, grpc: bool) -> Response<Tracked> {
     runs.answers();
     runs.activity().wants_close_check.set(false);
-    // A response with a `Content-Length` cannot have trailers.
+    // Report body errors in gRPC trailers only if the response has no `Content-Length`, because a
+    // response with that header cannot have trailers.
     let trailers = grpc && !response.headers().contains_key(header::CONTENT_LENGTH);
     response.map(|body| Tracked {
         body,
@@ -338,8 +345,8 @@ async fn say_late(stream: &mut Stream, response: &str) -> io::Result<()> {
     stream.shutdown().await
 }
 
-/// Configures hyper for HTTP/1. [`ClientSocket`] enforces the header limits, so hyper's buffer only
-/// has to be large enough.
+/// Configures hyper for HTTP/1 client connections. [`ClientSocket`] already enforces the limits on
+/// header size, so hyper's buffer only has to be large enough for any request that passes them.
 fn http1_builder(limits: &HostLimits) -> http1::Builder {
     let mut builder = http1::Builder::new();
     let header = header_buffer_bytes(limits);

@@ -71,7 +71,8 @@ impl ConnectionLimit {
 fn key(address: IpAddr) -> u128 {
     match address.to_canonical() {
         IpAddr::V4(address) => u128::from(address.to_bits()),
-        // Setting the lowest bit keeps the key distinct from IPv4 keys.
+        // Key an IPv6 client by its /64 prefix. The lowest bit is set so that the key for the
+        // all-zero prefix differs from the key for 0.0.0.0.
         IpAddr::V6(address) => address.to_bits() >> 64 << 64 | 1,
     }
 }

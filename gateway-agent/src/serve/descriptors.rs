@@ -19,7 +19,8 @@ const BATCH: usize = 32;
 
 const SPACE: usize = rustix::cmsg_space!(ScmRights(BATCH));
 
-/// A dummy payload byte, because a message cannot carry file descriptors without data.
+/// The dummy byte that is sent with each batch of sockets, because a Unix socket message cannot
+/// carry file descriptors without any data.
 const MARK: u8 = b'+';
 
 /// Sends duplicates of `sockets` to the process at the other end of `to`.
@@ -60,7 +61,8 @@ pub(super) async fn receive(from: &UnixStream, count: usize) -> io::Result<Vec<T
 fn receive_batch(from: &UnixStream) -> io::Result<Vec<OwnedFd>> {
     let mut space = [MaybeUninit::uninit(); SPACE];
     let mut control = RecvAncillaryBuffer::new(&mut space);
-    // Read only one byte, so that the data after this message stays in the socket.
+    // Read only the one dummy byte that comes with the file descriptors, so that any later data
+    // stays in the socket.
     let mut mark = [0];
     let mut into = [IoSliceMut::new(&mut mark)];
     rustix::net::recvmsg(from, &mut into, &mut control, RecvFlags::CMSG_CLOEXEC)?;

@@ -1,4 +1,5 @@
-//! Signals a core's connections that a drain has begun.
+//! Tells a core's connections that the agent has begun to drain, that is, to finish its requests
+//! and shut down.
 
 use std::cell::Cell;
 
@@ -12,7 +13,8 @@ pub(crate) struct Drain {
 }
 
 impl Drain {
-    /// Starts the drain and wakes every connection that is waiting for it.
+    /// Starts the graceful shutdown (drain) on this core, and wakes every connection that is
+    /// waiting for that signal.
     pub(crate) fn begin(&self) {
         self.begun.set(true);
         self.bell.notify_waiters();
@@ -22,8 +24,8 @@ impl Drain {
         self.begun.get()
     }
 
-    /// Returns a future that resolves when the drain begins. The future never resolves if the drain
-    /// has already begun.
+    /// Returns a future that resolves when the graceful shutdown (drain) begins. The future never
+    /// resolves if the drain has already begun, so callers must also check `has_begun`.
     pub(crate) fn bell(&self) -> Notified<'_> {
         self.bell.notified()
     }

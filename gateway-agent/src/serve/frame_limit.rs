@@ -17,31 +17,36 @@ use tokio::time::Instant;
 
 use crate::serve::{interim::Interim, unfinished::Unfinished};
 
-/// The maximum budget of a connection, in points. This is enough for clients that start or cancel
+/// The maximum number of points in an HTTP/2 connection's budget. Each control frame from the peer
+/// costs points, which limits floods. This many points are enough for clients that start or cancel
 /// many requests at once.
 pub(crate) const MAX_POINTS: u32 = 4_000;
 
-/// The points added to a connection's budget every second.
+/// The points added every second to an HTTP/2 connection's budget, which pays for the control
+/// frames that the peer sends.
 pub(crate) const POINTS_PER_SECOND: u32 = 400;
 
-/// The points that each response frame adds to the connection's budget. This is more than the cost
-/// of an ordinary request but less than the cost of a stream reset, so a client that keeps
-/// resetting streams runs out of points.
+/// The points that each response frame adds to the budget that pays for a client's HTTP/2 control
+/// frames. This is more than the cost of an ordinary request but less than the cost of a stream
+/// reset, so a client that keeps resetting streams runs out of points.
 const POINTS_PER_ANSWER: u32 = 4;
 
-/// The maximum number of frames that the agent may have sent without the peer having replied to
-/// them yet. It is the number of one-byte frames that fit in HTTP/2's initial flow-control window.
+/// The maximum number of HTTP/2 frames sent by the agent for which the peer's replies may still be
+/// outstanding. It is the number of one-byte frames that fit in the initial flow-control window.
 ///
 /// A peer replies to one frame with at most two window updates and a PING that measures bandwidth.
-/// These replies cost fewer points than sending the frame earned.
+/// These replies take less from the connection's budget for control frames than sending the frame
+/// added to it.
 const MAX_UNREPLIED: u32 = 65_535;
 
-/// The maximum size of the reserve of points that pays for a peer's delayed replies, such as window
-/// updates, to the agent's frames.
+/// The maximum number of points that a connection can save up beyond its normal budget for HTTP/2
+/// control frames. Saved points pay only for the peer's delayed replies to the agent's frames, such
+/// as window updates.
 const MAX_SAVED: u32 = MAX_UNREPLIED * POINTS_PER_ANSWER;
 
-/// The amount of work, in points, after which a connection must yield to the other connections on
-/// its core. It corresponds to about a millisecond of processing.
+/// The amount of work that an HTTP/2 connection may do before it must yield to the other
+/// connections on its core. Work is measured in points, which each received frame costs. This
+/// amount corresponds to about a millisecond of processing.
 const POINTS_PER_TURN: u32 = 128;
 const POINTS_OF_A_REQUEST: u32 = 14;
 const HEADER_BYTES_PER_POINT: u32 = 64;
@@ -61,12 +66,14 @@ pub(crate) const END_HEADERS: u8 = 4;
 #[derive(Debug)]
 pub(crate) struct FrameLimit {
     points: u32,
-    /// A reserve of points that were earned while the budget was full. It can pay only for the
-    /// peer's replies, such as window updates, to frames that the agent sent.
+    /// Surplus points that were earned while the normal budget for control frames was full. They
+    /// can pay only for the peer's replies to the agent's frames, such as window updates.
     saved: u32,
-    /// The points of work left before this connection must yield to others.
+    /// How much more work this connection may do before it must yield to the core's other
+    /// connections, measured in the points that received frames cost.
     turn: u32,
-    /// The time when the budget was last refilled.
+    /// The time when the budget for control frames was last credited with the points that it earns
+    /// per second.
     paid: Instant,
     frames: Frames,
     /// `Some` if the last frame was HEADERS or CONTINUATION. The value says whether that frame ends
@@ -74,17 +81,18 @@ pub(crate) struct FrameLimit {
     header: Option<bool>,
     /// Whether the last frame was a DATA frame.
     data: bool,
-    /// The number of further PINGs that are charged at a reduced cost, because they are assumed to
-    /// be the peer's bandwidth measurements.
+    /// How many more PINGs from the peer are assumed to be bandwidth measurements. Such PINGs take
+    /// less from the budget for control frames. Each frame that the agent sends allows one more.
     measuring: u32,
     unfinished: Unfinished,
-    /// The connection's interim (1xx) responses, which need to know the streams that the client
-    /// opens.
+    /// The sender of the connection's interim (1xx) responses. It is shown each received frame, so
+    /// that it can learn the IDs of the streams that the client opens.
     interim: Option<Rc<Interim>>,
 }
 
 impl FrameLimit {
-    /// Creates the limit for a client connection, whose input starts with the connection preface.
+    /// Creates the limit on HTTP/2 control frames for a client connection, whose input starts with
+    /// the connection preface.
     pub(crate) fn new(now: Instant, interim: Option<Rc<Interim>>) -> Self {
         Self {
             interim,
@@ -92,7 +100,8 @@ impl FrameLimit {
         }
     }
 
-    /// Creates the limit for a connection to a backend.
+    /// Creates the limit on HTTP/2 control frames for a connection to a backend, whose input has no
+    /// connection preface.
     pub(crate) fn of_backend(now: Instant) -> Self {
         Self::counting(Frames::default(), now)
     }
@@ -136,12 +145,14 @@ impl FrameLimit {
         {
             self.frame(frame, &mut bytes[done..])?;
         }
-        // Include the payload of the last frame that was charged.
+        // Return the number of bytes processed, including as much of the last frame's payload as
+        // has arrived.
         Ok(done + self.frames.skip(bytes.len() - done))
     }
 
-    /// Charges all frames in `bytes`, which came from a backend, to the budget. `answers` is the
-    /// number of frames sent to the backend since the last call.
+    /// Charges all HTTP/2 frames in `bytes`, which came from a backend, to the connection's flood
+    /// protection budget. `answers` is the number of frames sent to the backend since the last
+    /// call, each of which adds to the budget.
     ///
     /// # Errors
     ///
@@ -170,7 +181,7 @@ impl FrameLimit {
         frame
     }
 
-    /// Stops tracking a stream that the agent has reset.
+    /// Removes a stream that the agent has reset from the list of streams whose body is unfinished.
     pub(crate) fn gave_up(&mut self, stream: u32) {
         self.unfinished.forget(stream);
     }
@@ -185,8 +196,9 @@ impl FrameLimit {
         self.turn = POINTS_PER_TURN;
     }
 
-    /// Charges one frame to the budget and updates the stream tracking. `payload` starts with the
-    /// part of the frame's payload received so far.
+    /// Charges one received HTTP/2 frame to the connection's flood protection budget, and records
+    /// whether the frame opens or ends a stream. `payload` starts with the part of the frame's
+    /// payload received so far.
     fn frame(&mut self, frame: Frame, payload: &mut [u8]) -> io::Result<()> {
         let measures = frame.kind == PING && self.measuring > 0;
         let cost = match measures {
@@ -336,25 +348,31 @@ impl Frames {
     }
 }
 
-/// Returns the cost of a frame in points, based on its type (RFC 9113 §6).
+/// Returns the number of points that a received HTTP/2 frame takes from the connection's flood
+/// protection budget, based on the frame's type (RFC 9113 §6).
 fn cost(frame: Frame) -> u32 {
     let has = |flag| frame.flags & flag != 0;
     match frame.kind {
-        // A DATA frame costs points only if it is empty and does not end its stream.
+        // A DATA frame counts against the flood protection budget only if it is useless, that is,
+        // empty and not the end of its stream.
         DATA if frame.length == 0 && !has(END_STREAM) => 4,
         DATA => 0,
-        // The response to the request earns these points back.
+        // A HEADERS frame starts a request and costs 2 points of the flood protection budget.
+        // Sending the response earns those points back.
         HEADERS => 2,
-        // Type 2 is PRIORITY.
+        // Frame type 2 is PRIORITY, which costs 4 points of the flood protection budget.
         2 => 4,
-        // A reset is expensive because the work already done for the stream is wasted.
+        // A stream reset costs the most points, because it wastes the work already done for the
+        // stream.
         RST_STREAM => 8,
-        // Acknowledgements of the agent's own SETTINGS and PING frames are cheaper.
+        // A SETTINGS or PING frame costs fewer points if it only acknowledges one that the agent
+        // sent.
         SETTINGS | PING if has(ACK) => 1,
         SETTINGS | PING => 4,
         // Window updates are cheap because a client sends one or two for each response frame.
         WINDOW_UPDATE => 1,
-        // PUSH_PROMISE, GOAWAY, CONTINUATION and unknown frame types.
+        // All remaining frame types cost 4 points: PUSH_PROMISE, GOAWAY, CONTINUATION and unknown
+        // types.
         _ => 4,
     }
 }

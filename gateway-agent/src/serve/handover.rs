@@ -27,26 +27,31 @@ use crate::serve::{
     listener::{Listeners, Port},
 };
 
-/// The first line of the socket list, which identifies the handover protocol and its version.
+/// The first line that a running agent sends when it hands its listening sockets to a new agent.
+/// The line identifies the handover protocol and its version.
 const MAGIC: &str = "rampmeter-handover-1";
 
 /// The timeout for transferring the sockets to the new agent.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// The time allowed for the new agent to start serving once it has the sockets.
+/// How long a running agent waits for its replacement to start serving after handing over the
+/// listening sockets. If the time runs out, the running agent carries on.
 const READY: Duration = Duration::from_secs(60);
 
-/// The time allowed for the old agent to disconnect from the control plane.
+/// How long a new agent waits for the agent that it replaces to disconnect from the control plane
+/// and confirm the handover.
 const LEAVE: Duration = Duration::from_secs(5);
 
-/// The maximum size of the socket list in bytes, which is enough for 100 listeners.
+/// The maximum size in bytes of the list of listening addresses that a running agent sends to its
+/// replacement. It is enough for 100 listeners.
 const MAX_LIST: usize = 16 << 10;
 
 /// The maximum number of sockets in a handover: 100 listeners on 1,024 cores, plus the admin port.
 const MAX_SOCKETS: usize = 100 * 1024 + 1;
 
-/// The new agent sends `SERVES` once it is serving. The old agent replies with `GONE` once it has
-/// released everything.
+/// The two signals that complete a handover between agents. The new agent sends `SERVES` once it is
+/// serving. The old agent replies with `GONE` once it has released the admin port, the state
+/// directory and the control plane stream.
 const SERVES: u8 = b'!';
 const GONE: u8 = b'.';
 
@@ -80,7 +85,8 @@ pub async fn take(path: &Path) -> io::Result<Option<Taken>> {
     timeout(PATIENCE, receive(stream)).await?.map(Some)
 }
 
-/// Checks that the other end runs as the same user.
+/// Checks that the process at the other end of the handover socket runs as the same user as this
+/// agent, so that listening sockets are never exchanged with another user's process.
 fn check_user(stream: &UnixStream) -> io::Result<()> {
     let (ours, theirs) = (
         rustix::process::geteuid().as_raw(),
@@ -128,8 +134,8 @@ fn nonsense() -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, text)
 }
 
-/// Formats the socket list, with one line per address that gives the address and its number of
-/// sockets.
+/// Formats the list that describes the listening sockets to the new agent during a handover. Each
+/// line gives an address and its number of sockets.
 fn write_list(ports: &[Port]) -> String {
     let line = |port: &Port| format!("\n{} {}", port.address, port.sockets.len());
     let lines: String = ports.iter().map(line).collect();
@@ -183,7 +189,8 @@ impl Predecessor {
     }
 }
 
-/// The Unix socket on which an agent waits for its successor, and the listeners to hand over.
+/// The state of an agent that is ready to be replaced: the Unix socket to which a new agent
+/// connects, and the listening sockets to hand over to it.
 #[derive(Debug)]
 pub(crate) struct Waiting {
     door: UnixListener,
@@ -197,7 +204,8 @@ pub(crate) struct Waiting {
 #[derive(Debug)]
 pub(crate) struct Successor(UnixStream);
 
-/// Duplicates of the listening sockets, kept for a later handover.
+/// Duplicates of the agent's listening sockets, kept so that they can later be handed to a new
+/// agent that replaces this one.
 #[derive(Debug)]
 pub(crate) struct Copies {
     ports: Vec<Port>,
@@ -222,8 +230,9 @@ impl Copies {
 }
 
 impl Waiting {
-    /// Listens for a successor at `path`, replacing any earlier socket there. The socket is created
-    /// under a temporary name, and renamed once its permissions have been restricted.
+    /// Listens on a Unix socket at `path` for a new agent that will replace this one. Any earlier
+    /// socket at `path` is replaced. The socket is created under a temporary name, and renamed only
+    /// once its permissions have been restricted to this user.
     pub(crate) fn at(path: &Path, Copies { ports, admin }: Copies) -> io::Result<Self> {
         let mut beside = path.as_os_str().to_owned();
         beside.push(".new");
@@ -286,7 +295,8 @@ impl Successor {
     /// Notifies the new agent that this one has released the admin port, the state directory and
     /// the control plane stream.
     pub(crate) async fn leave(mut self) {
-        // The write fails harmlessly if the successor has exited in the meantime.
+        // Confirm the handover to the new agent. A write error is ignored, because it only means
+        // that the new agent has already exited.
         let _ = self.0.write_u8(GONE).await;
     }
 }

@@ -18,17 +18,17 @@ use tokio::{
 
 use crate::serve::drain::Drain;
 
-/// How long an idle connection stays open after a drain begins, in case a request is already in
-/// transit. The response to that request then closes the connection. HTTP/2 connections get the
-/// same delay before their GOAWAY, because not every client retries a request that a GOAWAY leaves
-/// unprocessed.
+/// How long an idle connection stays open after a graceful shutdown begins, in case a request is
+/// already in transit. The response to such a request then closes the connection. HTTP/2
+/// connections get the same delay before their GOAWAY, because not every client retries a request
+/// that a GOAWAY leaves unprocessed.
 pub(crate) const LAST_REQUEST: Duration = Duration::from_secs(2);
 
 pin_project! {
-    /// A future that resolves to `true` when the client sends data or closes, and to `false` when
-    /// the timeout expires.
+    /// A future that waits on an idle HTTP/1 connection. It resolves to `true` when the client
+    /// sends data or closes, and to `false` when the timeout expires.
     ///
-    /// This is not an `async fn`, which would store its arguments twice.
+    /// It is written by hand to save memory, because an `async fn` would store its arguments twice.
     pub(crate) struct Rest<'a> {
         socket: &'a TcpStream,
         drain: &'a Drain,
@@ -41,7 +41,8 @@ pin_project! {
 }
 
 impl<'a> Rest<'a> {
-    /// Waits for the client until `until`. A drain shortens the wait.
+    /// Creates a future that waits until the client sends data on `socket`, or until the time
+    /// `until`. The wait is shortened if the agent begins to shut down.
     pub(crate) fn until(until: Instant, socket: &'a TcpStream, drain: &'a Drain) -> Self {
         Self {
             socket,

@@ -17,7 +17,8 @@ use http::{HeaderMap, StatusCode};
 
 use crate::serve::frame_limit::{END_HEADERS, Frame, HEADERS, SETTINGS};
 
-/// The maximum number of opened streams whose requests hyper has not delivered yet.
+/// The maximum number of HTTP/2 streams that are tracked between being opened and hyper delivering
+/// their request. If there are more, the connection stops sending interim (1xx) responses.
 const MAX_OPENED: usize = 1024;
 
 /// The maximum size in bytes of all interim responses for one request, which is the size of one
@@ -37,8 +38,8 @@ pub(crate) struct Interim {
     writer: RefCell<Option<Waker>>,
 }
 
-/// The IDs of streams whose requests hyper has not delivered yet, in the order in which they were
-/// opened.
+/// The IDs of the HTTP/2 streams whose requests hyper has not delivered yet, oldest first. hyper
+/// does not expose stream IDs, so each delivered request is matched to the oldest ID here.
 #[derive(Debug)]
 struct OpenedStreams {
     streams: VecDeque<u32>,
@@ -50,7 +51,8 @@ struct OpenedStreams {
     lost: bool,
 }
 
-/// The interim responses of one stream.
+/// The interim (1xx) responses queued for one HTTP/2 stream that has not had its final response
+/// yet.
 #[derive(Debug)]
 struct Said {
     stream: u32,
@@ -80,9 +82,9 @@ impl OpenedStreams {
         }
     }
 
-    /// Disables interim responses if the client's settings shrink the HPACK header table. After
-    /// such a change, the next header block must announce the new table size. h2 does that in its
-    /// own header blocks, but this module does not.
+    /// Disables interim (1xx) responses on this connection if the client's `settings` shrink the
+    /// HPACK header table. After such a change, the next header block must announce the new table
+    /// size, and the header blocks of interim responses do not do that.
     fn set(&mut self, settings: &[u8]) {
         for setting in settings.chunks_exact(6) {
             if let [a, b, c, d, e, f] = *setting
@@ -116,7 +118,8 @@ impl Interim {
         self.opened.borrow_mut().streams.pop_front()
     }
 
-    /// Appends the pending interim responses to `frames`. Must be called only between whole frames.
+    /// Appends the encoded interim (1xx) responses that are waiting to be sent to `frames`, the
+    /// output buffer. Must be called only when hyper is not in the middle of writing a frame.
     pub(crate) fn add_to(&self, frames: &mut Vec<u8>, cx: &Context<'_>) {
         let mut unanswered = self.unanswered.borrow_mut();
         if unanswered.is_empty() {
@@ -135,7 +138,8 @@ impl Interim {
     }
 }
 
-/// A guard that allows interim responses for a request. Dropped when the final response is ready.
+/// A guard that allows interim (1xx) responses to be sent for an HTTP/2 request. It is dropped when
+/// the final response is ready, because no interim response may follow that.
 #[derive(Debug)]
 pub(crate) struct Unanswered {
     interim: Rc<Interim>,
@@ -173,7 +177,8 @@ impl Drop for Unanswered {
     }
 }
 
-/// Sends interim responses for one request.
+/// A handle for sending interim responses, such as 100 Continue or 103 Early Hints, to the client
+/// of one HTTP/2 request.
 #[derive(Debug)]
 pub(crate) struct Voice {
     interim: Rc<Interim>,
@@ -207,8 +212,9 @@ impl Voice {
     }
 }
 
-/// Encodes an HPACK header block without indexing (RFC 7541 §6.2.2), because h2's encoder would not
-/// know about the added table entries.
+/// Encodes an interim (1xx) response as an HPACK header block. Nothing is added to the connection's
+/// HPACK table (RFC 7541 §6.2.2), because h2's encoder shares that table and would not know about
+/// the new entries.
 fn block(status: StatusCode, fields: &HeaderMap) -> Vec<u8> {
     // 8 is the index of `:status` in HPACK's static table.
     let mut block = vec![8];

@@ -25,7 +25,8 @@ pub struct Listeners {
 #[derive(Debug)]
 pub(crate) struct Port {
     pub(crate) address: SocketAddr,
-    /// One socket per core. There are more after a handover from an agent that had more cores.
+    /// The listening sockets, normally one per core. There are more if this agent took them over
+    /// from a previous agent that had more cores.
     pub(crate) sockets: Vec<TcpListener>,
 }
 
@@ -119,7 +120,8 @@ impl Port {
         any || wanted == self.address
     }
 
-    /// Adds sockets until each core has one.
+    /// Opens more listening sockets on this address until each core has one. This is needed after
+    /// taking over the sockets of an agent that had fewer cores.
     fn widen(mut self, cores: usize) -> io::Result<Self> {
         for _ in self.sockets.len()..cores {
             self.sockets.push(listen(self.address)?);

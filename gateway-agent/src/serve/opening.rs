@@ -36,8 +36,9 @@ pub(crate) struct Arrived {
     /// The host configuration that was active when the connection was accepted.
     pub(crate) host: Arc<Host>,
     pub(crate) places: ConnectionLimit,
-    /// The connection's slot in the per-address limit. `None` if the client's address comes from a
-    /// PROXY protocol header, which is read later.
+    /// The guard that counts this connection against the limit on connections per client address.
+    /// `None` if the address is not known yet, because it comes from a PROXY protocol header that
+    /// is read later.
     pub(crate) seat: Option<AddressSlot>,
 }
 
@@ -68,7 +69,8 @@ pub(crate) async fn open(arrived: Arrived) -> io::Result<Opened> {
         seat,
     } = arrived;
     let listener = host.listener(listener);
-    // The PROXY and TLS futures below are boxed, because most connections do not need them.
+    // The futures that read the PROXY header and perform the TLS handshake are boxed, so that they
+    // take no memory in the many connections that need neither.
     let mut speaks_tls = None;
     if listener.proxy_protocol {
         let (sender, tls) = Box::pin(proxied(&mut stream)).await?;
@@ -81,7 +83,9 @@ pub(crate) async fn open(arrived: Arrived) -> io::Result<Opened> {
     let seat = seat.or_else(|| places.seat(peer, most));
     let too_many = || io::Error::other("too many connections from this client address");
     let seat = seat.ok_or_else(too_many)?;
-    // If a load balancer terminates TLS, only the load balancer knows the client's scheme.
+    // Decide whether the client uses HTTPS. The PROXY header and the `forwarded_proto` setting take
+    // precedence over the listener's own TLS, because a load balancer in front may have terminated
+    // TLS.
     let speaks_tls = speaks_tls
         .or(listener.forwarded_proto.map(|proto| proto == Scheme::Https))
         .unwrap_or(listener.tls.is_some());
@@ -121,8 +125,8 @@ pub(crate) fn client(peer: IpAddr, scheme: &'static str, host: Arc<Host>) -> io:
     })
 }
 
-/// Reads exactly the PROXY protocol header. Returns the client's address, and whether the client
-/// uses TLS if the header says so.
+/// Reads the PROXY protocol header, without consuming any bytes after it. Returns two values: the
+/// source of the connection, and whether the client uses TLS (`None` if the header does not say).
 async fn proxied(stream: &mut TcpStream) -> io::Result<(Sender, Option<bool>)> {
     let mut header = [0; proxy_protocol::MAX_BYTES];
     let (fixed, rest) = header.split_at_mut(proxy_protocol::FIXED_BYTES);

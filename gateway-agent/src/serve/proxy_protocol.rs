@@ -57,8 +57,8 @@ impl From<Malformed> for io::Error {
     }
 }
 
-/// Returns the number of header bytes that follow the first [`FIXED_BYTES`], which `fixed` must
-/// start with.
+/// Returns how many more bytes of a PROXY protocol header must be read after its fixed part.
+/// `fixed` must start with that part, which is [`FIXED_BYTES`] long.
 ///
 /// # Errors
 ///
@@ -89,11 +89,14 @@ pub fn parse(header: &[u8]) -> Result<Sender, Malformed> {
         return Err(Malformed::Cut);
     }
     match (fixed[12], fixed[13]) {
-        // The LOCAL command, for which the address family and addresses are ignored.
+        // The LOCAL command means that the load balancer opened the connection itself, so any
+        // addresses in the header are ignored.
         (0x20, _) => Ok(Sender::Peer),
-        // The PROXY command with an unspecified address family.
+        // The PROXY command with an unspecified address family gives no client address, so the
+        // socket's peer address is used.
         (0x21, 0x00) => Ok(Sender::Peer),
-        // The PROXY command for TCP over IPv4. The body holds both addresses, then both ports.
+        // The PROXY command for TCP over IPv4. The body holds the source and destination addresses,
+        // followed by the source and destination ports.
         (0x21, 0x11) => {
             let (addresses, extensions) = body.split_first_chunk::<12>().ok_or(Malformed::Cut)?;
             skip(extensions)?;

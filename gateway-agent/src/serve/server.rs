@@ -38,8 +38,8 @@ const EVENT_INTERVAL: u32 = 255;
 /// The minimum interval between log messages about too many connections.
 const LOG_EVERY: Duration = Duration::from_secs(10);
 
-/// How long before the shutdown drain times out the agent rejects the requests that are still
-/// queued. This gives their clients a response before the connections are closed.
+/// During a shutdown, requests that are still queued are rejected this long before the drain
+/// timeout expires, so that their clients get a response before the connections are closed.
 const LAST_ANSWERS: Duration = Duration::from_secs(1);
 
 /// A handle to the running worker threads, one per core.
@@ -105,7 +105,8 @@ impl Server {
     /// Waits until every core has drained.
     pub async fn ended(self) {
         for core in self.cores {
-            // An error means that the core panicked, which also counts as finished.
+            // Ignore a receive error. It means that the worker thread panicked, so that thread has
+            // finished too.
             let _ = core.await;
         }
     }
@@ -146,8 +147,9 @@ fn run_core(
             taking.spawn_local(door.take_all(listener));
         }
         drop(open);
-        // The spawned tasks do all the work until the drain begins. An error means that the agent
-        // was dropped, which also starts the drain.
+        // Wait for the signal to shut down, while the spawned tasks serve connections. An error
+        // means that the signal's sender was dropped along with the agent, which also starts the
+        // shutdown.
         let _ = drain.wait_for(|drain| *drain).await;
         core.drain.begin();
         while taking.join_next().await.is_some() {}
@@ -197,8 +199,8 @@ struct Door {
     /// The index of this listener in the host file.
     listener: usize,
     places: ConnectionLimit,
-    /// A sender that every connection clones, so that the channel closes when the last connection
-    /// ends.
+    /// A channel sender of which every client connection holds a clone. The channel closes when the
+    /// last connection ends, which tells the core that its shutdown is complete.
     open: mpsc::Sender<()>,
 }
 
@@ -256,9 +258,10 @@ impl Door {
         host: Arc<Host>,
         (place, seat): (ConnectionSlot, Option<AddressSlot>),
     ) {
-        // Ignore a failure, which only makes responses slower.
+        // Disable Nagle's algorithm. A failure is ignored, because it only makes responses slower.
         let _ = stream.set_nodelay(true);
-        // Ignore a failure, which only makes the kernel buffer more data for slow readers.
+        // Limit the unsent data that the kernel buffers for this socket. A failure is ignored,
+        // because it only means that more data is buffered for slow readers.
         #[cfg(any(target_os = "linux", target_os = "android"))]
         let _ = SockRef::from(&stream).set_tcp_notsent_lowat(MAX_UNSENT_BYTES);
         let arrived = Arrived {

@@ -44,8 +44,9 @@ where
 }
 
 pin_project! {
-    /// The task of one HTTP/2 stream. This is not an `async` block, which would move the stream's
-    /// large future.
+    /// The task that serves one HTTP/2 stream, and ends it if the client stops reading the
+    /// response. It is a hand-written future, because an `async` block would move the stream's
+    /// large future in memory.
     struct StreamFuture<F> {
         #[pin]
         stream: F,
@@ -60,8 +61,9 @@ impl<F: Future<Output = ()>> Future for StreamFuture<F> {
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         let this = self.project();
-        // `take_turn` reports on the response body that was polled last on this connection. That
-        // body belongs to this stream, because a stream polls only its own body.
+        // Poll the stream, then use `take_turn` to learn whether its response body had data for the
+        // client. `take_turn` reports on the body polled last on the whole connection, which must
+        // be this stream's, because a stream polls only its own body.
         let ended = this.stream.poll(cx);
         if let Some(turn) = this.activity.take_turn() {
             this.watchdog.fed();

@@ -101,8 +101,8 @@ fn certificates<'f>(
     Ok(Certificates { first, named })
 }
 
-/// A hint added to key errors, because rustls rejects unsupported keys such as P-521 without giving
-/// a reason.
+/// A hint that is added to errors about a TLS private key, because rustls rejects unsupported key
+/// types such as P-521 without giving a reason.
 pub(crate) const KEYS_THAT_WORK: &str =
     "supported keys are RSA with 2048 to 4096 bits, ECDSA P-256 or P-384, and Ed25519";
 

@@ -32,13 +32,13 @@ use crate::{
 /// The maximum number of bytes per read, which is also the most that is buffered for one direction.
 const CHUNK: usize = 16 << 10;
 
-/// The period over which a drain spreads its WebSocket close frames, so that clients do not all
-/// reconnect at once. Capped at a quarter of the drain timeout.
+/// The period over which the agent spreads the closing of WebSocket connections during a shutdown,
+/// so that clients do not all reconnect at once. Capped at a quarter of the drain timeout.
 const SPREAD: Duration = Duration::from_secs(5);
 
-/// How long a closing tunnel waits for the current WebSocket message to end. After this time, it
-/// sends its close frame in the middle of the message, between two fragments. It then waits equally
-/// long for the client's own close frame.
+/// How long the agent waits for the current WebSocket message to end when it closes a tunnel. After
+/// this time, the agent sends its close frame between two fragments of the message. It then waits
+/// equally long for the client's own close frame.
 const MANNERS: Duration = Duration::from_secs(2);
 
 /// A bidirectional byte stream.
@@ -46,17 +46,20 @@ pub(crate) trait Io: AsyncRead + AsyncWrite + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin> Io for T {}
 
-/// A backend connection that has switched protocols, together with the resources of its request.
+/// A backend connection that has switched to another protocol, such as WebSocket, and is ready to
+/// be joined to the client's connection.
 pub(crate) struct Tunnel {
     /// The connection to the backend.
     pub(crate) backend: Box<dyn Io>,
-    /// Bytes received right after the backend's 101.
+    /// Bytes of the new protocol that arrived together with the backend's 101 response, and have
+    /// yet to be forwarded to the client.
     pub(crate) early: Bytes,
     /// Whether the new protocol is WebSocket.
     pub(crate) websocket: bool,
     /// The client's side of the tunnel. Used only if the client is an HTTP/2 stream.
     pub(crate) client: OnUpgrade,
-    /// Guards that keep the request and its connection counted until the tunnel closes.
+    /// Guards that keep the tunnel counted until it closes: in the backend's concurrency limit, in
+    /// the endpoint's load, and as an open connection.
     pub(crate) held: (Stay, Load, Open),
 }
 
@@ -119,7 +122,8 @@ impl<C: Io, B: Io> Joined<C, B> {
         loop {
             tokio::select! {
                 biased;
-                // Errors need no reporting, because the request's outcome was already recorded.
+                // Copy data until the tunnel ends. An I/O error is not reported, because the
+                // outcome of the upgrade request was already recorded.
                 _ = std::future::poll_fn(|cx| self.poll(cx)) => return,
                 () = look.as_mut() => {
                     let now = Instant::now();
@@ -202,8 +206,9 @@ impl<C: Io, B: Io> Joined<C, B> {
         self.down.say(&websocket::GOING_AWAY);
     }
 
-    /// Forces the close. Sends the backend a close frame too, and allows close frames between the
-    /// fragments of a message.
+    /// Escalates the closing of a WebSocket tunnel that did not close in time. Sends a close frame
+    /// to the backend as well as the client, and allows both frames to interrupt a fragmented
+    /// message.
     fn insist(&mut self) {
         let mask = (random() as u32).to_be_bytes();
         self.up.say(&websocket::going_away_masked(mask));
@@ -231,14 +236,15 @@ struct Flow {
     end: End,
     /// The tracker of WebSocket frame boundaries, or `None` for other protocols.
     frames: Option<Frames>,
-    /// The progress of the close frame that the agent inserts into this direction.
+    /// Whether the agent's own WebSocket close frame for this direction is not needed, waiting for
+    /// a frame boundary, or already queued.
     farewell: Farewell,
     /// Whether the close frame may be inserted between the fragments of a message.
     between_fragments: bool,
     /// The time of the last successful write.
     moved: Instant,
-    /// The number of writes that have not yet been counted as progress in the client connection's
-    /// activity state.
+    /// The number of writes that have not yet been added to the client connection's count of sent
+    /// frames, which the HTTP/2 flood protection uses.
     writes: u32,
     /// The time when writes became blocked, or `None` if they are not blocked.
     stuck: Option<Instant>,
@@ -279,8 +285,8 @@ impl Flow {
         }
     }
 
-    /// Schedules a close frame for the next opportunity, unless the sender has already sent its
-    /// own.
+    /// Schedules the WebSocket close frame `close` for insertion into this direction at the next
+    /// suitable frame boundary. Does nothing if the sender has already sent its own close frame.
     fn say(&mut self, close: &[u8]) {
         let spoken = self.frames.as_ref().is_none_or(Frames::closing);
         if !spoken && self.farewell == Farewell::No && self.end == End::Open {
@@ -380,7 +386,8 @@ impl Flow {
             false => frames.between_messages(),
         };
         if frames.closing() {
-            // The sender has sent its own close frame, so the agent's is not needed.
+            // The peer on the sending side has sent its own WebSocket close frame, so cancel the
+            // one that the agent was going to insert.
             self.farewell = Farewell::No;
         } else if whole {
             self.rest.extend_from_slice(close);
@@ -388,7 +395,8 @@ impl Flow {
         }
     }
 
-    /// Writes `bytes`, or the buffered data if `bytes` is `None`.
+    /// Writes `bytes` to the receiver `to`, or writes the buffered data if `bytes` is `None`.
+    /// Records whether the write succeeded or blocked, for the tunnel's timeouts.
     fn poll_write(
         &mut self,
         cx: &mut Context<'_>,

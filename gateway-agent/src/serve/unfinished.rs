@@ -8,7 +8,8 @@
 
 use crate::serve::frame_limit::{Frame, HEADERS, RST_STREAM};
 
-/// The maximum number of tracked streams, which is more than can be open at once.
+/// The maximum number of HTTP/2 streams with an unfinished body that are tracked per connection.
+/// This is more than the number of streams that can be open at once.
 const MAX_STREAMS: usize = 1024;
 
 /// The last byte of the four-byte HTTP/2 error codes NO_ERROR and INTERNAL_ERROR.
@@ -16,7 +17,8 @@ const NO_ERROR: u8 = 0;
 const INTERNAL_ERROR: u8 = 2;
 const REASON: usize = 4;
 
-/// The streams whose body has started but not ended.
+/// The HTTP/2 streams whose body has started but not ended. They are tracked so that a reset in the
+/// middle of a body is not mistaken for its normal end.
 #[derive(Debug, Default)]
 pub(crate) struct Unfinished {
     streams: Vec<u32>,
@@ -52,13 +54,14 @@ impl Unfinished {
         }
     }
 
-    /// Stops tracking a stream.
+    /// Removes `stream` from the list of HTTP/2 streams whose body is unfinished.
     pub(crate) fn forget(&mut self, stream: u32) {
         self.streams.retain(|id| *id != stream);
     }
 
-    /// Changes a pending RST_STREAM error code from NO_ERROR to INTERNAL_ERROR, if the code's last
-    /// byte is in `bytes`.
+    /// Changes the error code of an RST_STREAM frame that cut off a body from NO_ERROR to
+    /// INTERNAL_ERROR, so that hyper does not treat the body as complete. The code may be split
+    /// across reads, so it is changed only once its last byte is in `bytes`.
     pub(crate) fn go_on(&mut self, bytes: &mut [u8]) {
         let Some(left) = self.reason else {
             return;

@@ -15,8 +15,9 @@ use crate::{
     attached::Dialing, backend::discovery::names::Names, config::external::External, core::Core,
 };
 
-/// The interval between checks for a new configuration, failed connections and expired DNS TTLs. A
-/// name is looked up at most once per interval, however many connections fail.
+/// How often the agent checks whether backend host names must be resolved again, because of a new
+/// configuration, a failed connection or an expired DNS TTL. A name is looked up at most once per
+/// interval, however many connections fail.
 const LOOK: Duration = Duration::from_secs(1);
 
 /// The interval between routine DNS lookups and file checks. Up to 50% of random jitter is added.
@@ -84,7 +85,8 @@ async fn keep_keys(core: &Core) {
 /// delay this core's requests.
 async fn reread(snapshot: &Snapshot) {
     let external = External::of(snapshot).clone();
-    // If the reload panics, the next refresh tries again.
+    // Reload the files that the configuration refers to. A panic during the reload is ignored,
+    // because the next refresh tries again.
     let _ = tokio::task::spawn_blocking(move || external.reread()).await;
     for backend in snapshot.backends() {
         let dialing = Dialing::of(&backend.shared);

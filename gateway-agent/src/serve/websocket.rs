@@ -1,7 +1,8 @@
 //! Tracks WebSocket frame boundaries in a byte stream without buffering it (RFC 6455 §5.2). The
 //! agent needs the boundaries because a close frame may only be inserted between two frames.
 
-/// A close frame that says "going away" (1001), as a server sends it.
+/// A WebSocket close frame with status 1001 ("going away"). It is unmasked, as frames from a server
+/// to a client must be.
 pub(crate) const GOING_AWAY: [u8; 4] = [0x88, 2, 0x03, 0xe9];
 
 /// Returns a "going away" (1001) close frame as a client sends it, masked with `mask`.
@@ -88,7 +89,8 @@ impl Header {
         };
         match length {
             0 => At::default(),
-            // The most significant bit of a 64-bit length must be 0.
+            // Stop tracking frames if the length is invalid. WebSocket requires the most
+            // significant bit of a 64-bit length to be 0.
             length if length > u64::MAX >> 1 => At::Lost,
             length => At::Payload(length),
         }
@@ -114,7 +116,8 @@ impl Frames {
                     header.add(*byte);
                     if header.is_whole() {
                         self.begin(header);
-                        // A frame without payload ends here.
+                        // The frame header is complete. If the frame has no payload, it ends here.
+                        // Otherwise, continue into the payload.
                         return match self.at {
                             At::Header(_) => at + 1,
                             _ => at + 1 + self.step(&bytes[at + 1..]),
@@ -127,7 +130,7 @@ impl Frames {
         }
     }
 
-    /// Advances through all of `bytes`.
+    /// Parses all of `bytes` in order to keep track of where WebSocket frames begin and end.
     pub(crate) fn follow(&mut self, mut bytes: &[u8]) {
         while !bytes.is_empty() {
             bytes = &bytes[self.step(bytes)..];
@@ -140,8 +143,8 @@ impl Frames {
         let last = header.first & 0x80 != 0;
         match header.first & 0x0f {
             CLOSE => self.closing = true,
-            // Other control frames may appear between fragments, so they do not start or end a
-            // message.
+            // Ignore the other control frames, such as ping and pong. They may appear between the
+            // fragments of a message, so they neither start nor end a message.
             opcode if opcode > CLOSE => {}
             _data => self.in_message = !last,
         }
@@ -163,7 +166,8 @@ impl Frames {
         self.closing && self.between_frames()
     }
 
-    /// Returns whether a close frame has started, in which case no other may be sent.
+    /// Returns whether a WebSocket close frame has started in this direction. If so, the agent must
+    /// not insert a close frame of its own.
     pub(crate) fn closing(&self) -> bool {
         self.closing
     }

@@ -37,8 +37,8 @@ impl fmt::Display for SpanId {
     }
 }
 
-/// The trace flags defined by this version of the specification. Unknown flags are sent as zero
-/// (§3.2.2.5).
+/// The flags of a `traceparent` header. Only the flags that W3C Trace Context level 2 defines are
+/// kept. Unknown flags are sent as zero (§3.2.2.5).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Flags(u8);
 
@@ -52,8 +52,8 @@ impl Flags {
         Self(Self::RANDOM | if sampled { Self::SAMPLED } else { 0 })
     }
 
-    /// Returns whether the trace is sampled, which means that upstream services may be recording
-    /// it.
+    /// Returns whether the trace's `sampled` flag is set, which means that the calling services may
+    /// be recording the trace.
     pub(crate) fn sampled(self) -> bool {
         self.0 & Self::SAMPLED != 0
     }
@@ -84,8 +84,8 @@ impl Parent {
         }
     }
 
-    /// Parses a `traceparent` value. Later versions of the format may append more after a dash. The
-    /// known fields are still read, and the rest is ignored.
+    /// Parses a `traceparent` header value, or returns `None` if the value is invalid. Later
+    /// versions of the format may append fields after a dash. These extra fields are ignored.
     pub(crate) fn parse(value: &[u8]) -> Option<Self> {
         let (known, more) = value.split_at_checked(LENGTH)?;
         let dashes = [2, 35, 52].iter().all(|at| known[*at] == b'-');

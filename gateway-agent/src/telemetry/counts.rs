@@ -1,5 +1,5 @@
-//! Counts the access log lines and spans that were written or lost. A request updates these shared
-//! counters only when its record is lost.
+//! Counts the access log lines and spans that were written or lost. All cores share these counters.
+//! Request handling updates them only when a log line or span is lost.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 

@@ -36,21 +36,23 @@ const BATCH: usize = 512;
 /// The intervals, timeouts and retry count for exporting spans.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Schedule {
-    /// The interval at which the queues are polled.
+    /// The interval at which the exporter checks the cores' queues for finished requests to export
+    /// as spans.
     pub(crate) look: Duration,
-    /// The time after which a batch is sent even if it is not full.
+    /// The longest time that a span waits for its batch to fill. After this time, the partial batch
+    /// is sent to the collector.
     pub(crate) batch: Duration,
     /// The timeout for one export call.
     pub(crate) call: Duration,
-    /// The delay before the first retry. The delay doubles for each further retry, and random
-    /// jitter shortens it by up to half.
+    /// The delay before the first retry of a failed span export. The delay doubles for each further
+    /// retry, and random jitter shortens each delay by up to half.
     pub(crate) backoff: Duration,
     /// The maximum number of export calls for one batch, including retries.
     pub(crate) calls: u32,
 }
 
-/// The export schedule used in production. Retrying one batch can take a minute and a half, which
-/// is longer than a collector takes to restart.
+/// The timing of span exports in production. The retries for one batch can last a minute and a
+/// half, so that the batch survives a restart of the collector.
 pub(crate) const PACE: Schedule = Schedule {
     look: Duration::from_millis(50),
     batch: Duration::from_secs(5),
@@ -59,7 +61,8 @@ pub(crate) const PACE: Schedule = Schedule {
     calls: 6,
 };
 
-/// The task that exports spans. It runs until every core has dropped its queue.
+/// The task that sends spans to the OpenTelemetry collector. Each core passes its finished requests
+/// to this task through a queue, and the task ends when every core has dropped its queue.
 pub(crate) struct Exporter {
     pub(crate) collector: Endpoint,
     pub(crate) service_name: String,
@@ -123,9 +126,9 @@ impl Exporter {
         }
     }
 
-    /// Sends a batch, retrying until the collector accepts it or the retries are used up. On
-    /// success, returns the collector's partial-success message, which is usually empty. New
-    /// records wait in their queues in the meantime.
+    /// Sends a batch of spans to the collector, retrying until the batch is accepted or the retries
+    /// are used up. On success, returns the collector's partial-success message, which is usually
+    /// empty. Spans of newer requests stay queued until this call returns.
     async fn export(&self, client: &mut Grpc<Channel>, spans: Vec<Span>) -> Result<String, Status> {
         let count = spans.len() as u64;
         let counts = &self.telemetry.counts;
@@ -200,8 +203,9 @@ fn retry_after(status: &Status) -> Option<Duration> {
     Some(info.retry_delay?.min(MAX_RETRY_AFTER))
 }
 
-/// Returns whether OTLP defines `code` as retryable. RESOURCE_EXHAUSTED is retried only if the
-/// collector also gives a retry delay, and otherwise the batch is dropped.
+/// Returns whether OTLP allows a span export that failed with `code` to be retried.
+/// RESOURCE_EXHAUSTED is not listed, because it may be retried only if the collector also gives a
+/// retry delay.
 fn is_passing(code: Code) -> bool {
     matches!(
         code,

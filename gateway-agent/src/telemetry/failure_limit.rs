@@ -1,24 +1,26 @@
 //! Limits the rate at which failed requests are logged. During an outage every request fails, and
 //! logging each one would fill the disk without adding information.
 
-/// The maximum number of failed requests that an agent logs per second. This is enough to see the
-/// affected service, backend and reason.
+/// The maximum number of failed requests that an agent logs per second. That many lines are enough
+/// to show which service and backend are failing, and why.
 pub(crate) const MAX_FAILURES: u32 = 1000;
 
-/// A limit on the failures logged per second, such as one core's share of [`MAX_FAILURES`]. The
-/// calling code supplies the current second.
+/// Limits the number of failed requests logged per second, for example to one core's share of
+/// [`MAX_FAILURES`]. The limiter reads no clock: the caller passes in the current second.
 #[derive(Debug)]
 pub(crate) struct FailureLimit {
     allowed: u32,
     second: u64,
     /// The number of failures logged in the current second.
     logged: u32,
-    /// The number of failures suppressed since the last one that was logged.
+    /// The number of failed requests that the rate limit has kept out of the log since the last
+    /// logged failure.
     held_back: u64,
 }
 
 impl FailureLimit {
-    /// Creates a limiter with one core's share of the agent's limit.
+    /// Creates a failure log limiter for one core, by dividing the agent's limit on logged failures
+    /// per second evenly among `cores`.
     pub(crate) fn new(cores: usize) -> Self {
         let cores = u32::try_from(cores).unwrap_or(u32::MAX).max(1);
         Self::of((MAX_FAILURES / cores).max(1))
@@ -39,8 +41,9 @@ impl FailureLimit {
         self.second == second
     }
 
-    /// Records a failure in `second`. Returns `None` if the failure must not be logged, and
-    /// otherwise the number of failures suppressed since the last logged one.
+    /// Counts a failure that occurred in `second`, and decides whether to log it. Returns `None` if
+    /// the rate limit forbids logging. If logging is allowed, returns the number of failures
+    /// suppressed since the last logged failure.
     pub(crate) fn let_through(&mut self, second: u64) -> Option<u64> {
         if self.second != second {
             self.second = second;

@@ -105,8 +105,8 @@ pub(crate) fn write(record: &Record, into: &mut Vec<u8>) {
         .and_then(|()| into.write_all(b"\n"))
     {
         Ok(()) if into[whole..].iter().all(|byte| *byte < 0x7f) => {}
-        // JSON allows some unescaped characters that a terminal treats as control codes, so escape
-        // those too.
+        // Escape any control characters left in the log line, because JSON allows some unescaped
+        // characters that a terminal treats as control codes.
         Ok(()) => {
             let line = into.split_off(whole);
             into.extend(breaker_core::text::escape_json(&String::from_utf8_lossy(&line)).bytes());

@@ -1,5 +1,5 @@
-//! The OTLP trace messages, reduced to the fields that the agent sets. Field numbers follow
-//! opentelemetry-proto v1. See [`program::collector::messages`].
+//! The OTLP messages for exporting spans, reduced to the fields that the agent sets. Field numbers
+//! follow opentelemetry-proto v1. The common OTLP types are in [`program::collector::messages`].
 
 use prost::Message;
 

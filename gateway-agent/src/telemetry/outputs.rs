@@ -1,5 +1,6 @@
-//! Starts and stops the access log and tracing to match the host file. Each output has its own
-//! thread, so that a slow disk or collector never delays requests or decisions.
+//! Starts and stops the access log writer and the span exporter as the host file (the agent's local
+//! configuration) changes. Each of the two has its own thread, so that a slow disk or collector
+//! never delays requests or control plane decisions.
 
 use std::{
     sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TryRecvError, sync_channel},
@@ -30,19 +31,21 @@ const CLOSING: Duration = Duration::from_secs(3);
 /// The interval between checks for changed access log and tracing settings.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// The running access-log and tracing writers.
+/// Manages the two telemetry outputs: the thread that writes the access log and the thread that
+/// exports spans.
 #[derive(Debug)]
 pub(crate) struct Outputs {
     telemetry: Telemetry,
     /// The agent's name, which spans report as `service.instance.id`.
     agent: String,
     pace: Schedule,
-    /// The settings last applied. An output may be configured but not running, if it failed to
-    /// start.
+    /// The access log and tracing settings last applied, kept to detect changes. An output that
+    /// failed to start is still listed here.
     configured: (Option<AccessLog>, Option<Tracing>),
     log: Option<(AccessLog, Output)>,
     tracing: Option<(Tracing, Output)>,
-    /// One channel per output thread, which closes when the thread exits.
+    /// One channel for each thread that writes the access log or exports spans. A channel closes
+    /// when its thread exits, so that shutdown can wait for the thread.
     running: Vec<Receiver<()>>,
 }
 
@@ -72,8 +75,9 @@ impl Outputs {
         }
     }
 
-    /// Applies the settings, starting with the next request. If an output cannot start, the error
-    /// is logged and the output stays off, so that traffic is not affected.
+    /// Applies the access log and tracing settings, starting with the next request. If the log
+    /// writer or span exporter cannot start, it stays off and the error is logged, so that traffic
+    /// is not affected.
     pub(crate) fn apply(&mut self, log: Option<&AccessLog>, tracing: Option<&Tracing>) {
         self.configured = (log.cloned(), tracing.cloned());
         self.running.retain(is_running);
@@ -84,8 +88,9 @@ impl Outputs {
         self.telemetry.install(Setup { log, tracing });
     }
 
-    /// Returns the output for the access log. Reuses the running thread if the file is unchanged,
-    /// and otherwise starts a new one.
+    /// Returns the settings in `log` together with the queues that feed the access log writer.
+    /// Keeps the running writer thread if the log file's path is unchanged, and starts a new thread
+    /// if not.
     fn log(&mut self, log: &AccessLog) -> Option<(AccessLog, Output)> {
         let before = self
             .log
@@ -102,8 +107,9 @@ impl Outputs {
         Some((log.clone(), Output { sample, ..kept }))
     }
 
-    /// Returns the output for spans. Reuses the running thread if the collector and service name
-    /// are unchanged, and otherwise starts a new one.
+    /// Returns the settings in `tracing` together with the queues that feed the span exporter.
+    /// Keeps the running exporter thread if the collector and service name are unchanged, and
+    /// starts a new thread if not.
     fn spans(&mut self, tracing: &Tracing) -> Option<(Tracing, Output)> {
         let before = self.tracing.take().filter(|(before, _)| {
             let sample = tracing.sample;
@@ -136,8 +142,8 @@ impl Outputs {
         Some((tracing.clone(), Output { sample, ..kept }))
     }
 
-    /// Creates a queue for each core, and starts a thread that consumes them. The thread exits when
-    /// the last core has dropped its queue.
+    /// Creates a queue of request records for each core, and starts a thread that runs `work` to
+    /// consume the queues. The thread exits when the last core has dropped its queue.
     fn start(&mut self, name: &str, work: impl FnOnce(Queues) + Send + 'static) -> Option<Output> {
         let (queues, ends) = queues(self.telemetry.cores);
         let (running, thread) = sync_channel(0);
@@ -174,7 +180,8 @@ impl Outputs {
     }
 }
 
-/// Keeps the outputs in line with the host file until `stop` is set, and then flushes them.
+/// Applies changes to the host file's access log and tracing settings until `stop` is set, and then
+/// flushes the remaining log lines and spans.
 pub(crate) async fn run(mut outputs: Outputs, host: SharedHost, mut stop: watch::Receiver<bool>) {
     let mut tick = interval(LOOK);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);

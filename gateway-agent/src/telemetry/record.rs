@@ -21,17 +21,20 @@ use crate::{
     telemetry::context::{Flags, SpanId, TraceId},
 };
 
-/// The maximum number of bytes recorded of a path. A longer path is truncated.
+/// The maximum length of a request path in the access log and in spans, in bytes. A longer path is
+/// truncated.
 pub(crate) const MAX_PATH: usize = 1024;
 
-/// The maximum number of bytes recorded of a host, which is enough for the longest DNS name and a
-/// port.
+/// The maximum length of a request's host in the access log and in spans, in bytes. This is enough
+/// for the longest DNS name and a port.
 pub(crate) const MAX_HOST: usize = 260;
 
-/// The maximum number of bytes recorded of a `User-Agent` header.
+/// The maximum length of a `User-Agent` header in the access log and in spans, in bytes. A longer
+/// value is truncated.
 pub(crate) const MAX_USER_AGENT: usize = 256;
 
-/// The maximum number of bytes recorded of a request method.
+/// The maximum length of a request method in the access log and in spans, in bytes. A longer method
+/// is truncated.
 pub(crate) const MAX_METHOD: usize = 32;
 
 /// The maximum size of a `tracestate` in a span, in bytes. A longer one is omitted.
@@ -46,10 +49,11 @@ pub(crate) const MAX_ATTEMPTS: usize = 8;
 pub(crate) struct Record {
     /// The time when the request headers arrived.
     pub(crate) at: SystemTime,
-    /// The time until the last byte of the response was passed to the connection, or the client
-    /// disconnected.
+    /// The time from the arrival of the request until the last response byte was passed to the
+    /// client's connection, or until the client disconnected.
     pub(crate) duration: Duration,
-    /// The time until the response headers were passed to the connection.
+    /// The time from the arrival of the request until the response headers were passed to the
+    /// client's connection.
     pub(crate) first_byte: Option<Duration>,
     pub(crate) method: Box<str>,
     /// The host and port as the client sent them, or empty if the request had no host.
@@ -69,10 +73,11 @@ pub(crate) struct Record {
     pub(crate) status: Option<StatusCode>,
     /// The `grpc-status` from the response headers or trailers.
     pub(crate) grpc_status: Option<u16>,
-    /// The reason and backend of a response that the agent generated itself. `None` for a backend's
-    /// response.
+    /// The contents of the `x-rampmeter` header, which says why the agent generated the response
+    /// itself. `None` if the response came from a backend.
     pub(crate) answer: Option<Ours>,
-    /// The specific cause of the agent's error, for reasons that have several possible causes.
+    /// The specific cause of an error response that the agent generated. Set when the response's
+    /// `reason` can have several causes.
     pub(crate) detail: Option<Detail>,
     /// The reason why the response ended early, if it did.
     pub(crate) broken: Option<&'static str>,
@@ -81,14 +86,16 @@ pub(crate) struct Record {
     pub(crate) request_bytes: u64,
     /// The size of the response body sent, in bytes.
     pub(crate) response_bytes: u64,
-    /// The request's first [`MAX_ATTEMPTS`] attempts.
+    /// The details of the first [`MAX_ATTEMPTS`] attempts to send the request to a backend.
     pub(crate) attempts: Vec<AttemptRecord>,
     /// The first backend that the agent skipped for this request in favour of another region, and
     /// the reason for skipping it.
     pub(crate) moved: Option<(BackendName, DiversionReason)>,
-    /// The total number of attempts, including those not recorded in `attempts`.
+    /// The total number of attempts to send the request to a backend, including attempts that did
+    /// not fit in `attempts`.
     pub(crate) tries: u32,
-    /// The number of failed requests that were not logged since the previous logged failure.
+    /// The number of failed requests that the rate limit has kept out of the access log since the
+    /// previous logged failure.
     pub(crate) suppressed: u64,
     /// The request's trace context, or `None` if tracing is disabled.
     pub(crate) trace: Option<Trace>,
@@ -108,11 +115,11 @@ pub(crate) struct Trace {
     pub(crate) id: TraceId,
     /// The client's span, or `None` if the agent started the trace.
     pub(crate) parent: Option<SpanId>,
-    /// The agent's server span for the request.
+    /// The ID of the server span that represents the agent's handling of the request.
     pub(crate) span: SpanId,
     pub(crate) flags: Flags,
-    /// The client's `tracestate`, or an empty string if it is too long for a span. `None` if there
-    /// is no `tracestate` that can be forwarded.
+    /// The client's `tracestate` header, for use in spans. Empty if the header is forwarded but is
+    /// too long for a span. `None` if the header is missing or cannot be forwarded.
     pub(crate) state: Option<Box<str>>,
 }
 
@@ -141,8 +148,9 @@ pub(crate) struct AttemptRecord {
 }
 
 impl Record {
-    /// Returns whether the agent generated the response or the service failed. Such requests are
-    /// logged regardless of the sample rate.
+    /// Returns whether the request counts as failed, which means that the agent generated the
+    /// response itself or that a server-side error occurred. Failed requests are logged regardless
+    /// of the sample rate.
     pub(crate) fn is_failure(&self) -> bool {
         self.answer.is_some() || self.server_failed()
     }
@@ -156,7 +164,8 @@ impl Record {
     }
 }
 
-/// The value of `broken` when the client disconnected before the end of the response.
+/// The value of a request record's `broken` field when the client disconnected before the end of
+/// the response.
 pub(crate) const CLIENT_GONE: &str = "client_gone";
 
 /// Returns whether OpenTelemetry counts a gRPC status as a server error: UNKNOWN,

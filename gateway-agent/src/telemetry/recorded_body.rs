@@ -13,7 +13,8 @@ use crate::{
     backend::relay::Broken, request::body::Body, telemetry::request_record::RequestRecord,
 };
 
-/// A response body that updates its request's record as it is sent.
+/// A response body that notes the bytes sent, and how the response ended, in the request's record
+/// for the access log and traces.
 #[derive(Debug)]
 pub(crate) struct RecordedBody {
     body: Body,
@@ -41,7 +42,8 @@ impl RecordedBody {
                 if let Some(trailers) = trailers {
                     self.record.trailers(trailers);
                 }
-                // hyper does not poll again after trailers or the end.
+                // Mark the response as complete now, because hyper does not poll a body again after
+                // its trailers or its last frame.
                 if trailers.is_some() || self.body.is_end_stream() {
                     self.record.complete();
                 }
@@ -60,8 +62,9 @@ impl RecordedBody {
 }
 
 impl Drop for RecordedBody {
-    /// Marks a fully sent body as complete. hyper stops polling once it has the declared length, so
-    /// `poll_frame` may never see the end.
+    /// Records the response as complete if the whole body was sent. This is needed because hyper
+    /// stops polling once it has read the declared length, so `poll_frame` may never see the end of
+    /// the body.
     fn drop(&mut self) {
         if self.body.size_hint().exact() == Some(0) {
             self.record.complete();

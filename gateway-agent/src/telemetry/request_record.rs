@@ -36,8 +36,8 @@ use crate::{
     },
 };
 
-/// The access log and trace record of one request. Holds `None`, and does nothing, if both are
-/// disabled.
+/// Collects the access log and trace data of one request. If the access log and tracing are both
+/// disabled, it holds `None` and its methods do nothing.
 #[derive(Debug)]
 pub(crate) struct RequestRecord(Option<Running>);
 
@@ -54,7 +54,8 @@ struct Running {
 }
 
 impl RequestRecord {
-    /// Starts the record of a request.
+    /// Starts collecting the access log and trace data of a request. Nothing is collected if
+    /// `view`, the core's telemetry settings, is `None`.
     pub(crate) fn begin(view: Option<Rc<View>>, client: &Client, request: &Parts) -> Self {
         Self(view.map(|view| {
             let trace = view.tracing.is_some();
@@ -72,7 +73,8 @@ impl RequestRecord {
         }))
     }
 
-    /// Returns a record that is never written, for requests that the agent makes itself.
+    /// Returns an empty record that produces no access log line and no span. It is used for
+    /// requests that the agent makes itself.
     pub(crate) const fn nothing() -> Self {
         Self(None)
     }
@@ -84,7 +86,8 @@ impl RequestRecord {
         }
     }
 
-    /// Sets the method, path and host of a request that was rejected before it was parsed.
+    /// Records the method, path and host of a request that was rejected before it was fully parsed,
+    /// so that the access log can show them.
     pub(crate) fn refused(&mut self, refused: &Refused) {
         if let Some(running) = &mut self.0 {
             let record = &mut running.record;
@@ -116,16 +119,16 @@ impl RequestRecord {
         }
     }
 
-    /// Attaches the request body's progress counter, from which the uploaded bytes are read at the
-    /// end.
+    /// Keeps the counter of request body bytes, so that the size of the upload can be recorded when
+    /// the request ends.
     pub(crate) fn uploads(&mut self, progress: &Rc<Progress>) {
         if let Some(running) = &mut self.0 {
             running.uploaded = Some(progress.clone());
         }
     }
 
-    /// Records that the request was diverted from the backend `from`. Only the first diversion is
-    /// kept.
+    /// Records that the request was sent to another region instead of to the backend `from`, and
+    /// why. If several backends are skipped, only the first is recorded.
     pub(crate) fn moved(&mut self, from: &BackendName, reason: DiversionReason) {
         if let Some(running) = &mut self.0 {
             let moved = &mut running.record.moved;
@@ -133,8 +136,8 @@ impl RequestRecord {
         }
     }
 
-    /// Records the start of an attempt at an endpoint, and adds trace headers to `request` if it is
-    /// traced.
+    /// Records the start of an attempt to send `request` to a backend's endpoint, and adds trace
+    /// headers if the request is traced.
     pub(crate) fn attempt<B>(
         &mut self,
         (backend, endpoint): (&BackendName, &Endpoint),
@@ -166,7 +169,8 @@ impl RequestRecord {
         }
     }
 
-    /// Records the result of the latest attempt.
+    /// Records the response status or the error of the latest attempt to send the request to a
+    /// backend.
     pub(crate) fn attempted(&mut self, sent: &Result<BoxedResponse, AgentError>) {
         let Some(running) = &mut self.0 else { return };
         let first_too_many = running.record.tries as usize > MAX_ATTEMPTS;
@@ -195,7 +199,8 @@ impl RequestRecord {
         if running.ours {
             record.answer = headers.get(OURS).and_then(Ours::read);
         }
-        // hyper does not poll an empty body.
+        // Mark a response without a body as complete right away, because hyper never polls an empty
+        // body.
         if response.body().is_end_stream() || &*record.method == Method::HEAD.as_str() {
             running.complete = true;
             return response;
@@ -219,8 +224,8 @@ impl RequestRecord {
         }
     }
 
-    /// Records that the response ended early, and the setting that caused it, if any. Then queues
-    /// the record.
+    /// Records that the response ended early and which setting, if any, ended it. Then queues the
+    /// record for the access log and the span exporter.
     pub(crate) fn broke(&mut self, how: &'static str, ended_by: Option<&'static str>) {
         if let Some(running) = &mut self.0 {
             running.record.broken = Some(how);
@@ -229,7 +234,8 @@ impl RequestRecord {
         self.write();
     }
 
-    /// Records that the whole response was sent, and queues the record.
+    /// Records that the whole response was sent, and queues the record for the access log and the
+    /// span exporter.
     pub(crate) fn complete(&mut self) {
         if let Some(running) = &mut self.0 {
             running.complete = true;
@@ -248,8 +254,9 @@ fn grpc_status(headers: &HeaderMap) -> Option<u16> {
     headers.get(GRPC_STATUS)?.to_str().ok()?.parse().ok()
 }
 
-/// Creates the initial record of a request. The host, path and user agent are copied only if
-/// `recorded` is true, which means that the request may be logged or is sampled for tracing.
+/// Creates the initial access log and trace record of a request. `recorded` says whether the
+/// request may be logged or is sampled for tracing. The host, path and user agent are copied only
+/// if `recorded` is true.
 fn record(client: &Client, request: &Parts, trace: Option<Trace>, recorded: bool) -> Record {
     let (uri, headers) = (&request.uri, &request.headers);
     let host = || match uri.authority() {
@@ -335,11 +342,11 @@ fn state(flags: Flags, headers: &HeaderMap) -> Option<Box<str>> {
     })
 }
 
-/// Sets the trace headers for an attempt at a backend, and returns the attempt's new span if the
-/// trace is sampled.
+/// Sets the trace headers of a request that is about to be sent to a backend. If the trace is
+/// sampled, returns the ID of a new span for this attempt.
 ///
-/// If the client sent a trace that is not sampled, its trace headers are forwarded unchanged. If
-/// the agent started the trace, it sends trace headers even when the trace is not sampled, so that
+/// If the client sent a trace that is not sampled, the client's trace headers are forwarded
+/// unchanged. A trace that the agent started always gets headers, even when not sampled, so that
 /// backends do not make their own sampling decision.
 fn lead(trace: &Trace, view: &View, headers: &mut HeaderMap) -> Option<SpanId> {
     let sampled = trace.flags.sampled();

@@ -1,7 +1,7 @@
-//! Holds the active access log and tracing settings, and each core's copy of them.
+//! Holds the active access log and tracing settings, and each core's cached copy of those settings.
 //!
-//! A core keeps its copy until the settings change, which it detects with one atomic load. That
-//! load is the only cost per request when both outputs are disabled.
+//! A core detects a change of settings with one atomic load, and only then updates its copy. That
+//! load is the only cost per request when the access log and tracing are both disabled.
 
 use std::{
     cell::RefCell,
@@ -25,10 +25,12 @@ use crate::telemetry::{counts::Counts, failure_limit::FailureLimit, ids::Ids, re
 /// 8 MiB, and 48 MiB in the worst case.
 pub(crate) const QUEUE: usize = 8192;
 
-/// The sending end of one core's queue of records.
+/// The sending end of the queue that carries one core's request records to the access log writer or
+/// the span exporter.
 pub(crate) type Queue = SyncSender<Box<Record>>;
 
-/// The receiving ends of the record queues, one per core.
+/// The receiving ends of the per-core queues, from which the access log writer or the span exporter
+/// reads request records.
 #[derive(Debug)]
 pub(crate) struct Queues {
     queues: Vec<Receiver<Box<Record>>>,
@@ -37,9 +39,11 @@ pub(crate) struct Queues {
 }
 
 impl Queues {
-    /// Passes queued records to `take`, until the queues are empty or `take` returns `false`. This
-    /// function itself returns `false` once every core has dropped its queue, so that no more
-    /// records can arrive.
+    /// Passes queued request records to `take`, until the queues are empty or `take` returns
+    /// `false`.
+    ///
+    /// Returns whether more records can still arrive, which is the case until every core has
+    /// dropped its queue.
     pub(crate) fn drain(&mut self, mut take: impl FnMut(Box<Record>) -> bool) -> bool {
         let count = self.queues.len();
         let mut gone = 0;
@@ -73,28 +77,32 @@ pub(crate) fn queues(cores: usize) -> (Vec<Queue>, Queues) {
     (into, queues)
 }
 
-/// The active outputs. The whole value is replaced when the settings change.
+/// The sample rates and queues of the access log and of tracing. A field is `None` if that feature
+/// is off. The whole value is replaced when the settings change.
 #[derive(Debug, Default)]
 pub(crate) struct Setup {
     pub(crate) log: Option<Output>,
     pub(crate) tracing: Option<Output>,
 }
 
-/// An output's queues and its sample rate, 0 to 1.
+/// One telemetry output (the access log or tracing): its sample rate, from 0 to 1, and the queues
+/// that carry request records to its thread.
 #[derive(Debug, Clone)]
 pub(crate) struct Output {
     pub(crate) sample: f64,
-    /// The output's queues, one per core.
+    /// One queue per core, carrying request records to the thread that writes the access log or
+    /// exports spans.
     pub(crate) queues: Arc<[Queue]>,
 }
 
-/// The shared state of access log and tracing: settings and counts.
+/// The settings and counters of the access log and tracing, shared by all cores.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Telemetry {
     setup: Arc<watch::Sender<Arc<Setup>>>,
     pub(crate) counts: Arc<Counts>,
     pub(crate) cores: usize,
-    /// The number of times that reopening the log file has been requested.
+    /// The number of requests so far to reopen the access log file. The log writer reopens the file
+    /// whenever this number changes.
     reopens: Arc<AtomicU64>,
 }
 
@@ -117,7 +125,8 @@ impl Telemetry {
         self.reopens.load(Relaxed)
     }
 
-    /// Replaces the active outputs, starting with each core's next request.
+    /// Replaces the access log and tracing settings. Each core uses the new settings from its next
+    /// request on.
     pub(crate) fn install(&self, setup: Setup) {
         self.setup.send_replace(Arc::new(setup));
     }
@@ -158,8 +167,9 @@ impl CoreTelemetry {
         self.view.borrow().clone()
     }
 
-    /// Updates this core's copy of the settings if they have changed. This must also be called on a
-    /// core that gets no requests, because its outdated copy would keep the old record queues open.
+    /// Updates this core's cached access log and tracing settings if they have changed. This must
+    /// also be called on an idle core, because outdated settings would keep the queues to the old
+    /// writer threads open.
     pub(crate) fn refresh(&self) {
         let mut news = self.news.borrow_mut();
         // An error means that the sender is gone, so the settings will not change again.
@@ -178,11 +188,12 @@ pub(crate) struct View {
     pub(crate) ids: Ids,
     pub(crate) counts: Arc<Counts>,
     flood: RefCell<FailureLimit>,
-    /// The reference time from which the failure log limit counts seconds.
+    /// The time from which seconds are counted for the per-second limit on logged failures.
     since: Instant,
 }
 
-/// One core's queue to an output, with the output's sample rate.
+/// One core's queue to the access log writer or the span exporter, together with the share of
+/// requests to sample.
 #[derive(Debug)]
 pub(crate) struct Outlet {
     pub(crate) sample: f64,
@@ -218,8 +229,9 @@ impl View {
         })
     }
 
-    /// Applies the rate limit on failure logs. Returns `None` if this failure must not be logged,
-    /// and otherwise the number of failures suppressed before it.
+    /// Applies the rate limit on logging failed requests. Returns `None` if this failure must not
+    /// be logged. If logging is allowed, returns the number of failures suppressed since the last
+    /// logged failure.
     pub(crate) fn let_failure_through(&self, now: Instant) -> Option<u64> {
         let second = now.saturating_duration_since(self.since).as_secs();
         let through = self.flood.borrow_mut().let_through(second);

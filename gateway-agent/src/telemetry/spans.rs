@@ -11,8 +11,8 @@ use crate::telemetry::{
     record::{AttemptRecord, Record, Trace, is_servers_fault},
 };
 
-/// The methods that spans report by name. Others are reported as `_OTHER`, because clients can
-/// invent any number of methods.
+/// The HTTP methods that spans report by name. Any other method is reported as `_OTHER`, because
+/// clients can invent any number of methods.
 const METHODS: [&str; 9] = [
     "CONNECT", "DELETE", "GET", "HEAD", "OPTIONS", "PATCH", "POST", "PUT", "TRACE",
 ];
@@ -177,7 +177,8 @@ fn span(
     }
 }
 
-/// Returns the span name without the route, which is the request method or `HTTP`.
+/// Returns the base name of a request's spans: the request method, or `HTTP` for a non-standard
+/// method. A server span appends the route to this name.
 fn name(record: &Record) -> &'static str {
     match method(record) {
         "_OTHER" => "HTTP",
@@ -190,7 +191,8 @@ fn method(record: &Record) -> &'static str {
     known.unwrap_or("_OTHER")
 }
 
-/// Returns an attribute with the original method, if the method is reported as `_OTHER`.
+/// Returns a span attribute with the method that the client sent, if that method is non-standard
+/// and is therefore reported as `_OTHER`.
 fn method_original(record: &Record) -> Option<KeyValue> {
     let original = || KeyValue::text("http.request.method_original", &*record.method);
     (method(record) == "_OTHER").then(original)

@@ -14,7 +14,8 @@ use crate::telemetry::{
     setup::{Queues, Telemetry},
 };
 
-/// The interval at which the writer empties the cores' queues.
+/// The interval at which the access log writer collects the request records that the cores have
+/// queued.
 pub(crate) const LOOK_EVERY: Duration = Duration::from_millis(50);
 
 /// The amount of buffered log data, in bytes, that triggers a write.
@@ -23,7 +24,8 @@ const BUFFER_BYTES: usize = 64 << 10;
 /// The minimum delay before another attempt to open the log file after a failure.
 const OPEN_AGAIN: Duration = Duration::from_secs(1);
 
-/// The access log writer. It runs until every core has dropped its queue.
+/// Writes the request records that the cores queue to the access log. The writer runs until every
+/// core has dropped its queue.
 pub(crate) struct Writer {
     /// The path of the log file, or `None` for standard output.
     path: Option<PathBuf>,
@@ -31,11 +33,13 @@ pub(crate) struct Writer {
     file: Option<File>,
     /// The earliest time at which opening the file is retried after a failure.
     open_at: Option<Instant>,
-    /// The value of `Telemetry::reopens` when the file was last opened.
+    /// The value of the counter `Telemetry::reopens` when the log file was last opened. If the
+    /// counter has changed since then, the file must be reopened.
     reopens: u64,
     lines: Vec<u8>,
     count: u64,
-    /// Whether the last write failed, and so may have left an incomplete line.
+    /// Whether the last write to the access log failed. A failed write may have left an incomplete
+    /// line, so the next write starts with a newline.
     torn: bool,
 }
 
@@ -130,8 +134,8 @@ impl Writer {
     }
 }
 
-/// Writes `lines` and flushes. If `torn` is set, first ends the incomplete line that a failed write
-/// may have left.
+/// Writes access log `lines` and flushes them. `torn` means that the previous write failed and may
+/// have left an incomplete line, so a newline is written first.
 fn write(mut into: impl Write, torn: bool, lines: &[u8]) -> io::Result<()> {
     if torn {
         into.write_all(b"\n")?;

@@ -25,7 +25,8 @@ pub enum TokenFault {
     WrongIssuer,
     /// The token's audience is not an expected one.
     WrongAudience,
-    /// The token is invalid for another reason, which is given.
+    /// The token is invalid for a reason that no other variant covers. The string describes the
+    /// reason.
     Invalid(String),
 }
 
@@ -39,7 +40,8 @@ pub struct Expected {
     pub audiences: Vec<String>,
     /// The name of the claim that holds the audience, or `None` for `aud`.
     pub audience_claim: Option<String>,
-    /// The tolerated skew of the issuer's clock.
+    /// How much the issuer's clock may differ from the local clock when a token's validity period
+    /// is checked.
     pub leeway: Duration,
 }
 
@@ -64,9 +66,10 @@ impl Expected {
     }
 }
 
-/// One public key.
+/// One of an issuer's public keys, used to verify the signatures of tokens.
 pub(super) struct Key {
-    /// The key ID. A key without one is tried for every token.
+    /// The key ID, which a token's `kid` header refers to. A key without an ID is tried for every
+    /// token.
     id: Option<String>,
     key: DecodingKey,
 }

@@ -1,6 +1,7 @@
 //! Hand-written definitions of the OTLP messages and fields that Rampmeter uses, with the field
-//! numbers of opentelemetry-proto v1. That project's crate is not used because it pulls in the
-//! OpenTelemetry SDK. The tests decode these messages with its types.
+//! numbers of opentelemetry-proto v1. The `opentelemetry-proto` crate is avoided because it pulls
+//! in the OpenTelemetry SDK. Only the tests use that crate, to check that these messages decode
+//! correctly.
 
 use prost::{Message, Oneof};
 
@@ -11,10 +12,10 @@ pub(super) const EXPORT_METRICS: &str =
 /// The OTLP aggregation temporality for values that accumulate from the program's start.
 pub(super) const CUMULATIVE: i32 = 2;
 
-/// The entity that produces telemetry.
+/// The OTLP resource, which identifies the program instance that produced the metrics or spans.
 #[derive(Clone, PartialEq, Message)]
 pub struct Resource {
-    /// The attributes that describe the entity.
+    /// The attributes that identify the program instance, such as `service.name`.
     #[prost(message, repeated, tag = "1")]
     pub attributes: Vec<KeyValue>,
 }
@@ -22,15 +23,16 @@ pub struct Resource {
 /// The instrumentation scope, which is the part of a program that produced the telemetry.
 #[derive(Clone, PartialEq, Message)]
 pub struct Scope {
-    /// The scope's name.
+    /// The name of the instrumentation scope, which is the library or component that produced the
+    /// telemetry.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// The scope's version.
+    /// The version of the library or component that produced the telemetry.
     #[prost(string, tag = "2")]
     pub version: String,
 }
 
-/// An attribute, which is a key with a value.
+/// An OTLP attribute: a key and value that describe a resource, a span or a metric data point.
 #[derive(Clone, PartialEq, Message)]
 pub struct KeyValue {
     /// The attribute's name.
@@ -41,10 +43,10 @@ pub struct KeyValue {
     pub value: Option<AnyValue>,
 }
 
-/// An attribute's value.
+/// The OTLP wrapper for an attribute's value, which may have one of several types.
 #[derive(Clone, PartialEq, Message)]
 pub struct AnyValue {
-    /// The value, which has one of the types that Rampmeter sends.
+    /// The attribute's value: a string or an integer, the only types that Rampmeter sends.
     #[prost(oneof = "Value", tags = "1, 3")]
     pub value: Option<Value>,
 }

@@ -69,7 +69,8 @@ fn metric(family: &Family, (start, now): (u64, u64)) -> Metric {
     }
 }
 
-/// Splits metrics into batches of at most `most` data points.
+/// Splits metrics into batches of at most `most` data points, so that each export call stays within
+/// the collector's size limit.
 pub(super) fn in_parts(metrics: Vec<Metric>, most: usize) -> Vec<Vec<Metric>> {
     let mut parts = vec![Vec::new()];
     let mut room = most;
@@ -99,8 +100,8 @@ impl Metric {
         }
     }
 
-    /// Keeps the first `at` data points, and returns a metric with the remaining ones, if there are
-    /// any.
+    /// Splits this metric in two. Keeps the first `at` data points and returns a metric with the
+    /// rest, or `None` if there are no more than `at`.
     fn split_off(&mut self, at: usize) -> Option<Self> {
         if self.points() <= at {
             return None;

@@ -1,13 +1,14 @@
-//! Converts a page in the Prometheus text format to OTLP metrics, for the released
-//! [`Collector::send`](super::Collector::send). Rampmeter's own programs do not use it.
+//! Converts text in the Prometheus format to OTLP metrics. This module exists only because
+//! [`Collector::send`](super::Collector::send) is part of the released API. Rampmeter's own
+//! programs do not use it.
 
 use super::messages::{
     CUMULATIVE, Data, Gauge, Histogram, HistogramPoint, KeyValue, Metric, NumberPoint, Sum,
 };
 use super::otlp::unit;
 
-/// Parses the metrics on a page. `times` holds the program's start time and the time the page was
-/// written, in Unix nanoseconds.
+/// Converts `page`, which is text in the Prometheus format, to OTLP metrics. `times` holds the
+/// program's start time and the time when the text was written, in Unix nanoseconds.
 pub(super) fn metrics(page: &str, times: (u64, u64)) -> Vec<Metric> {
     let mut metrics: Vec<Metric> = Vec::new();
     let mut help = ("", "");
@@ -51,7 +52,7 @@ fn empty(kind: &str) -> Data {
     }
 }
 
-/// One sample line of a Prometheus page.
+/// One line of the Prometheus text format, giving a metric's name, labels and value.
 struct Sample<'a> {
     name: &'a str,
     attributes: Vec<KeyValue>,
@@ -110,7 +111,8 @@ impl<'a> Sample<'a> {
         }
     }
 
-    /// Adds this sample to a histogram. Prometheus buckets are cumulative, whereas each OTLP bucket
+    /// Adds this Prometheus sample (a bucket, a sum or a count) to an OTLP histogram. A bucket's
+    /// count must be converted, because Prometheus buckets are cumulative, whereas an OTLP bucket
     /// counts only the values between two bounds.
     fn add_to_histogram(self, point: &mut HistogramPoint) {
         if self.name.ends_with("_sum") {

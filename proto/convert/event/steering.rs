@@ -1,4 +1,5 @@
-//! Builds the events about a whole service: failover plans, shedding, drains and drills.
+//! Builds the events that concern a whole service rather than one backend: changes of its failover
+//! plan, load shedding, region drains and failure drills.
 
 use breaker_core::{
     explain::steering::{plan as plan_in_words, steered as in_words},

@@ -112,7 +112,8 @@ pub(crate) enum Added {
     Envoy(Envoy),
 }
 
-/// The flags that were added to existing commands after their argument types were released.
+/// The newer flags of rampctl's original commands. They are kept here because adding fields to the
+/// commands' released argument types would break the public API.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct AddedFlags {
     pub(crate) strict: bool,
@@ -135,8 +136,9 @@ impl AddedFlags {
                 .action(ArgAction::SetTrue)
                 .value_parser(BoolishValueParser::new())
         };
-        // Makes an argument optional when `flag` is set. The released argument types require a
-        // value, so the argument then gets a placeholder that is never used.
+        // This helper makes a required argument optional when `flag` is set. The argument then
+        // defaults to the placeholder `unused`, because its field in the released argument struct
+        // must have a value.
         let unless = |flag: &'static str, unused: &'static str| {
             move |arg: Arg| {
                 arg.required(false)
@@ -305,7 +307,7 @@ pub(crate) struct Route {
     /// The client's IP address, which is checked against the route's `access` rules
     #[arg(long, env = "RAMPMETER_CTL_CLIENT", value_name = "IP")]
     pub(crate) client: Option<IpAddr>,
-    /// Show the region order of this POP only
+    /// Show only the order in which this POP would try the regions
     #[arg(long, env = "RAMPMETER_CTL_POP", value_name = "NAME")]
     pub(crate) pop: Option<String>,
     /// Use this fleet file instead of the active configuration, without contacting a control plane

@@ -1,4 +1,5 @@
-//! Defines the arguments of the commands that apply a configuration or evaluate a candidate one.
+//! Defines the arguments of `rampctl apply`, which changes the configuration, and of
+//! `rampctl candidate`, which evaluates a configuration without affecting traffic.
 
 use std::path::{Path, PathBuf};
 

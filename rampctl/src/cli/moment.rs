@@ -13,8 +13,8 @@ pub(super) fn moment(text: &str) -> Result<SystemTime, String> {
     })
 }
 
-/// Parses an age or a UTC timestamp. A time of day without a date means its most recent occurrence,
-/// and missing parts of the time are zero.
+/// Parses an age such as `2h`, counted back from `now`, or a UTC timestamp. A time of day without a
+/// date means its most recent occurrence, and missing parts of the time are zero.
 fn parse(text: &str, now: SystemTime) -> Option<SystemTime> {
     if let Some(ago) = fleet_config::parse_duration(text) {
         return now.checked_sub(ago);

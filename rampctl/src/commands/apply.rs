@@ -22,7 +22,8 @@ use crate::{
     failure::Failure,
 };
 
-/// The maximum time to wait for other rollouts to finish before giving up on a change.
+/// How long rampctl waits for other configuration rollouts to finish before it gives up on applying
+/// the user's change.
 const PATIENCE: Duration = Duration::from_hours(1);
 
 struct Job<'a> {
@@ -128,16 +129,17 @@ impl Job<'_> {
             .map_or(Ok(()), |ended| rollout::outcome(io, &ended))
     }
 
-    /// Returns whether a dry run still reports exactly `changes`. If so, applying the files again
-    /// cannot undo a change that someone else made in the meantime.
+    /// Returns whether a new dry run of the user's files still reports exactly the list `changes`.
+    /// If so, the files are safe to apply again, because they cannot undo a change that someone
+    /// else made in the meantime.
     async fn is_unchanged(&self, changes: &[String], io: &mut Io<'_>) -> bool {
         self.ask(io, true)
             .await
             .is_ok_and(|now| now.changes == changes)
     }
 
-    /// Sends the change to the control plane. If another rollout is running, waits for it to finish
-    /// and retries, unless `--no-wait` is set.
+    /// Sends the configuration change to the control plane. If another rollout is running, waits
+    /// for that rollout to finish and retries, unless `--no-wait` is set.
     async fn ask(
         &self,
         io: &mut Io<'_>,
@@ -169,8 +171,8 @@ impl Job<'_> {
         }
     }
 
-    /// Sends the change through the API of older control planes, which accept only a single file
-    /// and do not support staged rollouts.
+    /// Sends the configuration change through the API of older control planes, which accept only a
+    /// single file and do not support staged rollouts.
     async fn ask_older(&self, validate_only: bool) -> Result<ChangeConfigResponse, Failure> {
         let (client, asked) = (&self.client, self.request.clone());
         let yaml = match (asked.revision, asked.staged) {

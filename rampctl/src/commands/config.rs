@@ -34,7 +34,8 @@ pub(super) fn read_files(path: &Path) -> Result<Vec<File>, Failure> {
     if path.as_os_str() != "-" {
         return files::read(path).map_err(|(path, why)| failure(&path, why));
     }
-    // Read one byte past the limit, to detect input that is too large.
+    // Read one byte more than the size limit for a fleet file, so that oversized input can be
+    // detected.
     let (mut bytes, most) = (Vec::new(), fleet_config::MAX_FILE_BYTES);
     let text = match io::stdin().take(most as u64 + 1).read_to_end(&mut bytes) {
         Err(error) => Err(error.to_string()),
@@ -64,11 +65,12 @@ pub(super) fn as_one(files: &[File]) -> Result<String, Failure> {
     }
 }
 
-/// Converts the control plane's rejection of `files` into a failure.
+/// Builds the failure to report when the control plane rejects the configuration `files` with
+/// `status`.
 ///
 /// The control plane decides whether a file is valid, because it may support newer keys than this
-/// rampctl. After a rejection, rampctl also validates the files locally. If that finds errors, they
-/// are reported instead, because the control plane's list of errors may be incomplete.
+/// rampctl. After a rejection, rampctl also validates the files locally. Any errors found locally
+/// replace the control plane's list of errors, because that list may be incomplete.
 pub(super) fn refusal(client: &Client, files: &[File], status: &tonic::Status) -> Failure {
     let checked = (status.code() == tonic::Code::InvalidArgument && !files.is_empty())
         .then(|| Files::parse(files)?.check());
@@ -177,7 +179,8 @@ pub(super) async fn drop_candidate(
     })
 }
 
-/// Prints the effective value of every setting, one per line or as a single JSON object.
+/// Prints the effective value of every setting in the fleet configuration, including defaults, one
+/// per line or as a single JSON object.
 pub(super) async fn show_settings(
     client: &Client,
     output: Output,

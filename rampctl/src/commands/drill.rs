@@ -1,4 +1,5 @@
-//! Implements `rampctl drill`: starts drills, follows their progress, and prints their reports.
+//! Implements `rampctl drill`: starts drills, follows their progress, and prints their reports. A
+//! drill injects a fault into a backend to test failover.
 
 mod whole_region;
 
@@ -26,8 +27,8 @@ use crate::{
 const LOOK: Duration = Duration::from_millis(250);
 /// How long the control plane may be unreachable before rampctl stops following a drill.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// The maximum number of pages of a service's events to read. This leaves a margin, because the
-/// events that a control plane stores fill at most two pages.
+/// The maximum number of pages to read when searching a service's events for past drills. The
+/// events that a control plane stores fill at most two pages, so this limit leaves a margin.
 const EVENT_PAGES: usize = 5;
 const BY_CTRL_C: &str = "ended with Ctrl-C";
 
@@ -118,10 +119,11 @@ fn start_request(client: &Client, args: Failover) -> Result<StartDrillRequest, F
 struct Following<'a> {
     client: &'a Client,
     service: String,
-    /// The event stream, or `None` once it has closed. rampctl then keeps polling the drill without
-    /// printing events.
+    /// The stream of events from the control plane, or `None` once the stream has closed. rampctl
+    /// then keeps polling the drill without printing events.
     events: Option<Streaming<WatchEventsResponse>>,
-    /// The time of the control plane's last successful response.
+    /// The time of the control plane's last successful response, used to decide when to give up on
+    /// an unreachable control plane.
     answered: Instant,
 }
 
@@ -140,8 +142,9 @@ impl Following<'_> {
         std::future::pending().await
     }
 
-    /// Fetches the drill's current state. If the call fails, returns the last known state instead.
-    /// Fails only once the control plane has been unresponsive for the duration `PATIENCE`.
+    /// Fetches the drill's current state. If the call fails, returns `drill` unchanged, so that a
+    /// brief outage of the control plane is tolerated. Returns an error if the drill is unknown or
+    /// the control plane has not responded for the duration `PATIENCE`.
     async fn look(&mut self, drill: Drill) -> Result<Drill, Failure> {
         let request = self.client.request(GetDrillRequest {
             id: drill.id.clone(),
@@ -158,8 +161,8 @@ impl Following<'_> {
         }
     }
 
-    /// Stops the drill. If the control plane rejects that because the drill has just finished,
-    /// fetches the drill's final state instead.
+    /// Asks the control plane to stop the drill. If the request is rejected because the drill has
+    /// just finished, fetches the drill's final state instead.
     async fn stop(&mut self, drill: Drill, reason: &str) -> Result<Drill, Failure> {
         let request = self.client.request(StopDrillRequest {
             id: drill.id.clone(),
@@ -253,8 +256,8 @@ async fn ended(client: &Client, service: String) -> Result<Vec<Drill>, Failure> 
     Ok(drills)
 }
 
-/// Searches the stored events for the drill `id`. This finds drills that are older than their
-/// service's latest one.
+/// Searches the control plane's stored events for the drill `id`. This search is needed for old
+/// drills, because only a service's latest drill can be fetched directly.
 async fn earlier(client: &Client, id: &str) -> Result<Option<Drill>, Failure> {
     let last = last_of_each(client, String::new()).await?;
     for service in drilled(&last.drills) {

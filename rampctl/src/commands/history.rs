@@ -1,5 +1,7 @@
-//! Implements `rampctl outages` and `rampctl outage`. Also fetches outages and graphs for other
-//! commands, which treat an error as an empty result, because older control planes provide neither.
+//! Implements `rampctl outages` and `rampctl outage`.
+//!
+//! Also fetches outages and traffic graphs for other commands. Those fetches treat an error as an
+//! empty result, because older control planes provide neither outages nor graphs.
 
 use std::time::Duration;
 

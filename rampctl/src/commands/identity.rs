@@ -26,10 +26,10 @@ use crate::{
     words,
 };
 
-/// The `--state-dir` in the printed join command, where an agent stores its persistent state. An
-/// agent keeps its certificate in `pki` below that directory. Plain `/var/lib/rampmeter` would
-/// therefore collide with `/var/lib/rampmeter/pki`, which a control plane on the same machine
-/// usually uses.
+/// The `--state-dir` value in the agent command that `rampctl join create` prints. An agent keeps
+/// its certificate in the `pki` subdirectory of its state directory. The value is not plain
+/// `/var/lib/rampmeter`, because a control plane on the same machine usually uses
+/// `/var/lib/rampmeter/pki` itself.
 const STATE_DIR: &str = "/var/lib/rampmeter/agent";
 
 /// The lifetime of the in-memory token that `--local-pki` creates. It is long enough to keep
@@ -131,7 +131,8 @@ fn describe_token(io: &mut Io<'_>, id: &str, until: Option<Timestamp>) -> Result
     Ok(())
 }
 
-/// Signs and prints a token using the CA files in `pki`, without contacting a control plane.
+/// Creates an access token, signs it with the CA files in the directory `pki`, and prints it. No
+/// control plane is contacted.
 pub(super) fn sign_token(
     io: &mut Io<'_>,
     pki: &Path,
@@ -153,9 +154,9 @@ pub(super) fn sign_token(
     describe_token(io, &token.id, Some(until.into()))
 }
 
-/// Derives admin credentials from the `--local-pki` directory. Signs a token if the directory has
-/// the CA's key, and otherwise uses the control plane's own certificate. Does nothing if the user
-/// gave a token or certificate.
+/// Fills `proof` with admin credentials from the `--local-pki` directory. If the directory has the
+/// CA's key, signs a temporary token. Without that key, uses the control plane's own certificate
+/// from the directory. Does nothing if the user gave a token or certificate.
 pub(super) fn use_local_pki(proof: &mut Proof) -> Result<(), Failure> {
     let has_proof = proof.token.is_some() || proof.cert.is_some();
     let Some(pki) = proof.local_pki.as_ref().filter(|_| !has_proof) else {
@@ -288,8 +289,8 @@ pub(super) async fn whoami(
     io.answer(output, &who, |who, eye| access::caller(who, eye) + &roles)
 }
 
-/// Returns one line for each team (owner) in which the user has a role. The result is empty with
-/// older control planes, which do not support owners.
+/// Returns one line of text for each team that owns services and in which the user has a role. The
+/// result is empty with older control planes, which do not support service owners.
 async fn owner_roles(client: &Client) -> String {
     let answer = client
         .configs()

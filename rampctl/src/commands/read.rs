@@ -1,5 +1,5 @@
-//! Implements the read-only commands that show the state of the fleet, and the paginated queries
-//! that `rampctl top` shares with them.
+//! Implements the read-only commands that show the state of the fleet. Also provides the paginated
+//! queries that these commands share with `rampctl top`.
 
 use std::convert::Infallible;
 
@@ -50,7 +50,7 @@ pub(super) async fn show_status(
 }
 
 /// Fetches the latest outage of each region. Returns an empty list on error, for example from an
-/// older control plane. That is acceptable because `fleet.problems` also mentions the ongoing
+/// older control plane. Errors can be ignored because `fleet.problems` also mentions the ongoing
 /// outages.
 pub(crate) async fn region_outages(client: &Client, fleet: &GetFleetResponse) -> Vec<RegionOutage> {
     // Every ongoing outage also appears in `fleet.problems`, so skip the call if that list is
@@ -65,7 +65,8 @@ pub(crate) async fn region_outages(client: &Client, fleet: &GetFleetResponse) ->
 }
 
 /// Fetches the first few backends whose breaker is open, so that `rampctl status` can list them by
-/// name. Returns an empty list on error, since the status still shows how many are open.
+/// name. Returns an empty list on error, because the status output still shows the number of open
+/// breakers.
 async fn some_open(client: &Client) -> Vec<Backend> {
     let request = client.request(ListBackendsRequest {
         states: vec![BreakerState::Open.into()],
@@ -80,8 +81,9 @@ async fn some_open(client: &Client) -> Vec<Backend> {
 pub(crate) async fn fleet(client: &Client) -> Result<GetFleetResponse, Failure> {
     let request = client.request(GetFleetRequest {});
     let fleet = client.answer(client.fleet().get_fleet(request).await)?;
-    // An empty message decodes successfully, but a real control plane always reports its version
-    // and at least one replica.
+    // Check that the server really is a control plane. An empty response from any gRPC server
+    // decodes successfully, but a control plane always reports its version and at least one
+    // replica.
     if fleet.version.is_empty() || fleet.replicas.is_empty() {
         return Err(client.unreachable(
             "the server is not a control plane: its response has no version or no replicas",
@@ -90,9 +92,9 @@ pub(crate) async fn fleet(client: &Client) -> Result<GetFleetResponse, Failure> 
     Ok(fleet)
 }
 
-/// Verifies that the server really is a control plane, after a call has returned an empty list.
-/// Does nothing unless `of_nothing` is true. Any gRPC server could send an empty response, which
-/// would look like an empty fleet.
+/// Verifies that the server really is a control plane if `of_nothing` is true, which means that a
+/// call has just returned an empty list. The check is needed because an empty response from any
+/// other gRPC server would look like an empty fleet.
 async fn be_sure(client: &Client, of_nothing: bool) -> Result<(), Failure> {
     if of_nothing {
         fleet(client).await?;
@@ -207,14 +209,15 @@ pub(crate) async fn show_explanation(
         (Output::Table, Some((service, _))) => service.to_owned(),
         _ => return io.answer(output, &answer, explain::render),
     };
-    // Fetch the service's failover plan, to show this backend's share. The explanation is still
-    // printed if that fails.
+    // Fetch the service's failover plan, to show this backend's share of the service's traffic. If
+    // this call fails, the explanation is printed without the share.
     let request = client.request(GetServiceRequest { name: service });
     let service = client.fleet().get_service(request).await;
     let plan = service.ok().and_then(|answer| answer.into_inner().plan);
     let graph = history::graphs(client, &name, graph::HOUR).await.pop();
-    // If the event history was cut off at its limit, it may consist only of repeated trial events.
-    // Fetch more, so that older events are still shown once the repeats are combined.
+    // If the backend's event history was cut off at its size limit, it may hold nothing but
+    // repeated events about the breaker's trial requests. Fetch more events, so that older ones
+    // appear once the repeats are combined.
     let shown = answer.history.len();
     if shown >= HISTORY {
         let request = ListEventsRequest {
@@ -259,7 +262,8 @@ pub(super) async fn show_agents(
     io.print(&text)
 }
 
-/// Fetches the host details of all agents. The result is empty with older control planes.
+/// Fetches details about the machine that each agent runs on, keyed by agent name. The result is
+/// empty if the control plane is too old to provide these details.
 pub(crate) async fn list_hosts(client: &Client) -> agents::Hosts {
     let (mut all, mut request) = (agents::Hosts::new(), ListHostsRequest::default());
     request.page_size = PAGE_SIZE;

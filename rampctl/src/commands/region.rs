@@ -26,8 +26,8 @@ pub(super) async fn list(client: &Client, output: Output, io: &mut Io<'_>) -> Re
     io.answer(output, &answer, regions::list)
 }
 
-/// Requests a prediction of what would happen without `region`. If the region would be drained
-/// rather than fail, `drain` holds the flags of that drain.
+/// Asks the control plane to predict what would happen to traffic without `region`. Pass `None` as
+/// `drain` to predict a failure of the region, or the flags of `rampctl drain` to predict a drain.
 pub(super) async fn predict(
     client: &Client,
     region: &str,
@@ -89,7 +89,8 @@ pub(super) async fn drain(
         return judge(&region, &answer, false);
     }
     steer::drain(client, output, io, drain, flags.only_movable).await?;
-    // Older control planes cannot make predictions, so a missing one is not an error.
+    // Show the predicted effect of the drain if there is a prediction. A missing prediction is not
+    // an error, because older control planes cannot make predictions.
     match predicted.ok().filter(|_| output == Output::Table) {
         Some(answer) => io.print(&format!("\n{}", regions::services(&answer, io.eye()))),
         None => Ok(()),

@@ -118,8 +118,9 @@ pub(super) async fn wait_for_others(client: &Client, io: &mut Io<'_>) -> Result<
     Ok(())
 }
 
-/// Returns an error if the rollout finished without activating its configuration. Otherwise prints
-/// the rollout's notes as warnings.
+/// Turns a configuration rollout into the command's result. Returns an error if the rollout
+/// finished without activating its configuration. If it succeeded or is still in progress, prints
+/// its notes as warnings.
 pub(super) fn outcome(io: &mut Io<'_>, rollout: &Rollout) -> Result<(), Failure> {
     match rollout.is_open() || rollout.state() == RolloutState::Done {
         true => rollout.notes.iter().try_for_each(|note| io.warn(note)),

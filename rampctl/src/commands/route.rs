@@ -21,7 +21,7 @@ use crate::{
     table::Table,
 };
 
-/// The request that the user described on the command line.
+/// The HTTP request that the user described on the command line of `rampctl route`.
 struct Request {
     method: String,
     scheme: Scheme,
@@ -29,24 +29,27 @@ struct Request {
     headers: Vec<(String, String)>,
 }
 
-/// The result of routing a request.
+/// What an agent would do with the user's request: the matching service, route and filters, and
+/// where the request would go.
 #[derive(Default)]
 struct Found {
     service: String,
     route: String,
     filters: Vec<(String, String)>,
-    /// The response that the gateway itself would send, if the request would not reach a backend.
+    /// A description of the response that the agent would send itself, such as a redirect, or
+    /// `None` if the request would be forwarded to a backend.
     answer: Option<String>,
     /// The path that the backend would receive, if the request would be forwarded.
     path: Option<String>,
-    /// The service's regions in each POP's order of preference, if the request would be forwarded.
+    /// For each POP, the service's regions in the order in which that POP prefers them. Empty if
+    /// the request would not be forwarded.
     regions: Vec<(String, Vec<String>)>,
     /// The control plane's summary of where the service's traffic currently goes.
     now: Option<String>,
 }
 
-/// Routes the request and prints the result. Uses the active configuration, or the file from
-/// `--file` if `client` is `None`.
+/// Works out how agents would route the request described in `route`, and prints the result. Uses
+/// the control plane's active configuration, or the file from `--file` if `client` is `None`.
 pub(super) async fn run(
     client: Option<&Client>,
     output: Output,
@@ -221,9 +224,9 @@ fn filters(entry: &RouteEntry<'_>) -> Vec<(String, String)> {
     all
 }
 
-/// Returns the response that the gateway would send itself instead of forwarding the request, if
-/// there is one. The route's filters are checked in the same order as in the agents, and the first
-/// one that responds wins.
+/// Describes the response that an agent would send itself, such as a redirect or a 403, or returns
+/// `None` if the agent would forward the request. The route's filters are checked in the order that
+/// agents use, and the first filter that responds wins.
 fn own_answer(
     entry: &RouteEntry<'_>,
     request: &Request,

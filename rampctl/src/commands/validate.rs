@@ -17,8 +17,9 @@ use serde_json::{Value, json};
 use super::{Io, config::read_files};
 use crate::{cli::Output, failure::Failure};
 
-/// The prefix of warnings about files that are unreadable on this machine. `--strict` ignores these
-/// warnings, because a CI job does not have the agents' secrets.
+/// The prefix of warnings that the configuration refers to a file that cannot be read on this
+/// machine. `--strict` ignores these warnings, because a CI job does not have the agents' secret
+/// files.
 const HERE: &str = "on this machine";
 
 /// The result of checking a file: its kind (fleet, team or host) and its warnings, or its errors.
@@ -109,8 +110,9 @@ fn check(files: &[File]) -> Checked {
             "host",
             [invalid_certificates(&config), config.warnings].concat(),
         )),
-        // The file is neither a valid fleet file nor a valid host file. Report the fleet file
-        // errors if it has a key that only fleet files have, and the host file errors otherwise.
+        // The file is neither a valid fleet file nor a valid host file, so guess which kind was
+        // intended. If the file has a key that only fleet files have, report the errors from
+        // parsing it as a fleet file. If not, report the errors from parsing it as a host file.
         Err(of_host) => match of_host.errors().iter().any(|e| is_of_fleet(&e.key)) {
             true => Err(of_fleet),
             false => Err(of_host),

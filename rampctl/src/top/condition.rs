@@ -74,7 +74,7 @@ impl Shape {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Condition {
-    /// The sort order by urgency, where 0 is the most urgent.
+    /// The backend's urgency, used to sort the table of backends. 0 is the most urgent.
     pub(super) rank: u8,
     pub(super) shape: Shape,
     pub(super) word: &'static str,
@@ -99,8 +99,8 @@ impl Condition {
         match (state, mode) {
             _ if backend.drain.is_some() => is(4, Shape::Hand, "drained"),
             (_, Mode::ForcedOpen | Mode::ForcedClosed) => is(3, Shape::Hand, mode.word()),
-            // In these modes the breaker's state is only recorded, and every request is let
-            // through.
+            // In shadow or disabled mode, the breaker lets every request through whatever its
+            // state, so show the backend as degraded instead of open.
             (BreakerState::Open | BreakerState::HalfOpen, Mode::Shadow | Mode::Disabled) => {
                 is(2, Shape::Part, mode.word())
             }
@@ -147,7 +147,8 @@ pub(super) fn why(backend: &Backend, outages: &Ongoing) -> String {
     }
 }
 
-/// Describes the current impact on a service's clients.
+/// Describes what the clients of `service` currently experience, such as failed or rejected
+/// requests, for the "Impact" line of `rampctl top`.
 pub(super) fn hurt(service: &str, traffic: Option<&ServiceTraffic>) -> String {
     let Some(traffic) = traffic else {
         return "none: the service has no traffic".to_owned();
@@ -203,8 +204,9 @@ pub(super) fn next(backend: &Backend, eye: Eye) -> String {
     }
 }
 
-/// Describes the problem of a connected agent, if it has one. Lost agents are skipped, because the
-/// control plane already lists them among the fleet's problems.
+/// Returns a warning about a connected agent, such as that it is out of sync, or `None` if the
+/// agent has no problem. Agents that have lost contact also give `None`, because the control plane
+/// already lists them among the fleet's problems.
 pub(super) fn trouble(agent: &Agent) -> Option<String> {
     let Agent { name, pop, .. } = agent;
     let what = match agent {
@@ -219,8 +221,9 @@ pub(super) fn trouble(agent: &Agent) -> Option<String> {
     ))
 }
 
-/// Returns how long a backend has been in its current condition. The time is counted from the first
-/// of these that it has: an override, a drain, an ongoing outage, or its last breaker state change.
+/// Returns how long a backend has been in its current condition, as text. The time is counted from
+/// the first of these that exists: the start of an override, of a drain or of an ongoing outage, or
+/// the breaker's last state change.
 pub(super) fn since(backend: &Backend, outages: &Ongoing, now: SystemTime) -> String {
     let by_hand = backend.r#override.as_ref().and_then(|one| one.create_time);
     let by_hand = by_hand.or_else(|| backend.drain.as_ref().and_then(|one| one.create_time));

@@ -63,7 +63,8 @@ fn spread(left: Vec<Word>, right: Word, width: u16) -> Vec<Word> {
     all
 }
 
-/// Returns the indicator that shows whether the data is live, or else how old it is.
+/// Returns the status indicator for the displayed fleet data: "live" if the data is fresh, or the
+/// data's age if it is stale.
 fn age(fleet: &Fleet, eye: Eye) -> Word {
     let Some(heard) = fleet.heard else {
         return Word::new("…", Tone::Faint);
@@ -78,8 +79,8 @@ fn age(fleet: &Fleet, eye: Eye) -> Word {
     }
 }
 
-/// Returns the warning shown while the control plane is unreachable or rejects rampctl's requests.
-/// The result is empty otherwise.
+/// Returns the lines of the warning shown while the control plane is unreachable or rejects
+/// rampctl's requests. Returns no lines while the control plane responds normally.
 fn silence(fleet: &Fleet, width: u16, eye: Eye) -> Vec<Line<'static>> {
     let Some(why) = &fleet.silent else {
         return Vec::new();
@@ -100,8 +101,8 @@ fn silence(fleet: &Fleet, width: u16, eye: Eye) -> Vec<Line<'static>> {
     lines.iter().map(|words| line(words, eye.colour)).collect()
 }
 
-/// Returns the bottom line of the screen: the result of the last change if there is one, or else
-/// the key hints.
+/// Returns the bottom line of the screen: the result of the user's last override or drain if there
+/// is one to show, or else the keyboard hints in `keys`.
 fn keys(screen: &Screen, keys: &str, eye: Eye) -> Line<'static> {
     match screen.said.as_str() {
         "" => line(&[Word::new(keys, Tone::Faint)], eye.colour),

@@ -1,7 +1,7 @@
 //! Fetches the data for `rampctl top` from the control plane, and reconnects after errors.
 //!
 //! State changes and events arrive on streams. The different kinds of statistics are polled in
-//! turn, at about one request per second. A large fleet needs more requests than that.
+//! turn, at about one request per second. A large fleet needs a higher request rate.
 
 use std::{convert::Infallible, time::Duration};
 
@@ -30,12 +30,14 @@ use crate::{
     view::{drills, outages::Ongoing},
 };
 
-/// The initial delay before reconnecting. It doubles after each failure, up to `LONGEST_PAUSE`. It
-/// is reset once a connection has lasted longer than `LONGEST_PAUSE`.
+/// The initial delay before reconnecting to the control plane. The delay doubles after each
+/// failure, up to `LONGEST_PAUSE`, and returns to this value once a connection has lasted longer
+/// than `LONGEST_PAUSE`.
 const FIRST_PAUSE: Duration = Duration::from_millis(250);
 const LONGEST_PAUSE: Duration = Duration::from_secs(5);
 
-/// A group of data that is fetched in one polling step.
+/// A group of fleet data that `rampctl top` fetches from the control plane in one poll. The groups
+/// are polled in turn.
 #[derive(Debug, Clone, Copy)]
 enum Part {
     Backends,
@@ -51,13 +53,15 @@ pub(super) struct Feed {
     pub(super) news: mpsc::UnboundedSender<News>,
     /// The current connection to a control plane, which is also used to send the user's changes.
     pub(super) client: watch::Sender<Client>,
-    /// The topic of the page that is currently open, or `None` on the main page.
+    /// Identifies the page that the user has open, so that its content can be fetched. The value is
+    /// `None` on the main page.
     pub(super) topic: watch::Receiver<Option<Topic>>,
     pub(super) colour: bool,
 }
 
 impl Feed {
-    /// Sends updates to the user interface indefinitely, reconnecting after each failure.
+    /// Fetches fleet data from the control plane and passes it to the user interface indefinitely,
+    /// reconnecting after each failure.
     pub(super) async fn follow(self) -> Infallible {
         let mut pause = FIRST_PAUSE;
         loop {
@@ -79,7 +83,8 @@ impl Feed {
         }
     }
 
-    /// Reads both streams and polls the statistics, until one of them fails.
+    /// Reads the stream of backend changes and the stream of events, and polls the statistics.
+    /// Returns as soon as any of the three fails.
     async fn read(&self, client: &Client) -> Result<Infallible, Failure> {
         let (never, ..) = tokio::try_join!(
             self.changes(client),
@@ -101,7 +106,8 @@ impl Feed {
         let _ = self.news.send(news);
     }
 
-    /// Forwards backend state changes from the control plane's stream.
+    /// Reads backend state changes from the control plane's stream, and forwards them to the user
+    /// interface.
     async fn changes(&self, client: &Client) -> Result<Infallible, Failure> {
         let all = WatchBackendsRequest::default();
         let mut stream = client.answer(client.fleet().watch_backends(all).await)?;
@@ -151,8 +157,8 @@ impl Feed {
         }
     }
 
-    /// Fetches one group of data. Returns the number of requests that this took, because the pause
-    /// before the next poll grows with that number.
+    /// Fetches the group of fleet data named by `part` and passes it to the user interface. Returns
+    /// the number of requests made, because the pause before the next poll grows with that number.
     async fn ask(&self, client: &Client, part: Part) -> Result<usize, Failure> {
         let pages = |items: usize| items / PAGE_SIZE as usize + 1;
         Ok(match part {
@@ -187,7 +193,7 @@ impl Feed {
     }
 
     /// Fetches the content of the page `topic`, usually by running the equivalent rampctl command.
-    /// Returns the number of requests used.
+    /// Returns the number of requests made, which determines the pause before the next poll.
     async fn print(&self, client: &Client, topic: Topic) -> Result<usize, Failure> {
         let (requests, result) = match topic.clone() {
             Topic::Events => return Ok(0),
@@ -224,8 +230,8 @@ impl Feed {
     }
 }
 
-/// The maximum delay between polls, in seconds. Without it, the statistics of a large fleet would
-/// become stale.
+/// The maximum pause between polls, in seconds. The pause grows with the number of requests per
+/// poll, so a large fleet's statistics would become stale without this limit.
 const LONGEST_REST: usize = 3;
 
 /// Sleeps one second for each request just made, up to `LONGEST_REST` seconds, to limit the load on
@@ -233,8 +239,8 @@ const LONGEST_REST: usize = 3;
 async fn rest(requests: usize, topic: &mut watch::Receiver<Option<Topic>>) {
     let pause = Duration::from_secs(requests.min(LONGEST_REST) as u64);
     if let Ok(Ok(())) = timeout(pause, topic.changed()).await {
-        // Mark the topic as changed again, so that further sleeps are also skipped until the new
-        // page has been fetched.
+        // The user opened another page. Waiting on `topic` cleared its changed flag, so set the
+        // flag again to skip further sleeps until the new page has been fetched.
         topic.mark_changed();
     }
 }

@@ -16,11 +16,12 @@ use crate::view::{agents::Hosts, events, outages::Ongoing};
 /// How much history is kept for each backend's graphs.
 pub(super) const PAST: Duration = Duration::from_mins(15);
 
-/// The resolution of the graph history. Samples within one step are merged by keeping the highest
-/// values.
+/// The time step of the history behind a backend's graphs. Samples within one step are merged by
+/// keeping the highest request rate and failure rate.
 const STEP: Duration = Duration::from_secs(5);
 
-/// The maximum number of events kept. The oldest are dropped first.
+/// The maximum number of fleet events that `rampctl top` keeps in memory. The oldest are dropped
+/// first.
 pub(super) const EVENTS: usize = 2000;
 
 /// An update from the control plane, or a report that fetching one failed.
@@ -41,7 +42,8 @@ pub(super) enum News {
     /// started.
     Graphs(Vec<Graph>),
     Event(Box<Event>),
-    /// The text of a page: the output of its command, or that command's error message.
+    /// The text to show on a page of `rampctl top`: the output of the equivalent rampctl command,
+    /// or that command's error message.
     Printed(Topic, String),
     /// No control plane is reachable, for the given reason.
     Silent(String),
@@ -62,7 +64,8 @@ pub(super) struct Fleet {
     pub(super) region_outages: Vec<RegionOutage>,
     /// The most recent events, newest first.
     pub(super) events: VecDeque<Event>,
-    /// The most recently fetched page, with its text.
+    /// The topic and text of the most recently fetched page, cached so that the page can be
+    /// redrawn.
     pub(super) printed: Option<(Topic, String)>,
     /// The time of the last successful response from the control plane.
     pub(super) heard: Option<SystemTime>,
@@ -143,8 +146,8 @@ impl Fleet {
             }
             while figures.pop_front_if(|first| age(first) > PAST).is_some() {}
         }
-        // Fetching the list takes time, so keep any newer version of a backend that arrived on the
-        // stream in the meantime.
+        // The list `all` may be outdated, because fetching it takes time. If a newer version of a
+        // backend arrived on the change stream in the meantime, keep that version.
         let version = |one: &Backend| one.version.map(|version| (version.epoch, version.revision));
         let mut known = std::mem::take(&mut self.backends);
         let newest = all.into_iter().map(|one| match known.remove(&one.name) {
@@ -161,7 +164,8 @@ impl Fleet {
         self.past.retain(|name, _| self.backends.contains_key(name));
     }
 
-    /// Replaces a backend's graph history with the one from the control plane.
+    /// Replaces the locally stored samples for a backend's graphs with the traffic history in
+    /// `graph`, which comes from the control plane.
     fn recall(&mut self, graph: Graph) {
         let figures = graph.points.iter().filter_map(|point| {
             let requests = f64::from(point.requests_per_second);
@@ -181,7 +185,8 @@ impl Fleet {
         folded
     }
 
-    /// Returns a backend's condition. An outage caused by a drill is reported as a drill.
+    /// Returns the health status to display for a backend. A backend whose outage was caused by a
+    /// drill is shown as being in a drill instead of as down.
     pub(super) fn condition(&self, backend: &Backend) -> Condition {
         match self.outages.get(&backend.name) {
             Some(outage) if !outage.drill_id.is_empty() => Condition::DRILL,
@@ -189,8 +194,8 @@ impl Fleet {
         }
     }
 
-    /// Inserts an event in time order, using its ID. Duplicates are ignored, because events are
-    /// sent again after a reconnection.
+    /// Inserts an event into the list, which is sorted by event ID and therefore by time.
+    /// Duplicates are ignored, because the control plane sends events again after a reconnection.
     fn add(&mut self, event: Event) {
         let at = self.events.partition_point(|known| known.id > event.id);
         if self.events.get(at).is_none_or(|known| known.id != event.id) {
@@ -199,8 +204,8 @@ impl Fleet {
         }
     }
 
-    /// Divides a backend's history into `parts` equal periods, and returns the peak values of each,
-    /// oldest first.
+    /// Divides a backend's recent history into `parts` equal periods, one for each column of a
+    /// graph. Returns the peak request rate and failure rate of each period, oldest first.
     pub(super) fn past(&self, backend: &str, parts: usize, now: SystemTime) -> Vec<Highest> {
         let mut past = vec![None; parts];
         for figures in self.past.get(backend).into_iter().flatten() {
@@ -215,9 +220,9 @@ impl Fleet {
         past
     }
 
-    /// Returns the backends that match `filter`, grouped by service. Services whose outages affect
-    /// the most requests come first, then those with the most urgent backend. Within a service,
-    /// backends are sorted by urgency.
+    /// Returns the backends that match `filter`, grouped by service, as the rows of the main table.
+    /// Services whose outages affect the most requests come first. Ties are broken by the urgency
+    /// of each service's worst backend. Within a service, backends are sorted by urgency.
     pub(super) fn rows(&self, filter: &str) -> Vec<(&Backend, Condition)> {
         let mut urgency: BTreeMap<&str, u8> = BTreeMap::new();
         let mut rows = Vec::with_capacity(self.backends.len());
@@ -229,8 +234,9 @@ impl Fleet {
                 rows.push((backend, condition));
             }
         }
-        // Round each service's impact to a power of two, so that small fluctuations do not keep
-        // reordering the rows.
+        // Rank each service that has an outage by its rate of failed and rejected requests. Round
+        // that rate up to a power of two, so that small fluctuations do not keep reordering the
+        // rows.
         let pain = BTreeMap::from_iter(self.outages.keys().map(|backend| {
             let traffic = self
                 .services

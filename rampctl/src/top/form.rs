@@ -18,7 +18,8 @@ const USUAL: &str = "15m";
 /// The maximum number of characters in a text input, such as the reason for a change.
 const LONGEST: usize = 400;
 
-/// A confirmed change, holding the arguments of the equivalent rampctl command.
+/// An override, drain or undrain that the user has confirmed in a form. It holds the arguments of
+/// the equivalent rampctl command.
 #[derive(Debug)]
 pub(super) enum Change {
     Override(Override),
@@ -272,8 +273,9 @@ impl Form {
         ) && matches!(self.fields[self.at].input, Input::Choice(..))
             && self.fields[self.at].name != LAST
         {
-            // The user is choosing a different change, so discard any break-glass confirmation
-            // given for the previous one.
+            // The user is changing the override mode or drain scope. Remove the break-glass field,
+            // because permission to take a service's last region out of use applied only to the
+            // previous choice.
             self.fields.retain(|field| field.name != LAST);
         }
         let last = self.fields.len() - 1;
@@ -301,9 +303,9 @@ impl Form {
         Done::Nothing
     }
 
-    /// Shows the error `why` and returns to editing. If the change was rejected because it would
-    /// leave a service without a usable region, adds a field in which the user can force it (break
-    /// glass).
+    /// Shows the error `why` and returns the form to editing. If the change was rejected because it
+    /// would leave a service without a usable region, adds a "break glass" field in which the user
+    /// can force the change.
     pub(super) fn refuse(&mut self, why: String) {
         self.step = Step::Asking;
         let (problem, hint) = why.rsplit_once(". ").unwrap_or((&why, ""));
@@ -322,8 +324,8 @@ impl Form {
         };
     }
 
-    /// Builds the command's arguments from the form, or returns a message about a missing or
-    /// invalid field.
+    /// Builds the requested override, drain or undrain from the form's fields, or returns a message
+    /// about a missing or invalid field.
     fn change(&self) -> Result<Change, String> {
         let why = Why {
             reason: self.text(WHY).to_owned(),

@@ -19,18 +19,19 @@ const AGENTS: usize = 500;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Topic {
-    /// The explanation of the named backend's state.
+    /// The page that explains why the named backend is in its current state.
     Backend(String),
-    /// The traffic distribution of the named service.
+    /// The page that shows how the named service's traffic is distributed across regions.
     Service(String),
     Agents,
     Events,
-    /// The operators' manual actions: overrides, drains and drills.
+    /// The page that lists the operators' manual actions: overrides, drains and drills.
     ByHand,
 }
 
 impl Topic {
-    /// Returns the pages that the Tab key cycles through. `None` is the main page.
+    /// Returns the pages that the Tab key cycles through, including a page for `service` if one is
+    /// given. A `None` entry stands for the main page.
     pub(super) fn tabs(service: Option<&str>) -> Vec<Option<Self>> {
         let service = service.map(|name| Self::Service(name.to_owned()));
         let others = [Self::Agents, Self::Events, Self::ByHand];

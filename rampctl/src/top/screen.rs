@@ -1,5 +1,6 @@
 //! Holds the user interface state of `rampctl top`, and handles key presses. This module does no
-//! I/O: a key that needs an action, such as quitting, returns it as a `Wish`.
+//! I/O. If a key press requires an action, such as quitting, the handler returns a `Wish` for the
+//! event loop to carry out.
 
 use std::time::SystemTime;
 
@@ -32,12 +33,14 @@ pub(super) struct Screen {
     pub(super) size: Size,
     pub(super) page: Page,
     pub(super) filter: String,
-    /// Whether key presses go to the backend filter or to the open page's search.
+    /// Whether the user is typing search text, so that key presses edit the backend filter or the
+    /// open page's search instead of acting as shortcuts.
     pub(super) is_typing: bool,
     /// The name of the selected backend. If empty, the first row is selected.
     pub(super) chosen: String,
     pub(super) form: Option<Form>,
-    /// The result message of the last change, which is shown in the bottom line.
+    /// The message to show in the bottom line of the screen, such as the result of the user's last
+    /// override or drain.
     pub(super) said: String,
 }
 
@@ -57,8 +60,9 @@ impl Screen {
         }
     }
 
-    /// Returns the pages that the Tab key cycles through. One of them is about a single service:
-    /// the one currently shown, or else that of the selected backend.
+    /// Returns the pages that the Tab key cycles through, including one page about a single
+    /// service. If a service or backend page is open, that page determines the service. On other
+    /// pages, the selected backend determines it.
     pub(super) fn tabs(&self, fleet: &Fleet) -> Vec<Option<Topic>> {
         if let Some(Topic::Backend(name) | Topic::Service(name)) = self.topic() {
             return Topic::tabs(Some(service_of(name)));
@@ -73,13 +77,15 @@ impl Screen {
         names.position(|name| name == self.chosen).unwrap_or(0)
     }
 
-    /// Handles the result of a change: closes the form on success, and otherwise shows the error.
+    /// Handles the control plane's response to the user's override or drain. On success, closes the
+    /// form and shows the result in the bottom line. On failure, shows the error.
     pub(super) fn answer(&mut self, answer: Result<String, String>) {
         match answer {
             Ok(said) => {
                 self.form = None;
-                // The result must fit on one line, and commands print their warnings last. Reverse
-                // the order of the lines so that the warnings are not cut off.
+                // Join the command's output into one status line, in reverse order. Commands print
+                // their warnings last, so reversing keeps the warnings from being cut off at the
+                // edge of the screen.
                 let lines: Vec<&str> = said.trim().lines().rev().collect();
                 self.said = lines.join("; ");
             }
@@ -128,7 +134,8 @@ impl Screen {
     }
 
     fn find(&mut self, key: KeyEvent) {
-        // Reset the scroll position or selection, because the new search text may hide that row.
+        // Reset the scroll position or the selected backend, because the edited search text may
+        // hide the row that the user was on.
         let words = match &mut self.page {
             Page::Report(report) => {
                 report.top = 0;
@@ -221,7 +228,8 @@ impl Screen {
             _ => None,
         };
         if self.form.is_some() {
-            // Keep this backend selected even if the change moves it to another row.
+            // Select this backend by name, so that it stays selected if the override or drain moves
+            // it to another row.
             self.chosen = name.to_owned();
         }
     }

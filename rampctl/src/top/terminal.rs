@@ -69,14 +69,16 @@ impl Terminal {
 
 impl Drop for Terminal {
     fn drop(&mut self) {
-        // During a panic, the hook has already restored the terminal and printed the message.
+        // Skip restoring the terminal during a panic, because the panic hook has already restored
+        // it and printed the panic message.
         if !thread::panicking() {
             ratatui::restore();
         }
     }
 }
 
-/// Waits for SIGTERM or SIGHUP. The latter is sent when an SSH session closes, for example.
+/// Waits for SIGTERM or SIGHUP, so that `rampctl top` can restore the terminal before it exits.
+/// SIGHUP is sent when an SSH session closes, for example.
 pub(super) async fn ended() {
     let signals = [SignalKind::terminate(), SignalKind::hangup()].map(signal);
     let [Ok(mut terminate), Ok(mut hang_up)] = signals else {

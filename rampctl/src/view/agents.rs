@@ -11,7 +11,8 @@ use crate::{
     words,
 };
 
-/// The host details of each agent, keyed by agent name. Older control planes provide none.
+/// Details about the machine that each agent runs on, keyed by agent name. The map is empty if the
+/// control plane is too old to provide these details.
 pub(crate) type Hosts = BTreeMap<String, Host>;
 
 pub(crate) fn render(agents: &[Agent], hosts: &Hosts, eye: Eye) -> String {
@@ -107,7 +108,8 @@ fn sync(agent: &Agent) -> Word {
     }
 }
 
-/// Shortens an error to its first line and at most 120 characters. `-o json` shows the full text.
+/// Shortens an error message to its first line and at most 120 characters, to fit in a table cell.
+/// Users can see the full text with `-o json`.
 fn first(error: &str) -> String {
     const SHOWN: usize = 120;
     let line = error.lines().next().unwrap_or_default();

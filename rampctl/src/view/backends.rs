@@ -12,8 +12,8 @@ use crate::{
     words,
 };
 
-/// The threshold for mentioning retries or abandoned requests in a backend's NOTE column, as a
-/// share of the backend's requests.
+/// A backend's NOTE column mentions retries, or requests abandoned by clients, only if they reach
+/// this share of the backend's requests.
 const NOTABLE: f64 = 0.05;
 
 pub(crate) fn render(backends: &[Backend], outages: &Ongoing, eye: Eye) -> String {
@@ -45,7 +45,8 @@ pub(crate) fn render(backends: &[Backend], outages: &Ongoing, eye: Eye) -> Strin
         ]);
     }
     let mut out = table.render(eye.colour);
-    // Add the footnote only on a terminal, so that scripts get just the table.
+    // Add the footnote about the statistics' time window only on a terminal, so that scripts get
+    // just the table.
     if eye.width.is_some() {
         Word::new("Rates, FAILING and P99 cover the last 10 s.", Tone::Faint)
             .write(&mut out, 0, eye.colour);
@@ -64,7 +65,8 @@ pub(crate) fn admission(backend: &Backend) -> Word {
     })
 }
 
-/// Formats a backend's mode, highlighting every mode other than ENFORCE.
+/// Formats the mode of a backend's breaker, highlighting every mode other than the normal one,
+/// ENFORCE.
 pub(crate) fn mode(backend: &Backend) -> Word {
     match backend.mode() {
         Mode::Enforce => Word::plain(words::mode(Mode::Enforce)),
@@ -81,7 +83,8 @@ pub(crate) fn failing(traffic: &Traffic) -> Word {
     }
 }
 
-/// Returns the summary of the backend's ongoing outage, if any, followed by its [`note`].
+/// Returns the text of a backend's NOTE column: the summary of its ongoing outage, if any, followed
+/// by the other details from [`note`].
 pub(crate) fn note_with_outage(backend: &Backend, outages: &Ongoing, eye: Eye) -> String {
     match (outages.get(&backend.name), note(backend, eye)) {
         (None, note) => note,
@@ -90,7 +93,8 @@ pub(crate) fn note_with_outage(backend: &Backend, outages: &Ongoing, eye: Eye) -
     }
 }
 
-/// Returns the text of a backend's NOTE column, with the details that have no column of their own.
+/// Returns the text of a backend's NOTE column, which holds details that have no column of their
+/// own, such as throttling, overrides and drains.
 pub(crate) fn note(backend: &Backend, eye: Eye) -> String {
     let mut notes = Vec::new();
     if let Some(left) = words::until(backend.retry_time, eye.now) {

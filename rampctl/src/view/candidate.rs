@@ -1,4 +1,5 @@
-//! Renders the decisions that a candidate configuration would have made.
+//! Renders the breaker decisions that a candidate configuration would have made. A candidate is
+//! evaluated alongside the active configuration without affecting traffic.
 
 use rampmeter_api::v1::{BreakerState, CandidateBackend, GetCandidateResponse};
 

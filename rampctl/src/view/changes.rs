@@ -44,9 +44,9 @@ impl Shown {
     }
 }
 
-/// Returns a copy of the backend to compare with the previous one, to decide whether to print a
-/// line. Statistics are removed. The share of requests admitted is rounded down to steps of 10 %,
-/// so that a gradual recovery prints only a few lines.
+/// Returns a copy of the backend without its traffic statistics. `rampctl watch` prints a line only
+/// when this copy changes. The share of requests admitted is rounded down to steps of 10 %, so that
+/// a gradual recovery prints only a few lines.
 fn decided(backend: &Backend) -> Backend {
     let health = backend.endpoint_status.iter().map(|status| EndpointStatus {
         endpoint: status.endpoint.clone(),

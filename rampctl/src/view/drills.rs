@@ -1,4 +1,5 @@
-//! Renders drills and their reports.
+//! Renders drills, which inject a fault into a backend to test failover, and the reports on their
+//! results.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Renders endpoint drains.
+//! Renders the output of `rampctl endpoint`, which shows the endpoints that operators have drained
+//! of traffic.
 
 use rampmeter_api::v1::EndpointDrain;
 

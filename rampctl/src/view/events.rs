@@ -1,5 +1,5 @@
-//! Renders events, one per line. If the terminal is too narrow, each summary is moved below its
-//! event.
+//! Renders fleet events, one per line. If the terminal is too narrow, each event's summary text
+//! moves to a line of its own below the event.
 
 use rampmeter_api::v1::{Event, EventKind};
 
@@ -10,8 +10,8 @@ use crate::{
     words, wrap,
 };
 
-/// Combines repeated events in a list that is sorted oldest first. Each group is represented by its
-/// latest event, with the count added to the summary.
+/// Combines repeated events in a list that is sorted oldest first. Each group of repeats is
+/// replaced by its latest event, whose summary then states the number of occurrences.
 pub(crate) fn folded(events: impl IntoIterator<Item = Event>) -> Vec<Event> {
     let folded = rampmeter_api::fold(events)
         .into_iter()
@@ -48,8 +48,8 @@ pub(crate) fn table<'a>(
     events.clone().for_each(|event| narrow.row(cells(event)));
     let narrow = narrow.render(eye.colour);
     if exceeded(&narrow, eye).is_some() {
-        // Even the table without summaries is too wide. Drop the alignment, so that one long name
-        // does not make every row wrap.
+        // The table is too wide for the terminal even without the summary column. Print the events
+        // without aligning their columns, so that one long name does not make every row wrap.
         return events
             .map(|event| unaligned(event, indent, width, eye))
             .collect();
@@ -86,7 +86,8 @@ fn cells(event: &Event) -> [Word; 4] {
     ]
 }
 
-/// Returns the terminal's width if any line of `text` exceeds it.
+/// Returns the terminal's width if any line of `text` is too long for the terminal. Returns `None`
+/// if all lines fit or there is no width limit.
 fn exceeded(text: &str, eye: Eye) -> Option<usize> {
     let length = |line| style::words(line).iter().map(Word::width).sum::<usize>();
     eye.width

@@ -20,8 +20,8 @@ pub(crate) fn render(answer: &ExplainBackendResponse, eye: Eye) -> String {
     with_more(answer, None, None, eye)
 }
 
-/// Renders the explanation, adding the backend's share of the failover plan and its traffic graph
-/// if they are given.
+/// Renders the explanation of a backend's state. Adds the traffic that the failover `plan` assigns
+/// to the backend if `plan` is given, and a traffic graph if `graph` is given.
 pub(crate) fn with_more(
     answer: &ExplainBackendResponse,
     plan: Option<&Plan>,
@@ -112,7 +112,8 @@ fn facts(answer: &ExplainBackendResponse, plan: Option<&Plan>, eye: Eye) -> Tabl
     table
 }
 
-/// Formats a forced mode, noting that it takes precedence over the breaker's state.
+/// Formats a backend's FORCED_OPEN or FORCED_CLOSED mode, adding a note that the mode takes
+/// precedence over the breaker's state.
 fn overrules(backend: &Backend) -> Word {
     let mode = words::mode(backend.mode());
     Word::new(

@@ -11,7 +11,8 @@ use crate::{
     words,
 };
 
-/// The period that [`last_hour`] shows. On a wide terminal, each column is one minute.
+/// The time span of the traffic graphs that [`last_hour`] renders. On a wide terminal, each column
+/// covers one minute.
 pub(crate) const HOUR: Duration = Duration::from_hours(1);
 
 /// The number of columns reserved for a graph's label and peak value.
@@ -32,8 +33,8 @@ pub(crate) fn bar(share: Option<f64>) -> char {
     }
 }
 
-/// Renders a backend's last hour, with one graph for each statistic. Returns an empty string if
-/// there were no requests.
+/// Renders a backend's traffic over the last hour, with one graph for each statistic. Returns an
+/// empty string if there were no requests.
 pub(crate) fn last_hour(graph: &Graph, eye: Eye) -> String {
     type Line = (&'static str, fn(&GraphPoint) -> f32, fn(f64) -> String);
     let per_second = |rate| format!("{}/s", words::rate(rate));

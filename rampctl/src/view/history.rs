@@ -4,8 +4,8 @@ use rampmeter_api::v1::{ConfigChange, GetConfigResponse};
 
 use crate::{style::Word, table::Table, view::Eye, words};
 
-/// Describes the source of a change: an operator, or a file such as
-/// `file:/etc/rampmeter/fleet.yaml on cp-a`.
+/// Describes the source of a configuration change: an operator, or a file on a control plane
+/// replica, as in `file:/etc/rampmeter/fleet.yaml on cp-a`.
 fn by(change: &ConfigChange) -> String {
     match change.replica.as_str() {
         "" => change.source.clone(),

@@ -26,9 +26,9 @@ pub(crate) fn list(outages: &[Outage], eye: Eye) -> String {
     table.render(eye.colour)
 }
 
-/// Returns when a backend entered its current condition. During an outage, this is the start of the
-/// outage. The time of the last breaker state change would be misleading, because every trial
-/// request resets it.
+/// Returns the start of the backend's ongoing outage, or the time of its last breaker state change
+/// if it has no outage. During an outage, the time of the last state change would be misleading,
+/// because every trial request resets that time.
 pub(crate) fn since(backend: &Backend, outages: &Ongoing) -> Option<prost_types::Timestamp> {
     let outage = outages.get(&backend.name);
     outage.map_or(backend.state_time, |outage| outage.start_time)

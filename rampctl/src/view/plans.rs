@@ -9,7 +9,7 @@ use crate::{
     words,
 };
 
-/// Renders a service's active plan, and any plan that is waiting for approval.
+/// Renders a service's active failover plan, and any plan that is waiting for approval.
 pub(crate) fn render(answer: &GetServiceResponse, eye: Eye) -> String {
     let service = answer.service.as_ref().map_or("", |s| s.name.as_str());
     let mut out = match &answer.plan {
@@ -30,7 +30,7 @@ pub(crate) fn render(answer: &GetServiceResponse, eye: Eye) -> String {
     out
 }
 
-/// Renders one plan, with a heading that starts with `title`.
+/// Renders one failover plan, with a heading that starts with `title`.
 pub(crate) fn one(title: &str, plan: &Plan, eye: Eye) -> String {
     let version = words::version(plan.version);
     let made = words::clock(plan.create_time);
@@ -48,13 +48,14 @@ pub(crate) fn one(title: &str, plan: &Plan, eye: Eye) -> String {
     out
 }
 
-/// Builds a table of where traffic is sent, with one row for each group of POPs that have the same
-/// region order.
+/// Builds a table of the regions to which a failover plan sends traffic. POPs that prefer regions
+/// in the same order share one row.
 pub(crate) fn origins(origins: &[OriginPlan]) -> Table {
     let mut table = Table::new(&["POP REGION ORDER", "DEMAND/S", "SENT TO", "SHED"]);
     for origin in origins {
         let sent: f64 = origin.regions.iter().map(|region| region.share).sum();
-        // Shares are rounded, so treat a remainder below 0.1 % as no shedding.
+        // Traffic that is sent to no region is shed. Ignore a remainder below 0.1 %, because the
+        // regions' shares are rounded.
         let shed = match 1.0 - sent {
             none if none < 0.001 => Word::new("-", Tone::Faint),
             some => Word::new(words::percent(some), Tone::Bad),
@@ -72,7 +73,7 @@ pub(crate) fn origins(origins: &[OriginPlan]) -> Table {
 fn goes_to(origin: &OriginPlan) -> String {
     let parts = origin.regions.iter().map(|region| {
         let room = match region.headroom {
-            room if room > 0.0 => format!(" (headroom {})", words::percent(room)),
+            room if room > 0.0 => format!(" (room for {} more)", words::percent(room)),
             _ => String::new(),
         };
         format!("{} {}{room}", region.region, words::percent(region.share))
@@ -98,8 +99,8 @@ fn regions(regions: &[RegionFigures]) -> Table {
     table
 }
 
-/// Formats a region's capacity. A capacity that was not configured is marked, as in
-/// `400 (learned)`.
+/// Formats a region's capacity in requests per second. A capacity that was learned from traffic
+/// instead of configured is marked, as in `400 (learned)`.
 pub(crate) fn capacity(region: &RegionFigures) -> String {
     match region.capacity_per_second {
         None => "not known".to_owned(),

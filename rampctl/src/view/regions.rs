@@ -14,12 +14,12 @@ use crate::{
     words,
 };
 
-/// The minimum number of requests that a drill must have seen for its failure to be meaningful.
-/// With fewer, the fleet cannot be expected to detect the fault.
+/// The minimum number of requests that a drill must have seen for a "failed" result to be
+/// meaningful. With fewer requests, the fleet cannot be expected to detect the injected fault.
 const ENOUGH_REQUESTS: u64 = 10;
 
-/// The suffix of every entry in the fleet's problem list that reports a region outage. It names the
-/// command that shows the details.
+/// The suffix that marks an entry in the control plane's list of fleet problems as a region outage.
+/// The suffix names the command that shows the details.
 const SEE_REGIONS: &str = ": `rampctl regions`";
 
 /// The description of a region that is down.
@@ -32,7 +32,8 @@ pub(crate) struct Down<'a> {
 }
 
 impl<'a> Down<'a> {
-    /// Parses a problem of the form "HEADLINE: DETAILS", followed by `SEE_REGIONS`.
+    /// Parses an entry from the fleet's list of problems as a region outage. Returns `None` unless
+    /// the entry has the form "HEADLINE: DETAILS", followed by `SEE_REGIONS`.
     fn parse(problem: &'a str) -> Option<Self> {
         let (headline, details) = problem.strip_suffix(SEE_REGIONS)?.split_once(": ")?;
         Some(Self { headline, details })
@@ -44,7 +45,8 @@ impl<'a> Down<'a> {
     }
 }
 
-/// Returns the regions that are down, and the fleet's remaining problems.
+/// Splits the fleet's problems into two lists: first the regions that are down, and second all
+/// other problems.
 ///
 /// The regions normally come from the headlines of the ongoing `outages`. Headlines are missing if
 /// the control plane is older or the outages could not be fetched. The regions are then parsed from
@@ -64,8 +66,8 @@ pub(crate) fn separate<'a>(
     if down.is_empty() {
         down.extend(problems.iter().filter_map(|problem| Down::parse(problem)));
     }
-    // Drop the problems that repeat a region outage. The control plane lists each outage there too,
-    // for older versions of rampctl.
+    // Drop the entries of `problems` that repeat a region outage. The control plane also lists each
+    // outage in `problems`, so that older versions of rampctl show it.
     let others = problems
         .iter()
         .filter(|problem| !down.iter().any(|one| problem.starts_with(one.headline)))

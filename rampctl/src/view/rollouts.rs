@@ -1,5 +1,5 @@
-//! Renders staged configuration rollouts, comparing the agents that have the new configuration with
-//! the others.
+//! Renders staged configuration rollouts, comparing the request outcomes of agents that have the
+//! new configuration with those of agents that do not.
 
 use breaker_core::text::escape;
 use rampmeter_api::v1::{ListRolloutsResponse, Rollout};

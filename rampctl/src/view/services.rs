@@ -17,8 +17,9 @@ pub(crate) fn list(services: &[Service], backends: &[Backend], eye: Eye) -> Stri
         let own: Vec<_> = backends.iter().filter(own).collect();
         let sum = |rate: fn(&Backend) -> f64| own.iter().map(|b| rate(b)).sum::<f64>();
         let served = sum(|b| b.traffic.map_or(0.0, |t| t.requests_per_second));
-        // The first release of the control plane reports rejections only per backend, so fall back
-        // to their sum.
+        // Use the service's own rate of rejected requests if it is reported. The first release of
+        // the control plane reports rejections only per backend, so fall back to the sum over the
+        // service's backends.
         let refused = match &service.traffic {
             Some(traffic) => traffic.refused_per_second + traffic.over_quota_per_second,
             None => sum(|b| b.traffic.map_or(0.0, |t| t.rejected_per_second)),
@@ -37,8 +38,9 @@ pub(crate) fn list(services: &[Service], backends: &[Backend], eye: Eye) -> Stri
     table.render(eye.colour)
 }
 
-/// Describes the requests that were rejected before a backend was chosen. No backend's statistics
-/// include these requests.
+/// Returns a line for each service that rejects requests before choosing a backend, because of its
+/// quota or a lack of capacity. These requests are listed separately because no backend's
+/// statistics include them.
 pub(crate) fn refused_before(services: &[Service]) -> String {
     let mut text = String::new();
     for service in services {

@@ -9,8 +9,9 @@ pub(crate) fn list(splits: &[Split], eye: Eye) -> String {
         "SERVICE", "TARGET", "SHARE", "STATE", "FAILED", "SLOW", "NOTE",
     ]);
     for split in splits {
-        // Formats how often an outcome, such as failure, occurs at the split's target, followed by
-        // the same rate at the original service for comparison.
+        // Formats the share of requests with a given outcome, such as failure, at the target to
+        // which the split diverts traffic. The share at the original service follows for
+        // comparison.
         let compared = |count: fn(&SplitOutcomes) -> f64| {
             let [target, own] = [split.target_outcomes, split.service_outcomes].map(|outcomes| {
                 let outcomes = outcomes.filter(|outcomes| outcomes.requests > 0.0);

@@ -9,11 +9,11 @@ use crate::{
     words,
 };
 
-/// The maximum number of open backends that the status lists by name.
+/// The maximum number of backends with an open breaker that `rampctl status` lists by name.
 pub(crate) const NAMED: u32 = 5;
 
-/// Renders the fleet summary. `open` holds the open backends to list by name, at most [`NAMED`].
-/// Regions that are down according to `outages` come first.
+/// Renders the fleet summary, starting with any regions that are down according to `outages`.
+/// `open` holds at most [`NAMED`] backends with an open breaker, which are listed by name.
 pub(crate) fn render(
     fleet: &GetFleetResponse,
     open: &[Backend],
@@ -73,8 +73,8 @@ fn store(fleet: &GetFleetResponse) -> Word {
     }
 }
 
-/// Returns the colour for a value that is itself healthy: green if the whole fleet has no problems,
-/// and plain otherwise.
+/// Returns the colour for a healthy line of the status output: green if the whole fleet has no
+/// problems, and plain if there is a problem elsewhere.
 fn well(fleet: &GetFleetResponse) -> Tone {
     match fleet.problems.is_empty() {
         true => Tone::Good,
@@ -111,8 +111,8 @@ fn names(some: &[Backend], all: u32) -> Word {
     Word::new(names.join(", ") + &more, Tone::Bad)
 }
 
-/// Summarises the operators' drains, overrides and drills, which the breaker states do not reveal.
-/// Returns `None` if there are none.
+/// Summarises the operators' drains, overrides and drills, because breaker states alone do not
+/// reveal these actions. Returns `None` if no such action is in effect.
 fn by_hand(fleet: &GetFleetResponse) -> Option<Word> {
     let counts = [
         (fleet.backends_drained, "drained"),

@@ -13,18 +13,20 @@ use crate::waits::{Ages, Waits};
 const OF_HOME: f64 = 1.3;
 const FOR_DISTANCE: f64 = 0.4;
 
-/// A response also counts as fast if it takes at most this multiple of the failover region's lowest
-/// observed latency.
+/// A response from the failover region counts as fast if it takes at most this multiple of that
+/// region's lowest observed latency. Fast responses raise the limit on requests in flight.
 const OF_QUICKEST: f64 = 1.5;
 
-/// A response also counts as fast if it takes at most this share of the time that clients have
-/// shown they will wait.
+/// A response from the failover region counts as fast if it takes at most this share of the time
+/// that clients are known to wait. Fast responses raise the limit on requests in flight.
 const OF_PATIENCE: f64 = 0.3;
 
-/// The number of consecutive slow requests that indicates a queue.
+/// After this many consecutive slow requests, the failover region is assumed to have a queue, and
+/// its requests in flight are limited.
 const IN_A_ROW: f64 = 3.0;
 
-/// The lowest value of the limit. A negative limit pauses requests until it has risen again.
+/// The lowest value of the limit on requests in flight to a failover region. While the limit is
+/// negative, requests are paused until it has risen again.
 const LEAST: f64 = -2.0;
 
 /// Limits the requests that one agent fails over to one backend.
@@ -34,7 +36,8 @@ pub struct FailoverLimit {
     limit: Option<f64>,
     /// The latency, in seconds, within which a response counts as fast.
     quick_within: Option<f64>,
-    /// The number of pending requests that were already counted as slow.
+    /// The number of pending requests that were already counted as slow, so that the next sample
+    /// does not count them again.
     counted: f64,
     /// The number of requests pending for so long that they may be long polls. These do not count
     /// against the limit.
@@ -44,7 +47,8 @@ pub struct FailoverLimit {
     slow: f64,
     /// The latency of the backend's fastest response, in seconds.
     quickest: Option<f64>,
-    /// The latencies of consecutive slow responses while the limit was at most one request.
+    /// The latencies of consecutive slow responses received while at most one request was allowed
+    /// in flight. Several such responses show that the backend is slow regardless of its load.
     slow_alone: Ages,
     /// The longest time that a request has waited in the agent's queue, decaying over time.
     held_for: Duration,
@@ -61,9 +65,11 @@ struct Sample {
 }
 
 impl FailoverLimit {
-    /// Updates the limit from `waits`, the measurements for the period `passed` since the last
-    /// call. `monitor` must have just observed the same measurements. `held_for` is how long a
-    /// client was seen to wait in the agent's queue during that period.
+    /// Updates the limit on requests in flight to the failover region.
+    ///
+    /// `waits` holds the request counts and latencies for the time `passed` since the last call,
+    /// and `monitor` must have just observed them. `held_for` is how long a client was seen to wait
+    /// in the agent's queue during that time.
     pub fn observe(
         &mut self,
         monitor: &QueueMonitor,
@@ -83,7 +89,8 @@ impl FailoverLimit {
         self.overtaken = waits.waiting.longer_than(OVERTAKES * quick_within).total();
         let queued = waits.in_flight.saturating_sub(self.overtaken);
         self.limit = match self.limit {
-            // No request counts as slow until a baseline latency is known.
+            // Apply no limit until a baseline latency is known, because no request can be judged
+            // slow without one.
             _ if monitor.expected() <= 0.0 => {
                 self.slow = 0.0;
                 None
@@ -94,13 +101,14 @@ impl FailoverLimit {
                 None
             }
             Some(limit) => {
-                // Fast responses normally raise the limit. With no requests in flight there can be
-                // none, so raise it as time passes instead.
+                // Fast responses normally raise the limit on requests in flight. With nothing in
+                // flight, no response can arrive, so raise the limit as time passes instead.
                 let idle = match queued {
                     0 => passed.as_secs_f64() / quick_within,
                     _ => 0.0,
                 };
-                // Subtract abandoned requests, because the backend may still be working on them.
+                // Lower the limit by the number of abandoned requests (`left`), because the backend
+                // may still be working on them.
                 Some((limit + quick + (idle - slow) / 2.0 - left).max(LEAST))
             }
         };
@@ -132,9 +140,12 @@ impl FailoverLimit {
             .max(OF_PATIENCE * patience.min(self.held_for.as_secs_f64()))
     }
 
-    /// Learns the backend's best achievable latency. If requests sent one at a time are repeatedly
-    /// slow, the backend itself has become slower and the limit cannot help. The new latency is
-    /// then accepted until a client gives up.
+    /// Learns the backend's best achievable latency, against which responses are judged fast or
+    /// slow.
+    ///
+    /// If requests are repeatedly slow even when sent one at a time, the backend itself has become
+    /// slower and limiting it cannot help. The higher latency then counts as the best achievable
+    /// one, until a client gives up.
     fn learn(&mut self, answered: &Ages, sample: Sample, at_home: f64) {
         let known = [
             self.quickest,

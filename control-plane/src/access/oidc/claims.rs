@@ -1,4 +1,5 @@
-//! Reads the holder's names and the times from the claims of an OIDC token.
+//! Reads the names of the token's holder, and the issue and expiry times, from the claims of an
+//! OIDC token.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -19,8 +20,8 @@ pub(super) fn read_all(token: &str) -> Option<serde_json::Map<String, Value>> {
     serde_json::from_slice(&URL_SAFE_NO_PAD.decode(token.split('.').nth(1)?).ok()?).ok()
 }
 
-/// Decodes a token's claims without verifying the signature, and removes an unverified e-mail
-/// address.
+/// Decodes a token's claims without verifying the signature. If the identity provider marks the
+/// e-mail address as unverified, the address is removed from the claims.
 pub(super) fn read(token: &str) -> Option<Value> {
     let mut claims = read_all(token)?;
     // Check whether the provider marks the e-mail address as unverified. Cognito sends that flag as
@@ -43,7 +44,9 @@ pub(super) fn read(token: &str) -> Option<Value> {
     Some(claims.into())
 }
 
-/// Returns every name under which the token's holder can be revoked. Events show the first name.
+/// Returns the names of a token's holder: the e-mail address, user name and subject. An admin can
+/// revoke the holder under any of these names. The first name in the list is the one shown in
+/// events.
 pub(super) fn names(claims: &Value) -> Vec<String> {
     let mut names = Vec::new();
     for claim in ["email", "preferred_username", "sub"] {
@@ -56,8 +59,8 @@ pub(super) fn names(claims: &Value) -> Vec<String> {
     names
 }
 
-/// Parses a claim as Unix time in seconds, possibly fractional. Returns 1970 if the claim is
-/// missing or invalid.
+/// Parses a time claim, given as Unix time in seconds with an optional fraction. Returns the Unix
+/// epoch if the claim is missing or invalid.
 pub(super) fn time(claim: &Value) -> SystemTime {
     let since = claim
         .as_f64()

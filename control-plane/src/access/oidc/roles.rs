@@ -3,7 +3,8 @@
 use identity::Role;
 use serde_json::Value;
 
-/// The attribute names that can start a component of an LDAP distinguished name.
+/// The attribute names that can start a component of an LDAP distinguished name. They are used to
+/// tell a comma inside such a name from a comma that separates two role rules.
 const LDAP_ATTRIBUTES: [&str; 8] = ["c", "cn", "dc", "l", "o", "ou", "st", "uid"];
 
 /// The claims whose value is a space-separated list (RFC 8693 §4.2).

@@ -6,17 +6,19 @@ use std::{collections::BTreeMap, time::Duration};
 use super::clusters::Steered;
 use crate::adapters::proxy::Proxy;
 
-/// The total to which a service's cluster weights are scaled. Every weight is at least 1, because
-/// an Envoy route stops matching when all its weights are 0. A region that is out of rotation may
-/// therefore still get one request in 100 million.
+/// The total to which the routing weights of a service's Envoy clusters are scaled. Every weight is
+/// at least 1, because an Envoy route stops matching when all its weights are 0. A region that
+/// should get no traffic may therefore still get one request in 100 million.
 const WHOLE: f64 = 1e8;
 
-/// How long Envoy keeps a runtime layer that the control plane does not refresh. The shorter time
-/// applies to a layer that rejects requests, and the longer one to a layer that only sets weights.
+/// How long Envoy keeps a runtime layer (the settings sent by the control plane) that is not
+/// refreshed. `TTL_REFUSING` applies to a layer that makes Envoy reject requests, and `TTL_MOVING`
+/// to a layer that only sets routing weights.
 const TTL_REFUSING: Duration = Duration::from_secs(3);
 const TTL_MOVING: Duration = Duration::from_secs(30);
 
-/// The runtime keys and values for one Envoy.
+/// An Envoy runtime layer: the settings, as keys and values, through which one Envoy applies the
+/// control plane's decisions.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Layer {
     pub(super) keys: BTreeMap<String, u64>,
@@ -34,14 +36,15 @@ impl Layer {
             let Some(weight) = steering.and_then(|steering| steering.weight(backend)) else {
                 continue;
             };
-            // Round the share up to thousandths. Otherwise the layer would change on every report
-            // while traffic ramps up.
+            // Round the backend's share of traffic up to thousandths. Without rounding, the Envoy
+            // would be sent a new weight after every load report while traffic ramps up.
             let share = ((weight.share * 1e3).ceil() * part * WHOLE / 1e3).max(1.0);
             layer.keys.insert(
                 format!("rampmeter.{}.{cluster}", backend.service()),
                 share as u64,
             );
-            // Envoy's maintenance mode only accepts whole percentages.
+            // Convert the fraction of requests to reject to a whole percentage, because Envoy's
+            // maintenance mode, which rejects them, accepts only whole percentages.
             let refused = (weight.refused * 100.0 + 1e-6) as u64;
             if refused > 0 {
                 layer

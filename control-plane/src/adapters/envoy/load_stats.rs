@@ -34,21 +34,23 @@ use crate::{
     plane::Plane,
 };
 
-/// The default minimum interval between load reports. On average, the fleet learns of a failure
-/// after half this time.
+/// The default minimum interval between an Envoy's load reports. On average, a backend failure is
+/// reported after half this interval.
 const REPORT_EVERY: Duration = Duration::from_millis(100);
 
-/// `IDLE_EVERY` is the report interval of an Envoy without traffic. Report intervals also grow with
-/// the number of Envoys on a replica, and [`LONGEST`] caps that growth.
+/// `IDLE_EVERY` is the interval between the load reports of an Envoy without traffic. The report
+/// interval also grows with the number of Envoys connected to the replica, up to a maximum of
+/// [`LONGEST`].
 const IDLE_EVERY: Duration = Duration::from_secs(1);
 const LONGEST: Duration = Duration::from_secs(2);
 
-/// The report interval while an Envoy is expected to send a trial request. It is short because the
-/// Envoy keeps routing requests to the backend until a report shows that one was sent.
+/// The interval between load reports while an Envoy is expected to send a trial request to a
+/// backend whose breaker is half-open. The interval is short because the Envoy keeps routing
+/// requests to the backend until a report shows that the trial request was sent.
 const TRIAL_EVERY: Duration = Duration::from_millis(10);
 
-/// The budget of load reports per second that a replica divides among all its Envoys. Receiving
-/// this many costs 18 MB/s and less than a fifth of a core.
+/// The total number of load reports per second that a replica aims to receive from all its Envoys.
+/// Receiving this many reports costs 18 MB/s and less than a fifth of a core.
 const REPORTS_A_SECOND: u32 = 300;
 
 /// The cap on an Envoy's report rate, as a multiple of its request rate, so that an Envoy with
@@ -56,15 +58,16 @@ const REPORTS_A_SECOND: u32 = 300;
 /// times per second.
 const REPORTS_A_REQUEST: f64 = 4.0;
 
-/// The longest period that a report may cover. A longer one, as after an interruption, is ignored
-/// because it does not show when its requests failed.
+/// The longest period that an Envoy's load report may cover. A report that covers more, for example
+/// after an interruption, is ignored because it does not show when its requests failed.
 const EVIDENCE_WITHIN: Duration = Duration::from_secs(3);
 
-/// The maximum interval between re-evaluations of decisions that change over time, such as a ramp.
+/// The maximum interval at which an Envoy's weights are recomputed while a decision affects them.
+/// Some decisions, such as ramping traffic back up, change the weights as time passes.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 
-/// The maximum number of services that an Envoy's notes in `rampctl agents` name as not receiving
-/// weights.
+/// The maximum number of warnings that `rampctl agents` shows for one Envoy about services that get
+/// no routing weights.
 const PROBLEMS_NAMED: usize = 5;
 
 /// How long to wait for an Envoy's runtime stream before reporting it as missing.
@@ -109,21 +112,22 @@ struct Envoy {
     outbound: mpsc::Sender<Outbound>,
     clusters: Clusters,
     steered: Steered,
-    /// The configuration revision that `clusters` was mapped with, or `None` before the first
-    /// report.
+    /// The configuration revision that was used to map the Envoy's clusters to backends, or `None`
+    /// before the first load report. The mapping is rebuilt when the revision changes.
     revision: Option<u64>,
     /// The notes about this Envoy's clusters that `rampctl agents` shows.
     cluster_notes: Vec<String>,
     /// The report interval that was last requested from the Envoy.
     interval: Duration,
     connected: Instant,
-    /// The end of the period that the Envoy's reports have covered so far.
+    /// The estimated end of the period that the Envoy's latest load report covered. The next
+    /// report's period is assumed to start at this time.
     covered: Instant,
 }
 
 impl Envoy {
-    /// Registers the Envoy from its first message. That message's counts are ignored, because they
-    /// predate the stream.
+    /// Waits for the Envoy's first message, and registers the Envoy as an agent. Any request counts
+    /// in that message are ignored, because they predate the stream.
     async fn join(
         plane: &Arc<Plane>,
         caller: &Caller,
@@ -152,7 +156,8 @@ impl Envoy {
             connected: Instant::now(),
             covered: Instant::now(),
         };
-        // Request the first report soon, because it names the Envoy's clusters.
+        // Ask the Envoy to send its first load report soon, because the control plane learns the
+        // Envoy's cluster names only from load reports.
         envoy.ask(REPORT_EVERY)?;
         Ok(envoy)
     }
@@ -176,8 +181,9 @@ impl Envoy {
                 report = inbound.next::<LoadStatsRequest>() => Some(report?),
                 _ = decided.changed() => None,
             };
-            // Close the stream if nothing was read from it for too long. That includes a stall of
-            // this process, because the reports that queued up in the meantime are stale.
+            // Close the stream if no load report was read for too long. This also applies if the
+            // cause was a stall of this process, because the reports that queued up during the
+            // stall are stale.
             if heard.elapsed() >= SILENCE {
                 return Err(silent());
             }
@@ -212,10 +218,13 @@ impl Envoy {
         for (name, outcomes) in &mut counts {
             outcomes.waited =
                 length.saturating_mul(u32::try_from(outcomes.in_flight).unwrap_or(u32::MAX));
-            // Envoy counts a request that got no connection as an error, but not as issued.
+            // Derive the number of requests that began in this period from those that ended or are
+            // in flight. Envoy's own count of issued requests omits requests that got no
+            // connection.
             let begun =
                 (outcomes.ended() + outcomes.in_flight).saturating_sub(self.proxy.in_flight(name));
-            // Envoy counts a request whose client disconnected as issued, but gives it no outcome.
+            // Attribute issued requests that neither ended nor are in flight to disconnected
+            // clients, because Envoy reports no outcome for a request whose client disconnected.
             outcomes.client_gone = outcomes.sent.saturating_sub(begun);
             outcomes.sent = outcomes.sent.max(begun);
         }
@@ -223,9 +232,9 @@ impl Envoy {
             self.covered = now;
             return;
         }
-        // Date each report from the end of the previous one rather than from its arrival, because
-        // delayed reports arrive together. Add 10% to its length, so that the dates do not fall
-        // behind if the Envoy's clock runs slow.
+        // Assume that each load report's period starts where the previous one ended. The arrival
+        // time is unreliable, because delayed reports arrive together. Add 10% to the period's
+        // length, so that the estimate does not fall behind if the Envoy's clock runs slow.
         self.covered = (self.covered + length.mul_f64(1.1))
             .clamp(now.checked_sub(SILENCE).unwrap_or(now), now);
         self.proxy.report(

@@ -23,7 +23,8 @@ use crate::{
 /// The maximum number of characters that are read from a node ID.
 const ID_LIMIT: usize = 256;
 
-/// The maximum length of an agent name, and of the prefix that is kept when a hash is appended.
+/// The maximum length of an agent name, and the length to which an Envoy's node ID is truncated to
+/// leave room for a hash suffix in that name.
 const MAX_NAME_CHARS: usize = 63;
 const MAX_CHARS_BEFORE_HASH: usize = 54;
 
@@ -36,8 +37,9 @@ pub(super) fn decode(plane: &Plane, bytes: Bytes) -> Result<Node, Status> {
     Ok(node)
 }
 
-/// Registers an Envoy as an agent. Many fleets give all their Envoys the same node ID, or none, so
-/// a hash is appended if the name is already in use.
+/// Registers an Envoy as an agent, normally named after its node ID. If that name is already in
+/// use, a hash is appended, because many fleets give all their Envoys the same node ID or an empty
+/// one.
 pub(super) fn join(
     plane: &Arc<Plane>,
     fleet: &Fleet,
@@ -95,8 +97,9 @@ pub(super) fn proof(caller: &Caller, who: &Identity) -> Option<Known> {
     })
 }
 
-/// Converts a node ID to a valid agent name. `twin` is hashed into the name to distinguish Envoys
-/// with the same ID.
+/// Converts an Envoy's node ID to a valid agent name. To distinguish Envoys with the same ID, pass
+/// a text that is unique to this Envoy as `twin`. A hash that includes this text is then appended
+/// to the name.
 fn name(id: &str, twin: Option<&str>) -> Option<AgentId> {
     let allowed = |c: char| {
         if c.is_ascii_alphanumeric() || "._-".contains(c) {

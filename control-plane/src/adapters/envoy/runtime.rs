@@ -26,8 +26,9 @@ use crate::{
     status,
 };
 
-/// The number of times that a layer is sent within its TTL. Envoy extends the TTL only when it
-/// receives the whole layer again.
+/// How many times an unchanged runtime layer is sent to an Envoy within the layer's time to live,
+/// to keep it from expiring. Envoy extends the time to live only when it receives the whole layer
+/// again.
 const SENT_PER_TTL: u32 = 3;
 
 pub(crate) fn serve(

@@ -12,14 +12,15 @@ use super::lines::percent;
 /// gives every server of the backend time to receive that weight.
 const RESTORED_FOR: Duration = Duration::from_secs(15);
 
-/// The backends with a changed weight, each with the time at which we began to restore its full
-/// weight.
+/// The backends whose weight the control plane has changed at one HAProxy. Each maps to the time at
+/// which its full weight began to be restored, or to `None` until then.
 #[derive(Debug, Default)]
 pub(super) struct Changed(BTreeMap<BackendName, Option<Instant>>);
 
 impl Changed {
-    /// Records a backend's current weight, and returns whether the agent check response must
-    /// include a weight.
+    /// Tracks whether a backend's weight is reduced at this HAProxy. Returns `true` if the response
+    /// to the agent check must include a weight, which is the case while the weight is reduced and
+    /// for a short time after it is restored.
     pub(super) fn follow(&mut self, backend: &BackendName, weight: Option<Weight>) -> bool {
         let is_down = percent(weight).is_none() && weight.is_some_and(|weight| weight.is_out);
         if percent(weight).is_some_and(|percent| percent < 100) {

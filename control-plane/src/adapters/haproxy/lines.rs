@@ -27,8 +27,8 @@ const UPLOAD: &str = "upload=";
 /// The cap on the request durations that are read from a log line.
 const LONGEST: Duration = Duration::from_hours(24);
 
-/// Returns the backend for a server name of the form `SERVICE/REGION`, which may have any suffix
-/// after a dot.
+/// Returns the backend that an HAProxy server name refers to. The name has the form
+/// `SERVICE/REGION`, optionally followed by a dot and any suffix.
 pub(super) fn backend<'c>(config: &'c FleetConfig, server: &str) -> Option<&'c BackendName> {
     let (service, mut region) = server.split_once('/')?;
     let backends = &config.services.get(service)?.backends;
@@ -108,7 +108,8 @@ impl<'a> LogLine<'a> {
         let line = Self {
             server,
             class: match (is_complete, state) {
-                // The server was still waiting for the client when it timed out or closed the connection.
+                // The client had not sent its whole request when the server timed out or closed the
+                // connection, so do not count this as a server failure.
                 (Some(false), [b's' | b'S', b'H']) => Some(OutcomeClass::ClientGone),
                 _ => class(
                     status.and_then(|status| status.try_into().ok()),
@@ -125,9 +126,13 @@ impl<'a> LogLine<'a> {
         words.next().is_none().then_some(line)
     }
 
-    /// Reclassifies a timeout as the client's fault if the client may not have sent its whole
-    /// request and the server is still responding to others at its normal rate. Call this for every
-    /// log line, because it also counts successful responses in `paces`.
+    /// Reclassifies a timeout as the client's fault if both of these hold:
+    ///
+    /// * The log line does not say whether the client sent its whole request.
+    /// * The server is still responding to other clients at its normal rate.
+    ///
+    /// Call this for every log line, because it also counts successful responses in `paces` to
+    /// measure that rate.
     pub(super) fn check_timeout(&mut self, paces: &mut Paces, now: Instant) {
         match self.class {
             Some(OutcomeClass::Success) => {
@@ -186,8 +191,9 @@ impl<'a> LogLine<'a> {
     }
 }
 
-/// Returns whether `upload=RECEIVED/EXPECTED` shows a complete request. Returns `None` if HAProxy
-/// logged `-` for an unknown size, as it does for a chunked body.
+/// Returns whether the log field `upload=RECEIVED/EXPECTED` shows that the client sent its whole
+/// request. Returns `None` if HAProxy logged `-` for an unknown size, as it does for a chunked
+/// body.
 fn is_complete(word: &str) -> Option<bool> {
     let (received, expected) = word.strip_prefix(UPLOAD)?.split_once('/')?;
     Some(received.parse::<u64>().ok()? >= expected.parse().ok()?)
@@ -198,21 +204,23 @@ fn is_complete(word: &str) -> Option<bool> {
 fn class(status: Option<u16>, state: [u8; 2], has_header: bool) -> Option<OutcomeClass> {
     let failure = |kind| Some(OutcomeClass::Failure(kind));
     match state {
-        // A timeout during the body is not a failure, because a body such as an event stream may be
-        // idle by design.
+        // Classify the request by its HTTP status if it ended normally, or if a timeout or the
+        // client cut off the response body. A timeout during the body is not a failure, because a
+        // body such as an event stream may be idle by design.
         [b'-', _] | [b'C' | b'c' | b's', b'D' | b'L'] => status.map(OutcomeClass::of_http_status),
         [b'C' | b'c', _] => Some(OutcomeClass::ClientGone),
         [b'S' | b's', b'C'] => failure(FailureKind::Connect),
         [b's', b'H'] => failure(FailureKind::Timeout),
-        // The backend is not at fault: the client sent a bad upload, or one of HAProxy's own
-        // response rules applied.
+        // HAProxy aborted the request because the client sent a bad upload or one of HAProxy's own
+        // response rules applied. Count it as a success, because the backend is not at fault.
         [b'P', b'H'] if has_header || status != Some(502) => Some(OutcomeClass::Success),
         [b'S', b'D' | b'L'] | [b'S' | b'P', b'H'] => failure(FailureKind::Reset),
         _ => None,
     }
 }
 
-/// An agent check, of the form `SERVICE/REGION`, optionally followed by the HAProxy's name.
+/// An agent check, with which an HAProxy asks for the state and weight of one server. It has the
+/// form `SERVICE/REGION`, optionally followed by the HAProxy's name.
 #[derive(Debug, PartialEq)]
 pub(super) struct Question<'a> {
     pub(super) server: &'a str,
@@ -231,12 +239,15 @@ impl<'a> Question<'a> {
         }
     }
 
-    /// Formats the response to this agent check. `weight` is `None` while HAProxy's own
+    /// Formats the response to this HAProxy agent check. `weight` is `None` while HAProxy's own
     /// configuration applies.
     ///
-    /// The response avoids undoing an operator's manual changes. `ready` would undo an operator's
-    /// `maint`, so it is sent only for servers with `ramp` in their name. A weight would replace
-    /// the operator's, so other servers get one only if we have changed it (`is_changed`).
+    /// The response avoids undoing an operator's manual changes:
+    ///
+    /// * `ready` would end an operator's maintenance mode, so it is sent only for servers with
+    ///   `ramp` in their name.
+    /// * A weight would replace an operator's weight, so other servers get a weight only if the
+    ///   control plane has changed it (`is_changed`).
     pub(super) fn answer(&self, weight: Option<Weight>, is_changed: bool) -> String {
         match (
             percent(weight),
@@ -247,15 +258,16 @@ impl<'a> Question<'a> {
             (None, false) if weight.is_some_and(|weight| weight.is_out) => {
                 "down #Rampmeter\n".to_owned()
             }
-            // Keep a backup server usable, even while its region gets no traffic.
+            // If the region gets no traffic, send a weight of 100% rather than 0%, so that HAProxy
+            // can still use a backup server there.
             (percent, false) if is_changed => format!("up {}%\n", percent.unwrap_or(100)),
             (_, false) => "up\n".to_owned(),
         }
     }
 }
 
-/// Returns a region's weight as a percentage of at least 1, or `None` if the region gets no
-/// requests.
+/// Converts a region's share of traffic to the percentage that is sent to HAProxy as a weight,
+/// which is at least 1. Returns `None` if the region should get no requests.
 pub(super) fn percent(weight: Option<Weight>) -> Option<u8> {
     weight
         .filter(|weight| weight.share > 0.0 && weight.refused < 1.0)

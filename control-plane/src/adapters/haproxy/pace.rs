@@ -10,8 +10,9 @@ use std::{collections::BTreeMap, time::Duration};
 use breaker_core::shed::ShedKey;
 use tokio::time::Instant;
 
-/// The time constants of the moving averages for a server's recent and baseline (`USUAL`) response
-/// rates.
+/// The time constants of two moving averages of a server's response rate: the recent rate
+/// (`RECENT`) and the baseline rate (`USUAL`). Comparing the two rates shows whether the server has
+/// slowed down.
 const RECENT: Duration = Duration::from_secs(5);
 const USUAL: Duration = Duration::from_mins(5);
 
@@ -19,8 +20,8 @@ const USUAL: Duration = Duration::from_mins(5);
 /// still counts as healthy.
 const KEPT_SHARE: f64 = 0.7;
 
-/// The maximum number of servers tracked for one HAProxy. Every timeout of an untracked server
-/// counts as a failure.
+/// The maximum number of servers whose response rate is tracked for one HAProxy. At any further
+/// server, every timeout counts as the server's failure.
 const SERVERS_LIMIT: usize = 4096;
 
 /// The response rates of one HAProxy's servers, keyed by the hash of the server's name.
@@ -29,12 +30,13 @@ pub(super) struct Paces(BTreeMap<u64, Pace>);
 
 #[derive(Debug)]
 struct Pace {
-    /// When the first and the latest response arrived.
+    /// When the server's first and most recent successful responses were logged.
     first: Instant,
     latest: Instant,
     /// The latency of the server's latest response.
     took: Duration,
-    /// Exponentially decayed counts of responses as of `latest`, for [`RECENT`] and [`USUAL`].
+    /// Two exponentially decaying counts of the server's responses, as of the time `latest`. The
+    /// first decays with the time constant [`RECENT`], and the second with [`USUAL`].
     counts: [f64; 2],
 }
 
@@ -47,7 +49,8 @@ fn decay(elapsed: Duration, constant: Duration) -> f64 {
 }
 
 impl Paces {
-    /// Counts a response whose headers arrived after `took`.
+    /// Counts a successful response towards the response rate of `server`. `took` is the time until
+    /// the response headers arrived.
     pub(super) fn count_response(&mut self, server: &str, took: Duration, now: Instant) {
         let key = key(server);
         if self.0.len() >= SERVERS_LIMIT && !self.0.contains_key(&key) {
@@ -66,11 +69,13 @@ impl Paces {
         pace.took = took;
     }
 
-    /// Returns whether a server kept responding normally while a request timed out after `waited`.
+    /// Returns whether `server` is still responding promptly and at about its normal rate. If so, a
+    /// request that timed out after `waited` is not counted as the server's failure.
     pub(super) fn is_kept(&self, server: &str, waited: Duration, now: Instant) -> bool {
         self.0.get(&key(server)).is_some_and(|pace| {
-            // Also require fast responses. An overloaded server keeps up its response rate too, but
-            // its responses take nearly as long as the timeout.
+            // Require the server's latest response to be recent and fast. A normal response rate
+            // alone does not prove health: an overloaded server keeps up its rate, but its
+            // responses take nearly as long as the timeout.
             let is_prompt = (now - pace.latest) + pace.took < waited / 2;
             is_prompt && pace.rate(0, RECENT, now) >= KEPT_SHARE * pace.rate(1, USUAL, now)
         })
@@ -83,8 +88,9 @@ impl Paces {
 }
 
 impl Pace {
-    /// Returns the rate in responses per second. The divisor corrects for a server that has only
-    /// been tracked for a short time.
+    /// Returns the server's recent (`index` 0) or baseline (`index` 1) rate, in responses per
+    /// second. `constant` is the time constant of that moving average. The result is corrected for
+    /// a server that has only been tracked for a short time.
     fn rate(&self, index: usize, constant: Duration, now: Instant) -> f64 {
         let covered = constant.as_secs_f64() * (1.0 - decay(now - self.first, constant));
         self.counts[index] * decay(now - self.latest, constant) / covered

@@ -16,7 +16,8 @@ use crate::{adapters::Message, plane::Plane};
 const CHECKS: usize = 64;
 const CHECK_WITHIN: Duration = Duration::from_secs(1);
 
-/// The delay after a socket error, which would otherwise repeat in a busy loop.
+/// How long to pause after a socket error. Without the pause, a persistent error would cause a busy
+/// loop.
 const PAUSE: Duration = Duration::from_millis(50);
 
 /// Serves the HAProxy ports forever. Returns immediately if neither port is open.
@@ -36,7 +37,8 @@ async fn receive(all: &HaProxys, socket: Option<UdpSocket>) {
     let Some(socket) = socket else {
         return pending().await;
     };
-    // The extra byte ensures that a truncated datagram is still detected as too long.
+    // Make the buffer one byte longer than the longest allowed log line, so that an oversized
+    // datagram is still detected as too long after being truncated.
     let mut line = [0; LINE_LIMIT + 1];
     loop {
         match socket.recv_from(&mut line).await {
@@ -51,14 +53,16 @@ async fn accept(all: &Arc<HaProxys>, listener: Option<TcpListener>) {
         return pending().await;
     };
     let places = Arc::new(Semaphore::new(CHECKS));
-    // At the concurrency limit, further checks wait in the listener's backlog.
+    // Accept a connection only when a slot for another concurrent agent check is free. Until then,
+    // new connections wait in the listener's backlog.
     while let Ok(place) = places.clone().acquire_owned().await {
         let Ok((stream, from)) = listener.accept().await else {
             sleep(PAUSE).await;
             continue;
         };
         let (all, from) = (all.clone(), from.ip().to_canonical());
-        // Reject unlisted addresses immediately, so that they cannot occupy a concurrency slot.
+        // Reject a connection immediately if its address is not in `--haproxy-from`, so that it
+        // cannot occupy one of the limited slots for agent checks.
         if let Err(refused) = all.pop_of(from) {
             all.count(from, Err(refused));
             continue;

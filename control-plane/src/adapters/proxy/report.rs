@@ -1,5 +1,5 @@
-//! Converts a proxy's request counts to the report that a gateway agent would have sent, so that
-//! the rest of the control plane treats both alike.
+//! Converts the request counts of an Envoy or HAProxy to the report format of Rampmeter's own
+//! agents, so that the rest of the control plane can treat all kinds of agent alike.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,7 +21,8 @@ use crate::{
 /// The time constant of the moving average of a proxy's request rate.
 const DEMAND_OVER: Duration = Duration::from_secs(1);
 
-/// The outcome report and the diversion report that are being built.
+/// The two reports that are built from a proxy's request counts: one on request outcomes, and one
+/// on requests that were moved to another region or rejected.
 #[derive(Default)]
 struct Reports {
     outcomes: v1::Report,
@@ -123,8 +124,8 @@ impl Proxy {
             of_service.succeeded += outcomes.served;
             of_service.failed += outcomes.failed + outcomes.overloads;
             of_service.refused += outcomes.refused;
-            // A request that went to a fallback region also counts as demand for the regions before
-            // it in the order of preference. Gateways count demand the same way.
+            // Count a request that went to a fallback region as demand for that region and for
+            // every more preferred region. Rampmeter's own agents count demand the same way.
             let demand = routed
                 .get(at..in_order)
                 .filter(|later| !later.is_empty())
@@ -148,8 +149,8 @@ impl Proxy {
             drop(recent);
             used.record(&self.plane, name, &mut outcomes, now);
 
-            // The proxy does not count the requests that a weight moves to another region, so
-            // estimate them.
+            // Estimate how many requests the routing weights moved from this backend to another
+            // region, because Envoy and HAProxy do not count such requests.
             let weight = steering
                 .and_then(|steering| steering.weight(name))
                 .unwrap_or_default();
@@ -200,14 +201,15 @@ impl Proxy {
     }
 }
 
-/// Returns how many of the requests `routed` to a region would not have gone there if the weight
-/// `would` had been applied.
+/// Estimates how many of the `routed` requests that a region received would have been moved or
+/// rejected if the weight `would` had been applied. `total` is the service's number of requests
+/// over all regions. Used for reporting in SHADOW mode.
 fn held_back(would: &Weight, routed: u64, total: u64) -> f64 {
     (routed as f64 - would.share * (1.0 - would.refused) * total as f64).max(0.0)
 }
 
-/// Adds `more` to `carried` and returns the whole part of the sum, leaving the fraction in
-/// `carried`.
+/// Converts the fractional estimate `more` to a whole number of requests. The remainder accumulates
+/// in `carried` and is added on the next call, so that rounding loses nothing over time.
 fn whole(carried: &mut f64, more: f64) -> u64 {
     let sum = *carried + more;
     *carried = sum.fract();

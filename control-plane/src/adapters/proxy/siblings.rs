@@ -1,20 +1,22 @@
-//! Identifies an endpoint that fails while other endpoints of its backend succeed, as a gateway
-//! agent does in its reports.
+//! Uses the request counts of an Envoy or HAProxy to identify an endpoint that fails while other
+//! endpoints of the same backend succeed. Rampmeter's own agents report such endpoints in the same
+//! way.
 
 use breaker_core::{Accused, Timestamp, Window, shed::ShedKey};
 use rampmeter_api::v1;
 
 use crate::{adapters::outcomes::AtEndpoint, figures::SPAN};
 
-/// The two endpoints of a backend that succeeded most recently and have not failed since, each with
-/// the time of its success.
+/// The two endpoints of a backend that succeeded most recently and have not failed afterwards, each
+/// with the time of its success. They are evidence that another endpoint's failures do not affect
+/// the whole backend.
 #[derive(Debug, Default)]
 pub(super) struct Siblings(Vec<(ShedKey, Timestamp)>);
 
 impl Siblings {
-    /// Processes one report's endpoint counts. If one endpoint fails while another is healthy,
-    /// returns the endpoint with the most failures, with those failures distributed over the
-    /// report's time `slots`.
+    /// Looks in one report's endpoint counts for an endpoint that fails while another endpoint of
+    /// the backend is healthy. If there is one, returns the endpoint with the most failures, and
+    /// spreads its failures over the report's time `slots`.
     pub(super) fn accuse(
         &mut self,
         endpoints: &[AtEndpoint],

@@ -1,6 +1,7 @@
-//! Collects agents' decisions for a store that has no fleet identity, because it is new or has lost
-//! its data. A single agent may be wrong or belong to another fleet, so all agents that connect in
-//! the first moments are considered together.
+//! Collects the decisions that agents send while the store does not know which fleet it belongs to,
+//! because it is new or has lost its data. A single agent may be wrong or belong to another fleet,
+//! so the decisions of all agents that connect in the first moments are compared before any are
+//! restored.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,15 +15,18 @@ use tokio::time::Instant;
 use super::HELD_KEPT;
 use crate::store::plausible;
 
-/// The maximum number of fleet identities that are tracked. This allows for the right fleet and a
-/// few misdirected agents.
+/// The maximum number of different fleets whose decisions are collected from connecting agents.
+/// This leaves room for this control plane's own fleet, and for a few agents of other fleets that
+/// connect by mistake.
 const FLEETS_KEPT: usize = 16;
 
-/// The minimum number of agents that must report the same override or drain for it to be restored.
-/// If fewer agents than this reported any decisions, all of them must report it.
+/// How many agents must report the same operator override or drain before it is restored to a store
+/// that has lost its data. If fewer agents than this sent any decisions, all of those agents must
+/// report the override or drain.
 const CONFIRMED_BY: usize = 2;
 
-/// The decisions that one agent brought when it connected.
+/// The decisions that one agent sent when it connected. They are used to restore the store if it
+/// has lost its data.
 #[derive(Debug, Default)]
 pub struct Brought {
     /// The identity of the fleet that the decisions belong to, or empty if the agent does not know
@@ -34,7 +38,8 @@ pub struct Brought {
     pub services: Vec<(ServiceName, Steering)>,
 }
 
-/// The decisions that agents brought while the fleet's identity was unknown, grouped by fleet.
+/// The decisions that agents sent before this replica knew the ID of its own fleet, grouped by the
+/// fleet ID that each agent reported.
 #[derive(Debug, Default)]
 pub struct Gathering(Mutex<Came>);
 
@@ -46,19 +51,21 @@ struct Came {
     fleets: BTreeMap<String, OfFleet>,
 }
 
-/// One fleet's newest decision for each backend and service, and the agents that hold each override
-/// or drain.
+/// What the connecting agents of one fleet have sent: the newest decision for each backend and
+/// service, and which agents reported each operator override or drain.
 #[derive(Debug, Default)]
 struct OfFleet {
     backends: BTreeMap<BackendName, Decision>,
     services: BTreeMap<ServiceName, Steering>,
-    /// Up to [`CONFIRMED_BY`] of the agents that brought any decisions.
+    /// The agents that sent any decisions, up to [`CONFIRMED_BY`] of them. The size of this set is
+    /// the number of agents that must report an override or drain for it to be restored.
     holders: BTreeSet<AgentId>,
     orders: BTreeMap<String, BTreeSet<AgentId>>,
 }
 
 impl Gathering {
-    /// Adds the decisions that a connecting agent brought.
+    /// Collects the decisions that an agent sent when it connected, under the fleet ID that the
+    /// agent reported.
     pub fn add(&self, agent: &AgentId, brought: Brought) {
         let mut came = self.lock();
         came.first.get_or_insert_with(Instant::now);
@@ -91,13 +98,15 @@ impl Gathering {
         }
     }
 
-    /// Returns when the first agent connected.
+    /// Returns when the first agent connected and the collection of decisions began, or `None` if
+    /// no agent has connected yet.
     pub fn first(&self) -> Option<Instant> {
         self.lock().first
     }
 
-    /// Returns the number of connected agents for each fleet identity. Agents with neither an
-    /// identity nor decisions are not counted.
+    /// Returns how many agents reported each fleet ID. These counts are the votes for choosing the
+    /// ID of a store that has none. Agents that sent neither an ID nor any decisions are not
+    /// counted.
     pub fn votes(&self) -> BTreeMap<String, u32> {
         let came = self.lock();
         let mut votes = BTreeMap::new();
@@ -156,8 +165,8 @@ impl Gathering {
 }
 
 impl Came {
-    /// Makes room to track `fleet`. If the limit on tracked fleets has been reached, the fleet with
-    /// the fewest agents is dropped.
+    /// Makes room for collecting the decisions of `fleet`. If the maximum number of fleets is
+    /// already tracked, discards the decisions of the fleet with the fewest agents.
     fn make_room(&mut self, fleet: &str) {
         if self.fleets.len() < FLEETS_KEPT || self.fleets.contains_key(fleet) {
             return;
@@ -180,8 +189,9 @@ impl OfFleet {
     }
 }
 
-/// Returns a key for comparing overrides between agents. The key omits the expiry, which differs
-/// because agents send it as the time remaining.
+/// Returns a key for recognising the same operator override in different agents' decisions, or
+/// `None` if `decision` has no override. The key omits the expiry time, which varies between agents
+/// because they send it as the time remaining.
 fn order_of(decision: &Decision) -> Option<String> {
     let over = decision.over.as_ref()?;
     let name = &decision.backend;

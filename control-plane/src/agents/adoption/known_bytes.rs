@@ -1,5 +1,5 @@
-//! Recognises already known decisions by their encoded bytes. After a restart, thousands of agents
-//! bring the same decisions, and this avoids decoding them each time.
+//! Recognises decisions that the control plane already has by their encoded bytes. After a restart,
+//! thousands of reconnecting agents send the same decisions, and this avoids decoding every copy.
 
 use std::{
     collections::HashSet,
@@ -11,7 +11,8 @@ use bytes::Bytes;
 
 use super::HELD_KEPT;
 
-/// The hashes of encoded decisions for which the control plane has the same or a newer version.
+/// The hashes of encoded decisions that agents have sent and that the control plane already has in
+/// the same or a newer version. Such decisions need not be decoded again.
 #[derive(Debug, Default)]
 pub struct KnownBytes {
     inner: Mutex<Inner>,
@@ -20,30 +21,31 @@ pub struct KnownBytes {
 
 #[derive(Debug, Default)]
 struct Inner {
-    /// The configuration revision that the hashes are valid for. A new revision clears them,
-    /// because it may remove backends.
+    /// The configuration revision for which the hashes of known decisions are valid. The hashes are
+    /// cleared when the revision changes, because a new configuration may remove backends.
     revision: u64,
     hashes: HashSet<u64>,
 }
 
 impl KnownBytes {
-    /// Returns the encoded decisions in `held` that are not yet known for this configuration
-    /// revision.
+    /// Filters the encoded decisions that an agent sent (`held`), and returns only those that are
+    /// not yet known under the configuration `revision`.
     pub fn without(&self, revision: u64, mut held: Vec<Bytes>) -> Vec<Bytes> {
         let inner = self.of(revision);
         held.retain(|bytes| !inner.hashes.contains(&self.hasher.hash_one(bytes)));
         held
     }
 
-    /// Records that these encoded decisions are known.
+    /// Remembers that the control plane already has these encoded decisions, so that they are
+    /// skipped when another agent sends them.
     pub fn add(&self, revision: u64, known: &[Bytes]) {
         if known.is_empty() {
             return;
         }
         let mut inner = self.of(revision);
         for bytes in known {
-            // Bound the set, because agents can send anything. A forgotten decision is merely
-            // decoded again.
+            // Clear the set of hashes when it is full, because agents can send any number of
+            // different decisions. This is harmless: a forgotten decision is merely decoded again.
             if inner.hashes.len() >= 4 * HELD_KEPT {
                 inner.hashes.clear();
             }

@@ -1,5 +1,5 @@
-//! Asks agents to report immediately. [`breaker_core::asking`] decides when to ask, and which
-//! agents.
+//! Asks agents to report a backend's request outcomes immediately, instead of waiting for their
+//! next regular report. [`breaker_core::asking`] decides when to ask, and which agents.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,8 +17,9 @@ use tokio::{sync::Notify, time::Instant};
 
 use crate::plane::Plane;
 
-/// Asks agents to report immediately on backends that are sending overload responses. Setting a
-/// throttle requires knowing how many requests those backends still serve.
+/// Asks agents to report immediately on backends that are sending overload responses. The control
+/// plane needs to know how many requests those backends still serve in order to throttle their
+/// traffic.
 pub(crate) fn for_throttle(plane: &Arc<Plane>, backends: &[BackendName]) {
     for name in plane.asked.due(backends) {
         let users = plane.figures.users(&name);
@@ -30,7 +31,8 @@ pub(crate) fn for_throttle(plane: &Arc<Plane>, backends: &[BackendName]) {
 }
 
 /// Asks agents to report immediately on a backend whose breaker is about to open. The breaker stays
-/// closed only if the reports show that a request has succeeded since the previous ones.
+/// closed only if the new reports show that a request has succeeded after the agents' previous
+/// reports.
 pub(crate) fn for_verdict(plane: &Arc<Plane>, name: &BackendName) {
     let users = || plane.figures.users(name);
     let turns = plane
@@ -62,7 +64,8 @@ fn ask(plane: &Plane, name: &BackendName, agents: &[AgentId]) {
     }
 }
 
-/// When this replica last requested reports about each backend, by this host's clock.
+/// Records when this replica last asked agents for an immediate report on each backend. The times
+/// are measured by this host's clock.
 #[derive(Debug)]
 pub struct Asked {
     start: Instant,
@@ -79,7 +82,8 @@ impl Default for Asked {
 }
 
 impl Asked {
-    /// Returns the `backends` for which reports should be requested now.
+    /// Returns those of the overloaded `backends` for which it is time to ask agents for an
+    /// immediate report.
     pub fn due(&self, backends: &[BackendName]) -> Vec<BackendName> {
         let is_due = |name: &&BackendName| self.with(name, Asking::is_due_for_throttle);
         backends.iter().filter(is_due).cloned().collect()
@@ -93,7 +97,8 @@ impl Asked {
     }
 }
 
-/// The pending report requests for one agent, which accumulate until its stream can send them.
+/// The backends on which one agent should be asked to report immediately. They accumulate here
+/// until the agent's stream can send the request.
 #[derive(Debug, Default)]
 pub struct Slot {
     waiting: Mutex<BTreeSet<BackendName>>,
@@ -101,18 +106,21 @@ pub struct Slot {
 }
 
 impl Slot {
-    /// Adds `backends` to the pending report request.
+    /// Adds `backends` to those on which the agent will be asked to report immediately, and wakes
+    /// the agent's stream.
     pub fn put(&self, backends: &[BackendName]) {
         self.lock().extend(backends.iter().cloned());
         self.filled.notify_one();
     }
 
-    /// Waits until a report request is pending. Cancel safe.
+    /// Waits until there are backends on which the agent should be asked to report immediately.
+    /// Cancel safe.
     pub async fn filled(&self) {
         self.filled.notified().await;
     }
 
-    /// Removes and returns the pending report request, if there is one.
+    /// Returns the message that asks the agent to report immediately on the pending backends, and
+    /// clears those backends. Returns `None` if no backend is pending.
     pub fn take(&self) -> Option<v1::ReportNow> {
         let waiting = std::mem::take(&mut *self.lock());
         let names = waiting.iter().map(|name| name.as_str().to_owned());

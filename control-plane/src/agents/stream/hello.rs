@@ -40,23 +40,24 @@ const HELLO_WITHIN: Duration = SILENCE;
 /// replicas time to report that the previous user of the ID has disconnected.
 const RETRY_DUPLICATE: Duration = Duration::from_secs(1);
 
-/// How long another replica may still list an agent that has disconnected: one second to write its
-/// list, and one to read it. This must stay below the 3 s that agents wait for `Welcome`.
+/// How long another replica may still list an agent as connected after it has disconnected. That
+/// replica takes one second to write its agent list to the store, and this replica one more to read
+/// it. The value must stay below the 3 s that a connecting agent waits for `Welcome`.
 const LISTED_FOR: Duration = Duration::from_millis(2200);
 
 /// An agent's stream that passed the `Hello` checks.
 pub(super) struct Accepted {
     pub(super) session: Arc<Session>,
     pub(super) granted: mpsc::Receiver<Grant>,
-    /// Whether the agent is reconnecting. If so, it gets no decisions until the ones that it
-    /// brought have been checked.
+    /// Whether the agent is reconnecting after an earlier session with a control plane. If so, it
+    /// is sent no decisions until the decisions in its `Hello` have been checked.
     pub(super) returns: bool,
     /// The hash of the fleet file that the agent already has.
     pub(super) config_hash: u64,
 }
 
-/// Waits for the `Hello`. Also returns the enclosing message, which contains the agent's decisions
-/// in encoded form.
+/// Waits for the `Hello` that opens an agent's stream. Returns the `Hello` and the message that
+/// enclosed it, which contains the agent's current decisions in encoded form.
 pub(super) async fn receive(
     inbound: &mut (impl Stream<Item = Result<Inbound, Status>> + Unpin),
 ) -> Result<(v1::Hello, Inbound), Status> {
@@ -107,8 +108,8 @@ pub(super) async fn accept(
     let holds = !(held.backends.is_empty() && held.services.is_empty());
     let brought = brought(plane, &identity, &hello.fleet, held);
     adoption::take(plane, &identity.agent, brought).await;
-    // Do not await between here and the start of the stream. If the call were cancelled in between,
-    // the agent would stay registered forever.
+    // The agent is registered next. Do not await between here and the start of its stream, because
+    // cancelling the call at such an await would leave the agent registered forever.
     let reported = Told {
         config_revision: hello.config_revision,
         ..Told::default()
@@ -117,8 +118,9 @@ pub(super) async fn accept(
         .agents
         .join(identity.clone(), reported, plane.clock.now());
     let (session, granted) = joined.map_err(|other| duplicate(&identity, &other))?;
-    // The certificate may have been revoked since the call was authorised. Later revocations close
-    // the session directly.
+    // Check the agent's certificate again, because it may have been revoked after the call was
+    // authorised. From now on, the agent is registered, so a revocation closes its session
+    // directly.
     let counts = known.map_or(Ok(()), |known| {
         plane.access.still_counts(known, SystemTime::now())
     });
@@ -245,8 +247,9 @@ fn duplicate(identity: &Identity, other: &Duplicate) -> Status {
     )
 }
 
-/// Decodes the decisions that the agent brought, skipping unreadable and already known ones. They
-/// are written to the store before the agent gets a response.
+/// Decodes the decisions that a connecting agent sent in its `Hello`, skipping unreadable and
+/// already known ones. The returned decisions are written to the store before the agent gets a
+/// response.
 fn brought(plane: &Plane, identity: &Identity, fleet: &str, held: HeldDecisions) -> Brought {
     let now = plane.clock.now();
     let version = |wire: Option<v1::Version>| wire.map(Version::from).unwrap_or_default();
@@ -269,15 +272,17 @@ fn brought(plane: &Plane, identity: &Identity, fleet: &str, held: HeldDecisions)
     }
 }
 
-/// Decodes the decisions in `held`, and returns those that the control plane does not have yet.
+/// Decodes the decisions that a connecting agent sent (`held`), and returns those that the control
+/// plane does not have yet.
 fn news<Wire: prost::Message + Default, Decision>(
     plane: &Plane,
     identity: &Identity,
     held: Vec<Bytes>,
     read: impl Fn(Wire) -> (bool, Result<Decision, WireError>),
 ) -> Vec<Decision> {
-    // Until the fleet's identity is known, agents' decisions are compared with each other, so none
-    // may be skipped.
+    // While this replica does not know its fleet's ID, do not skip already known decisions. In that
+    // phase, the decisions of all agents are compared with each other to determine which ones to
+    // restore.
     let compares = plane.identity.borrow().is_none();
     let revision = plane.fleet().map_or(0, |fleet| fleet.revision);
     let held = match compares {

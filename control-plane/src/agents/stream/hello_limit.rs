@@ -17,23 +17,25 @@ use crate::{clock::jitter, status};
 /// number of configured backends grows.
 const HELLOS_PER_SECOND: f64 = 1000.0;
 
-/// The number of configured backends at which agents are admitted at half the base rate. Backends
-/// make admission more expensive, because each appears in the agent's `Hello` and in its first
-/// snapshot.
+/// The number of configured backends at which connecting agents are admitted at half the base rate.
+/// More backends make admitting an agent more expensive, because each backend appears in the
+/// agent's `Hello` and in the full set of decisions sent back.
 const BACKENDS: f64 = 3000.0;
 
 /// The number of agents that can be admitted in one burst.
 const BURST: u32 = 200;
 
-/// How much earlier than its reserved time an agent may retry and still be admitted.
+/// An agent that was told to reconnect at a reserved time is still admitted if it arrives this much
+/// too early.
 const EARLY: Duration = Duration::from_millis(100);
 
-/// The longest wait for admission that an agent spends on its open stream. For a longer wait, it is
-/// told to reconnect later. Waiting saves both sides a new connection, and is safe because agents
-/// allow three seconds for a response.
+/// The longest time that a connecting agent is kept waiting for admission on its open stream. If
+/// the wait would be longer, the agent is told to reconnect later. A short wait saves both sides a
+/// new connection, and is safe because agents allow three seconds for a response.
 const HELD: Duration = Duration::from_secs(1);
 
-/// The interval at which this process measures its scheduling delay.
+/// The interval at which this process measures its scheduling delay (how late a timer fires), in
+/// order to detect that it is overloaded.
 const MEASURED: Duration = Duration::from_millis(50);
 
 /// The scheduling delays that indicate overload. Above `LATE`, agents are admitted more slowly.
@@ -41,21 +43,22 @@ const MEASURED: Duration = Duration::from_millis(50);
 const LATE: Duration = Duration::from_millis(50);
 const VERY_LATE: Duration = Duration::from_millis(500);
 
-/// The maximum factor by which admission is slowed under load.
+/// The maximum factor by which the admission of connecting agents is slowed while this process is
+/// overloaded.
 const SLOWEST: f64 = 50.0;
 
-/// The furthest into the future that an admission time can be reserved for an agent. An agent that
-/// gets no reservation retries within this time. A flood of made-up agent names therefore cannot
-/// lock out real agents for longer.
+/// How far into the future an admission time can be reserved for a connecting agent. An agent that
+/// gets no reservation is told to retry within this time. A flood of made-up agent names therefore
+/// cannot lock out real agents for longer than this.
 const LAST: Duration = Duration::from_secs(60);
 
-/// The furthest into the future that an admission time can be reserved while this process is
-/// overloaded. It is shorter than normal because reservations made under overload are far apart,
-/// and would keep admission slow after the overload has ended.
+/// How far into the future an admission time can be reserved for a connecting agent while this
+/// process is overloaded. The limit is shorter than normal because reservations made under overload
+/// are far apart, and would keep admission slow after the overload has ended.
 const LAST_WHILE_LATE: Duration = Duration::from_secs(10);
 
-/// The maximum number of reservations for agents that were told to retry. This is more agents than
-/// one replica serves.
+/// The maximum number of reserved admission times that are remembered for agents that were told to
+/// reconnect later. The limit exceeds the number of agents that one replica serves.
 const PLACES: usize = 20_000;
 
 /// A rate limiter for agent connections. An agent that arrives too early gets a reserved time at
@@ -65,7 +68,8 @@ pub struct HelloLimit(Mutex<Places>);
 
 #[derive(Debug)]
 struct Places {
-    /// The earliest admission time that is not reserved.
+    /// The earliest time at which a connecting agent can be admitted, because earlier times are
+    /// used or reserved for other agents.
     next: Instant,
     taken: HashMap<AgentId, Instant>,
     /// The factor by which admissions are currently slowed because this process is overloaded.
@@ -80,8 +84,8 @@ impl Default for HelloLimit {
 }
 
 impl HelloLimit {
-    /// Measures the scheduling delay, and slows admission while this process is overloaded. Never
-    /// returns.
+    /// Periodically measures how late this process's timers fire, and slows the admission of
+    /// connecting agents while that delay indicates overload. Never returns.
     pub async fn follow_load(&self) {
         loop {
             let due = Instant::now() + MEASURED;
@@ -91,8 +95,8 @@ impl HelloLimit {
         }
     }
 
-    /// Returns how long the agent must wait on its open stream, or an error that tells it when to
-    /// retry.
+    /// Applies the connection rate limit to an agent. Returns how long the agent must wait on its
+    /// open stream before it is admitted, or an error that tells the agent when to reconnect.
     pub(super) fn admit(&self, agent: &AgentId, backends: usize) -> Result<Duration, Status> {
         let each = (1.0 + backends as f64 / BACKENDS) / HELLOS_PER_SECOND;
         let each = Duration::from_secs_f64(each);
@@ -112,7 +116,8 @@ impl HelloLimit {
 }
 
 impl Places {
-    /// Creates a schedule with no reservations and the full burst available.
+    /// Creates an empty schedule for admitting agents, which allows a full burst of agents to
+    /// connect immediately.
     fn from(now: Instant) -> Self {
         Self {
             next: now.checked_sub(Duration::from_mins(1)).unwrap_or(now),
@@ -122,7 +127,8 @@ impl Places {
         }
     }
 
-    /// Adjusts the admission rate to the measured scheduling delay `late`.
+    /// Adjusts the rate at which connecting agents are admitted. The rate falls if the measured
+    /// scheduling delay `late` shows that this process is overloaded, and recovers if not.
     fn follow(&mut self, late: Duration) {
         self.late = late;
         let factor = if late > LATE { 1.5 } else { 0.9 };
@@ -156,7 +162,8 @@ impl Places {
             return None;
         }
         if self.taken.len() >= PLACES {
-            // Drop past reservations, whose agents have presumably connected to another replica.
+            // The table of reserved admission times is full. Drop the reservations that have
+            // passed, because their agents have presumably connected to another replica.
             self.taken.retain(|_, place| *place > now);
         }
         if self.taken.len() < PLACES {

@@ -28,7 +28,9 @@ use crate::{
 /// The maximum stored length of an agent's reason for rejecting a configuration, in characters.
 const CONFIG_ERROR_LIMIT: usize = 2000;
 
-/// The maximum length of a lease ID, in bytes. The control plane issues UUIDs, which are shorter.
+/// The maximum length of the lease ID in an agent's trial result, in bytes. The ID identifies the
+/// permission to send that trial request. The control plane issues UUIDs, which are shorter than
+/// this limit.
 const LEASE_LIMIT: usize = 64;
 
 /// The reason why an agent's stream ended.
@@ -36,7 +38,7 @@ const LEASE_LIMIT: usize = 64;
 pub(super) enum End {
     /// The agent disconnected deliberately.
     Goodbye,
-    /// The connection closed without a goodbye.
+    /// The connection closed without the agent announcing that it was disconnecting.
     Lost,
     /// The agent sent nothing for too long.
     Silent,
@@ -59,7 +61,8 @@ struct Reader<'a> {
     plane: &'a Arc<Plane>,
     session: &'a Session,
     answers: mpsc::Sender<u64>,
-    /// The channel for the agent's backup. Each stream delivers at most one backup.
+    /// The channel for passing on the backup of control plane state that the agent sends. It is
+    /// `None` after use, because each stream delivers at most one backup.
     backup: Option<oneshot::Sender<Box<v1::Backup>>>,
     ingest: Ingest,
 }
@@ -80,8 +83,8 @@ pub(super) async fn run(
         ingest: Ingest::default(),
     };
     let mut last_message = Instant::now();
-    // Reset the silence timer only when it fires, which is cheaper than resetting it for every
-    // message.
+    // This timer detects an agent that has stopped sending. It is reset only when it fires, which
+    // is cheaper than resetting it for every message.
     let silence = sleep_until(last_message + SILENCE);
     tokio::pin!(silence);
     loop {
@@ -91,8 +94,8 @@ pub(super) async fn run(
                 if last_message.elapsed() >= SILENCE {
                     return End::Silent;
                 }
-                // Check for dismissal here too, because the writing half cannot close the stream of
-                // an agent that is not reading.
+                // End the stream if the control plane has decided to disconnect this agent. The
+                // writing half normally does that, but it cannot if the agent has stopped reading.
                 if !session.dismissed.borrow().is_empty() {
                     return End::Lost;
                 }
@@ -109,7 +112,8 @@ pub(super) async fn run(
             Ok(Some(message)) => message,
         };
         if std::mem::replace(&mut last_message, Instant::now()).elapsed() >= SILENCE {
-            // This process was stalled, so the message is stale.
+            // This process was stalled for longer than the silence limit, so the message is stale.
+            // End the stream as if the agent had gone silent.
             return End::Silent;
         }
         session.hear(plane.clock.now());
@@ -140,7 +144,8 @@ impl Reader<'_> {
         if let Some(backup) = inbound.backup
             && let Some(asked) = self.backup.take()
         {
-            // The send fails if nothing is waiting for the backup, which is harmless.
+            // Pass on the backup that the agent sent. The send fails if no task is waiting for the
+            // backup, which is harmless.
             let _ = asked.send(backup);
         }
         match inbound.message {
@@ -165,8 +170,9 @@ impl Reader<'_> {
     fn acknowledge(&self, ack: v1::Acknowledge) {
         let mut reported = self.session.told();
         if ack.decisions_sequence > reported.acknowledged {
-            // Leave the first snapshot out of the convergence metric, because it includes changes
-            // that predate the stream.
+            // Leave an agent's first acknowledgement out of the metric of how quickly agents apply
+            // decisions. It covers the initial full set of decisions, which includes changes made
+            // before the agent connected.
             let snapshot = reported.acknowledged == 0;
             let lag = self.plane.table.age(ack.decisions_sequence);
             let ago = ack.applied_ago.as_ref();
@@ -213,11 +219,13 @@ impl Reader<'_> {
         }
     }
 
-    /// Responds to a heartbeat that the agent started. A response to our own heartbeat only updates
-    /// the round-trip time.
+    /// Handles a heartbeat message from the agent. If the message is the response to this replica's
+    /// heartbeat, only the round-trip time is updated. If it is the agent's own heartbeat, a
+    /// response is queued.
     fn heartbeat(&self, nonce: u64) {
         if !self.session.pong(nonce) && nonce < super::writing::OUR_NONCES {
-            // If the channel is full, the previous response is still waiting to be sent.
+            // Queue a response to the agent's heartbeat. A full channel is ignored, because an
+            // earlier response is then still waiting to be sent.
             let _ = self.answers.try_send(nonce);
         }
     }

@@ -1,6 +1,6 @@
-//! Defines the events, other than new decisions, that make the writing half of a stream send a
-//! message. Each event source is polled only after it has signalled a change, so sending a decision
-//! to thousands of agents polls none of these sources.
+//! Defines the triggers: the events, other than new decisions, that cause a message to be sent to
+//! an agent. A trigger's source is polled only after it has signalled a change, so that sending a
+//! decision to thousands of agents does not also poll all these sources.
 
 use std::{sync::Arc, time::Duration};
 
@@ -22,43 +22,49 @@ use crate::{
     plane::Plane,
 };
 
-/// How long an agent may be silent before it is sent a heartbeat. This leaves it time to respond
-/// before it is considered lost.
+/// How long an agent may be silent before the control plane sends it a heartbeat. The time is short
+/// enough for the agent to respond before it would be considered lost.
 const QUIET: Duration = Duration::from_secs(2);
 
 /// The interval at which every agent is sent a heartbeat, to measure the round-trip time.
 const MEASURED: Duration = Duration::from_secs(10);
 
-/// The delay before the second round-trip measurement, which confirms the first.
+/// The delay between the first and second heartbeats that measure the round-trip time to a newly
+/// connected agent. The second measurement confirms the first.
 const CONFIRMED: Duration = Duration::from_secs(4);
 
 /// The interval between heartbeats to an agent that does not respond.
 const HEARTBEAT: Duration = Duration::from_secs(1);
 
 pub(super) enum Trigger {
-    /// The configuration, a rollout or the fleet's identity changed, decisions became ready to
-    /// send, or the agent must disconnect.
+    /// State that the agent's stream depends on has changed, in one of these ways:
+    ///
+    /// * The configuration, a rollout or the fleet's identity changed.
+    /// * Decisions became ready to send.
+    /// * The agent must disconnect.
     State,
-    /// The trusted CAs changed.
+    /// The trusted CAs have changed, so the agent must be sent the new list.
     Authority,
     Probes(Option<Arc<Assignment>>),
     Trial(Grant),
     Quotas,
     Allowances,
-    /// The list of drained endpoints was loaded or has changed.
+    /// The list of drained endpoints was loaded or has changed, and must be sent to the agent.
     DrainedEndpoints,
-    /// The list of rolled-back splits was loaded or has changed.
+    /// The list of traffic splits that were rolled back was loaded or has changed, and must be sent
+    /// to the agent.
     Rollbacks,
     Backup(Step),
     /// The agent should be asked to report immediately.
     Ask,
-    /// A heartbeat is due.
+    /// It is time to send a heartbeat to the agent.
     Ping,
     /// The agent sent a heartbeat with this nonce, which needs a response.
     Pong(u64),
     /// A periodic check for decision changes that are not urgent enough to wake the stream.
     Tick,
-    /// The reading half has ended, with an error status if it rejected a message.
+    /// The task that reads the agent's messages has ended, so the stream must close. Holds an error
+    /// status if that task rejected a message.
     End(Option<Box<Status>>),
 }
 
@@ -66,7 +72,8 @@ type Source = BoxStream<'static, Trigger>;
 
 pub(super) type Triggers = SelectAll<Source>;
 
-/// Subscribes to every trigger source for one stream.
+/// Returns a combined stream of all the events, other than new decisions, that cause a message to
+/// be sent to this agent.
 pub(super) fn all(
     plane: &Arc<Plane>,
     session: &Arc<Session>,
@@ -123,8 +130,9 @@ fn state<T: Clone + Send + Sync + 'static>(value: &watch::Sender<T>) -> Source {
     changes.map(|_| Trigger::State).boxed()
 }
 
-/// Produces a heartbeat or a tick at least every [`QUIET`]. The first trigger is a heartbeat, so
-/// that the round-trip time is measured early.
+/// Returns the periodic triggers for an agent's stream, at least one every [`QUIET`]. Each trigger
+/// either sends a heartbeat or starts a check for non-urgent decision changes. The first one sends
+/// a heartbeat, so that the round-trip time is measured early.
 fn timer(plane: Arc<Plane>, session: Arc<Session>) -> Source {
     let start = (plane, session, QUIET, None::<Instant>);
     let timer = unfold(start, |(plane, session, wait, due)| async move {

@@ -58,29 +58,35 @@ pub(crate) struct Writer {
     session: Arc<Session>,
     table: WatchStream<u64>,
     triggers: Triggers,
-    /// The encoded messages that are ready to send. One trigger produces at most four.
+    /// The encoded messages that are ready to be sent to the agent. The queue stays short, because
+    /// handling one event adds at most four messages.
     waiting: VecDeque<Bytes>,
     /// When set, the stream ends with this result once the waiting messages are sent.
     end: Option<Result<(), Box<Status>>>,
-    /// The kind of changes to fetch from the decision table next, if a fetch is due.
+    /// Whether to fetch only urgent changes or all changes from the decision table for the agent's
+    /// next message, or `None` if no fetch is due.
     due: Option<Changes>,
-    /// The position in the decision table that has been sent, or `None` before the first snapshot.
+    /// The position in the decision table up to which changes have been sent to the agent, or
+    /// `None` if the agent still needs the full set of decisions.
     sent: Option<Position>,
     /// Whether the control plane is ready to send decisions to this agent.
     is_settled: bool,
     /// The fleet identity that was sent to the agent, or empty if none was sent yet.
     fleet: String,
-    /// Whether the agent is reconnecting. See [`Accepted::returns`].
+    /// Whether the agent is reconnecting, copied from [`Accepted::returns`]. If so, it is sent no
+    /// decisions until those that it sent on connecting have been checked.
     returns: bool,
-    /// Whether messages are withheld until the agent's backup is merged. See
-    /// [`Exchange::holds_back`].
+    /// Whether messages to the agent are withheld until the agent's backup has been merged into the
+    /// control plane's state. Copied from [`Exchange::holds_back`].
     holds_back: bool,
     /// The revision and hash of the last fleet file that was sent.
     config_sent: (u64, u64),
-    /// The hash of the fleet file that the agent had when it connected. It is 0 if the agent had
-    /// none, or once a file has been sent.
+    /// The hash of the fleet file that the agent had when it connected, used to avoid sending the
+    /// same file again. It is 0 if the agent had no file, and after the first configuration
+    /// message.
     config_hash: u64,
-    /// The rollout stage that was last sent to the agent.
+    /// The stage of a gradual configuration rollout that was last sent to the agent, kept so that
+    /// only changes are sent.
     stage: v1::Stage,
     nonce: u64,
 }
@@ -111,8 +117,9 @@ impl Stream for Writer {
 }
 
 impl Writer {
-    /// Creates the writer, with `Welcome` as its first message. The reading half forwards the
-    /// agent's `heartbeats`, and closes the stream through `refused`.
+    /// Creates the stream of messages to an agent, starting with `Welcome`. The task that reads the
+    /// agent's messages forwards the agent's heartbeats through `heartbeats`, and uses `refused` to
+    /// close the stream.
     pub(super) fn new(
         plane: Arc<Plane>,
         accepted: Accepted,
@@ -123,7 +130,8 @@ impl Writer {
         let session = accepted.session;
         session.told().acknowledges_within = pace::acknowledge_within(plane.agents.count());
         let mut writer = Self {
-            // Subscribe before reading the table, so that no change is missed.
+            // Subscribe to the decision table before reading it for the first time, so that no
+            // change is missed.
             table: WatchStream::from_changes(plane.table.watch()),
             triggers: triggers::all(&plane, &session, accepted.granted, heartbeats, refused),
             fleet: identity_of(&plane),
@@ -136,8 +144,9 @@ impl Writer {
             is_settled: false,
             returns: accepted.returns,
             holds_back: backups.holds_back,
-            // Always send the configuration, whatever revision the agent has. A store that lost its
-            // data restarts its revision numbers, so equal numbers may be different files.
+            // Start as if the agent had no configuration, so that it is always sent one. The
+            // agent's revision number cannot be trusted: a store that lost its data restarts its
+            // numbering, so equal numbers may refer to different files.
             config_sent: (0, 0),
             config_hash: accepted.config_hash,
             stage: v1::Stage::default(),
@@ -251,8 +260,8 @@ impl Writer {
         }
     }
 
-    /// Sends the fleet file if it has changed. `reduced`, if given, is the file without the
-    /// services that need a newer agent.
+    /// Sends the fleet file to the agent if the file has changed. If `reduced` is given, it is sent
+    /// instead. It is a copy of the file without the services that need a newer agent version.
     fn send_config(&mut self, current: &Fleet, reduced: Option<&str>) {
         if !current.config.pops.contains_key(&self.session.who.pop) {
             let pop = &self.session.who.pop;
@@ -263,7 +272,8 @@ impl Writer {
             return;
         }
         self.config_sent = (current.revision, current.yaml_hash);
-        // A new active fleet file ends any rollout stage that the agent was taking part in.
+        // Forget which stage of a gradual configuration rollout the agent was sent, because
+        // activating a new fleet file ends that stage.
         self.stage = v1::Stage::default();
         let held = std::mem::take(&mut self.config_hash);
         let unchanged = held != 0 && held == current.yaml_hash && reduced.is_none();
@@ -278,7 +288,8 @@ impl Writer {
         self.send(Message::Config(config));
     }
 
-    /// Returns an encoded message with the decisions that are due and not yet sent.
+    /// Returns an encoded message with the decision changes that the agent has not been sent yet,
+    /// or `None` if there is nothing to send now.
     fn decisions(&mut self) -> Option<Bytes> {
         let changes = self.due.take().filter(|_| self.is_settled)?;
         let now = self.plane.clock.now();

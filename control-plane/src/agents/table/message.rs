@@ -43,8 +43,8 @@ impl Inner {
         }
     }
 
-    /// Fills in a full snapshot. A snapshot replaces the agent's state, so it need not list removed
-    /// backends.
+    /// Adds all active decisions and health check results to `message`. Such a complete message
+    /// replaces the agent's state, so it need not list removed backends.
     fn tell_all(&self, message: &mut v1::Decisions, now: Timestamp) {
         let entries = self.entries.iter();
         message.decisions = entries.map(|(name, e)| e.wire(name, now)).collect();

@@ -14,14 +14,15 @@ pub(super) enum Urgency {
     Now,
 }
 
-/// Returns whether `new` is the version directly after `held`. A gap means that the version was
-/// raised to supersede a decision that some agent holds, so the decision must be sent again even if
-/// its content is unchanged.
+/// Returns whether `new` is the decision version directly after `held`. A gap means that the
+/// version was raised to supersede a decision that some agent holds. In that case, the decision
+/// must be sent to agents again even if its content is unchanged.
 pub(super) fn is_next(held: Version, new: Version) -> bool {
     new.epoch == held.epoch && new.revision == held.revision + 1
 }
 
-/// Returns whether agents would be sent the same decision under both policies. See [`decision`].
+/// Returns whether the message that [`decision`] builds for `breaker` is the same under both
+/// breaker policies. If so, the policy change need not be sent to agents.
 pub(super) fn tells_the_same_of(
     breaker: &Breaker,
     one: &BreakerPolicy,
@@ -31,7 +32,8 @@ pub(super) fn tells_the_same_of(
     told(one) == told(other)
 }
 
-/// Returns whether agents would be sent the same content for both records, ignoring the version.
+/// Returns whether two versions of a service's decision have the same content as far as agents are
+/// concerned. If so, the newer version need not be sent.
 pub(super) fn tells_the_same(one: &Steering, other: &Steering) -> bool {
     // Name every field, so that adding one forces a decision about whether to compare it here.
     let Steering {
@@ -46,18 +48,20 @@ pub(super) fn tells_the_same(one: &Steering, other: &Steering) -> bool {
     (plan, drains, drill, mix) == (&other.plan, &other.drains, &other.drill, &other.mix)
 }
 
-/// Returns how soon agents need a service's new record. Waking thousands of streams for every
-/// change in demand, or for every step of returning traffic to a region, would use most of a core.
+/// Returns how soon agents must be told that a service's decision changed from `held` to `new`.
+/// Minor changes are delayed, because waking thousands of streams for every change in demand, or
+/// for every step of returning traffic to a region, would use most of a core.
 pub(super) fn urgency_of(held: &Steering, new: &Steering, are_many: bool) -> Urgency {
     let is_next = is_next(held.version, new.version);
     let same = (&held.drains, &held.drill, &held.mix) == (&new.drains, &new.drill, &new.mix);
     match held.plan.as_ref().zip(new.plan.as_ref()) {
-        // A skipped version must be sent immediately, because it supersedes what an agent holds.
-        // See `is_next`.
+        // Only the numbers in the failover plan changed, so the change may be able to wait. This
+        // requires consecutive versions (`is_next`), because a decision that skips a version
+        // supersedes one that an agent holds, and must be sent immediately.
         Some((held, new)) if same && is_next && held.only_figures_differ(new) => {
-            // Headroom is the extra traffic that agents may send to a region beyond the plan.
-            // Changes to it must be sent, because agents use it to fail over when their local or
-            // POP breaker opens.
+            // A change in headroom must reach the agents promptly. Headroom is the extra traffic
+            // that agents may send to a region beyond the failover plan, and they use it to fail
+            // over when their own or their POP's breaker opens.
             match (held.headroom_differs(new), are_many) {
                 (false, _) => Urgency::None,
                 (true, true) => Urgency::Soon,

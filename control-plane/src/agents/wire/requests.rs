@@ -1,5 +1,6 @@
-//! Splits a request body into gRPC messages. No buffer is kept between messages, whereas tonic's
-//! decoder keeps one as large as the `Hello` for each agent.
+//! Splits a request body into gRPC messages. This replaces tonic's decoder to save memory: tonic
+//! keeps a buffer for each agent that is as large as the agent's first message (`Hello`), whereas
+//! this code keeps no buffer between messages.
 
 use std::{
     pin::Pin,
@@ -13,8 +14,8 @@ use tonic::{Status, body::Body};
 
 use super::{Inbound, PREFIX};
 
-/// The maximum size of an agent's message in bytes. It is large because a `Hello` carries all of
-/// the agent's decisions.
+/// The maximum size, in bytes, of a message from an agent. The limit is large because an agent's
+/// first message (`Hello`) carries all of the decisions that the agent holds.
 const MESSAGE_LIMIT: usize = 4 << 20;
 
 /// Decodes a request body as a stream of agent messages. The stream must not be polled after an
@@ -32,11 +33,13 @@ pub(crate) struct Messages {
     body: Body,
     /// The maximum size of one message, in bytes.
     limit: usize,
-    /// The unread remainder of the last body frame.
+    /// The bytes of the most recently received body frame that have not been read yet.
     unread: Bytes,
-    /// The beginning of a prefix or message that spans several frames.
+    /// The bytes collected so far of a length prefix or a message that is split across several body
+    /// frames.
     partial: BytesMut,
-    /// The length of the current message, once its prefix has been read.
+    /// The length in bytes of the message that is being read, or `None` until its length prefix has
+    /// arrived.
     length: Option<usize>,
 }
 
@@ -66,12 +69,14 @@ impl Messages {
         Ok(Some(bytes))
     }
 
-    /// Returns the next `count` bytes, or `None` if more frames are needed.
+    /// Returns the next `count` bytes of the request body, or `None` if they have not all arrived
+    /// yet.
     fn read(&mut self, count: usize) -> Option<Bytes> {
         let missing = count - self.partial.len();
         let part = match missing < self.unread.len() {
             true => self.unread.split_to(missing),
-            // Take the whole remainder, which releases the connection's buffer.
+            // Take all of the frame's unread bytes instead of splitting them off, so that `unread`
+            // no longer keeps the connection's buffer alive.
             false => std::mem::take(&mut self.unread),
         };
         if part.len() == count {

@@ -24,8 +24,8 @@ use crate::{
     api::services::OPERATOR_MESSAGE,
 };
 
-/// The maximum body size for calls that carry a fleet file. It is twice the gRPC limit, because
-/// newlines and quotes take two bytes in JSON.
+/// The maximum size, in bytes, of a JSON request that carries the fleet's configuration file. It is
+/// twice the gRPC message limit, because newlines and quotes take two bytes in JSON.
 const FILE_BODY: usize = 2 * OPERATOR_MESSAGE;
 /// The maximum body size, in bytes, for calls that do not carry a fleet file. See [`FILE_BODY`] for
 /// those that do.
@@ -110,7 +110,8 @@ async fn call(
     let kind = HeaderValue::from_static("application/grpc");
     call.headers_mut().insert(header::CONTENT_TYPE, kind);
     call.extensions_mut().insert(peer.clone());
-    // The service is infallible, because it reports failures as a gRPC status.
+    // Calling the gRPC service never returns `Err`, because the service reports failures as a gRPC
+    // status in its response.
     let Ok(answer) = services.oneshot(call).await;
     let headers = answer.headers().clone();
     let answer = answer.into_body().collect().await?;
@@ -157,12 +158,14 @@ async fn message(body: Incoming, limit: usize, kind: MessageDescriptor) -> Resul
     Ok(framed.freeze())
 }
 
-/// Builds an error response, with the HTTP status that Connect defines for the gRPC code.
+/// Builds the JSON error response for a gRPC `status`, with the HTTP status that the Connect
+/// protocol defines for its code.
 pub(super) fn refused(status: &Status) -> Response<Body> {
     failed(word(status.code()).1, status)
 }
 
-/// Builds a Connect error response with the given HTTP status.
+/// Builds a JSON error response in the format of the Connect protocol. The body describes the gRPC
+/// `status`, and `http` is the HTTP status.
 pub(super) fn failed(http: StatusCode, status: &Status) -> Response<Body> {
     let mut error = serde_json::json!({
         "code": word(status.code()).0,
@@ -201,7 +204,8 @@ fn with_json(status: StatusCode, text: Vec<u8>) -> Response<Body> {
     answer
 }
 
-/// Returns the Connect name and the HTTP status for a gRPC code.
+/// Returns the error name and the HTTP status that the Connect protocol defines for a gRPC status
+/// code.
 fn word(code: Code) -> (&'static str, StatusCode) {
     match code {
         Code::Ok => ("ok", StatusCode::OK),

@@ -27,22 +27,24 @@ use crate::{
 /// The maximum number of dashboards that can be open at once.
 pub const READERS: usize = 100;
 
-/// The interval at which statistics are sent.
+/// The interval at which updated statistics are sent to open dashboards.
 const EVERY: Duration = Duration::from_secs(1);
 
-/// The minimum time between two updates, when states change in quick succession.
+/// The minimum time between two dashboard updates. It limits the update rate when breaker states
+/// change in quick succession.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// The number of updates that a slow reader may fall behind. It is then disconnected, and
-/// reconnects for a full snapshot.
+/// The number of updates by which a slow dashboard may fall behind. A dashboard that falls further
+/// behind is disconnected, and gets the fleet's full state when it reconnects.
 const BEHIND: usize = 16;
 
-/// The time within which a reader must accept each update.
+/// The time within which a dashboard must read each update to keep its connection open.
 const READ_WITHIN: Duration = Duration::from_secs(20);
 
 pub(super) struct Feed {
     plane: Arc<Plane>,
-    /// The current snapshot, and the time at which it was taken.
+    /// The state of the fleet as it was last sent to dashboards, and the time at which that state
+    /// was collected.
     picture: Mutex<(Picture, Instant)>,
     changes: broadcast::Sender<Bytes>,
     opened: Notify,
@@ -50,8 +52,9 @@ pub(super) struct Feed {
 }
 
 impl Feed {
-    /// Starts the feed's task, which runs until the process shuts down. `version` identifies the
-    /// page's files.
+    /// Starts the task that sends updates to open dashboards until the process shuts down.
+    /// `version` is a hash of the dashboard's static files, from which an open page can tell that
+    /// it is out of date.
     pub(super) fn start(plane: Arc<Plane>, version: String) -> Arc<Self> {
         let feed = Arc::new(Self {
             picture: Mutex::new((Picture::new(&plane, version), Instant::now())),
@@ -81,7 +84,7 @@ impl Feed {
             let mut picture = self.picture.lock().await;
             let changes = picture.0.look(&self.plane).await;
             picture.1 = Instant::now();
-            // The send fails only if there are no readers.
+            // Ignore the error, because sending fails only if no dashboard is open.
             let _ = self.changes.send(changes);
             drop(picture);
             sleep(PAUSE).await;
@@ -92,8 +95,9 @@ impl Feed {
         }
     }
 
-    /// Returns a body that streams a full snapshot and then its changes, until the client
-    /// disconnects or its credential (`who`) becomes invalid.
+    /// Returns a response body that streams the fleet's full state to a dashboard, followed by the
+    /// changes. The stream ends when the client disconnects or its credential (`who`) becomes
+    /// invalid.
     pub(super) async fn open(&self, who: Vec<Known>, lease: Arc<Lease>) -> Result<Body, Status> {
         let place = self.room.clone().try_acquire_owned().map_err(|_| {
             let message = format!("the limit of {READERS} open dashboards is reached");
@@ -107,8 +111,8 @@ impl Feed {
         }
         let whole = picture.0.whole(&self.plane);
         let changes = BroadcastStream::new(self.changes.subscribe());
-        // End the stream of a reader that lags too far behind. It reconnects and gets a full
-        // snapshot.
+        // End the stream if the dashboard has fallen so far behind that it missed updates. The
+        // dashboard then reconnects and gets the fleet's full state.
         let changes = tokio_stream::StreamExt::map_while(changes, Result::ok);
         drop(picture);
         self.opened.notify_one();
@@ -121,7 +125,8 @@ impl Feed {
         };
         let all = stream::once(async move { whole }).chain(changes);
         let all = all.take_until(Box::pin(end)).map(move |message| {
-            // This runs only after the previous update was sent, so the client is still reading.
+            // Extend the connection's deadline. This closure runs only after the previous update
+            // was sent, which shows that the client is still reading.
             lease.extend(READ_WITHIN);
             let _ = &place;
             Ok::<_, Infallible>(Frame::data(message))

@@ -11,7 +11,7 @@ use super::calls;
 
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
-/// The path, content type and content of each file.
+/// The URL path, content type and content of each static file of the dashboard.
 static FILES: [(&str, &str, &[u8]); 21] = [
     (
         "/",
@@ -118,7 +118,8 @@ impl Files {
         Self(tags.collect())
     }
 
-    /// Returns a hash of all files, from which an open page can tell that it is out of date.
+    /// Returns a hash of all of the dashboard's static files. When the hash changes, a page that is
+    /// open in a browser knows that it is out of date.
     pub(super) fn version(&self) -> String {
         let tags = self.0.iter().flat_map(|(_, tag)| tag.as_bytes());
         hash(&tags.copied().collect::<Vec<u8>>())

@@ -2,11 +2,12 @@
 
 use std::str::FromStr;
 
-/// The placeholders that a link's URL may contain in braces.
+/// The names of the placeholders, such as `{service}`, that the URL of a `--dashboard-link` may
+/// contain.
 const PLACES: [&str; 5] = ["service", "region", "backend", "pop", "agent"];
 
-/// A link to an external dashboard. The page shows it wherever it has values for all of the link's
-/// placeholders.
+/// A link from Rampmeter's dashboard to an external dashboard. The link is shown wherever the page
+/// has a value for every placeholder in the link's URL.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Link {
     /// The text of the link.

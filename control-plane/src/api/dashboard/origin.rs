@@ -1,9 +1,10 @@
 //! Rejects requests that a browser makes on behalf of another site.
 //!
-//! Plain-text requests from this machine need no token, and a browser on this machine sends
-//! requests for any page that is open in it. A page from another origin is therefore rejected by
-//! its `Origin` header, and a page whose name was pointed at this machine (DNS rebinding) by its
-//! `Host` header.
+//! Unencrypted requests from this machine need no token, so any web page that is open in a local
+//! browser could otherwise call the API. Two checks prevent this:
+//!
+//! - The `Origin` header reveals a page from another site.
+//! - The `Host` header reveals a page whose host name was pointed at this machine (DNS rebinding).
 
 use std::net::IpAddr;
 
@@ -12,7 +13,8 @@ use tonic::Status;
 
 use crate::access::{Access, Peer, Proof, bearer};
 
-/// The domain suffixes under which nobody can register a public name.
+/// The domain suffixes under which nobody can register a public name. Host names with these
+/// suffixes are trusted, because they are safe from DNS rebinding.
 const PRIVATE: [&str; 4] = [".localhost", ".local", ".internal", ".home.arpa"];
 
 /// Rejects cross-site requests, and requests without a token that may come from DNS rebinding.
@@ -34,7 +36,8 @@ pub(super) fn check(headers: &HeaderMap, access: &Access, peer: &Peer) -> Result
     if bearer(headers).is_some() {
         return Ok(());
     }
-    // An `UNAUTHENTICATED` status makes the page show its login form.
+    // If this control plane can verify tokens, reject with `UNAUTHENTICATED`, because that status
+    // makes the dashboard show its login form.
     let needs_token = |message: String| match access.pki {
         Some(_) => Status::unauthenticated(message),
         None => Status::permission_denied(message),
@@ -54,7 +57,8 @@ pub(super) fn check(headers: &HeaderMap, access: &Access, peer: &Peer) -> Result
         let message = "this call came through a proxy, so it needs a token";
         return Err(Status::unauthenticated(message));
     }
-    // With TLS, the browser has already verified the host name.
+    // DNS rebinding is not a risk on a TLS connection, because the browser has already verified the
+    // host name.
     if !matches!(peer.proof, Proof::Plain) || is_ours(host.host(), &access.addresses) {
         return Ok(());
     }

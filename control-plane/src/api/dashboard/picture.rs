@@ -26,25 +26,30 @@ use crate::{
     traffic,
 };
 
-/// The number of events that a new reader gets. The page requests older ones separately.
+/// The number of recent events that a newly opened dashboard receives. The dashboard requests older
+/// events separately.
 const EVENTS: usize = 100;
 
-/// The interval for polling events, in case a notification was lost.
+/// The interval at which the store is polled for new events, in case the notification about an
+/// event was lost.
 const LOOK_AGAIN: Duration = Duration::from_secs(2);
 
 /// The state of the fleet as it was last sent to dashboard readers.
 pub(super) struct Picture {
     reader: Reader,
-    /// The last sent value of each message, keyed by kind and then by name.
+    /// The API messages as they were last sent to dashboards, keyed by kind (such as `backends`)
+    /// and then by name. They are kept so that only changes need to be sent.
     known: BTreeMap<&'static str, BTreeMap<String, Known>>,
     /// The recent events with their IDs, newest first.
     events: Vec<(String, Value)>,
     news: watch::Receiver<u64>,
-    /// When events were last polled.
+    /// When the store was last polled for new events, or `None` before the first poll.
     looked: Option<Instant>,
-    /// The parts of the full snapshot that never change, such as the page's version and links.
+    /// The JSON fields that are the same for every newly opened dashboard, such as the page's
+    /// version and links.
     fixed: Map<String, Value>,
-    /// The serialised full snapshot, cached until the next change.
+    /// The fleet's full state, serialised for newly opened dashboards. It is cached until the state
+    /// changes.
     whole: Option<Bytes>,
 }
 
@@ -54,14 +59,16 @@ struct Known {
 }
 
 impl Picture {
-    /// Creates an empty snapshot for the page with this `version`.
+    /// Creates an empty snapshot of the fleet. `version` is the hash of the dashboard's static
+    /// files, which is sent to each newly opened page.
     pub(super) fn new(plane: &Arc<Plane>, version: String) -> Self {
         let links = plane.links.iter();
         let links = links.map(|link| serde_json::json!({"name": link.name, "url": link.url}));
         let mut fixed = Map::new();
         fixed.insert("links".to_owned(), links.collect());
         fixed.insert("page".to_owned(), version.into());
-        // This flag distinguishes a full snapshot from a message that has only changes.
+        // The `whole` flag tells the dashboard that a message holds the fleet's full state and not
+        // only changes.
         fixed.insert("whole".to_owned(), true.into());
         Self {
             reader: Reader::new(plane.clone()),
@@ -74,12 +81,12 @@ impl Picture {
         }
     }
 
-    /// Returns whether no snapshot has been taken yet.
+    /// Returns whether the fleet's state has not been collected yet.
     pub(super) fn is_empty(&self) -> bool {
         self.known.is_empty()
     }
 
-    /// Returns the full snapshot, for a new reader.
+    /// Returns the fleet's full state as a server-sent event, for a newly opened dashboard.
     pub(super) fn whole(&mut self, plane: &Plane) -> Bytes {
         if let Some(whole) = &self.whole {
             return whole.clone();
@@ -95,7 +102,8 @@ impl Picture {
         self.whole.insert(message(all, plane)).clone()
     }
 
-    /// Takes a new snapshot, and returns the changes for readers that have the previous one.
+    /// Collects the fleet's current state, and returns the changes since the previous call as a
+    /// server-sent event for open dashboards.
     pub(super) async fn look(&mut self, plane: &Plane) -> Bytes {
         let mut overview = self.reader.overview();
         shorten(&mut overview);
@@ -169,10 +177,10 @@ impl Picture {
         message(changes, plane)
     }
 
-    /// Returns the events that readers have not been sent yet, newest first.
+    /// Returns the events that have not been sent to open dashboards yet, newest first.
     async fn new_events(&mut self, plane: &Plane) -> Vec<Value> {
         let is_due = self.looked.is_none_or(|at| at.elapsed() >= LOOK_AGAIN);
-        // `has_changed` cannot fail, because `plane` owns the sender.
+        // `has_changed` cannot fail, because `plane` keeps the sender of the `news` channel alive.
         if !is_due && !self.news.has_changed().unwrap_or_default() {
             return Vec::new();
         }
@@ -182,7 +190,7 @@ impl Picture {
             limit: EVENTS,
             ..EventQuery::default()
         };
-        // If the store is unreachable, the next poll tries again.
+        // Treat an unreachable store as having no new events, because the next poll tries again.
         let found = plane.events(query).await.unwrap_or_default().events;
         let found = found.into_iter().filter_map(|event| {
             let event = v1::Event {
@@ -206,7 +214,8 @@ impl Picture {
     }
 }
 
-/// Returns the ongoing region outages, without the fields that change constantly.
+/// Returns the ongoing region outages. Fields that change constantly are cleared, to keep dashboard
+/// updates small.
 fn region_outages(plane: &Plane) -> Vec<v1::RegionOutage> {
     let mut ongoing = outages::region::ongoing(plane);
     for outage in &mut ongoing {
@@ -216,7 +225,8 @@ fn region_outages(plane: &Plane) -> Vec<v1::RegionOutage> {
     ongoing
 }
 
-/// Returns the host records of `agents`, without their timestamps.
+/// Returns the records that describe the hosts on which `agents` run. Timestamps are cleared, so
+/// that a new timestamp alone causes no dashboard update.
 fn hosts_of(plane: &Plane, agents: &[v1::Agent]) -> Vec<v1::Host> {
     let hosts = &plane.journal.lock().hosts;
     let host = |agent: &v1::Agent| {
@@ -235,8 +245,8 @@ fn named<M: Message>(
     messages.map(|m| (name(&m), m.encode_to_vec())).collect()
 }
 
-/// Updates `known` from `now`, and returns the changed fields of each message by name. `null` marks
-/// a removed field or message.
+/// Replaces the previously sent messages in `known` with the current ones in `now`. Returns the
+/// fields that changed, keyed by message name, with `null` for a field or message that was removed.
 fn changed(
     known: &mut BTreeMap<String, Known>,
     message: &str,
@@ -272,7 +282,8 @@ fn fields(name: &str, encoded: &[u8]) -> Map<String, Value> {
     let message = json::decode(&format!("rampmeter.v1.{name}"), encoded);
     match message.map(|message| serde_json::to_value(&message)) {
         Ok(Ok(Value::Object(fields))) => fields,
-        // This cannot happen, because the descriptor set contains all of our own messages.
+        // Decoding cannot fail, because the compiled-in protobuf descriptors cover every Rampmeter
+        // message type.
         _ => Map::new(),
     }
 }
@@ -283,8 +294,8 @@ fn message(mut fields: Map<String, Value>, plane: &Plane) -> Bytes {
     format!("data: {}\n\n", Value::Object(fields)).into()
 }
 
-/// Removes the fields that change constantly or that the overview does not show, to keep updates
-/// small.
+/// Removes the fields that change constantly or that the dashboard's overview does not show, to
+/// keep dashboard updates small.
 fn shorten(all: &mut Overview) {
     for replica in &mut all.fleet.replicas {
         replica.last_heard = None;
@@ -306,7 +317,8 @@ fn shorten(all: &mut Overview) {
     }
     for agent in &mut all.agents {
         agent.round_trip = None;
-        // Keep `last_heard` only for lost agents, rounded down to minutes.
+        // Send `last_heard` only for agents that have lost contact, and round it down to minutes so
+        // that it rarely causes a dashboard update.
         let silence = agent.last_heard.take().filter(|_| agent.lost);
         agent.last_heard = silence.map(|silence| prost_types::Duration {
             seconds: silence.seconds / 60 * 60,
@@ -335,7 +347,8 @@ fn shorten_traffic(traffic: &mut v1::ServiceTraffic) {
 
 fn shorten_backend(backend: &mut v1::Backend) {
     backend.mix = None;
-    // Remove the outage sentence, because the page shows outages separately.
+    // Remove the outage description at the start of `last_change`, because the dashboard shows
+    // outages separately.
     if let Some((_, last)) = backend.last_change.rsplit_once(". Last change: ") {
         backend.last_change = last.to_owned();
     }

@@ -8,23 +8,25 @@ use std::{
 
 use tokio::time::{Instant, sleep_until};
 
-/// A connection's deadline, which can be extended.
+/// The deadline at which an HTTP connection is closed. The deadline can be extended while the
+/// connection is in use.
 #[derive(Debug)]
 pub struct Lease(Mutex<Instant>);
 
 impl Lease {
-    /// Creates a lease that expires after `life`.
+    /// Creates a connection deadline that is `life` from now.
     pub fn new(life: Duration) -> Self {
         Self(Mutex::new(Instant::now() + life))
     }
 
-    /// Extends the lease to at least `life` from now.
+    /// Moves the connection's deadline to `life` from now, unless the deadline is already later.
     pub fn extend(&self, life: Duration) {
         let mut end = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         *end = (*end).max(Instant::now() + life);
     }
 
-    /// Waits until the lease has expired.
+    /// Waits until the connection's deadline has passed, including any extensions made during the
+    /// wait.
     pub async fn over(&self) {
         loop {
             let end = *self.0.lock().unwrap_or_else(PoisonError::into_inner);

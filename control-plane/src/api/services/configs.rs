@@ -19,7 +19,8 @@ use crate::{
     status, traffic,
 };
 
-/// The maximum number of permission violations that one error lists.
+/// The maximum number of forbidden changes that the error message lists when a client lacks
+/// permission to apply a configuration.
 const NAMED: usize = 5;
 
 pub(super) struct Configs(pub(super) Arc<Plane>);
@@ -33,8 +34,8 @@ impl ConfigService for Configs {
     }
 
     async fn check_config(&self, mut request: Request<v1::ChangeConfigRequest>) -> Answer {
-        // Apply the client's owner restrictions to the check too, so that a team's CI job learns
-        // what a real apply would reject.
+        // If the client may change only the services of certain owners (teams), enforce that in
+        // this dry run too, so that a team's CI job learns what a real apply would reject.
         let OwnerRoles(roles) = request.extensions().get().cloned().unwrap_or_default();
         if !roles.is_empty() && !is_admin(&self.0, &request) {
             request
@@ -170,7 +171,8 @@ impl Configs {
     }
 }
 
-/// Returns the owners in the fleet file, and any other owners for which the client has a role.
+/// Returns the service owners (teams) that the fleet file names, and any other owners for which the
+/// client has a role in `roles`.
 pub(in crate::api) fn owners(plane: &Plane, roles: &OwnerRoles) -> Vec<v1::Owner> {
     let (file, mut all) = (
         plane.in_force().map(|live| live.file).unwrap_or_default(),

@@ -16,8 +16,8 @@ use tonic::{Request, Response, Status};
 use super::operator::fields;
 use crate::{config::Fleet, endpoint_drains, events::Caller, journal, plane::Plane, status};
 
-/// The maximum number of active endpoint drains. It is limited because every change sends the whole
-/// list to every agent.
+/// The maximum number of endpoint drains that can be active at once. There is a limit because every
+/// change sends the whole list of drains to every agent.
 const MOST: usize = 2000;
 
 /// The `EndpointService` implementation.
@@ -59,8 +59,8 @@ impl EndpointService for Endpoints {
     ) -> Result<Response<v1::ClearEndpointDrainResponse>, Status> {
         let from = fields::origin(&request);
         let request = request.into_inner();
-        // Search the active drains instead of the fleet file, from which the endpoint may have been
-        // removed.
+        // Look for the endpoint among the active drains and not in the fleet file, because a
+        // drained endpoint may have been removed from that file.
         let mut drains = self.in_force().await?;
         drains.retain(|drain| {
             is_meant(&drain.endpoint, &request.endpoint)
@@ -101,8 +101,9 @@ impl Endpoints {
         Ok(endpoint_drains::in_force(&self.0))
     }
 
-    /// Stores changed drains and returns any warnings. Waits until the other replicas have read the
-    /// change, because a deployment script continues as soon as the call returns.
+    /// Stores new or cleared endpoint drains, and returns any warnings for the client. Waits until
+    /// the other replicas have read the change, because a deployment script continues as soon as
+    /// the call returns.
     async fn put(
         &self,
         call: &str,
@@ -136,7 +137,8 @@ impl Endpoints {
     }
 }
 
-/// Returns whether `asked` names `endpoint`, with or without its scheme.
+/// Returns whether the address that an operator gave (`asked`) refers to the configured `endpoint`.
+/// The operator may omit the scheme, such as `http://`.
 fn is_meant(endpoint: &str, asked: &str) -> bool {
     let asked = asked.trim().trim_end_matches('/');
     let authority = endpoint
@@ -145,8 +147,8 @@ fn is_meant(endpoint: &str, asked: &str) -> bool {
     asked.eq_ignore_ascii_case(endpoint) || asked.eq_ignore_ascii_case(authority)
 }
 
-/// Creates a drain for each backend that has `endpoint`, or only for `backend` if that is not
-/// empty.
+/// Builds the drains that take `endpoint` out of traffic: one for each backend that uses the
+/// endpoint. If `backend` is not empty, only that backend is considered.
 fn targets(fleet: &Fleet, endpoint: &str, backend: &str) -> Result<Vec<v1::EndpointDrain>, Status> {
     if endpoint.trim().is_empty() {
         let message = "must be set, for example \"10.0.0.10:8080\"";

@@ -1,6 +1,6 @@
-//! Implements `FleetService`, the read-only API. Responses come from the replica's in-memory state
-//! (the board and the replicas' agent lists), so they work without the store. Only events are read
-//! from the store.
+//! Implements `FleetService`, the read-only API. Responses come from this replica's in-memory view
+//! of backends and agents, so they work while the store is unreachable. Only events are read from
+//! the store.
 
 mod candidate;
 mod diversions;
@@ -54,7 +54,8 @@ impl Reader {
         self.plane.fleet().ok_or_else(status::no_config)
     }
 
-    /// Returns each service's running drill, or else its most recent one.
+    /// Returns one drill (a failure injection exercise) for each service that has had any: the
+    /// running drill, or else the most recent one.
     fn drills(&self, fleet: &Fleet) -> Vec<Drill> {
         let services = self.plane.board.services.all().into_iter();
         services
@@ -255,8 +256,9 @@ impl FleetService for Reader {
         let is_first = query.before.is_none();
         let page = self.plane.events(query).await;
         let page = page.map_err(|e| status::of_store(&e))?;
-        // Report an unknown backend or service name only if it has no events. A name that is no
-        // longer configured is valid as long as its events remain.
+        // Check that the backend or service name is configured only if no events were found. This
+        // reports an unknown name, but still lets clients list the events of a removed backend or
+        // service.
         if let (true, true, Some(fleet)) = (is_first, page.events.is_empty(), self.plane.fleet()) {
             if !request.backend.is_empty() {
                 status::backend(&fleet, &request.backend)?;
@@ -358,6 +360,6 @@ fn event_filter(
 
 pub(super) fn decode(events: &[bytes::Bytes]) -> Vec<v1::Event> {
     let decoded = events.iter().map(|bytes| v1::Event::decode(bytes.clone()));
-    // Skip events that cannot be decoded, which come from a newer version.
+    // Skip events that cannot be decoded, because a newer version of the control plane wrote them.
     decoded.filter_map(Result::ok).collect()
 }

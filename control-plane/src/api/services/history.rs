@@ -22,8 +22,8 @@ use crate::{
     what_if,
 };
 
-/// How long before and after an outage events are included in its report. Earlier events may
-/// explain the outage, and later ones record its end.
+/// An outage's report includes the events from `BEFORE` its start until `AFTER` its end. Events
+/// before the start may explain the outage, and events just after the end record the recovery.
 const BEFORE: Duration = Duration::from_mins(5);
 const AFTER: Duration = Duration::from_secs(10);
 
@@ -176,7 +176,8 @@ impl History {
                     .rev(),
             );
         }
-        // Of the events from well before the outage, keep only operators' actions.
+        // Drop the events from well before the outage began, unless they record an operator's
+        // action.
         events.retain(|event| {
             time(event.event_time) >= start - AFTER || !event.actor_reason.is_empty()
         });

@@ -31,14 +31,14 @@ use crate::{
 const MIN_LIFE: Duration = Duration::from_mins(1);
 const MAX_LIFE: Duration = Duration::from_hours(365 * 24);
 
-/// The default lifetime of a join token.
+/// The default lifetime of a join token, which a new agent exchanges for its certificate.
 const JOIN_WITHIN: Duration = Duration::from_hours(1);
 
 /// The default lifetime of a person's token.
 const PERSON_FOR: Duration = Duration::from_hours(90 * 24);
 
-/// The largest number of uses that can be set as a join token's limit. There is a maximum because
-/// the name of each agent that uses the token is stored.
+/// The highest usage limit that a join token can be given. There is a maximum because the store
+/// keeps the name of every agent that uses a token with a usage limit.
 const MAX_USES: u32 = 1000;
 
 /// The implementation of `IdentityService` and the related token and revocation services.
@@ -77,8 +77,8 @@ impl Identities {
         }
     }
 
-    /// Records who created a token. If the store is unreachable, the record is kept on this
-    /// replica, because people need tokens during an outage.
+    /// Records that `maker` created the token `id`. If the store is unreachable, the record is kept
+    /// on this replica instead, because people need to create tokens during an outage.
     async fn note_maker(&self, maker: &[Known], id: &str, until: SystemTime) -> Result<(), Status> {
         if maker.is_empty() {
             return Ok(());
@@ -86,8 +86,9 @@ impl Identities {
         let note = |record: &mut AccessRecord| makers::note(record, maker, id, until);
         let stored = access::change(&self.plane, note).await;
         match stored {
-            // A replica that has never read the store must fail, because it cannot know whether the
-            // creator was revoked.
+            // If the store could not be updated, keep the record on this replica. This is allowed
+            // only if the replica has read the store before, because it could not otherwise know
+            // whether the token's creator was revoked.
             Err(status)
                 if status.code() != tonic::Code::PermissionDenied
                     && self.plane.access.has_synced() =>
@@ -98,7 +99,8 @@ impl Identities {
         }
     }
 
-    /// Records an access change as an event and in the audit log.
+    /// Records an access change, such as a new token or a revocation, as an event and in the audit
+    /// log.
     async fn report(&self, summary: String, caller: Option<&Caller>) {
         let summary = match caller {
             Some(caller) if !caller.reason.is_empty() => {
@@ -126,8 +128,8 @@ fn check_person(name: &str) -> Result<(), Status> {
         .map_err(|_| status::invalid("name", message))
 }
 
-/// Returns the client's identity under each of its names. Empty if the client has no token or
-/// certificate.
+/// Returns the identity of the client that is creating a token, with one entry for each name that
+/// the client is known by. The list is empty if the client presented no token or certificate.
 fn maker<T>(request: &Request<T>) -> Vec<Known> {
     let known = request.extensions().get::<Who>().and_then(Who::known);
     let token = access::bearer(request.metadata().as_ref());

@@ -5,10 +5,10 @@ use tonic::Status;
 
 use crate::status;
 
-/// The default page size.
+/// The number of items in one page of a list, if the client does not ask for a page size.
 const DEFAULT: usize = 100;
 
-/// The maximum page size.
+/// The maximum number of items that a client may request in one page of a list.
 const MAX: u32 = 1000;
 
 /// Validates a requested page size, and returns the default for 0.

@@ -54,8 +54,8 @@ impl Rollouts {
             fields::caller(&asked.actor, &asked.reason, from)?,
         );
         let _turn = plane.rollouts.turn.lock().await;
-        // Continue if the store is unreachable, because this replica's own agents can still apply
-        // the change.
+        // Fetch the latest rollout state from the store. Continue even if the store is unreachable,
+        // because this replica's own agents can still apply the operator's change.
         let is_shared = journal::catch_up(plane).await;
         let rollout = rollouts::open(plane)
             .into_iter()

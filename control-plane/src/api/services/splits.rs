@@ -1,4 +1,5 @@
-//! `SplitService`: lists splits, rolls them back and resumes them.
+//! Implements `SplitService`, which lists traffic splits, rolls them back and resumes them. A split
+//! sends a share of a service's requests to another target.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -48,8 +49,8 @@ impl SplitService for Splits {
 }
 
 impl Splits {
-    /// Checks that the client may change the splits that `name` selects. A split belongs to the
-    /// service whose routes define it.
+    /// Checks that the client may change every traffic split whose service or target is `name`.
+    /// Permission depends on the owner of the service whose routes define the split.
     fn check_owns(&self, from: &fields::Origin, name: &str) -> Result<(), Status> {
         let mut meant = splits::all(&self.0)
             .into_iter()
@@ -57,8 +58,8 @@ impl Splits {
         meant.try_for_each(|(_, split)| from.check_owns(&self.0, &split.service))
     }
 
-    /// Rolls back or resumes the splits whose service or target is `name`. Splits that are already
-    /// in that state are left unchanged.
+    /// Rolls back the traffic splits whose service or target is `name`, or resumes them if
+    /// `rolled_back` is false. Splits that are already in the requested state are left unchanged.
     async fn change(
         &self,
         name: &str,
@@ -106,7 +107,8 @@ impl Splits {
             fields::audit(call, &format!("{} to {}", name.0, name.1), caller);
             splits::report(plane, name, split, Some(caller)).await;
         }
-        // If this exchange fails, the next one stores the changes.
+        // Write the changed splits to the store now. A failure is ignored, because the next sync
+        // with the store writes them.
         let _ = journal::exchange(plane).await;
         Ok(meant.into_iter().map(|(_, split)| split).collect())
     }

@@ -5,8 +5,9 @@ use breaker_core::{BackendName, Timestamp};
 
 use crate::{config::Fleet, plane::Plane};
 
-/// Returns the spare capacity of the service's other regions beyond their own traffic, in requests
-/// per second. It is infinite if a region's capacity is unknown.
+/// Returns how many requests per second the service's other regions could take over from the
+/// backend `name`, on top of their own traffic. The result is infinite if a region's capacity is
+/// unknown.
 pub fn room(plane: &Plane, fleet: &Fleet, name: &BackendName, now: Timestamp) -> f64 {
     let Some(service) = fleet.config.services.get(name.service()) else {
         return 0.0;
@@ -38,8 +39,9 @@ pub fn room(plane: &Plane, fleet: &Fleet, name: &BackendName, now: Timestamp) ->
     rooms.sum()
 }
 
-/// Returns one region's spare capacity in requests per second. `fills` is the rate up to which the
-/// region may be filled.
+/// Returns one region's spare capacity in requests per second. `fills` is the highest rate that
+/// failover may fill the region to, `admission` is the share of requests that its breaker admits,
+/// and `load` is its own traffic.
 fn room_in(fills: Option<f64>, admission: f64, load: f64) -> f64 {
     match fills {
         _ if admission <= 0.0 => 0.0,

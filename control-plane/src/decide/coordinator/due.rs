@@ -10,27 +10,29 @@ use tokio::time::Instant;
 
 use super::{CALM, HOT, SPACING};
 
-/// Entries that are due within this time are taken early, so that they share one call to the store
-/// with those that are due now.
+/// Backends or services that will be due within this time are evaluated early, so that they share
+/// one store call with those that are due now.
 const NEARLY: Duration = Duration::from_millis(2);
 
-/// The minimum interval between evaluations, as a multiple of the time that one takes. With 3,
-/// evaluations use at most a third of the time.
+/// The minimum interval between evaluations, as a multiple of the duration of an evaluation. A
+/// value of 3 limits evaluations to a third of the coordinator's time.
 const SHARE: u32 = 3;
 
-/// The maximum number of times per [`CALM`] period that one backend or service may be evaluated
-/// without waiting for the minimum interval between evaluations. See [`Due::hurry`].
+/// How many times per [`CALM`] period a backend or service may skip the minimum interval between
+/// evaluations. [`Due::hurry`] skips the interval when a breaker is about to open.
 const HURRIED: u8 = 16;
 
 /// A schedule of backend or service names, ordered by when each must next be evaluated.
 #[derive(Debug)]
 pub(super) struct Due<Name> {
     entries: BTreeMap<Name, Entry>,
-    /// The scheduled names, earliest first.
+    /// The scheduled backends or services, each with the time of its next evaluation, earliest
+    /// first.
     order: BTreeSet<(Instant, Name)>,
-    /// The scheduled names that are urgent, because an event made them due.
+    /// The scheduled backends or services that are evaluated first, because an event rather than a
+    /// timer made them due.
     urged: BTreeSet<Name>,
-    /// The minimum time between two evaluations of the same name.
+    /// The minimum time between two evaluations of the same backend or service.
     spacing: Duration,
 }
 
@@ -38,8 +40,8 @@ pub(super) struct Due<Name> {
 struct Entry {
     due: Option<Instant>,
     looked: Option<Instant>,
-    /// The start of the current rate-limiting period, and the number of evaluations in it that did
-    /// not wait for the minimum interval.
+    /// Limits how often this entry may skip the minimum interval between evaluations. Holds the
+    /// start of the current counting period, and the number of skips since then.
     hurried: Option<(Instant, u8)>,
 }
 
@@ -55,20 +57,22 @@ impl<Name> Default for Due<Name> {
 }
 
 impl<Name: Ord + Clone> Due<Name> {
-    /// Sets the spacing to `took` × [`SHARE`], but at least [`SPACING`]. Slow evaluations then
-    /// still leave time for other work.
+    /// Sets the minimum interval between evaluations to [`SHARE`] times `took`, the duration of the
+    /// last evaluations, but to at least [`SPACING`]. Slow evaluations then still leave time for
+    /// other work.
     pub(super) fn space(&mut self, took: Duration) {
         self.spacing = (took * SHARE).clamp(SPACING, HOT);
     }
 
-    /// Marks `name` as urgent and schedules it now, subject to the minimum spacing.
+    /// Marks the backend or service `name` as urgent, and schedules its evaluation as soon as the
+    /// minimum interval between evaluations allows.
     pub(super) fn urge(&mut self, name: Name, now: Instant) {
         self.urged.insert(name.clone());
         self.at(name, now);
     }
 
-    /// Lets the next evaluation of `name` run without waiting for the minimum interval, because the
-    /// next report may open its breaker.
+    /// Lets the next evaluation of the backend `name` skip the minimum interval between
+    /// evaluations. Used when the next report from an agent may open the backend's breaker.
     pub(super) fn hurry(&mut self, name: &Name, now: Instant) {
         let Some(entry) = self.entries.get_mut(name) else {
             return;
@@ -81,7 +85,8 @@ impl<Name: Ord + Clone> Due<Name> {
         }
     }
 
-    /// Schedules `name` for `at`, unless it is already due earlier.
+    /// Schedules an evaluation of the backend or service `name` for the time `at`, unless one is
+    /// already scheduled earlier.
     pub(super) fn at(&mut self, name: Name, at: Instant) {
         let entry = self.entries.entry(name.clone()).or_default();
         let spaced = match entry.looked {
@@ -97,14 +102,14 @@ impl<Name: Ord + Clone> Due<Name> {
         self.order.insert((spaced, name));
     }
 
-    /// Returns when the earliest entry is due.
+    /// Returns the time of the earliest scheduled evaluation.
     pub(super) fn next(&self) -> Option<Instant> {
         self.order.first().map(|(at, _)| *at)
     }
 
-    /// Removes and returns up to `limit` names that are due or nearly due, earliest first. If some
-    /// of them are urgent, only the urgent ones are returned. Once any name is overdue by [`HOT`],
-    /// urgency is ignored, so that no name starves.
+    /// Removes and returns up to `limit` backends or services that are due or nearly due for
+    /// evaluation, earliest first. If some are urgent, only those are returned. Urgency is ignored
+    /// once any entry is overdue by [`HOT`], so that no entry starves.
     pub(super) fn take(&mut self, now: Instant, limit: usize) -> Vec<Name> {
         let due = self.order.iter().take_while(|(at, _)| *at <= now + NEARLY);
         let due = due.map(|(_, name)| name);
@@ -132,8 +137,9 @@ impl<Name: Ord + Clone> Due<Name> {
         }
     }
 
-    /// Takes `name` early, so that it is evaluated together with others. Returns false if it is
-    /// unknown or was evaluated less than `spacing` ago.
+    /// Removes the service `name` from the schedule before it is due, so that it can be evaluated
+    /// together with one of its backends. Does nothing and returns false if the service is unknown
+    /// or was evaluated less than `spacing` ago.
     pub(super) fn take_along(&mut self, name: &Name, spacing: Duration, now: Instant) -> bool {
         let Some(entry) = self.entries.get(name) else {
             return false;
@@ -145,8 +151,8 @@ impl<Name: Ord + Clone> Due<Name> {
         true
     }
 
-    /// Removes the names for which `keep` returns false. This bounds the schedule, because an
-    /// agent's trial result can name any backend.
+    /// Removes the backends or services for which `keep` returns false. Without this, the schedule
+    /// could grow without limit, because an agent's trial result can name any backend.
     pub(super) fn retain(&mut self, keep: impl Fn(&Name) -> bool) {
         self.entries.retain(|name, _| keep(name));
         self.urged.retain(&keep);

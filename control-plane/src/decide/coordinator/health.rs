@@ -16,7 +16,7 @@ use crate::{
     store::{BackendState, EndpointView, ReplicaId, ReplicaView},
 };
 
-/// A backend's unhealthy endpoints, and where each is unhealthy.
+/// Maps each unhealthy endpoint of a backend to the POPs from which its health checks fail.
 pub(super) type EndpointHealth = BTreeMap<String, Unhealthy>;
 
 impl Coordinator {
@@ -47,7 +47,7 @@ impl Coordinator {
             return;
         }
         // Update the API's cache (the board) before notifying agents, so that the API never shows
-        // older state than they have.
+        // older endpoint health than the agents have.
         self.plane.board.show_figures(name, figures);
         self.plane
             .table
@@ -68,9 +68,9 @@ impl Coordinator {
         }
     }
 
-    /// Returns whether this replica should write the event for a change in an endpoint's health.
-    /// Every replica sees the change, but only one must write it. Of the replicas whose agents
-    /// check the endpoint, the one whose name sorts first does.
+    /// Returns whether this replica should record the event for a change in an endpoint's health.
+    /// Every replica sees the change, so one is chosen to avoid duplicates: the replica whose name
+    /// sorts first among those whose agents check the endpoint.
     fn writes_event(&self, state: &BackendState, endpoint: &str) -> bool {
         let probes = |view: &ReplicaView| view.endpoints.iter().any(|v| v.endpoint == endpoint);
         let memory = self.memory.get(&state.name);
@@ -88,14 +88,15 @@ impl Coordinator {
                 .into_iter()
                 .map(|(name, _)| name)
         };
-        // If no agent checks the endpoint any more, fall back to the first live replica.
+        // If no agent checks the endpoint any more, the event is recorded by the running replica
+        // whose name sorts first.
         let first: Option<ReplicaId> = probing.min().cloned().or_else(|| live().min());
         first.is_none_or(|first| first == self.plane.name)
     }
 }
 
-/// Returns whether every endpoint of a backend fails its health checks, at `pop` or, for `None`,
-/// everywhere.
+/// Returns whether every endpoint of a backend fails its health checks from `pop`, or from all POPs
+/// if `pop` is `None`.
 pub(super) fn is_all_unhealthy(
     fleet: &Fleet,
     name: &BackendName,

@@ -83,16 +83,16 @@ impl Coordinator {
                     look.applied(&step);
                     report_suppressed(plane, &record, recent, &step.happenings, now).await;
                 }
-                // `record` now holds the other replica's state, on which the controller decides
-                // again.
+                // Another replica committed first. `record` now holds that replica's breaker state,
+                // and the next iteration decides again on that basis.
                 Attempt::Lost => {}
             }
             now = plane.clock.now();
         }
         let conclusion = look.finish(&record.breaker, now);
 
-        // The queue is measured only from this replica's agents, so scale it up to the whole
-        // fleet's demand.
+        // The backend's request queue is measured only from this replica's agents, so scale the
+        // measurement up to the whole fleet's demand.
         let own_demand = memory.view.as_ref().map_or(0, |own| own.demand_milli);
         let factor = figures.demand_milli.max(1) as f64 / own_demand.max(1) as f64;
         memory.queue = memory.controller.queue().times(factor);
@@ -175,13 +175,15 @@ fn send_lease(plane: &Plane, name: &BackendName, lease: &TrialLease) {
     let session = plane.agents.get(&lease.agent);
     let sent = session.is_some_and(|s| s.grants.try_send(grant).is_ok());
     if !sent {
-        // The lease will expire, and another agent then gets one.
+        // No retry is needed, because the undelivered trial lease (permission to send a trial
+        // request) expires, and another agent then gets a new one.
         tracing::warn!(agent = %lease.agent, backend = %name, "could not deliver a trial lease to its agent");
     }
 }
 
-/// Records an event when the breaker met the conditions to open but was kept from doing so. That
-/// changes no state, so the event is not part of a commit.
+/// Records an event when a breaker met the conditions to open but was kept from opening. The event
+/// is written separately, because the breaker's state did not change and so there is no commit to
+/// carry it.
 async fn report_suppressed(
     plane: &Plane,
     record: &BackendRecord,
@@ -199,8 +201,8 @@ async fn report_suppressed(
     plane.append(record.name.clone(), news).await;
 }
 
-/// Writes events about agents whose failures no other agent confirms, while the backend admits
-/// requests.
+/// Records an event for each agent that reports failures of a backend which no other agent
+/// confirms. This is done only while the backend's breaker is closed.
 async fn report_suspects(
     plane: &Plane,
     record: &BackendRecord,
@@ -212,7 +214,8 @@ async fn report_suspects(
         return;
     }
     let mut new = recent.new_suspects(evidence, now);
-    // Each replica records events only about its own agents.
+    // Keep only the agents that are connected to this replica, because the other replicas record
+    // the events about their own agents.
     new.retain(|suspect| plane.agents.get(&suspect.agent).is_some());
     if new.is_empty() {
         return;

@@ -11,11 +11,12 @@ use fleet_config::Endpoint;
 use super::health::EndpointHealth;
 use crate::{config::Fleet, store::ReplicaView};
 
-/// An agent whose failures no other agent confirms is reported in an event once. It is reported
-/// again only after it has gone this long without such failures.
+/// How long an agent must go without unconfirmed failures (failures that no other agent sees)
+/// before new ones cause another event about that agent.
 const SUSPECT_AGAIN: Duration = Duration::from_secs(60);
 
-/// The time allowed for reports from distant POPs to confirm an agent's failures.
+/// How long to wait for other agents, including those in distant POPs, to confirm an agent's
+/// failures before an event reports the failures as unconfirmed.
 const CONFIRMED_WITHIN: Duration = Duration::from_secs(2);
 
 /// The minimum time between two events saying that a backend's breaker was kept from opening.
@@ -33,10 +34,12 @@ pub(super) struct BackendMemory {
     /// The unhealthy endpoints as last sent to agents, or `None` before the first health check
     /// results.
     pub(super) health: Option<EndpointHealth>,
-    /// The newest epoch in which the backend's record was seen.
+    /// The newest store epoch seen in the backend's record. An increase shows that the store has
+    /// lost data and started a new history.
     pub(super) epoch: u64,
     pub(super) recent_events: RecentEvents,
-    /// The backend's configured endpoints at the last evaluation.
+    /// The backend's configured endpoints at the last evaluation, kept to detect when a new fleet
+    /// file replaces them.
     endpoints: Vec<Endpoint>,
 }
 
@@ -56,19 +59,21 @@ impl BackendMemory {
     }
 }
 
-/// Tracks events that are recorded without a commit, so that they are not repeated at every
-/// evaluation.
+/// Remembers a backend's recent events that involved no state change, so that they are not recorded
+/// again at every evaluation.
 #[derive(Debug, Default)]
 pub(super) struct RecentEvents {
-    /// For each agent with unconfirmed failures: when they were first seen (`None` once reported),
-    /// and when they were last seen.
+    /// The agents that report failures which no other agent confirms. Each has two times: when the
+    /// failures were first seen (`None` once an event has been recorded), and when they were last
+    /// seen.
     suspects: BTreeMap<AgentId, (Option<Timestamp>, Timestamp)>,
     shadowed: Option<Timestamp>,
 }
 
 impl RecentEvents {
-    /// Returns the agents with unconfirmed failures that have no event yet, once other agents have
-    /// had time to confirm them.
+    /// Returns the agents that should now be reported in an event, because no other agent has
+    /// confirmed their failures within the time allowed. Agents that have already been reported are
+    /// left out.
     pub(super) fn new_suspects<'a>(
         &mut self,
         evidence: &'a Evidence,

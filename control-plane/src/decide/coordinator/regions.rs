@@ -12,7 +12,7 @@ use fleet_config::{Backend, Service};
 use super::{Coordinator, health::is_all_unhealthy, policy};
 use crate::config::Fleet;
 
-/// The state of the other regions of a backend's service.
+/// A summary of whether a service's other regions could take over one backend's traffic.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Others {
     /// Whether the other regions lack the capacity to take over the backend's traffic.
@@ -21,7 +21,8 @@ pub(super) struct Others {
 }
 
 impl Coordinator {
-    /// Summarises the other regions of a backend's service, as of their last evaluations.
+    /// Summarises whether the service's other regions could take over the traffic of the backend
+    /// `name`, based on their last evaluations.
     pub(super) fn others(&self, fleet: &Fleet, name: &BackendName, breaker: &Breaker) -> Others {
         let service = fleet.config.backend(name).map(|(service, _)| service);
         let regions = service.iter().flat_map(|service| service.backends.values());
@@ -90,8 +91,9 @@ impl Coordinator {
         }
     }
 
-    /// Adds the other regions' spare capacity to `elsewhere`. A region counts only if it admits all
-    /// requests, and if every agent that uses this backend can fail over to it.
+    /// Adds up the spare capacity that the service's other regions have for the traffic of the
+    /// backend `name`, and stores it in `elsewhere`. A region counts only if it admits all requests
+    /// and every agent that uses the backend can fail over to that region.
     fn find_room(
         &self,
         fleet: &Fleet,
@@ -127,8 +129,8 @@ impl Coordinator {
         self.memory.get(name).map(|m| m.queue).unwrap_or_default()
     }
 
-    /// Returns a backend's availability as of its last evaluation. A backend that has not been
-    /// evaluated yet counts as healthy.
+    /// Returns how far a backend can take requests, judging by its breaker, drain and health checks
+    /// at its last evaluation. A backend that has not been evaluated yet counts as healthy.
     fn availability(&self, fleet: &Fleet, name: &BackendName) -> Availability {
         let (board, now) = (&self.plane.board, self.plane.clock.now());
         let judged = board.get(name).map(|seen| {

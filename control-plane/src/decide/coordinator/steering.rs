@@ -27,24 +27,26 @@ use crate::{
 };
 use regions::Regions;
 
-/// The threshold for the relative change in a service's demand between two evaluations. After a
-/// larger change, the service is evaluated at the fast interval.
+/// The largest relative change in a service's demand between two evaluations that still counts as
+/// steady. After a larger change, the service is evaluated more often.
 const STEADY: f64 = 0.2;
 
-/// The minimum share of requests that a group of POPs must send to its first-choice region. Below
-/// this, the group counts as failed over.
+/// POPs count as having failed over if the plan sends less than this share of their requests to
+/// their first-choice region.
 const HOME: f64 = 0.99;
 
 /// The coordinator's state for one service between evaluations.
 #[derive(Debug)]
 pub(super) struct ServiceSteering {
-    /// The service's record, as last read from the store.
+    /// The service's failover state and its version, as last read from the store.
     known: KnownService,
     /// The other replicas' statistics for the service, summed.
     others: ServiceView,
-    /// The version of each region's breaker that the last plan was based on.
+    /// The version of each region's breaker when the failover plan was last computed. A different
+    /// version means that the plan must be recomputed.
     breakers: BTreeMap<RegionName, Version>,
-    /// The learned capacities of the regions that have no configured capacity.
+    /// The capacity of each region that has none configured, as estimated from the traffic that the
+    /// region has served.
     capacities: BTreeMap<RegionName, LearnedCapacity>,
     /// The service's demand at the last evaluation, in requests per second.
     demand: f64,
@@ -63,7 +65,8 @@ impl Coordinator {
         views
     }
 
-    /// Updates a service's record, quotas and other replicas' statistics from the store's response.
+    /// Updates this replica's copy of a service's failover state, its quotas and the other
+    /// replicas' statistics for it, from the store's response.
     pub(super) fn update_service(&mut self, state: ServiceState, fleet: &Fleet) {
         let Some(service) = fleet.config.services.get(&state.name) else {
             return;
@@ -99,8 +102,8 @@ impl Coordinator {
         }
     }
 
-    /// Returns the backend's service if the breaker has changed since that service's plan was
-    /// computed.
+    /// Returns the backend's service if its failover plan must be recomputed, because the backend's
+    /// breaker has changed since the plan was made.
     pub(super) fn unsettled(&self, backend: &BackendName) -> Option<ServiceName> {
         let (name, held) = self.services.get_key_value(backend.service())?;
         let seen = self.plane.board.get(backend)?;
@@ -116,18 +119,21 @@ impl Coordinator {
         backends.any(|backend| self.queue(&backend.name).is_full)
     }
 
-    /// Evaluates one service and commits its plan. Returns the time until its next evaluation.
+    /// Evaluates one service and commits its failover plan. Returns the time until the service's
+    /// next evaluation.
     pub(super) async fn steer(
         &mut self,
         name: &ServiceName,
         fleet: &Fleet,
     ) -> Result<Duration, StoreError> {
-        // Wait for agents to reconnect. After the store has lost its data, they may bring drains
-        // that the first plan must respect.
+        // Compute no failover plan until agents have had time to reconnect at start-up. If the
+        // store has lost its data, the agents may hand back drains that the first plan must
+        // respect.
         if !*self.plane.settled.borrow() {
             return Ok(HOT);
         }
-        // Do not plan while any of the service's breakers is unreadable.
+        // Compute no failover plan while the stored breaker state of any of the service's backends
+        // cannot be read.
         if self
             .unread
             .iter()
@@ -147,8 +153,9 @@ impl Coordinator {
         let figures: ServiceView = own.into_iter().chain([held.others.clone()]).sum();
         plane.board.services.show_figures(name, figures.clone());
         let mut settings = config::settings(service);
-        // Fail back immediately if a region is overloaded, or if the store was unreachable and
-        // agents may have failed back by themselves.
+        // Return failed-over traffic to its own region at once, rather than gradually, if any
+        // region is overloaded. Do the same just after a store outage, because agents may already
+        // have moved the traffic back by themselves.
         if (is_full || plane.store_has_just_returned())
             && settings.failback_per_second == SteeringSettings::default().failback_per_second
         {
@@ -162,9 +169,9 @@ impl Coordinator {
         let observed = Observed {
             regions: regions.inputs(),
             demand: of_orders(fleet, name, &figures),
-            // Only the replica whose name sorts first commits the capacities that it has learned
-            // from traffic. Each replica has observed a different period, so they would otherwise
-            // keep overwriting each other's values.
+            // Only the replica whose name sorts first commits the region capacities that it has
+            // learned from traffic. Each replica has observed a different period, so several
+            // replicas would keep overwriting each other's values.
             learned: match plane.peers.is_first(&plane.name) {
                 true => held.learned(),
                 false => BTreeMap::new(),
@@ -220,8 +227,8 @@ impl ServiceSteering {
         }
     }
 
-    /// Computes and commits the service's next state. Returns `None` if every attempt lost a race
-    /// to another replica.
+    /// Computes the service's next failover state and commits it to the store. Returns `None` if
+    /// another replica committed first on every attempt.
     async fn decide(
         &mut self,
         plane: &Plane,
@@ -243,7 +250,8 @@ impl ServiceSteering {
         Ok(None)
     }
 
-    /// Clears the drains and stops the drill of regions that are no longer configured.
+    /// Cleans up after regions that have been removed from the service's configuration: clears
+    /// their drains, and stops a failover drill that targets one of them.
     async fn forget_gone_regions(
         &mut self,
         plane: &Plane,
@@ -259,7 +267,8 @@ impl ServiceSteering {
         for region in gone.cloned().collect::<Vec<_>>() {
             let input = SteeringInput::Drain(region, None);
             let now = plane.clock.now();
-            // If this commit loses a race, the next evaluation tries again.
+            // If another replica commits first, the drain is cleared at the service's next
+            // evaluation instead.
             self.known
                 .attempt(plane, settings, input, now, None)
                 .await?;
@@ -297,8 +306,9 @@ impl ServiceSteering {
             .collect()
     }
 
-    /// Returns whether the plan keeps some traffic from its first-choice region. Other regions are
-    /// then closer to capacity or requests are being shed, so demand must be tracked closely.
+    /// Returns whether the failover plan sends some traffic away from its first-choice region, or
+    /// sheds it. Demand must then be tracked closely, because other regions are closer to their
+    /// capacity or requests are being rejected.
     fn away_from_home(&self) -> bool {
         let plan = self.known.steering.plan.iter();
         let mut origins = plan.flat_map(|plan| plan.origins.values());
@@ -337,9 +347,9 @@ fn cut_off(
             let demand = wants.clone().map(|c| c.demand).sum::<f64>();
             let shut_out = wants.filter(|c| shut(&c.pop)).map(|c| c.demand);
             let by_demand = shut_out.sum::<f64>() / demand.max(1e-9);
-            // The demand-based estimate may be too low, because it covers only a truncated list of
-            // agents. So also compute the share of agents that are cut off, and use the larger
-            // value.
+            // Take the larger of two estimates of the traffic from POPs that cannot use this
+            // region: their share of the demand, and their share of the agents. The first alone may
+            // be too low, because it is computed from a truncated list of agents.
             let part = by_demand.max(population.share(of_order, shut));
             if part > 0.0 {
                 shares.insert(order, part.min(1.0));
@@ -376,8 +386,9 @@ fn own_view(plane: &Plane, name: &ServiceName, fleet: &Fleet) -> Option<ServiceV
     }
 }
 
-/// Returns the demand for each region order in the current configuration. Orders from other
-/// revisions are left out, because their regions may no longer exist.
+/// Returns a service's demand, grouped by the order in which the sending POPs prefer its regions.
+/// Orders that are not in the current configuration are left out, because their regions may no
+/// longer exist.
 fn of_orders(
     fleet: &Fleet,
     name: &ServiceName,

@@ -26,8 +26,8 @@ pub(super) struct Population {
 }
 
 impl Population {
-    /// Returns the share of the agents in the POPs selected by `of` that are also in the POPs
-    /// selected by `which`.
+    /// Returns the share, from 0 to 1, of a group of agents that are in a POP for which `which`
+    /// returns true. The group consists of the agents in all POPs for which `of` returns true.
     pub(super) fn share(&self, of: impl Fn(&PopId) -> bool, which: impl Fn(&PopId) -> bool) -> f64 {
         let all = self.pops.iter().filter(|(pop, _)| of(pop));
         let (part, all) = all.fold((0, 0), |(part, all), (pop, agents)| {
@@ -52,7 +52,8 @@ impl Coordinator {
     }
 }
 
-/// The context that the controller queries while it evaluates one backend.
+/// Answers the breaker controller's questions about the rest of the fleet, such as other backends,
+/// agents and health checks, while the controller evaluates one backend.
 pub(super) struct BackendSurroundings<'a> {
     pub(super) plane: &'a Plane,
     pub(super) fleet: &'a Fleet,

@@ -31,9 +31,9 @@ const GROWS: f64 = 1.1;
 /// The factor by which one agent's demand may exceed the average demand of the other agents.
 const BUSY: f64 = 2.0;
 
-/// The cap on the margin for random variation, in requests. Small counts vary a lot, so an agent
-/// may report three standard deviations more than its limit, but never more than this many extra
-/// requests.
+/// The maximum number of extra requests that an agent may report above its plausible demand, to
+/// allow for random variation. Small counts vary a lot, so the allowance is three standard
+/// deviations, up to this maximum.
 const BY_CHANCE: f64 = 12.0;
 
 /// A service's demand and capacity across all replicas, in requests per second.
@@ -49,14 +49,15 @@ pub struct Known {
     pub agents: u32,
 }
 
-/// The average demand of about the last minute.
+/// A service's moving average of demand over about the last minute, in requests per second, and
+/// when it was last updated.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct RecentDemand(Option<(f64, Timestamp)>);
 
 impl RecentDemand {
-    /// Updates the moving average with the current demand and returns it. The average starts from
-    /// the failover plan's demand if that is higher, because the plan survives a restart of the
-    /// replica.
+    /// Updates the moving average of a service's demand, and returns the new average. The first
+    /// value is the current demand, or the demand that the failover plan was made for if that is
+    /// higher. The plan is used because it survives a restart of the replica.
     pub(super) fn follow(&mut self, known: &Known, now: Timestamp) -> f64 {
         let (before, at) = self.0.unwrap_or((known.planned.max(known.wanted), now));
         let weight = 1.0 - (-now.since(at).as_secs_f64() / LATELY.as_secs_f64()).exp();
@@ -66,8 +67,9 @@ impl RecentDemand {
     }
 }
 
-/// Returns the highest demand to accept from one agent. `own` is the agent's contribution to
-/// `known.wanted` at the last evaluation, and `lately` is the service's recent average demand.
+/// Returns the highest demand, in requests per second, that is plausible for one agent to report.
+/// `own` is the agent's part of `known.wanted` at the last evaluation, and `lately` is the
+/// service's recent average demand.
 pub(super) fn believed(known: &Known, lately: f64, own: f64) -> f64 {
     let others = (known.wanted - own).max(0.0);
     if others <= 0.0 {

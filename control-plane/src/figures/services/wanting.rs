@@ -8,15 +8,16 @@ use indexmap::IndexMap;
 
 use super::CALM_REPORT;
 
-/// How late a steady-state report may arrive and still count as on time.
+/// How late an agent's regular once-per-second report may arrive and still count as on time.
 const LATE: Duration = Duration::from_millis(100);
 
-/// Reports that arrive within this time of each other are merged, so that an agent needs about a
-/// dozen entries however often it reports.
+/// An agent's reports that arrive within this time of each other are merged into one entry of its
+/// demand history. The history then needs only about a dozen entries, however often the agent
+/// reports.
 const STRETCH: Duration = Duration::from_millis(250);
 
-/// The weight given to earlier reports in the moving average of demand that was discarded as
-/// implausible.
+/// The factor by which earlier reports lose weight with each new report, when computing what
+/// fraction of an agent's demand was discarded as implausible.
 const KEEPS: f64 = 0.9;
 
 /// One agent's demand for one service.
@@ -26,10 +27,11 @@ pub(super) struct Wanting {
     /// The agent's last known index in the map of reporting agents. Caching it avoids hashing the
     /// agent's name on every evaluation.
     pub(super) index: usize,
-    /// The periods of reported demand, oldest first.
+    /// The agent's recent demand for the service, as request counts with the periods in which the
+    /// requests arrived, oldest first.
     pub(super) stretches: VecDeque<Stretch>,
-    /// The last two rates, in requests per second, that were published to other replicas and the
-    /// planner.
+    /// The last two values of this agent's demand, in requests per second, that were passed on to
+    /// other replicas and to the failover planner.
     shown: [f64; 2],
     /// Two exponentially decaying sums: all requests that the agent reported, and those of them
     /// that were discarded as implausible.
@@ -38,7 +40,8 @@ pub(super) struct Wanting {
     is_calm: bool,
 }
 
-/// Demand that was spread evenly over some time.
+/// The requests that an agent reported for one period. They are assumed to have arrived evenly
+/// between `from` and `to`.
 #[derive(Debug)]
 pub(super) struct Stretch {
     from: Timestamp,
@@ -105,7 +108,8 @@ impl Wanting {
             })
     }
 
-    /// Records how many requests a report claimed, and how many of them were accepted.
+    /// Records how many requests an agent's report claimed (`said`), and how many of them were
+    /// accepted as plausible (`believed`).
     pub(super) fn judge(&mut self, said: f64, believed: f64) {
         let (all, cut) = self.doubted;
         self.doubted = (KEEPS * all + said, KEEPS * cut + said - believed);
@@ -117,13 +121,15 @@ impl Wanting {
         self.doubted.1 / self.doubted.0.max(1.0)
     }
 
-    /// Records the rate, in requests per second, that is being published for this agent.
+    /// Remembers this agent's demand, in requests per second, as it is being passed on to other
+    /// replicas and to the failover planner.
     pub(super) fn show(&mut self, rate: f64) {
         self.shown = [self.shown[1], rate];
     }
 
-    /// Returns a lower bound on this agent's contribution to the demand that the planner last saw.
-    /// The planner may have seen either of the last two published rates.
+    /// Returns a lower bound on this agent's part of the demand that the failover planner last saw.
+    /// This is the smaller of the agent's last two published rates, because the planner may have
+    /// seen either one.
     pub(super) fn shown(&self) -> f64 {
         self.shown[0].min(self.shown[1])
     }
@@ -144,8 +150,9 @@ pub(super) fn scaled(rates: ByPriority, by: f64) -> ByPriority {
     ByPriority(rates.0.map(|rate| rate * by))
 }
 
-/// Appends an entry, growing the buffer by only one element. There is a buffer for every agent and
-/// service, and most hold just one or two entries.
+/// Appends an entry to `ring`, growing its capacity by only one element rather than doubling it.
+/// This saves memory, because there is a buffer for every agent and service, and most hold just one
+/// or two entries.
 fn push<T>(ring: &mut VecDeque<T>, second: T) {
     if ring.len() == ring.capacity() {
         ring.reserve_exact(1);

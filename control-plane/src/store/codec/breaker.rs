@@ -12,7 +12,8 @@ use rampmeter_api::store::{self as stored, circuit::State};
 use super::{Decoded, Unreadable, finite, millis, mix, parse, range, read_mix};
 use crate::store::Record;
 
-/// Encodes a backend's record. The version is left out because the store keeps it separately.
+/// Encodes a backend's breaker record for the store. The record's version is left out because the
+/// store keeps it separately.
 pub(in crate::store) fn encode_record(record: &Record) -> Vec<u8> {
     let breaker = &record.breaker;
     let pops = breaker.pops.iter().map(|(pop, c)| stored::PopCircuit {
@@ -151,7 +152,7 @@ fn read_circuit(circuit: Option<stored::Circuit>) -> Decoded<Circuit> {
 
 fn read_ramp(ramp: stored::Ramp) -> Decoded<Ramp> {
     Ok(Ramp {
-        from: finite("a ramp's admission", ramp.from)?,
+        from: finite("a recovery ramp's admitted share", ramp.from)?,
         from_at: Timestamp::from_millis(ramp.from_ms),
         duration: Duration::from_millis(ramp.duration_ms),
     })
@@ -168,10 +169,10 @@ fn throttle(throttle: &Throttle) -> stored::Throttle {
 
 fn read_throttle(throttle: stored::Throttle) -> Decoded<Throttle> {
     Ok(Throttle {
-        admission: share("a throttle's admission", throttle.admission)?,
+        admission: share("a throttle's admitted share", throttle.admission)?,
         since: Timestamp::from_millis(throttle.since_ms),
         changed: Timestamp::from_millis(throttle.changed_ms),
-        told: share("a throttle's last reported admission", throttle.told)?,
+        told: share("a throttle's last reported admitted share", throttle.told)?,
     })
 }
 

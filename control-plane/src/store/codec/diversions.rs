@@ -27,8 +27,8 @@ pub(in crate::store) fn decode_diversions(bytes: &[u8]) -> Decoded<Vec<Diversion
     let view = |one: stored::DiversionRegister| {
         Ok(DiversionView {
             backend: BackendName::parse(&one.backend)?,
-            // Map a reason from a later version to `Unspecified`, so that the other entries can
-            // still be read.
+            // Read a reason that only a later software version knows as `Unspecified` instead of
+            // failing, so that the other entries can still be read.
             reason: DiversionReason::try_from(one.reason).unwrap_or_default(),
             pop: PopId::new(&one.pop)?,
             agents: one.agents,

@@ -10,7 +10,8 @@ use super::{
 };
 use crate::store::{CallerView, QuotaView, ServiceView};
 
-/// Encodes a replica's snapshot of a service.
+/// Encodes one replica's statistics for a service (demand and request outcomes), to be shared with
+/// other replicas through the store.
 pub(in crate::store) fn encode_service_view(view: &ServiceView) -> Vec<u8> {
     let origin = |(order, demand): (&RegionOrder, &ByPriority)| stored::OriginRegister {
         order: order.iter().map(|region| region.to_string()).collect(),
@@ -52,7 +53,8 @@ pub(in crate::store) fn encode_service_view(view: &ServiceView) -> Vec<u8> {
     .encode_to_vec()
 }
 
-/// Decodes a replica's snapshot of a service.
+/// Decodes the statistics for a service (demand and request outcomes) that one replica wrote to the
+/// store.
 pub(in crate::store) fn decode_service_view(bytes: &[u8]) -> Decoded<ServiceView> {
     let register: stored::ServiceRegister = parse("service snapshot", bytes)?;
     let origin = |origin: &stored::OriginRegister| -> Decoded<_> {
@@ -107,7 +109,8 @@ pub(in crate::store) fn decode_service_view(bytes: &[u8]) -> Decoded<ServiceView
     })
 }
 
-/// Converts a rate to thousandths. NaN becomes 0.
+/// Converts a rate to a whole number of thousandths for storage, so that 1.5 becomes 1500. NaN
+/// becomes 0.
 fn milli(rate: f64) -> u64 {
     whole(rate * 1_000.0)
 }

@@ -11,7 +11,8 @@ use rampmeter_api::{convert::steering as wire, store as stored};
 
 use super::{Decoded, finite, mix, parse, range, read_mix};
 
-/// Encodes a service's record. The version is left out because the store keeps it separately.
+/// Encodes a service's record (its failover plan, region drains and drill) for the store. The
+/// record's version is left out because the store keeps it separately.
 pub(in crate::store) fn encode_steering(steering: &Steering) -> Vec<u8> {
     let drains = steering.drains.iter();
     let learned = steering.learned.iter();
@@ -110,15 +111,15 @@ fn read_region(figures: stored::RegionFigures) -> Decoded<(RegionName, RegionFig
             .map(|c| finite("a region's capacity", c))
             .transpose()?,
         configured: figures.configured,
-        admission: share("a region's admission", figures.admission)?,
+        admission: share("a region's admitted share", figures.admission)?,
         drained: figures.drained,
         planned: finite("a region's planned rate", figures.planned_rps)?,
     };
     Ok((RegionName::new(&figures.region)?, read))
 }
 
-/// Validates a share and caps it at 1. A value slightly above 1 from rounding must not make the
-/// whole record unreadable.
+/// Checks that a stored fraction is finite and not negative, and caps it at 1. Larger values are
+/// capped rather than rejected, so that a rounding error cannot make the whole record unreadable.
 fn share(what: &'static str, value: f64) -> Decoded<f64> {
     Ok(finite(what, value)?.min(1.0))
 }

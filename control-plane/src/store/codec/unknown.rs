@@ -4,9 +4,10 @@
 
 use prost::Message;
 
-/// Returns the raw bytes of the fields in an encoded `M` that this version does not know. Each
-/// field is decoded on its own, and counts as unknown if the result is an empty message. That test
-/// is reliable because the encoder never writes a known field that has its default value.
+/// Returns the raw bytes of the fields in `stored`, an encoded protobuf message `M`, that this
+/// software version does not know. Each field is decoded on its own, and counts as unknown if the
+/// result is an empty message. A known field never gives that result, because the encoder omits
+/// fields that have their default value.
 pub(in crate::store) fn unknown_fields<M: Message + Default>(mut stored: &[u8]) -> Vec<u8> {
     let mut unknown = Vec::new();
     while let Some(length) = field_length(stored) {

@@ -1,5 +1,5 @@
-//! Encodes and decodes one replica's snapshot of how its agents use resources that the fleet
-//! shares.
+//! Encodes and decodes one replica's record of how much its agents use of the limits that the whole
+//! fleet shares, such as quotas and concurrency limits.
 
 use prost::Message;
 use rampmeter_api::store::UsageRegister;

@@ -1,6 +1,6 @@
-//! Encodes and decodes one replica's snapshot of a backend. Snapshots are written and read several
-//! times per second, so the encoding is compact: time slots are delta-encoded and empty fields take
-//! no space.
+//! Encodes and decodes the snapshot of a backend's statistics that each replica shares through the
+//! store. Snapshots are written and read several times per second, so the encoding is compact: time
+//! slots are delta-encoded and empty fields take no space.
 
 use std::time::Duration;
 
@@ -15,7 +15,8 @@ use rampmeter_api::store as stored;
 use super::{Decoded, by_priority, finite, millis, parse, range, read_by_priority};
 use crate::store::{EndpointView, ReplicaView};
 
-/// Encodes a replica's snapshot of a backend.
+/// Encodes one replica's statistics for a backend, to be shared with other replicas through the
+/// store.
 pub(in crate::store) fn encode_view(view: &ReplicaView) -> Vec<u8> {
     let (deltas, counts) = latency(&view.latency);
     stored::Register {
@@ -49,7 +50,7 @@ pub(in crate::store) fn encode_view(view: &ReplicaView) -> Vec<u8> {
     .encode_to_vec()
 }
 
-/// Decodes a replica's snapshot of a backend.
+/// Decodes the statistics for a backend that one replica wrote to the store.
 pub(in crate::store) fn decode_view(bytes: &[u8]) -> Decoded<ReplicaView> {
     let register: stored::Register = parse("register", bytes)?;
     let pops = register.pops.into_iter().map(read_pop);
@@ -94,7 +95,8 @@ pub(in crate::store) fn decode_view(bytes: &[u8]) -> Decoded<ReplicaView> {
     })
 }
 
-/// Encodes a sparse histogram as two lists: the differences between bucket indices, and the counts.
+/// Encodes a latency histogram, given as (bucket index, count) pairs, as two lists: the first holds
+/// each index's difference from the previous index, and the second holds the counts.
 pub(super) fn latency(sparse: &[(u32, u32)]) -> (Vec<u32>, Vec<u32>) {
     let mut previous = 0;
     let delta = |(bucket, count): &(u32, u32)| {
@@ -197,7 +199,8 @@ fn read_pop(pop: stored::PopRegister) -> Decoded<PopView> {
         worst: pop.worst.into_iter().map(witness).collect::<Decoded<_>>()?,
         heard: Timestamp::from_millis(heard),
         partly_heard: Timestamp::from_millis(pop.partly_heard_ms.unwrap_or(heard)),
-        // This value is not stored. It is filled in later from the agents of all replicas.
+        // The POP's number of connected agents is not stored. It is filled in later from the agent
+        // lists of all replicas.
         connected: 0,
         failures: read_failures(pop.failures),
         accused: pop
@@ -252,8 +255,8 @@ fn read_slots(slots: &[stored::Slot]) -> Decoded<Window> {
     Ok(window)
 }
 
-/// Rejects a count so large that summing it over the time slots of a thousand replicas could
-/// overflow.
+/// Returns a stored request count, or an error if the count is so large that summing it over the
+/// time slots of a thousand replicas could overflow.
 fn plausible(count: u64) -> Decoded<u64> {
     if count <= 1 << 48 {
         return Ok(count);

@@ -17,8 +17,8 @@ const REPLICA: &str = "the server is a read-only replica; connect to its master 
 /// Checks the version, role and eviction policy of a newly connected server. A server that rejects
 /// `INFO` is assumed to be usable.
 pub(super) async fn check(connection: &mut Connection, shown: &str) -> Result<(), StoreError> {
-    // The user may lack permission to query the server's role, so detect a replica by attempting a
-    // write.
+    // Detect a read-only Redis replica by attempting a write, because the Redis user may lack
+    // permission to query the server's role.
     let mut write = redis::cmd("PEXPIRE");
     write.arg(Group::FLEET.key("probe")).arg(1);
     let written: RedisResult<Value> = write.query_async(connection).await;
@@ -26,8 +26,8 @@ pub(super) async fn check(connection: &mut Connection, shown: &str) -> Result<()
         return Err(StoreError::Unavailable(REPLICA.to_owned()));
     }
     if matches!(connection, Connection::Cluster(_)) {
-        // Each cluster node responds separately. Ignore errors, because one hanging node should not
-        // prevent using the others.
+        // Ask every cluster node for its eviction policy. Ignore errors, because one hanging node
+        // should not prevent using the other nodes.
         let nodes: RedisResult<HashMap<String, String>> = redis::cmd("INFO")
             .arg("memory")
             .query_async(connection)

@@ -14,23 +14,26 @@ use redis::{ErrorKind, RedisError, RedisResult, Value, from_redis_value};
 use super::{Group, RedisStore, connection::Connection, link::Link};
 use crate::store::{EventCursor, EventPage, EventQuery, StoreError};
 
-/// The initial and maximum number of events read from a group at once when listing all groups. The
-/// number doubles with each read, so a page from one busy group takes a few round trips, and a page
-/// from all groups costs a few MiB at worst.
+/// The initial and maximum number of events read at once from one key group's Redis stream when
+/// listing the whole fleet's events. The number doubles with each read, so that a page filled by
+/// one busy group takes only a few round trips, while a page drawn from all groups reads a few MiB
+/// at worst.
 const FIRST_READ: usize = 16;
 const MAX_READ: usize = 256;
 
-/// The number of events read at once when listing one backend or service. It is high because the
-/// group's stream also contains the events of other names.
+/// The number of events read from Redis at once when listing the events of one backend or service.
+/// The number is high because the Redis stream also contains the events of other backends and
+/// services, which are filtered out.
 const AT_ONCE_OF_ONE: usize = 1000;
 
-/// The maximum number of groups read concurrently. Redis closes a connection that has
-/// subscriptions, as this one does, if tens of MiB are waiting to be sent on it.
+/// The maximum number of event streams (one per key group) that are read concurrently. The limit is
+/// needed because the connection has pub/sub subscriptions, and Redis closes such a connection if
+/// tens of MiB are waiting to be sent on it.
 const GROUPS_AT_ONCE: usize = 16;
 
 type Entry = (EventCursor, Bytes);
 
-/// A reader over the remaining events of one group, newest first.
+/// Reads the events in one key group's Redis stream that have not been listed yet, newest first.
 struct Tail {
     group: Group,
     buffer: VecDeque<Entry>,
@@ -94,9 +97,10 @@ impl Tail {
         let end = before.map_or_else(
             || "+".to_owned(),
             |at| {
-                // Events with the same stream ID are listed in descending order of key group. In a
-                // group numbered below the cursor's, an event with the cursor's ID has therefore
-                // not been returned yet, so the range must include that ID.
+                // Decide whether to include the event whose stream ID equals that of the page
+                // cursor `at`. Events with equal IDs are listed from the highest key group to the
+                // lowest. If this group is lower than the cursor's group, its event has not been
+                // returned yet and must be included. The prefix "(" excludes the ID.
                 let exclusive = if group.0 < at.group { "" } else { "(" };
                 format!("{exclusive}{}-{}", at.millis, at.sequence)
             },
@@ -146,7 +150,8 @@ impl Tail {
             RedisError::from((kind, "an event's id", id.clone()))
         })?;
         self.end = format!("({id}");
-        // Ignore entries that other programs have written to the stream.
+        // Skip stream entries that do not have the expected fields, because another program must
+        // have written them.
         let [_, about, _, bytes] = &fields[..] else {
             return Ok(());
         };

@@ -3,8 +3,9 @@
 use super::{Group, RedisStore};
 use crate::store::{Identify, Identity, StoreError};
 
-/// How long votes for the fleet identity are kept, in milliseconds, in case their replica exits
-/// before the decision. This is longer than replicas wait for agents.
+/// How long Redis keeps a replica's votes for the fleet identity, in milliseconds. Votes expire in
+/// case the replica exits before the identity is decided. The value is longer than the time that
+/// replicas wait for agents to connect.
 const VOTES_KEPT_MS: u64 = 10_000;
 
 impl RedisStore {

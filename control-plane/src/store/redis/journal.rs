@@ -6,9 +6,9 @@ use crate::store::{
     journal::{MOST, PAGE},
 };
 
-/// Redis counts each replica's journal exchanges, in order to detect lost writes. This is the time,
-/// in seconds, for which the count is kept after the last exchange. If a replica is disconnected
-/// for longer, all journal records are written again.
+/// The lifetime, in seconds, of the Redis counter of a replica's journal exchanges, measured from
+/// the last exchange. The counter is used to detect lost writes. If a replica is disconnected for
+/// longer, the counter expires and all journal records are written again.
 const COUNT_TTL: u64 = 600;
 
 /// A journal entry as Redis returns it: ID, kind and body.

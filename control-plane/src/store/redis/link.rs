@@ -1,10 +1,10 @@
 //! Maintains the connection to Redis, and rebuilds it whenever it becomes unusable.
 //!
-//! The client library's connection manager does not reconnect on `READONLY` (a demoted server) or
-//! when responses stop (a hanging server, or a firewall that dropped its state), yet that is how
-//! failovers appear. A dedicated task therefore owns the connection. Other tasks use the latest
-//! connection without waiting, and report errors to that task. Every reconnection resolves the host
-//! name again.
+//! A Redis failover shows up as a `READONLY` error (a demoted server) or as responses that stop (a
+//! hanging server, or a firewall that dropped its state). The client library's connection manager
+//! reconnects in neither case, so a dedicated task owns the connection instead. Other tasks use the
+//! latest connection without waiting, and report errors to that task. Every reconnection resolves
+//! the host name again.
 
 use std::{
     future::Future,
@@ -50,7 +50,8 @@ const LATE_LIMIT: u32 = 2;
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
 const MAX_PAUSE: Duration = Duration::from_millis(500);
 
-/// How long a connection must have worked for the reconnection delay to be reset.
+/// If a connection to Redis has worked for at least this long before breaking, the reconnection
+/// delay is reset to its initial value.
 const STABLE: Duration = Duration::from_secs(5);
 
 /// The maximum number of queued reports that the connection is broken. A few are enough, because
@@ -76,7 +77,8 @@ struct Built {
     limit: Duration,
 }
 
-/// A report that the connection with this generation number is broken.
+/// A report that a connection to Redis is broken. `generation` numbers the connections, so that a
+/// report about an already replaced connection can be ignored.
 struct Broken {
     generation: u64,
     why: String,
@@ -106,8 +108,9 @@ impl Drop for Link {
 }
 
 impl Link {
-    /// Makes one attempt to connect. If Redis is unreachable, this succeeds and keeps trying in the
-    /// background. If the server responds but is unusable, this returns an error.
+    /// Makes one attempt to connect to Redis, and returns a handle to the connection. If Redis is
+    /// unreachable, the call still succeeds and a background task keeps trying. If the server
+    /// responds but is unusable, the call returns an error.
     pub(super) async fn open(
         target: Target,
         settings: Settings,
@@ -218,7 +221,8 @@ struct Builder {
     /// The timeout for the next connection attempt.
     connect_within: Duration,
     files: Option<Arc<StoreFiles>>,
-    /// The last logged reason why changed certificate files could not be used.
+    /// The last logged reason why changed certificate files could not be used. It is kept so that
+    /// the same error is not logged repeatedly.
     refused_files: Option<String>,
     /// The master's address, as last reported by the sentinels.
     at: Option<Address>,
@@ -282,8 +286,9 @@ impl Builder {
         let Some(files) = &self.files else {
             return std::future::pending().await;
         };
-        // If the changed certificate files did not work, wait longer before trying them again. That
-        // leaves time to query the sentinels between two attempts.
+        // If the changed certificate files failed last time, wait longer before trying them again.
+        // The delay leaves time between two attempts to ask the Redis sentinels whether the master
+        // has moved.
         if self.refused_files.is_some() {
             sleep(STABLE).await;
         }
@@ -376,8 +381,8 @@ impl Builder {
         };
         greeted.await.map_err(explain)?;
         check(&mut connection, &self.shown).await?;
-        // A failure to measure the round trip can be ignored, because the first real call will
-        // report it.
+        // Derive the timeout for calls from the measured round-trip time. A failed measurement can
+        // be ignored, because the first real call will report the error.
         let limit = self
             .timeouts
             .call(connection.round_trip().await.unwrap_or_default());
@@ -423,8 +428,8 @@ impl Builder {
                     client = client.tls(TlsMode::Secure).certs(tls.clone());
                 }
                 let client = client.build().map_err(explain)?;
-                // Allow extra time, because the client connects to all configured hosts and then to
-                // all nodes that they report.
+                // Allow four times the usual connect timeout, because the Redis Cluster client
+                // connects to all configured hosts and then to all nodes that those hosts report.
                 let connecting = timeout(4 * connect, client.get_async_connection());
                 let connected = connecting.await.map_err(|_| {
                     StoreError::Unavailable(
@@ -466,8 +471,8 @@ impl Builder {
                         listener.message(channel, payload);
                     }
                 }
-                // The cluster client has resubscribed after reconnecting, so messages may have been
-                // missed.
+                // The cluster client has resubscribed after reconnecting. Tell the listener,
+                // because pub/sub messages may have been missed in the meantime.
                 PushKind::PSubscribe if is_cluster => listener.connected(),
                 // A cluster connection reconnects automatically, so only a single-server connection
                 // needs rebuilding.
@@ -487,7 +492,8 @@ async fn wait_until_broken(generation: u64, reports: &mut mpsc::Receiver<Broken>
         match reports.recv().await {
             Some(report) if report.generation == generation => return report.why,
             Some(_) => {}
-            // This cannot happen, because the `Builder` itself holds a sender.
+            // The channel never closes, because the `Builder` itself holds a sender, so this arm is
+            // never reached.
             None => std::future::pending().await,
         }
     }
@@ -501,8 +507,9 @@ fn explain(error: RedisError) -> StoreError {
     }
 }
 
-/// Classifies an error from connecting to a Redis Cluster. The client library wraps the node's
-/// response, so permanent errors are recognised by their text.
+/// Classifies an error from connecting to a Redis Cluster as temporary or permanent. Permanent
+/// errors, such as a wrong password, have to be recognised by their text, because the client
+/// library wraps the node's response.
 fn explain_cluster(error: RedisError) -> StoreError {
     const FINAL: [&str; 4] = ["NOAUTH", "WRONGPASS", "NOPERM", "cluster support disabled"];
     match explain(error) {

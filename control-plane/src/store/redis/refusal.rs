@@ -11,7 +11,8 @@ use crate::store::StoreError;
 /// How long to wait for the server's error message, which is sent as soon as the connection opens.
 const SAID_WITHIN: Duration = Duration::from_millis(100);
 
-/// Opens a plain TCP connection, and returns the error that the server sends unprompted, if any.
+/// Finds out why a Redis server closes new connections. Opens a plain TCP connection, and returns
+/// the error that the server sends before receiving any command, if it sends one.
 pub(super) async fn find(server: &ConnectionAddr, within: Duration) -> Option<StoreError> {
     let ConnectionAddr::Tcp(host, port) = server else {
         return None;

@@ -18,8 +18,8 @@ use super::{
 };
 use crate::store::StoreError;
 
-/// The interval at which the sentinels are polled, in case the pub/sub message about a new master
-/// is lost.
+/// The interval at which the sentinels are asked for the master's address, in case the pub/sub
+/// message about a new master is lost.
 const ASK_EVERY: Duration = Duration::from_secs(3);
 
 const SWITCHED: &str = "+switch-master";
@@ -51,8 +51,8 @@ impl Sentinels {
         Self { logins, tls, name }
     }
 
-    /// Returns the master's address according to the sentinels that respond `within` the given
-    /// time, which includes connecting.
+    /// Asks all sentinels for the master's address, and returns the address from the newest
+    /// configuration. Each sentinel has the time `within` to accept the connection and respond.
     pub(super) async fn master(&self, within: Duration) -> Result<Address, StoreError> {
         let asked = self.logins.iter().map(|logins| self.ask(logins, within));
         let mut newest: Option<Named> = None;

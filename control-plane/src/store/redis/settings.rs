@@ -10,12 +10,12 @@ use crate::store::{CALL_LIMIT, StoreFiles, StoreTls};
 const FIRST_CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 const MAX_CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// The timeout for a call, as a multiple of the round-trip time. A large response needs several
-/// round trips, and a lost packet adds more.
+/// The automatic timeout for a Redis call, as a multiple of the round-trip time. The factor is
+/// above 1 because a large response needs several round trips, and a lost packet adds more.
 const ROUND_TRIPS: u32 = 4;
 
-/// The upper limit on the automatic timeout for a call. It must stay below the 3 s after which a
-/// replica's presence record expires.
+/// The upper limit on the automatic timeout for a Redis call. The limit must stay below 3 s,
+/// because the record that marks a control-plane replica as alive expires after that time.
 const LONGEST_CALL: Duration = Duration::from_secs(2);
 
 /// The settings for connecting to Redis that are not part of the URL.
@@ -52,8 +52,9 @@ impl Timeouts {
         self.connect.unwrap_or(FIRST_CONNECT_TIMEOUT)
     }
 
-    /// Returns the timeout for the next connection attempt, given the previous attempt's timeout
-    /// (`limit`), its duration (`took`) and whether it failed.
+    /// Returns the timeout for the next attempt to connect to Redis, given the previous attempt's
+    /// timeout (`limit`), duration (`took`) and outcome. Unless a fixed timeout is configured, the
+    /// timeout doubles after an attempt times out, and shrinks after a fast success.
     pub(super) fn next_connect(self, limit: Duration, took: Duration, failed: bool) -> Duration {
         self.connect.unwrap_or(match failed {
             true if took >= limit => (2 * limit).min(MAX_CONNECT_TIMEOUT),

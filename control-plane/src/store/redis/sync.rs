@@ -1,5 +1,8 @@
-//! Implements a sync with Redis across all key groups. A sync normally takes one round trip, plus a
-//! second one if records that the store has lost must be restored.
+//! Implements a sync with Redis, in which a replica writes its statistics and reads the shared
+//! records and the other replicas' statistics.
+//!
+//! The Redis keys are divided into groups, which are all queried concurrently. A sync normally
+//! takes one round trip, plus a second one if the store has lost records that must be restored.
 
 use std::collections::BTreeMap;
 
@@ -13,16 +16,18 @@ use crate::store::{
     SyncReply, SyncRequest, plausible, subject::Subject,
 };
 
-/// The part of a sync request that goes to one key group.
+/// The part of a sync request that concerns one group of Redis keys, and is sent as one script
+/// call.
 #[derive(Default)]
 struct Ask {
     offers: Vec<OfferedRecord>,
-    /// The backends and services to read, each with the encoded snapshot to write. The bytes are
-    /// empty if there is no snapshot.
+    /// The backends and services to read, each with this replica's encoded statistics to write. The
+    /// bytes are empty if there is nothing to write.
     names: BTreeMap<About, Vec<u8>>,
 }
 
-/// A record that is offered to the store in case the store has lost it.
+/// A copy of a backend's or service's record that is sent to the store, so that the store can
+/// restore the record if it was lost.
 struct OfferedRecord {
     about: About,
     version: Version,
@@ -31,7 +36,7 @@ struct OfferedRecord {
 
 type Asks = BTreeMap<Group, Ask>;
 
-/// The reply of one key group to a sync.
+/// The result of running the sync script on one group of Redis keys.
 struct GroupReply {
     group: Group,
     now: u64,
@@ -39,7 +44,7 @@ struct GroupReply {
     records: Vec<RecordReply>,
 }
 
-/// The reply about one backend or service.
+/// What the sync script returned about one backend or service.
 struct RecordReply {
     about: About,
     /// The version of the stored record, or zero if there is none.
@@ -52,7 +57,7 @@ struct RecordReply {
     registers: Vec<[Vec<u8>; 2]>,
 }
 
-/// A sync reply that is being assembled from the replies of the key groups.
+/// A sync reply that is being assembled from the separate replies for each group of Redis keys.
 #[derive(Default)]
 struct PartialReply {
     now: Timestamp,
@@ -68,10 +73,11 @@ impl RedisStore {
             ..PartialReply::default()
         };
         for (about, version) in request.outdo.iter().filter(|(_, v)| plausible(*v)) {
-            // Force the store into an epoch above the agent's, by acting as if this replica had
-            // seen one. A store that is behind what a replica has seen starts a new, higher epoch.
-            // The agent's own epoch would not be enough, because the agent's revision within it may
-            // be higher than the store's.
+            // An agent holds a record version that the store's versions must overtake. Versions are
+            // ordered by epoch first, so act as if this replica had seen the epoch after the
+            // agent's: a store that is behind what a replica has seen starts a new, higher epoch.
+            // Matching the agent's epoch would not be enough, because the agent's revision within
+            // that epoch may be higher than the store's.
             self.seen().enter(Group::of(about), version.epoch + 1);
         }
         let replies = self.ask(asks(request)).await?;
@@ -91,8 +97,8 @@ impl RedisStore {
         })
     }
 
-    /// Sends the requests to all key groups concurrently, so that they take one round trip
-    /// together.
+    /// Runs the sync script on every group of Redis keys in `asks`. The calls are concurrent, so
+    /// that together they take one round trip.
     async fn ask(&self, asks: Asks) -> Result<Vec<GroupReply>, StoreError> {
         let calls: Vec<_> = asks
             .into_iter()
@@ -149,8 +155,9 @@ impl RedisStore {
         asks
     }
 
-    /// Adds the groups' replies to `found`, and returns the names of records that the store has
-    /// lost. This replica keeps its copy of each until it has been written back.
+    /// Adds the records in `replies` to `found`, and returns the names of the records that the
+    /// store has lost. This replica keeps its cached copy of each lost record until the record has
+    /// been written back.
     fn take_in(&self, replies: Vec<GroupReply>, found: &mut PartialReply) -> Vec<About> {
         let mut wanted = Vec::new();
         for reply in replies {

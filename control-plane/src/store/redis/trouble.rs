@@ -26,7 +26,7 @@ const REFUSALS: [(&str, &str); 3] = [
 pub(super) enum Trouble {
     /// The connection is broken or leads to the wrong server, and must be rebuilt.
     Link(String),
-    /// The call timed out. A single timeout may be transient.
+    /// The call timed out. A single timeout does not prove that the connection is broken.
     Late,
     /// The command failed, but the connection is still usable.
     Command(String),

@@ -29,7 +29,7 @@ pub(super) struct Target {
 /// The role of the hosts listed in the URL.
 #[derive(Clone)]
 pub(super) enum Servers {
-    /// The only host is the Redis server itself.
+    /// The URL names a single host, which is the Redis server itself.
     One,
     /// The hosts are sentinels, which report the master's address.
     Watched(Sentinels),
@@ -92,7 +92,8 @@ fn address(host: String, port: u16, tls: bool) -> ConnectionAddr {
     }
 }
 
-/// Parses a store's URL.
+/// Parses and validates a Redis URL, and combines it with the TLS and sentinel `settings` into the
+/// details needed to connect.
 pub(super) fn parse(url: &str, settings: &Settings) -> Result<Target, OpenError> {
     let Settings { tls, sentinel, .. } = settings;
     let shown = without_password(url);
@@ -253,9 +254,9 @@ fn host_at(host: &str, default: u16, secure: bool) -> Option<ConnectionAddr> {
     Some(address(name.to_owned(), port, secure))
 }
 
-/// Returns the credentials to try at a sentinel. If sentinel credentials are configured, only those
-/// are used. Otherwise the order is: no login, the URL's user and password, then the URL's password
-/// alone.
+/// Returns the credentials to try at a sentinel, in order. If separate sentinel credentials are
+/// configured (`own`), only those are returned. Without them, the order is: no login, the URL's
+/// user and password, then the URL's password alone.
 fn logins(
     info: &ConnectionInfo,
     own: Option<&(Option<String>, String)>,
@@ -299,10 +300,11 @@ fn certificates(tls: &StoreTls) -> TlsCertificates {
 /// Hides the credentials in a URL. Everything before the last `@` is hidden, because a password may
 /// contain any character.
 fn without_password(url: &str) -> String {
-    // Other Redis clients accept the password as a parameter: `?password=…`, or `,password=…` in
-    // Azure's connection strings.
+    // Also hide a password that is given as a parameter, as other Redis clients allow:
+    // `?password=…`, or `,password=…` in Azure's connection strings.
     let parameter = url.to_ascii_lowercase().find("password=");
-    // If an `@` follows, the match may be inside `user:password@`, so hide the whole URL.
+    // If an `@` comes after `password=`, that text may itself be part of the credentials in
+    // `user:password@`, so hide the whole URL.
     if parameter.is_some_and(|at| url[at..].contains('@')) {
         return "***".to_owned();
     }

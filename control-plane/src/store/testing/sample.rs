@@ -1,4 +1,5 @@
-//! Sample records and snapshots, so that the same tests can run on both backends and services.
+//! Sample records and statistics, so that the same store tests can run on both backends and
+//! services.
 
 use std::fmt::Debug;
 
@@ -17,7 +18,8 @@ use crate::store::{
 /// The stored state of one backend or service.
 pub(in crate::store) type State<S> = Current<S, <S as Subject>::Record, <S as Subject>::View>;
 
-/// A kind of name (backend or service) that the contract tests run on.
+/// A backend name or service name for which sample data can be built, so that each store test can
+/// run on both kinds.
 pub(in crate::store) trait Sample:
     Subject<Record: Debug + Sync, View: Debug + PartialEq> + Debug + Sync + 'static
 {
@@ -25,7 +27,8 @@ pub(in crate::store) trait Sample:
     /// Returns a record with the given version, which tests can identify by `mark`.
     fn held(version: Version, mark: u64) -> Self::Record;
     fn mark(record: &Self::Record) -> u64;
-    /// Returns a snapshot that tests can identify by its number of requests.
+    /// Returns sample statistics of one replica, which tests can identify by the number of
+    /// requests.
     fn view(requests: u32) -> Self::View;
 
     fn request(
@@ -42,7 +45,7 @@ pub(in crate::store) trait Sample:
     ) -> Answer<'a, Commit<Self::Record>>;
 }
 
-/// Returns a record identified by `mark` that has no version yet.
+/// Returns a sample record that has no version yet. Tests tell records apart by `mark`.
 pub(in crate::store) fn marked<S: Sample>(mark: u64) -> S::Record {
     S::held(Version::default(), mark)
 }

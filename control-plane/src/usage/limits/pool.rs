@@ -18,24 +18,24 @@ use rampmeter_api::v1;
 
 use crate::{agents::Session, plane::Plane, store::ReplicaId};
 
-/// For this long after a replica starts tracking a backend, it builds the concurrency limit from
-/// the limits that connecting agents already have. This saves a new replica from learning the limit
-/// again.
+/// For this long after a replica starts tracking a backend, the replica sets the backend's
+/// concurrency limit to the sum of the limits that connecting agents already have. This saves a new
+/// replica from learning the limit again.
 const YOUNG: Duration = Duration::from_secs(5);
 
-/// How long an agent's longest response time is remembered. Within this period only a longer one
-/// replaces it, and afterwards any new one does.
+/// How long an agent's longest response time is remembered. Within this period, only a longer
+/// response time replaces the remembered one. After the period, any new response time replaces it.
 const WITNESSED_FOR: Duration = Duration::from_secs(2);
 
 /// How long after its last report an agent still counts as using the backend.
 const USES_FOR: Duration = Duration::from_secs(30);
 
-/// The minimum relative change in any value of an agent's grant (its share of the limit) for the
-/// grant to be sent again.
+/// An agent's share of a concurrency limit is sent again only if one of its values has changed by
+/// more than this fraction.
 const CHANGED: f64 = 0.05;
 
-/// The threshold for sharing a backend's demand with other replicas while it has no active
-/// concurrency limit. Demand is shared if the mean number of requests in flight is at least this.
+/// The mean number of requests in flight from which a backend's demand is shared with other
+/// replicas, even though no concurrency limit is active.
 const SHARED_FROM: f64 = 1.0;
 
 /// The maximum number of characters of a request path that are shown to operators.
@@ -46,8 +46,9 @@ pub(super) struct Pool {
     law: Law,
     /// The agents that use the backend, keyed by session number.
     users: BTreeMap<u64, User>,
-    /// For each session, the last grant sent, whether it replaced the throttle, and when it was
-    /// sent.
+    /// The share of the concurrency limit that was last sent to each agent, keyed by session
+    /// number. Each entry also holds whether the share replaces the agent's throttle, and when it
+    /// was sent.
     granted: BTreeMap<u64, (Grant, bool, Timestamp)>,
     demand: Demand,
     pub(super) limit: Option<Limit>,
@@ -56,8 +57,8 @@ pub(super) struct Pool {
     pub(super) heavy: Option<(String, f32)>,
     /// The last time that the backend was used by an agent that cannot enforce a concurrency limit.
     pub(super) unlimited_at: Option<Timestamp>,
-    /// The sum of the limits that agents had when they connected. It is kept until it has been
-    /// passed to the limit algorithm.
+    /// The sum of the concurrency limits that agents already had when they connected. The sum is
+    /// kept until it has been passed to the limit algorithm as a starting value.
     restored: Option<Memory>,
     made: Timestamp,
     decided: Timestamp,
@@ -67,14 +68,14 @@ pub(super) struct Pool {
 #[derive(Debug, Default)]
 struct User {
     meter: Meter,
-    /// The offset that converts the agent's numbering of time steps to this replica's. It is
-    /// changed rarely, so that a step that the agent mentions when a request starts and again when
-    /// it ends maps to the same step here.
+    /// The offset that converts the agent's numbers for measurement intervals (steps) to this
+    /// replica's numbers. The offset is rarely changed, because the agent names a step when a
+    /// request starts and again when the request ends, and both must map to the same step here.
     offset: u64,
     reported: Timestamp,
     is_hot: bool,
-    /// The longest wait among the agent's recently completed requests. `longest_at` is the time at
-    /// which it was reported.
+    /// The longest response time among the agent's recently completed requests. `longest_at` is
+    /// when the agent reported that response time.
     longest: Duration,
     longest_at: Timestamp,
     /// The time at which the agent's oldest request in flight was sent.
@@ -162,8 +163,9 @@ impl Pool {
         })
     }
 
-    /// Runs the limit algorithm. It runs on every pass while a limit is active or agents report
-    /// problems, and otherwise at the steady-state report interval.
+    /// Recomputes the backend's concurrency limit. This happens on every call while a limit is
+    /// active or agents report problems. At other times it happens only once per regular report
+    /// interval.
     pub(super) fn decide(
         &mut self,
         plane: &Plane,
@@ -208,7 +210,8 @@ impl Pool {
                 terms.lag = terms.lag.max(lag.as_secs_f64());
                 waited = waited.max((now - lag).since(user.waits_since));
             }
-            // An agent without recent requests cannot confirm how long requests wait.
+            // Ignore the wait times of an agent without recent requests, because such an agent
+            // cannot confirm how long the backend takes to respond.
             let own = (demand.agents > CHANGED).then_some(waited);
             longest = [longest[0].max(own), longest[1].max(longest[0].min(own))];
         }
@@ -238,8 +241,9 @@ impl Pool {
         memory.map(Memory::from)
     }
 
-    /// Sends agents their shares of the limit where these have changed. Idle agents also get a
-    /// grant, because together they may receive most of the requests.
+    /// Sends each agent its share of the backend's concurrency limit, if that share has changed.
+    /// Agents that are currently idle also get a share, because together they may receive most of
+    /// the requests.
     pub(super) fn grant(
         &mut self,
         plane: &Plane,

@@ -1,6 +1,6 @@
-//! Orders queued requests: first by [line](Line) (priority and weight), then oldest first. When not
-//! all requests can be served in time, the newest goes first instead, because its client has the
-//! most time left.
+//! Orders queued requests: first by [sub-queue](Line), which depends on a request's priority and on
+//! how much backend time it demands, then oldest first. When not all requests can be served in
+//! time, the newest goes first instead, because its client has the most time left.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,16 +19,17 @@ use super::weights::{Line, Weights};
 /// The sort key of a queued request: its sub-queue (`Line`) and its arrival sequence number.
 pub(super) type Key = (Line, u64);
 
-/// One waiting request.
+/// One request that waits in a backend's queue.
 #[derive(Debug)]
 pub(super) struct Entry {
     pub(super) key: Key,
     pub(super) arrived: Timestamp,
     pub(super) bytes: usize,
-    /// A random number in `[0, 1)` that decides which requests are served when not all can be.
+    /// A random number in `[0, 1)` that decides which queued requests are served when the backend
+    /// cannot serve them all. Lower numbers are preferred.
     pub(super) luck: f64,
-    /// Whether `luck` is derived from the request's shed key, and is therefore the same at every
-    /// agent.
+    /// Whether the request's random number (`luck`) is a hash of its shed key, which typically
+    /// identifies the user. If so, the number is the same at every agent.
     pub(super) has_shed_key: bool,
     pub(super) wake: Notify,
     /// Whether the request has been removed from the queue and must be rejected.
@@ -38,8 +39,9 @@ pub(super) struct Entry {
 #[derive(Debug, Default)]
 pub(super) struct Lines {
     asleep: BTreeMap<Key, Arc<Entry>>,
-    /// The waiting requests that have a shed key, ordered by sub-queue, then by the key's hash
-    /// (`luck`), then by arrival.
+    /// The waiting requests that have a shed key (typically a user ID), ordered by sub-queue, then
+    /// by the key's hash (`luck`), then by arrival. This order lets all agents serve the same users
+    /// during an overload.
     by_luck: BTreeSet<(Line, u64, u64)>,
     /// The number of queued requests per priority, including those that were woken but have not run
     /// yet.
@@ -48,7 +50,8 @@ pub(super) struct Lines {
     pub(super) arrivals: u64,
     pub(super) weights: Weights,
     pub(super) grant: Option<Grant>,
-    /// Whether clients have recently given up waiting.
+    /// Whether clients have recently given up waiting. If so, the queue serves the newest request
+    /// first.
     pub(super) callers_leave: bool,
 }
 
@@ -100,21 +103,20 @@ impl Lines {
         })
     }
 
-    /// Returns whether this request won the draw for being forwarded. The draw is used when this
-    /// agent's share of the concurrency limit is less than one request, so that only a random
-    /// fraction of its requests may be sent.
+    /// Returns whether a queued request is among the random fraction that may be forwarded. This
+    /// selection is used when the agent's share of the concurrency limit is less than one request.
     pub(super) fn is_drawn(&self, entry: &Entry) -> bool {
         self.grant
             .is_some_and(|grant| entry.luck < grant.chance[entry.key.0.priority as usize])
     }
 
     /// Returns the fraction of the concurrency slots that the next queued request must leave free.
-    /// The fraction is 0 unless only long-running requests are next in line.
+    /// The fraction is 0 unless only long-running requests are next in the queue.
     ///
-    /// The limit is usually higher than the backend's number of workers, so some requests queue
-    /// inside the backend. That adds little delay if they are quick, but seconds if they are
-    /// long-running. Long-running requests therefore leave some slots free, except where those
-    /// would only go to requests of a lower priority.
+    /// The concurrency limit is usually higher than the backend's number of workers, so some
+    /// requests queue inside the backend. That adds little delay if requests are quick, but seconds
+    /// if they are long-running. Long-running requests therefore leave some slots free, unless the
+    /// free slots would only go to requests of a lower priority.
     pub(super) fn reserve(&self) -> f64 {
         let mut firsts = Priority::ALL
             .iter()
@@ -137,7 +139,8 @@ impl Lines {
         let (&newest, entry) = self.asleep.range(oldest..=(line, u64::MAX)).rfind(may_go)?;
         match self.fits(line) {
             true if !self.callers_leave => Some(oldest),
-            // Choose by shed key, so that all agents serve the same users.
+            // Not all queued requests can be served. Choose by the hash of the shed key (typically
+            // a user ID), so that all agents serve the same users.
             false if entry.has_shed_key => self
                 .by_luck
                 .range((line, 0, 0)..)
@@ -166,8 +169,8 @@ impl Lines {
         last.map(|key| self.refuse(key)).is_some()
     }
 
-    /// Rejects requests that have waited for `longest` or more, if the backend lacks the capacity
-    /// to serve their whole sub-queue.
+    /// Rejects each queued request that has waited at least the time `longest` and is in a
+    /// sub-queue that the backend lacks the capacity to serve in full.
     pub(super) fn refuse_excess(&mut self, longest: Duration, now: Timestamp) {
         let is_excess =
             |entry: &&Arc<Entry>| now.since(entry.arrived) >= longest && !self.fits(entry.key.0);

@@ -27,9 +27,9 @@ use crate::{
     clock,
 };
 
-/// The number of time steps in each core's ring buffer of counters. Only responses that arrive
-/// within half this many steps are counted in the ring. The other half gives the background task
-/// time to read an entry before it is reused.
+/// The number of entries in each core's ring buffer of request counters, one entry per time step. A
+/// response is counted in the ring only if it arrives within half this many steps. The other half
+/// gives the background task time to read an entry before the entry is reused.
 const RING: u64 = 32;
 
 /// The amount to add to a ring entry to count one sent request. Each entry packs three numbers into
@@ -50,17 +50,19 @@ const REFUSAL_FADES: f64 = 30_000.0;
 /// The value below which the decayed count of rejections is treated as zero.
 const LEAST_REFUSALS: f64 = 0.1;
 
-/// This agent's concurrency slots under one backend's learned limit.
+/// Counts this agent's requests in flight to one backend, and holds the agent's share of the
+/// learned concurrency limit on them.
 #[derive(Debug)]
 pub(crate) struct Places {
     /// The agent's share of the learned concurrency limit, or `u32::MAX` if there is no limit.
     limit: AtomicU32,
-    /// Whether to ignore the throttle (the share of requests to admit) in the control plane's
-    /// decision. That is the case when the throttle only restates this concurrency limit, so that
-    /// applying both would limit traffic twice.
+    /// Whether to ignore the throttle (the share of requests to admit) that the control plane has
+    /// set. The throttle is ignored when it only restates this concurrency limit, because applying
+    /// both would limit traffic twice.
     pub(crate) replaces_throttle: AtomicBool,
-    /// When the count of recent rejections will have decayed to zero, in milliseconds on the
-    /// agent's clock.
+    /// The time at which the decaying count of the backend's recent 503 and 429 responses will
+    /// reach zero, in milliseconds on the agent's clock. The current count is computed from this
+    /// time.
     refusals_end: AtomicU64,
     /// The per-core counters. Each is allocated on its core's first request.
     cores: Box<[OnceLock<Box<Counts>>]>,
@@ -70,8 +72,8 @@ pub(crate) struct Places {
 struct Counts {
     in_flight: [AtomicU32; Priority::ALL.len()],
     ring: [AtomicU64; RING as usize],
-    /// A channel for the results of requests that did not get a quick response. Only the background
-    /// task locks the receiver.
+    /// A channel that passes the results of slow or unserved requests to the background task, which
+    /// is the only one to lock the receiver.
     endings: mpsc::Sender<(Timestamp, Duration, Ending)>,
     received: Mutex<mpsc::Receiver<(Timestamp, Duration, Ending)>>,
     unread: AtomicU32,
@@ -155,14 +157,16 @@ impl Places {
         })
     }
 
-    /// Takes the statistics collected since the last call, keyed by time step.
+    /// Takes the request statistics that all cores have collected after the previous call, grouped
+    /// into short intervals (time steps) and keyed by the interval's number.
     pub(crate) fn take_steps(&self, now: Timestamp) -> BTreeMap<u64, Step> {
         let mut steps = BTreeMap::<u64, Step>::new();
         for core in self.cores.iter().filter_map(OnceLock::get) {
-            // A core's clock may be one time step ahead of `now`.
+            // Read all entries of this core's ring buffer, starting one time step after `now`,
+            // because the core's clock may be that far ahead.
             for at in (0..RING).filter_map(|age| (step_of(now) + 1).checked_sub(age)) {
-                // Check before swapping: most entries are zero, and a write would slow down the
-                // core that owns them.
+                // Read the counter before resetting it, because most counters are zero and a write
+                // would slow down the core that owns them.
                 if core.word(at).load(Relaxed) > 0 {
                     let (word, step) =
                         (core.word(at).swap(0, Relaxed), steps.entry(at).or_default());
@@ -186,8 +190,9 @@ impl Places {
             .map(|step| step.answered + step.lost + step.ignored)
             .sum();
         if ended > 0.0 {
-            // The exact finish times are unknown. They all fall within the time step since the last
-            // call, so use the middle of that step.
+            // The exact times at which these requests finished are unknown. They all fall within
+            // the one time step that has passed after the previous call, so use the middle of that
+            // step.
             steps
                 .entry(step_of(now - Duration::from_millis(STEP_MS / 2)))
                 .or_default()
@@ -232,8 +237,8 @@ impl Shard {
     }
 
     /// Releases a request's concurrency slot, and records its latency `took`. `is_recent` means
-    /// that the request had no large body to upload, so that `sent` is known to be only `took` in
-    /// the past.
+    /// that the request had no large body to upload, so its send time `sent` is known to be no more
+    /// than `took` ago.
     pub(crate) fn leave_place(
         &self,
         priority: Priority,
@@ -301,8 +306,9 @@ impl Permit {
         })
     }
 
-    /// Releases the concurrency slot of an upload or stream early. The duration of such a request
-    /// depends on the client, and says nothing about the backend's queue.
+    /// Stops counting an upload or stream against the learned concurrency limit before it ends,
+    /// because the duration of such a request depends on the client and says nothing about the
+    /// backend's queue.
     pub fn give_back_place(&self) {
         self.leave_place(|| Duration::ZERO, Ending::Unserved);
     }

@@ -23,9 +23,9 @@ use crate::admit::backend::{Backend, SharedState};
 /// backend's baseline latency is added to it.
 pub(super) const LONGEST_WAIT: Duration = Duration::from_secs(10);
 
-/// The maximum time that a request may wait in the queue during a sustained overload. The
-/// background task enforces it with some delay, so this value keeps the actual wait below one
-/// second.
+/// The maximum time that a request may wait in the queue during a sustained overload. The value is
+/// somewhat below one second so that the actual wait stays under a second, although the background
+/// task enforces the limit with some delay.
 const SHORT_WAIT: Duration = Duration::from_millis(850);
 
 /// How long the queue serves the newest request first after a client has given up.
@@ -41,10 +41,12 @@ pub struct Queue {
     /// configured concurrency limit.
     pub(super) waiting: AtomicU32,
     pub(super) for_slots: AtomicU32,
-    /// All backends of the same service, including this one.
+    /// All backends of the same service, including this one, so that requests queued for another
+    /// region can be woken when this backend has room.
     regions: ArcSwap<Vec<Weak<SharedState>>>,
-    /// Whether a request has found this backend full. That request may now be in another region's
-    /// queue, so those queues must be checked when a slot becomes free here.
+    /// Whether a request has found this backend at its concurrency limit. That request may now wait
+    /// in another region's queue, so the other regions' queues must be checked when this backend
+    /// has room again.
     is_wanted: AtomicBool,
     /// The number of requests that were rejected or abandoned after waiting, since the background
     /// task last reset this counter.
@@ -150,8 +152,8 @@ impl Queue {
         now.since(Timestamp::from_millis(self.opened_ms.load(Relaxed))) < LONGEST_WAIT / 2
     }
 
-    /// Applies this agent's share of the learned concurrency limit, and rejects queued requests
-    /// that cannot be served.
+    /// Applies `grant`, this agent's share of the learned concurrency limit, to the queue. Then
+    /// rejects the requests that have waited too long and that the backend has no capacity for.
     pub(crate) fn follow(&self, grant: Option<Grant>, now: Timestamp) {
         let mut lines = self.lock();
         let is_patient = self.settings.load().timeout.is_some();
@@ -164,8 +166,8 @@ impl Queue {
         lines.refuse_excess(SHORT_WAIT, now);
     }
 
-    /// Wakes all requests queued for any region of the service, so that they retry admission after
-    /// a rule has changed.
+    /// Wakes all requests queued for any region of the service, so that they try again to be
+    /// admitted after an admission rule has changed.
     pub(crate) fn wake_all(&self) {
         self.for_busy_regions(|lines| while lines.wake_next(false) {});
     }

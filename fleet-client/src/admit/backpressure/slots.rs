@@ -10,7 +10,8 @@ pub(crate) struct FleetSlots {
     /// The number of concurrency slots granted to this agent, or `u32::MAX` if there is no
     /// fleet-wide limit.
     granted: AtomicU32,
-    /// Whether a request has found no free slot since the last report.
+    /// Whether the concurrency limit has blocked a request after the last report to the control
+    /// plane.
     were_short: AtomicBool,
 }
 
@@ -28,7 +29,8 @@ impl FleetSlots {
         self.granted.load(SeqCst)
     }
 
-    /// Sets the number of granted slots, and returns whether it increased.
+    /// Sets how many concurrent requests the control plane has granted this agent, and returns
+    /// whether that number increased.
     pub(crate) fn set(&self, slots: u32) -> bool {
         self.get() != slots && self.granted.swap(slots, SeqCst) < slots
     }

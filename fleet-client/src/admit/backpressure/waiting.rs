@@ -50,7 +50,8 @@ pub struct Waiter<'a> {
 }
 
 impl<'a> Waiter<'a> {
-    /// Creates a waiter. `deadline` is when the client will give up, if that is known.
+    /// Describes a request that may have to wait in a queue. `deadline` is when the client will
+    /// give up, if that is known.
     pub fn new(service: &'a Service, info: &'a RequestInfo, deadline: Option<Instant>) -> Self {
         Self {
             service,
@@ -61,7 +62,8 @@ impl<'a> Waiter<'a> {
         }
     }
 
-    /// Adds the request's path and size, from its head and its body length (if known).
+    /// Adds the request's path and its approximate size in memory, which counts towards the queue's
+    /// size limit. `body` is the length of the body, if known.
     #[must_use]
     pub fn with_request(self, head: &'a Parts, body: Option<u64>) -> Self {
         let fields = head
@@ -148,12 +150,12 @@ impl CoreGate {
 
 impl Admission<'_> {
     /// Chooses the region in whose queue a request should wait, after the breaker of the backend
-    /// `shut` has rejected it. Returns the region's index, or `None` if the request should not
-    /// wait.
+    /// `shut` has rejected the request. Returns the region's index, or `None` if the request should
+    /// not wait.
     ///
     /// The first choice is a region that accepts requests but is at its concurrency limit. The
-    /// second is `shut` itself, if its breaker has just opened and other requests are still queued
-    /// there, because it may only have stalled.
+    /// second choice is `shut` itself, if its breaker has just opened and other requests are still
+    /// queued there, because that backend may only have stalled briefly.
     pub(in crate::admit) fn awaited_instead(
         &self,
         shut: &Backend,
@@ -179,8 +181,8 @@ impl Admission<'_> {
 }
 
 impl<'a> Queued<'a> {
-    /// Adds a request to the backend's queue. Returns `None` if the queue is full of requests that
-    /// take precedence.
+    /// Adds a request to the backend's queue. Returns `None` if the queue is full and no queued
+    /// request can be displaced in favour of the new one.
     fn join(
         gate: &'a CoreGate,
         waiter: Waiter<'a>,
@@ -237,9 +239,9 @@ impl<'a> Queued<'a> {
         lines.add(&entry);
         let latency = Duration::from_secs_f64(lines.grant.map_or(0.0, |grant| grant.latency));
         drop(lines);
-        // Of the available time, reserve the backend's latency for the response, and let the
-        // request wait for the rest. Always allow a tenth of the time for waiting, because
-        // priorities take effect only in the queue.
+        // Compute how much of a time budget the request may spend in the queue: all of it except
+        // the backend's latency, which is needed for the response. Always allow at least a tenth of
+        // the budget, because priorities take effect only in the queue.
         let spare = |time: Duration| time.saturating_sub(latency).max(time / 10);
         let longest = match for_slot {
             true => settings.limits.queue_timeout,
@@ -316,8 +318,8 @@ impl<'a> Queued<'a> {
         }
     }
 
-    /// Retries admission in the region that the request is queued for, and then in the others.
-    /// Returns `None` if the request should keep waiting.
+    /// Tries again to admit a queued request, first to the region that it is queued for and then to
+    /// the other regions. Returns `None` if the request should keep waiting.
     fn ask(&self, make_room: MakeRoom<'_>) -> Option<Result<Permit, Denied>> {
         let (
             Waiter {

@@ -1,11 +1,12 @@
-//! Tracks which clients and kinds of request demand most of a backend's time. Within a priority,
-//! their requests are served last.
+//! Tracks which clients and kinds of request demand most of a backend's time. Among queued requests
+//! of the same priority, the requests of those clients and kinds are served last.
 
 use breaker_core::Priority;
 
 use crate::admit::{latency::request_class::without_identifiers, service::RequestInfo};
 
-/// The number of hash buckets for clients, and also for kinds of request.
+/// The number of counters into which clients are hashed to track their use of the backend's time.
+/// Kinds of request get the same number of counters.
 const COUNTERS: usize = 256;
 
 /// The number of requests after which all counts are halved, so that old traffic fades out.
@@ -15,20 +16,22 @@ const HALVED_AFTER: u32 = 128;
 /// is computed. Without them, the first few clients would each seem to cause a large share.
 const DOUBT: f32 = 8.0;
 
-/// The shares of the backend's time above which a client is served later. Each threshold that the
-/// client exceeds adds one to its requests' weight, and requests with a higher weight wait longer.
-/// A kind of request adds one only if it exceeds the last threshold.
+/// The shares of the backend's time above which a client's queued requests are served later. Each
+/// threshold that the client exceeds adds one to the weight of its requests, and requests with a
+/// higher weight wait longer. A kind of request that exceeds the last threshold also adds one.
 const HEAVY: [f32; 2] = [0.125, 0.5];
 
-/// The weight added to a long-running request. It exceeds all other weights together, so such a
-/// request queues behind all others of the same priority.
+/// The queue weight that is added for a long-running request. Requests with a higher weight are
+/// served later, and this weight exceeds all others together, so a long-running request queues
+/// behind all others of the same priority.
 const LONG: usize = HEAVY.len() + 2;
 
 /// A kind of request counts as long-running if its latency exceeds `TIMES_BASE * base + 1 s`, where
 /// `base` is the backend's base latency. For a base of 100 ms, the threshold is 1.4 s.
 const TIMES_BASE: f32 = 4.0;
 
-/// A sub-queue for requests of the same priority and weight. Lines that sort lower are served
+/// A sub-queue for requests of the same priority and weight, where the weight grows with the
+/// backend time that a request's client or kind demands. Sub-queues that sort lower are served
 /// first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Line {
@@ -58,8 +61,8 @@ pub(super) struct Weights {
     lines: [[f32; 2 * LONG]; Priority::ALL.len()],
     all: f32,
     requests: u32,
-    /// The hash bucket and path of the most recent kind of request that took more than half of the
-    /// backend's time.
+    /// The counter index and URL path of the most recent kind of request that took more than half
+    /// of the backend's time.
     heavy: Option<(usize, String)>,
 }
 
@@ -77,8 +80,9 @@ impl Default for Weights {
 }
 
 impl Weights {
-    /// Counts a request and returns its sub-queue. `takes` is the baseline latency of this kind of
-    /// request, in seconds.
+    /// Adds a request's expected use of backend time to the counts, and returns the sub-queue in
+    /// which the request should wait. `takes` is the baseline latency of this kind of request, in
+    /// seconds.
     pub(super) fn add(
         &mut self,
         info: &RequestInfo,

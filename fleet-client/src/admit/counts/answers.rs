@@ -15,7 +15,7 @@ use rampmeter_api::v1::RequestSample;
 
 use crate::clock;
 
-/// The maximum number of characters of a host or path that a sample keeps.
+/// The maximum number of characters of the host or path that are kept in a route's sample request.
 const LONGEST: usize = 200;
 
 /// The per-route response counters for one version of the fleet file.
@@ -65,8 +65,8 @@ impl Answers {
         &self.counts[first..first + self.cores]
     }
 
-    /// Counts a request for the route with the given index. When a new sample is needed, `describe`
-    /// is called to get the request's host, method and path.
+    /// Counts the start of a request for the route with the given index. If the route needs a new
+    /// sample request, `describe` is called to get the request's host, method and path.
     #[inline]
     pub fn begin(
         &self,
@@ -114,7 +114,8 @@ impl Answers {
         each.reduce(|sum, one| sum.with(&one, u64::wrapping_add))
     }
 
-    /// Takes the route's sample request, which is one of the first requests since the last call.
+    /// Takes the route's sample request, which is one of the first requests that arrived after the
+    /// previous call. The next request for the route then becomes the new sample.
     pub(crate) fn take_sample(&self, route: Option<usize>) -> Option<RequestSample> {
         self.of(route)
             .iter()
@@ -131,8 +132,8 @@ impl Answers {
     }
 }
 
-/// A counted request that has no response yet. If it is dropped without a call to `end`, the client
-/// has gone and the request counts as failed.
+/// A request that has been counted for its route but has no response yet. If this value is dropped
+/// without a call to `end`, the client has disconnected and the request counts as failed.
 #[derive(Debug)]
 pub struct Counted<'a> {
     counts: &'a Counts,

@@ -10,8 +10,9 @@ use std::sync::{
 use arc_swap::ArcSwapOption;
 use breaker_core::{Priority, heavy::HeavyCallers, shed::ShedKey};
 
-/// The maximum number of keys counted at a time. The counts are approximate (Misra and Gries,
-/// 1982): after `n` requests, each is too low by at most `n / COUNTED`.
+/// The maximum number of shed keys (typically users) whose requests are counted at a time. The
+/// counts are approximate (Misra and Gries, 1982): after `n` requests, each count is too low by at
+/// most `n / COUNTED`.
 const COUNTED: usize = 64;
 
 #[derive(Debug, Default)]
@@ -23,7 +24,8 @@ pub(crate) struct Callers {
     pub(crate) heavy: ArcSwapOption<HeavyCallers>,
 }
 
-/// Request counts per priority, and for the busiest shed keys.
+/// The number of requests of each priority, in total and for each of the busiest shed keys
+/// (typically users).
 #[derive(Debug, Default)]
 pub(crate) struct CallerCounts {
     pub(crate) all: [u32; Priority::ALL.len()],

@@ -9,7 +9,8 @@ use std::sync::{
 /// The number of backends whose bits share one `u64`.
 const TOGETHER: usize = 64;
 
-/// A bit set with one bit per backend, indexed by the backend's number.
+/// The set of backends that have recently had requests, stored as one bit per backend and indexed
+/// by the backend's number.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct DirtySet(Vec<Arc<AtomicU64>>);
 
@@ -32,8 +33,8 @@ impl DirtySet {
         }
     }
 
-    /// Clears all set bits and returns their backend numbers. A backend whose bit is set
-    /// concurrently may be missed until its next request.
+    /// Returns the numbers of the backends that have had requests, and clears their bits. A backend
+    /// whose bit is set concurrently may be missed until its next request.
     pub(crate) fn take(&self) -> impl Iterator<Item = usize> + '_ {
         let words = self.0.iter().enumerate();
         let set = words.filter(|(_, word)| word.load(Relaxed) != 0);

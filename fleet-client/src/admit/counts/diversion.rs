@@ -38,14 +38,16 @@ pub enum DiversionReason {
     AfterRefusal,
     /// The request failed at this backend, and was then retried in another region.
     AfterFailure,
-    /// A decision of the control plane rejects the request, although the failover plan still sends
-    /// it to this backend. This happens with a POP's breaker and with the throttle. It also happens
-    /// with any other decision while the updated plan is late or awaiting approval.
+    /// The control plane's decision about this backend rejects the request, although the failover
+    /// plan still sends the request there. This happens in two cases:
+    ///
+    /// * The decision is a POP's breaker or a throttle.
+    /// * The decision is of any other kind, and the updated plan is late or awaiting approval.
     Decision,
     /// Connections to all of the backend's endpoints keep breaking.
     Resets,
-    /// The backend is a standby that is under high load or at its learned concurrency limit, and
-    /// another region has more spare capacity.
+    /// The backend is a standby (not this POP's first choice) that is under high load or at its
+    /// learned concurrency limit, and another region has more spare capacity.
     Loaded,
 }
 
@@ -103,7 +105,8 @@ impl DiversionReason {
     }
 }
 
-/// The backend that a request was moved away from, and why.
+/// The backend that a request was meant for before it was sent to another region, and the reason
+/// for the move.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct MovedFrom {
@@ -121,12 +124,14 @@ pub struct Diverted {
     pub refused: u64,
 }
 
-/// A snapshot of one backend's diversion counts, summed over all cores.
+/// How many requests were diverted from one backend (sent to another region or rejected), by reason
+/// and summed over all cores.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct DiversionCounts([Diverted; REASONS]);
 
 impl DiversionCounts {
-    /// Returns the backend's diversion counts since the agent started.
+    /// Returns how many requests have been diverted from `backend` (sent to another region or
+    /// rejected) since the agent started.
     pub fn of(backend: &Backend) -> Self {
         let mut sum = Self::default();
         let cores = backend.shards.iter();
@@ -159,8 +164,8 @@ impl DiversionCounts {
     }
 }
 
-/// One core's diversion counters for one backend. They are allocated on the first diversion,
-/// because most backends never have one.
+/// One core's counters of the requests that were diverted from one backend. The counters are
+/// allocated on first use, because most backends never have a request diverted.
 #[derive(Debug, Default)]
 pub(crate) struct DiversionCounters(OnceLock<Box<[Counter; REASONS]>>);
 

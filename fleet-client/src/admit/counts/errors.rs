@@ -1,6 +1,6 @@
 //! Counts the error responses that the agent generates itself, including rejections, by reason and
-//! detail. Both are static strings, so the number of pairs is bounded. Each pair claims a table
-//! entry on its first error, and counting takes no lock.
+//! detail. Reasons and details are static strings, so the number of pairs is bounded. Each pair
+//! claims a table entry on its first error, and counting takes no lock.
 
 use std::sync::{
     OnceLock,
@@ -25,7 +25,8 @@ impl Default for Errors {
 }
 
 impl Errors {
-    /// Counts an error.
+    /// Counts one error response that the agent generated itself, under the given reason and
+    /// detail.
     pub fn add(&self, reason: &'static str, detail: &'static str) {
         let what = (reason, detail);
         let mut places = self.0.iter();

@@ -26,14 +26,17 @@ pub enum Tally {
     Demand,
     /// Idempotent requests meant for the backend, including rejected ones.
     IdempotentDemand,
-    /// Incoming requests of CRITICAL priority. The counter of a service includes all of them. The
-    /// counter of a backend excludes those that the failover plan sent to other regions.
+    /// Incoming requests of CRITICAL priority. A service's counter includes all such requests. A
+    /// backend's counter excludes those that the failover plan sent to other regions.
     WantedCritical,
-    /// Demand from HIGH priority requests, counted like `WantedCritical`.
+    /// Incoming requests of HIGH priority. A backend's counter excludes those that the failover
+    /// plan sent to other regions.
     WantedHigh,
-    /// Demand from NORMAL priority requests, counted like `WantedCritical`.
+    /// Incoming requests of NORMAL priority. A backend's counter excludes those that the failover
+    /// plan sent to other regions.
     WantedNormal,
-    /// Demand from LOW priority requests, counted like `WantedCritical`.
+    /// Incoming requests of LOW priority. A backend's counter excludes those that the failover plan
+    /// sent to other regions.
     WantedLow,
     /// Requests that were served successfully.
     Success,
@@ -58,20 +61,21 @@ pub enum Tally {
     /// Requests that the agent cancelled to free their concurrency slot, because their client had
     /// stalled.
     Evicted,
-    /// Requests sent before the breaker last opened. Their outcomes say nothing about the backend's
-    /// current health.
+    /// Requests that were sent before the breaker last opened, and finished afterwards. Their
+    /// outcomes say nothing about the backend's current health.
     Straggler,
     /// Slow requests with any outcome, counted when they finish.
     Slow,
     /// Slow requests that were counted while still in flight, because their response was overdue.
     Overdue,
-    /// Requests counted as `Overdue` that have since finished.
+    /// Requests that were counted as `Overdue` while in flight, and have now finished.
     Late,
     /// The total latency, in microseconds, of served requests whose baseline latency is known.
     TookUs,
     /// The total baseline latency, in microseconds, of the requests counted in `TookUs`.
     UsualUs,
-    /// The number of served requests whose baseline latency is known.
+    /// The number of served requests whose baseline latency is known, which are the requests summed
+    /// in `TookUs` and `UsualUs`.
     Timed,
     /// Requests that have started waiting for response headers.
     Waits,
@@ -81,8 +85,8 @@ pub enum Tally {
     RefusedOpen,
     /// Requests that the agent rejected because the breaker is half-open.
     RefusedHalfOpen,
-    /// Requests that the agent rejected because they exceeded the share admitted during the
-    /// recovery ramp.
+    /// Requests that the agent rejected because a recovering backend admits only part of its
+    /// traffic while it ramps back up.
     RefusedRamp,
     /// Requests that the agent's local breaker rejected.
     RefusedLocal,
@@ -94,7 +98,8 @@ pub enum Tally {
     RefusedOverride,
     /// Requests that the agent rejected because they exceeded the share admitted by the throttle.
     RefusedThrottle,
-    /// Requests that were forwarded in SHADOW mode, but would otherwise have been rejected.
+    /// Requests that would have been rejected, but were forwarded because the service is in SHADOW
+    /// (dry-run) mode.
     Shadowed,
     /// A service's requests that got a 5xx or 429 response, either from a backend or from the agent
     /// because forwarding failed.
@@ -104,7 +109,7 @@ pub enum Tally {
     /// The subset of `Refused` requests for which the failover plan had no region with spare
     /// capacity.
     Shed,
-    /// A service's requests that a drill failed or delayed.
+    /// A service's requests that were deliberately failed or delayed as part of a failover drill.
     Drilled,
     /// Retries of failed requests that were sent to this backend.
     Retry,
@@ -122,7 +127,7 @@ pub enum Tally {
 /// The number of counters in a [`Counters`].
 pub const TALLIES: usize = Tally::Unfit as usize + 1;
 
-/// The demand counter for each priority, in the order of [`Priority::ALL`].
+/// The counter of incoming requests for each priority, in the order of [`Priority::ALL`].
 const WANTED: [Tally; 4] = [
     Tally::WantedCritical,
     Tally::WantedHigh,
@@ -179,8 +184,9 @@ pub const SERVED: [(&str, Tally); 7] = [
     ("over_quota", Tally::OverQuota),
 ];
 
-/// Returns all outcomes of a service's requests: those in [`SERVED`], and newer ones that cannot be
-/// added to that array because its length is part of the released API.
+/// Returns the name and counter of every outcome that a service's requests can have. These are the
+/// outcomes in [`SERVED`], plus newer ones that cannot be added to that array because its length is
+/// part of the released API.
 pub fn fates() -> impl Iterator<Item = (&'static str, Tally)> {
     SERVED.into_iter().chain([("abandoned", Tally::Abandoned)])
 }
@@ -214,7 +220,7 @@ impl Tally {
         }
     }
 
-    /// Returns the demand counter for a priority.
+    /// Returns the counter of incoming requests of the given priority.
     pub const fn wanted(priority: Priority) -> Self {
         WANTED[priority as usize]
     }
@@ -256,7 +262,7 @@ impl Counters {
         self.get(Tally::Slow) + self.get(Tally::Overdue)
     }
 
-    /// Returns the demand for each priority.
+    /// Returns the number of incoming requests of each priority.
     pub fn wanted(&self) -> ByPriority {
         ByPriority(WANTED.map(|tally| self.get(tally) as f64))
     }
@@ -283,8 +289,8 @@ impl Counters {
     }
 }
 
-/// The most recent snapshot of a set of counters. Nothing is allocated while all are zero, because
-/// a fleet can have thousands of backends and one agent uses few of them.
+/// The most recently read values of a set of request counters. Nothing is allocated while all
+/// values are zero, because a fleet can have thousands of backends and one agent uses few of them.
 #[derive(Debug, Default)]
 pub(crate) struct Reading(Option<Box<Counters>>);
 
@@ -317,7 +323,8 @@ impl Default for Counts {
 }
 
 impl Counts {
-    /// Creates counters that set `mark` whenever they change.
+    /// Creates request counters that set the flag `mark` whenever they change, so that the
+    /// background task can skip idle backends.
     pub(crate) fn marking(mark: Mark) -> Self {
         Self {
             counts: OnceLock::new(),
@@ -359,7 +366,8 @@ pub struct Recorder {
 }
 
 impl Recorder {
-    /// Creates a recorder that sets `mark` whenever it counts a request.
+    /// Creates a recorder that sets the flag `mark` whenever it counts a request, so that the
+    /// background task can skip idle backends.
     pub(crate) fn marking(mark: Mark) -> Self {
         Self {
             counts: Counts::marking(mark),
@@ -376,7 +384,8 @@ impl Recorder {
         self.counts.count(tally);
     }
 
-    /// Adds a served request's latency and its baseline latency to the totals.
+    /// Adds a served request's latency (`took`) and the normal latency for its kind (`usual_us`) to
+    /// two running totals, whose ratio shows how much the backend has slowed down.
     pub(crate) fn took(&self, took: Duration, usual_us: u32) {
         let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
         self.counts.add(Tally::TookUs, micros);

@@ -31,10 +31,12 @@ pub enum Count {
     Slow,
 }
 
-/// A split's counters, indexed by [`Version`] and then by [`Count`].
+/// A traffic split's counts of requests, failures and slow calls, indexed by [`Version`] (original
+/// or target service) and then by [`Count`].
 pub(crate) type SplitCounts = [[u64; 3]; 2];
 
-/// The split target's counters, indexed by [`UserGroup`] and then by [`Count`].
+/// The counts of requests, failures and slow calls at a traffic split's target service, indexed by
+/// [`UserGroup`] and then by [`Count`].
 pub(crate) type GroupCounts = [[u64; 3]; USER_GROUPS + 1];
 
 /// One of the [`USER_GROUPS`] that users are hashed into, or an extra group for requests without a
@@ -57,14 +59,15 @@ impl UserGroup {
 #[derive(Debug)]
 pub struct SplitState {
     rolled_back: AtomicBool,
-    /// One bit for each [`UserGroup`] that has had a failure since the target last responded
-    /// successfully or the split was resumed.
+    /// A bit mask with one bit per [`UserGroup`]. A group's bit is set when one of its requests
+    /// fails at the split's target service. All bits are cleared when the target responds
+    /// successfully or the split is resumed.
     failing: AtomicU32,
     cores: Box<[OfCore]>,
 }
 
-/// One core's counters for a split. They get their own cache lines, because only that core writes
-/// them.
+/// One core's request counters for a traffic split. They get their own cache lines, because only
+/// that core writes them.
 #[derive(Debug, Default)]
 #[repr(align(128))]
 struct OfCore {
@@ -94,18 +97,19 @@ impl SplitState {
         has_changed
     }
 
-    /// Returns whether the target's latest response was a failure.
+    /// Returns whether the latest response from the split's target service was a failure.
     pub fn fails(&self) -> bool {
         self.failing.load(Relaxed) != 0
     }
 
-    /// Calls [`answered`](Self::answered) for a request without a known user.
+    /// Records whether the latest response from the split's target service failed. This is
+    /// [`answered`](Self::answered) for a request whose user is unknown.
     pub fn set_fails(&self, fails: bool) {
         self.answered(UserGroup::UNKNOWN, fails);
     }
 
-    /// Records whether the target's latest response failed. The value is written only if it
-    /// changes, because all cores read it.
+    /// Records whether the latest response from the split's target service failed, and for which
+    /// group of users. The value is written only if it changes, because all cores read it.
     pub fn answered(&self, user: UserGroup, has_failed: bool) {
         let before = self.failing.load(Relaxed);
         let failing = if has_failed { before | 1 << user.0 } else { 0 };
@@ -114,12 +118,12 @@ impl SplitState {
         }
     }
 
-    /// Records that the breaker of the split's target rejected a request.
+    /// Records that the breaker of the split's target service rejected a request.
     ///
     /// The breaker may open before enough requests have failed to roll the split back. No further
     /// requests reach the target then, so the rollback would never happen. To prevent that, the
-    /// rejection counts as a failure of one of the user groups that have failed since the target's
-    /// last success. If there is no such group, it is not counted.
+    /// rejection counts as a failure for one of the user groups whose requests have failed after
+    /// the target's last success. If there is no such group, the rejection is not counted.
     pub fn count_refusal(&self, core: usize, user: UserGroup) {
         let failing = self.failing.load(Relaxed);
         if failing != 0 {
@@ -141,7 +145,8 @@ impl SplitState {
         increment(&self.cores[core].target[user.0 as usize][count as usize]);
     }
 
-    /// Returns the split's counts since the agent started.
+    /// Returns the total numbers of requests, failures and slow calls since the agent started,
+    /// first for the split's original service and then for its target.
     pub fn counts(&self) -> SplitCounts {
         let groups = self.target_counts();
         [

@@ -30,13 +30,14 @@ pub struct WaitCounts(OnceLock<Box<Counts>>);
 
 #[derive(Debug)]
 struct Counts {
-    /// The wait-time histogram of served requests. Like the next three histograms, it is reset when
-    /// the background task reads it.
+    /// A histogram of how long served requests waited for their response. This histogram and the
+    /// next three are reset whenever the background task reads them.
     answered: [AtomicU32; BUCKETS],
     left: [AtomicU32; BUCKETS],
     failed: [AtomicU32; BUCKETS],
     deadlines: [AtomicU32; BUCKETS],
-    /// The number of requests still waiting, indexed by the time step in which they started.
+    /// The number of requests that are still waiting for a response, indexed by the short interval
+    /// (time step) in which they started.
     waiting: [AtomicU16; STEPS as usize],
 }
 
@@ -94,8 +95,8 @@ impl WaitCounts {
         self.counts().deadlines[waits::bucket(left)].fetch_add(1, Relaxed);
     }
 
-    /// Adds to `into` the wait times of requests that finished since the last call, and the ages of
-    /// up to `in_flight` requests that are still waiting.
+    /// Adds two things to `into`: the wait times of the requests that finished after the previous
+    /// call, and the ages of the requests that are still waiting (up to `into.in_flight` of them).
     pub(crate) fn take(&self, into: &mut Waits, now: Timestamp) {
         let Some(counts) = self.0.get() else { return };
         // Check before swapping: most buckets are zero, and a write would slow down the core that

@@ -21,7 +21,7 @@ use crate::admit::{
     shed_order::ByPriority,
 };
 
-/// The context of one request's admission attempt.
+/// Everything that is needed to decide whether one request is admitted, and to which region.
 pub(in crate::admit) struct Admission<'a> {
     pub(in crate::admit) gate: &'a CoreGate,
     /// The service's backends, in this POP's order of preference.
@@ -47,16 +47,17 @@ pub(in crate::admit) struct Admission<'a> {
 #[derive(Clone, Copy)]
 pub(in crate::admit) struct Refused {
     pub(in crate::admit) reason: RefusalReason,
-    /// If only a share of requests is rejected, this request's relative position within that share,
-    /// in `[0, 1)`. It is used to choose an alternative region. `None` means that the backend
-    /// rejects all requests.
+    /// If the backend rejects only a share of requests, this is the request's relative position
+    /// within the rejected share, in `[0, 1)`. The position is used to choose an alternative
+    /// region. `None` means that the backend rejects all requests.
     pub(in crate::admit) among: Option<f64>,
     retry_after: Duration,
     version: Version,
 }
 
 impl Admission<'_> {
-    /// Tries the regions that the service's routing strategy selects for this request.
+    /// Tries to admit the request to a region, choosing by the failover plan if there is one and by
+    /// the POP's order of preference if not.
     pub(in crate::admit) fn route(&self, service: &Service) -> Result<Permit, Denied> {
         match &self.routing.course {
             Strategy::InOrder(order) => self.in_order(order),
@@ -99,9 +100,9 @@ impl Admission<'_> {
             self.count_demand(shard);
             shard.recorder.count(Tally::wanted(self.info.priority));
         }
-        // Read how often the breaker has opened before reading the admission rule. With this order,
-        // if the breaker opens between the two reads, the request counts as sent before the opening
-        // and its outcome is ignored.
+        // Read the count of breaker openings (`shuts`) before the admission rule. If the breaker
+        // opens between the two reads, the request then counts as sent before the opening, and its
+        // outcome is ignored.
         let shuts = shard.shared.shuts.load(Relaxed);
         let rule = shard.shared.stance.load();
         let mut asked = self.take(shard, &rule, planned);
@@ -126,8 +127,9 @@ impl Admission<'_> {
         }
     }
 
-    /// Takes a concurrency slot and, if the breaker is half-open, a lease to send a trial request.
-    /// On failure, returns the rejection reason.
+    /// Applies the backend's admission rule to the request, and takes a concurrency slot. If the
+    /// breaker is half-open, also claims a lease, which is permission to send one trial request. On
+    /// failure, returns the rejection reason.
     pub(super) fn take(
         &self,
         shard: &Shard,
@@ -144,8 +146,8 @@ impl Admission<'_> {
                 let lease = self.claim(shard, leases, reason);
                 lease.map(Some).map_err(|reason| (reason, None))
             }
-            // A request that waited in the queue passed this check when it arrived, so do not check
-            // it against the admitted share again.
+            // The backend admits only a share of requests. A request that waited in the queue was
+            // within that share when it arrived, so do not check it again.
             Answer::Share(..) if self.has_waited(shard) => self.pass(shard),
             Answer::Share(share, reason) => {
                 let rank = self.rank(shard, rule);
@@ -196,8 +198,9 @@ impl Admission<'_> {
         reason: RefusalReason,
     ) -> Result<Arc<Lease>, RefusalReason> {
         let (now, idempotent) = (self.now, self.info.idempotent);
-        // Check for a usable trial lease first, so that no client is evicted for a request that
-        // cannot be sent.
+        // Before taking a concurrency slot, check that a lease (permission to send a trial request)
+        // is available, so that no stalled client is disconnected for a request that cannot be
+        // sent.
         let mut free = leases.iter().filter(|lease| lease.is_for(now, idempotent));
         if !free.any(|lease| now + LEFT_OVER >= lease.claim_until || !self.is_hasty(shard)) {
             return Err(reason);
@@ -212,8 +215,8 @@ impl Admission<'_> {
         claimed.cloned().ok_or(reason)
     }
 
-    /// Returns whether the request's deadline is shorter than the baseline latency, which would
-    /// make it useless as a trial request.
+    /// Returns whether the client will give up sooner than the backend normally takes to respond.
+    /// Such a request is useless for testing whether the backend has recovered.
     fn is_hasty(&self, shard: &Shard) -> bool {
         let too_short = |left| shard.is_too_short(&self.info.kind, left);
         self.time_left.and_then(too_short) == Some(true)
@@ -234,6 +237,7 @@ impl Admission<'_> {
     }
 
     /// Returns the request's hash position, from 0 to 1, among the requests of the same priority.
+    /// Requests with a higher position are rejected first when load is shed.
     fn place(&self, salt: ShedKey, places: &ByPriority) -> f64 {
         let (priority, next) = (self.info.priority, || places.next(self.info.priority));
         let (key, hour) = (self.info.key, self.gate.hour());
@@ -293,7 +297,8 @@ impl Admission<'_> {
         }))
     }
 
-    /// Returns the fault that a running drill injects into this request at this backend, if any.
+    /// Returns the fault (a deliberate failure or delay) that a running failover drill injects into
+    /// this request at this backend, if any.
     fn fault(&self, shard: &Shard) -> Option<Fault> {
         let drill = self.routing.drill.as_ref()?;
         let runs = drill.backend == shard.shared.index && self.now < drill.until;

@@ -1,4 +1,5 @@
-//! Admission checks for retries, which must pass the gate again.
+//! Decides whether a failed request may be retried, and in which region, because retries must pass
+//! admission control too.
 
 use breaker_core::plan::bands::Placed;
 
@@ -32,8 +33,9 @@ impl CoreGate {
     }
 
     /// Returns whether a failed request may be retried at the same backend. The retry needs no new
-    /// concurrency slot or trial lease, because the request still holds those. It is denied only if
-    /// the backend's admission rule would now shed the request.
+    /// concurrency slot or permission to send a trial, because the request still holds what it was
+    /// given. The retry is denied only if the backend's admission rule would now reject the
+    /// request.
     pub fn may_go_on(&self, service: &Service, permit: &Permit) -> bool {
         let routing = service.way.load();
         let request = self.asking(service, &routing, &permit.info, clock::instant());
@@ -68,9 +70,9 @@ impl CoreGate {
 }
 
 impl Admission<'_> {
-    /// Admits a retry to a region other than the one that failed. That region must have no known
-    /// problems and, if there is a failover plan, spare capacity in it. Among standby regions, the
-    /// less loaded ones are preferred.
+    /// Admits a retry to a region other than the one that failed. The new region must have no known
+    /// problems and, if there is a failover plan, spare capacity in that plan. Among standby
+    /// regions, the less loaded ones are preferred.
     fn elsewhere(
         &self,
         failed: usize,
@@ -91,9 +93,9 @@ impl Admission<'_> {
             Strategy::Stale { bands, .. } => (bands, false),
         };
         let position = self.position(service);
-        // If the plan sends no traffic to the failed region, that region's breaker is open, and the
-        // request only went there as a trial. Retry it in the region where the plan would normally
-        // have sent it.
+        // If the failover plan sends no traffic to the failed region, that region's breaker is
+        // open, and the request only went there to test for recovery. Retry such a request in the
+        // region where the plan would normally have sent it.
         let was_trial = bands.regions()[failed].share <= 0.0;
         let home = bands.place(position).map(|placed| placed.region);
         if let Some(home) = home.filter(|home| was_trial && !is_out(*home))

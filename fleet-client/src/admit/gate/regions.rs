@@ -26,8 +26,8 @@ impl Admission<'_> {
     /// is where this POP's traffic will go once the regions recover.
     pub(in crate::admit) fn in_order(&self, order: &[usize]) -> Result<Permit, Denied> {
         // Regions are tried in three passes: normal (0), heavily loaded (1) and avoided (2). Assign
-        // each region its pass up front, in two bits per region, because its state may change
-        // during the loop.
+        // each region to a pass up front, stored in two bits per region, because a region's state
+        // may change during the loop.
         let turns = order.iter().enumerate().fold(0_u128, |bits, (nth, at)| {
             let turn = match self.avoids(*at) {
                 true => 2,
@@ -57,9 +57,9 @@ impl Admission<'_> {
         }))
     }
 
-    /// Counts a request that was meant for the backend `from`, but got its `permit` in another
-    /// region. `refused` is the rejection by `from`. It is `None` if `from` was skipped because of
-    /// known problems or high load.
+    /// Counts a request that was meant for the backend `from`, but was admitted in another region.
+    /// `refused` says why `from` rejected the request, or is `None` if `from` was skipped because
+    /// of known problems or high load.
     fn moved(&self, from: &Backend, refused: Option<Refused>, mut permit: Permit) -> Permit {
         let shard = &from.shards[self.gate.core()];
         let is_loaded = || self.is_loaded(from) || from.shared.is_at_limit();
@@ -111,8 +111,9 @@ impl Admission<'_> {
         region.shared.avoid.is_loaded() || region.shared.places.refusals(self.now) > 0.0
     }
 
-    /// Picks an alternative region that has spare capacity in the failover plan. A heavily loaded
-    /// standby region is chosen only if there is no other. See [`Bands::alternate`].
+    /// Picks an alternative to the request's planned region, among the regions to which the
+    /// failover plan leaves spare capacity (see [`Bands::alternate`]). A heavily loaded standby
+    /// region is chosen only if no other region qualifies.
     pub(in crate::admit) fn alternate(
         &self,
         bands: &Bands,
@@ -130,11 +131,13 @@ impl Admission<'_> {
         bands.alternate(placed, refused).or(Some(first))
     }
 
-    /// Routes a request according to an up-to-date failover plan.
+    /// Routes a request according to an up-to-date failover plan. The request goes to the first of
+    /// these that accepts it:
     ///
-    /// If this POP prefers another region to the planned one, and that region is HALF_OPEN and
-    /// waiting for a trial request, the request goes there as the trial. Otherwise it goes to the
-    /// planned region or, failing that, to another region with spare capacity.
+    /// 1. A region that this POP prefers to the planned one, if that region is HALF_OPEN and
+    ///    waiting for a trial request.
+    /// 2. The planned region.
+    /// 3. Another region with spare capacity.
     pub(in crate::admit) fn planned(
         &self,
         bands: &Bands,
@@ -250,7 +253,8 @@ impl Admission<'_> {
         }
     }
 
-    /// Tries to send the request as a trial to one of the given regions that is HALF_OPEN.
+    /// Tries to send the request to one of the given regions whose breaker is HALF_OPEN, as a trial
+    /// that tests whether the region has recovered.
     fn claim_trial_among(&self, regions: &[Arc<Backend>]) -> Option<Permit> {
         regions.iter().find_map(|backend| {
             let shard = &backend.shards[self.gate.core()];

@@ -16,34 +16,36 @@ use breaker_core::Timestamp;
 
 use crate::admit::latency::request_class::RequestClass;
 
-/// The maximum number of request kinds that one core tracks per backend. They take up to 85 KiB,
-/// allocated on demand.
+/// The maximum number of request kinds whose normal latency one core learns per backend. Their
+/// histories take up to 85 KiB, allocated on demand.
 const MAX_KINDS: usize = PLACES * SETS;
 
-/// The number of table entries in which a given request kind can be stored, as in a set-associative
-/// cache. It is small because a lookup scans all of them.
+/// The number of entries of the latency table in which a given request kind can be stored, as in a
+/// set-associative cache. The number is small because a lookup scans all of those entries.
 const PLACES: usize = 4;
 const SETS: usize = 32;
 
 /// The number of responses needed before a request kind has a baseline latency.
 const KNOWN_FROM: f32 = 20.0;
 
-/// The length of a measurement period. A period in which a slowdown begins may still count as
-/// normal, and be merged into the baseline. Short periods limit how much that distorts the
-/// baseline.
+/// The length of the periods in which latencies are collected before they are merged into the
+/// baseline. A period in which a slowdown begins may still count as normal and be merged, so
+/// periods are kept short to limit the distortion.
 const PERIOD: Duration = Duration::from_secs(10);
 
-/// The factor by which old counts decay after each period. This value keeps about five minutes of
-/// history.
+/// The factor by which the counts in the baseline latency histogram decay after each measurement
+/// period. This value keeps about five minutes of history.
 const FADES: f32 = 31.0 / 32.0;
 
-/// The share of slow calls above which a period counts as part of a slowdown.
+/// If more than this share of the calls in a measurement period are slow, the period counts as a
+/// slowdown and is kept out of the baseline latency.
 const SLOW_SHARE: f32 = 0.2;
 
 /// How long a slowdown must last before the higher latency becomes the new baseline.
 const FOR_GOOD: Duration = Duration::from_secs(600);
 
-/// How long a request kind must be idle before its table entry may be replaced.
+/// How long a request kind must go unused before its learned latency may be discarded to make room
+/// for another kind.
 const UNUSED: Duration = Duration::from_secs(600);
 
 /// The minimum amount, in microseconds, by which a call must exceed the baseline latency to count
@@ -63,7 +65,8 @@ const DEFAULT_FACTOR: f32 = 3.0;
 
 /// The number of histogram buckets per doubling of the latency, which keeps the error within 10 %.
 const PER_OCTAVE: u32 = 4;
-/// The base-2 logarithm of the first bucket's upper bound, which is 256 µs.
+/// The base-2 logarithm of 256 µs, which is the upper bound of the latency histogram's first
+/// bucket.
 const FIRST_OCTAVE: u32 = 8;
 /// The number of histogram buckets. The last bucket starts at 58 s.
 const BUCKETS: usize = 73;
@@ -75,12 +78,13 @@ struct Times([f32; BUCKETS]);
 /// The baseline latency of one kind of request, in microseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Usual {
-    /// Average latency.
+    /// The mean latency of this kind of request, in microseconds.
     pub(crate) mean_us: u32,
     /// The reference latency that calls are compared with: the median, or the 95th percentile if
     /// latencies vary widely.
     measure_us: u32,
-    /// The 95th percentile.
+    /// The 95th percentile of the latency, in microseconds. A call that is faster than this never
+    /// counts as slow.
     most_us: u32,
 }
 
@@ -89,8 +93,8 @@ pub struct Usual {
 struct Learned {
     usual: Option<Usual>,
     known: Times,
-    /// The latencies that have not been merged into the baseline yet. During a slowdown, this
-    /// covers the whole slowdown.
+    /// The recent latencies that have not been merged into the baseline yet. While the backend is
+    /// slow, this histogram covers the whole slowdown.
     lately: Times,
     /// The number of responses in the current period. `slow` counts the slow ones among them.
     answers: f32,
@@ -99,12 +103,13 @@ struct Learned {
     /// When the current slowdown began, if there is one.
     slow_since: Option<Timestamp>,
     used: Timestamp,
-    /// The URL hash of the latest call, if that call was slow. It is only used in entries that
-    /// combine all URLs with the same parent path.
+    /// The hash of the latest call's URL, if that call was slow. This field is used only in
+    /// histories that combine all URLs with the same parent path, to tell one slow URL from a
+    /// general slowdown.
     slow_kind: Option<u64>,
 }
 
-/// One core's learned latencies for one backend.
+/// The normal (baseline) latencies that one core has learned for one backend, per kind of request.
 #[derive(Debug, Default)]
 pub(crate) struct Usuals(Vec<Option<Box<(u64, Learned)>>>);
 
@@ -153,9 +158,9 @@ impl Usuals {
         {
             return judged;
         }
-        // This URL is too rare to have its own baseline, so compare it with all URLs under the same
-        // parent path. One of those may be slow by nature, so the call counts as slow only if the
-        // previous call was slow too and had a different URL.
+        // This URL is too rare to have its own baseline latency, so compare the call with all URLs
+        // under the same parent path. A single URL may be slow by nature, so the call counts as
+        // slow only if the previous call was slow too and had a different URL.
         let folder = self.learned(kind.timed_with_neighbours(), at);
         let slow = folder.is_some_and(|folder| {
             let slow = folder.answered(took_us, at, factor).slow;
@@ -198,8 +203,8 @@ fn set(key: u64) -> std::ops::Range<usize> {
     first..first + PLACES
 }
 
-/// Returns the least recently used entry among those that have no baseline yet or have been idle
-/// for a long time.
+/// Chooses the entry of the latency table to replace: the least recently used among those that have
+/// no baseline yet or have long been idle. Returns `None` if all entries are still needed.
 fn least_needed(set: &[Option<Box<(u64, Learned)>>], at: Timestamp) -> Option<usize> {
     let kinds = set.iter().enumerate();
     let spare = kinds.filter_map(|(place, known)| {
@@ -266,8 +271,9 @@ impl Learned {
         Judged { usual, slow }
     }
 
-    /// Ends a measurement period. A normal period is merged into the baseline; a slow one starts or
-    /// extends a slowdown.
+    /// Ends a period of measuring latencies. If few calls were slow, the period's latencies are
+    /// merged into the baseline. If many were slow, the period starts or extends a slowdown, which
+    /// is kept out of the baseline.
     fn judge(&mut self, at: Timestamp) {
         let slow = self.slow > SLOW_SHARE * self.answers;
         match self.slow_since {
@@ -355,7 +361,8 @@ fn bucket(took_us: u32) -> usize {
     if octave < FIRST_OCTAVE {
         return 0;
     }
-    // The two bits below the highest set bit select the bucket within the octave.
+    // Each doubling of the latency (octave) is divided into four histogram buckets. The two bits
+    // below the highest set bit select one of the four.
     let part = (took_us >> (octave - 2)) & (PER_OCTAVE - 1);
     let bucket = (octave - FIRST_OCTAVE) * PER_OCTAVE + part + 1;
     (bucket as usize).min(BUCKETS - 1)

@@ -9,7 +9,8 @@ use crate::admit::{
     permit::Permit,
 };
 
-/// The multiple of its baseline latency after which a request is considered to hang.
+/// A request is considered to hang once it has waited this many times the normal (baseline) latency
+/// for its kind of request.
 const HANGS_AFTER: f32 = 3.0;
 
 impl Shard {
@@ -21,16 +22,17 @@ impl Shard {
 }
 
 impl Permit {
-    /// Returns whether `waited` was long enough for the backend to respond, or `None` if no request
-    /// of this kind has had a response yet.
+    /// Returns whether `waited` is at least as long as the backend normally needs for this kind of
+    /// request, or `None` if no request of this kind has had a response yet.
     pub fn had_time(&self, waited: Duration) -> Option<bool> {
         Some(!self.shard.is_too_short(&self.info.kind, waited)?)
     }
 
-    /// Returns whether the backend is to blame for a client's deadline expiring after `waited`. It
-    /// is to blame if this kind of request normally takes less time. If the normal latency is
-    /// unknown, it is to blame only if the wait was at least a second and the backend responded to
-    /// no other request meanwhile.
+    /// Returns whether the backend is to blame for a client's deadline expiring after `waited`.
+    ///
+    /// The backend is to blame if this kind of request normally takes less time. If the normal
+    /// latency is unknown, the backend is to blame only if the wait lasted at least a second and no
+    /// other request got a response meanwhile.
     pub fn is_late(&self, waited: Duration) -> bool {
         self.had_time(waited).unwrap_or_else(|| {
             let answered = self.shard.shared.answered_ms.load(Relaxed);

@@ -15,9 +15,9 @@ use crate::{
 /// backend, because browsers and impatient clients often cancel requests within this time.
 pub const NOTICED: Duration = Duration::from_secs(1);
 
-/// The longest wait after which a client's disconnect still counts against the backend. A client
-/// that waited longer was probably on a long poll or an idle stream, because the agent's own
-/// timeouts would have caught a real failure by then.
+/// The wait after which a client's disconnect no longer counts against the backend. A client that
+/// waited longer was probably on a long poll or an idle stream, because the agent's own timeouts
+/// would have caught a real failure by then.
 const LEAVES_BEFORE: Duration = Duration::from_secs(10);
 
 /// The minimum interval, in milliseconds, between updates of a backend's last-response timestamp.
@@ -39,10 +39,11 @@ const OVERDUE: Seen = Seen {
 /// A classification of how long a request has waited for response headers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum Waited {
-    /// The wait was short.
+    /// The request has not waited long enough for the wait to count against the backend.
     #[default]
     Little,
-    /// The request has waited at least [`NOTICED`], and its baseline latency is unknown.
+    /// The request has waited at least [`NOTICED`], but cannot be judged overdue because the normal
+    /// latency for its kind of request is unknown.
     Long,
     /// The request is overdue and has been counted as a slow call.
     TooLong,
@@ -51,14 +52,18 @@ pub(crate) enum Waited {
 /// The latency threshold from which a call counts as slow.
 enum SlowFrom {
     Known(Duration),
-    /// The threshold is unknown, because too few requests of this kind have had a response.
+    /// The latency that counts as slow is not known yet, because too few requests of this kind have
+    /// had a response.
     Unknown,
     Never,
 }
 
 impl Permit {
-    /// Checks whether a request that has waited `owed` (at least [`NOTICED`]) for response headers
-    /// is overdue. Returns the total wait after which to check again, if any.
+    /// Counts this request as a slow call if its response headers are overdue. `owed` is how long
+    /// the request has waited so far, and is at least [`NOTICED`].
+    ///
+    /// Returns the total wait at which the caller should check again, or `None` if no further check
+    /// is needed.
     pub fn owed_for(&self, owed: Duration) -> Option<Duration> {
         if self.waited.get() == Waited::TooLong || self.is_straggler() {
             return None;
@@ -72,7 +77,8 @@ impl Permit {
         None
     }
 
-    /// Counts the request as a slow call while it is still in flight.
+    /// Counts an overdue request as a slow call while it is still in flight, so that the breaker
+    /// learns of a hanging backend without waiting for a timeout.
     fn count_overdue(&self) {
         self.waited.set(Waited::TooLong);
         self.shard.recorder.count(Tally::Overdue);
@@ -114,7 +120,8 @@ impl Shard {
         }
     }
 
-    /// Records the time of the backend's latest response.
+    /// Records that the backend responded at the time `at`. The timestamp is used to tell whether
+    /// the backend served other requests while one request was waiting.
     pub fn answered(&self, at: Timestamp) {
         let known = &self.shared.answered_ms;
         if at.as_millis() > known.load(Relaxed) + ANSWERED_MS {

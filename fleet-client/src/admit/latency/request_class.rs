@@ -4,15 +4,16 @@
 
 use breaker_core::shed::ShedKey;
 
-/// The maximum number of path segments that are hashed. Deeper segments rarely select a different
-/// API endpoint.
+/// The maximum number of path segments that are hashed to classify a request. Deeper segments are
+/// ignored because they rarely select a different API endpoint.
 const MAX_SEGMENTS: usize = 8;
 
 /// The minimum number of digits that makes a path segment count as an identifier. `v1` and `oauth2`
 /// have fewer; numbers, dates, UUIDs and hashes have more.
 const DIGITS_OF_IDENTIFIER: usize = 3;
 
-/// The maximum length of a path segment that is displayed. Longer segments are shown as `*`.
+/// The maximum length of a path segment in the readable name of a URL, such as `/orders/*/items`.
+/// Longer segments are shown as `*`.
 const LONGEST_WORD: usize = 60;
 
 /// The body size, in bytes, up to which requests are classified without regard to their size.
@@ -23,15 +24,19 @@ const SMALL_BODY: u64 = 64 * 1024;
 /// The hash multiplier: 2^64 divided by the golden ratio, which is odd and has well-mixed bits.
 const SPREAD: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// The hashes that identify a kind of request.
+/// Identifies a kind of request by its method, path and body size. Requests of one kind have
+/// similar latency and tend to fail together.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub struct RequestClass {
-    /// The hash of the method and the path without identifiers. It is the same at every agent.
+    /// The hash of the request's method and path, ignoring identifiers such as numbers and UUIDs.
+    /// Every agent computes the same hash for a given URL.
     pub url: u64,
-    /// The hash of the method and the path without its last segment. It is used for URLs that are
-    /// requested too rarely to have their own baseline.
+    /// The hash of the method and the parent path, which is the path without its last segment. A
+    /// URL that is requested too rarely to have its own baseline latency uses the baseline of its
+    /// parent path.
     pub folder: u64,
-    /// The size class of the request body.
+    /// The size class of the request body: 0 for small bodies, and one more for each fourfold
+    /// increase in size. Size matters because larger bodies take longer to upload.
     pub size: u8,
 }
 
@@ -66,7 +71,7 @@ impl RequestClass {
         }
     }
 
-    /// Returns the key under which this kind's baseline latency is stored.
+    /// Returns the key under which the baseline latency for this URL and body size is stored.
     pub(crate) fn timed(&self) -> u64 {
         joined(self.url, u64::from(self.size))
     }
@@ -78,7 +83,8 @@ impl RequestClass {
     }
 }
 
-/// Returns a readable name for a path's kind, with identifiers replaced, such as `/orders/*/items`.
+/// Returns `path` with its identifiers replaced by `*`, such as `/orders/*/items`. The result is
+/// the readable name for a group of similar URLs.
 pub(crate) fn without_identifiers(path: &str) -> String {
     let shown = path.split('/').take(MAX_SEGMENTS + 1).map(|text| {
         let mut segment = Segment::default();
@@ -96,7 +102,9 @@ fn joined(hash: u64, next: u64) -> u64 {
     (hash.rotate_left(5) ^ next).wrapping_mul(SPREAD)
 }
 
-/// Hashes and classifies one path segment in a single pass, because this runs for every request.
+/// The running hash and character counts of one URL path segment. They let a single pass both hash
+/// the segment and detect whether it is an identifier, which matters because this runs for every
+/// request.
 #[derive(Default)]
 struct Segment {
     hash: u64,

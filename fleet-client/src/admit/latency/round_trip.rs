@@ -7,8 +7,8 @@ use std::{
     time::Duration,
 };
 
-/// The durations of the last two TCP handshakes, in milliseconds. The shorter one is used, because
-/// a handshake may have lost a packet.
+/// The durations of the last two TCP handshakes with a backend, in milliseconds. The shorter
+/// duration serves as the round-trip time, because a lost packet may have delayed one handshake.
 #[derive(Debug, Default)]
 pub struct RoundTrip([AtomicU32; 2]);
 

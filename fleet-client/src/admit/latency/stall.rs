@@ -1,5 +1,5 @@
-//! Tracks when a backend last served a request. A backend that did so recently may only have
-//! stalled, in which case requests should wait for it instead of being rejected.
+//! Tracks when a backend last served a request. A backend that has served one recently may only
+//! have stalled, so new requests should wait for the backend instead of being rejected.
 
 use std::{
     sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed},
@@ -33,7 +33,8 @@ impl Stall {
         self.held.load(Relaxed)
     }
 
-    /// Records that the backend sent a response other than 429.
+    /// Records that the backend sent a response other than 429 at the time `at`, which shows that
+    /// the backend is still alive.
     pub fn served(&self, at: Timestamp) {
         if at.as_millis() > self.served_ms.load(Relaxed) + ANSWERED_MS {
             self.served_ms.store(at.as_millis(), Relaxed);

@@ -8,30 +8,31 @@ use breaker_core::{AccusedKind, BreakerPolicy, Seen, Timestamp, Window};
 
 use crate::admit::outliers::{endpoints::EndpointFailures, samples::Note};
 
-/// The maximum number of failing URLs, and of failing clients, that are tracked at a time. Only the
-/// worst matter.
+/// The maximum number of failing URLs that are tracked at a time. The same limit applies separately
+/// to failing clients. A small table is enough, because only the worst offenders matter.
 const MAX_ACCUSED: usize = 16;
 
-/// The maximum number of URLs, and of clients, that one report includes.
+/// The maximum number of failing URLs in one report to the control plane. The same limit applies
+/// separately to failing clients.
 const MAX_REPORTED: usize = 4;
 
-/// How long a URL or client that has failed only once keeps its entry in the table. After that, the
-/// entry may be given to another one.
+/// How long a URL or client that has failed only once is sure to stay in the table of tracked
+/// failures. After this time, another failing URL or client may replace it.
 const REPLACEABLE_AFTER: Duration = Duration::from_secs(1);
 
 /// The minimum number of requests to other URLs that must have finished before one URL can be
 /// singled out as the only failing one.
 const LEAST_OTHERS: u64 = 5;
-/// The maximum ratio of failed or slow requests, as 1 in `WELL`, at which the URLs other than the
-/// failing one still count as healthy.
+/// A URL counts as the only failing one if at most 1 in `WELL` requests to the other URLs failed or
+/// were slow.
 const WELL: u64 = 10;
 
 /// The property by which failing requests are grouped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum By {
-    /// Group by URL, with identifiers removed.
+    /// Groups failing requests by URL, ignoring identifiers such as numbers and UUIDs in the path.
     Url,
-    /// Group by client.
+    /// Groups failing requests by the client that sent them.
     Caller,
 }
 
@@ -40,36 +41,40 @@ pub enum By {
 pub struct Accused {
     /// Whether this entry tracks a URL or a client.
     pub by: By,
-    /// The hash of the URL or client.
+    /// The hash that identifies the failing URL or client.
     pub hash: u64,
     /// The outcomes of this URL's or client's requests, counted from its first failed or slow
     /// request. Outcomes older than the breaker's evidence window are dropped.
     pub outcomes: Window,
-    /// This URL's or client's share of the backend's requests before it started failing, from 0 to
-    /// 1.
+    /// The share of the backend's requests, from 0 to 1, that belonged to this URL or client before
+    /// its requests started failing.
     pub share: f64,
-    /// The number of requests over which `share` was measured.
+    /// The number of recent requests that were sampled to estimate this URL's or client's `share`
+    /// of the traffic.
     pub share_of: u64,
     unreported: Window,
     failed_at: Timestamp,
-    /// This entry's outcomes since its first failed or slow request, or since its URL was last
-    /// diverted to another region.
+    /// The outcomes of this URL's or client's own requests, which are compared with those of all
+    /// other requests. Counting starts at the first failed or slow request, and restarts when the
+    /// URL is diverted to another region.
     own: Seen,
-    /// The outcomes of all other URLs or clients, from the start of `own` until this entry's last
-    /// failure. Outcomes after that failure go into `others_later`. Otherwise, if the whole backend
-    /// failed and then recovered, this entry would look like the only one that failed.
+    /// The outcomes of requests from all other URLs or clients, over the period in which this URL
+    /// or client was failing. Outcomes after its last failure go into `others_later` instead, so
+    /// that a recovery of the whole backend does not make this entry look like the only one that
+    /// failed.
     others: Seen,
     others_later: Seen,
 }
 
-/// The failing URLs, clients and endpoints of one backend.
+/// Tracks which URLs, clients and endpoints of one backend are failing, so that the backend's
+/// health can be evaluated without the worst offender.
 #[derive(Debug, Default)]
 pub struct Blame {
     accused: Vec<Accused>,
     pub(crate) endpoints: EndpointFailures,
 }
 
-/// The number of requests of one URL or client, and the total number of requests.
+/// A URL's or client's share of the traffic, as two counts: its own requests, then all requests.
 pub type Part = (u64, u64);
 
 fn bad(seen: Seen) -> u64 {
@@ -78,12 +83,14 @@ fn bad(seen: Seen) -> u64 {
 }
 
 impl Blame {
-    /// Returns all tracked URLs and clients.
+    /// Returns the statistics of every URL and client that is being tracked because its requests
+    /// are failing.
     pub fn accused(&self) -> &[Accused] {
         &self.accused
     }
 
-    /// Adds request outcomes to the time slot that contains `now`.
+    /// Adds the request outcomes in `notes` to the per-URL and per-client statistics, dated `now`.
+    /// `part` supplies the traffic share of a URL or client that has just started failing.
     pub fn add(&mut self, notes: &[Note], now: Timestamp, part: impl Fn(By, u64) -> Part) {
         for note in notes {
             for (by, hash) in [(By::Url, note.url), (By::Caller, note.caller)] {
@@ -128,8 +135,8 @@ impl Blame {
         }
     }
 
-    /// Returns whether another entry can be added. If the table is full, tries to evict an entry
-    /// that has only one failure.
+    /// Returns whether there is room to track another failing URL or client. If the table is full,
+    /// tries to make room by evicting an entry that has only one failure.
     fn has_place(&mut self, by: By, now: Timestamp) -> bool {
         let alike = self.accused.iter().filter(|accused| accused.by == by);
         if alike.count() < MAX_ACCUSED {
@@ -142,7 +149,8 @@ impl Blame {
         spare.map(|at| self.accused.swap_remove(at)).is_some()
     }
 
-    /// Removes outcomes older than the evidence window.
+    /// Forgets outcomes older than `keep`, the period that the breaker evaluates, and stops
+    /// tracking URLs and clients that have not failed in that period.
     pub fn expire(&mut self, now: Timestamp, keep: Duration) {
         self.endpoints.expire(now, keep);
         self.accused
@@ -188,7 +196,8 @@ impl Blame {
 }
 
 impl Accused {
-    /// Converts this entry to the form that the breaker uses.
+    /// Returns this URL's or client's outcomes and traffic share as a `breaker_core::Accused`,
+    /// which the breaker can evaluate.
     pub fn evidence(&self) -> breaker_core::Accused {
         self.with(self.outcomes.clone())
     }
@@ -218,7 +227,8 @@ impl Accused {
         }
     }
 
-    /// Returns the number of failed or slow requests in the evidence window.
+    /// Returns how many recent requests of this URL or client failed or were slow. The count is
+    /// used to pick the worst offenders for a report.
     fn weight(&self) -> u64 {
         bad(self.outcomes.seen_since(Timestamp::default()))
     }

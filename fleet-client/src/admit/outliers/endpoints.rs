@@ -11,12 +11,13 @@ use breaker_core::{Accused, Counts, FailureKind, OutcomeClass, Timestamp, Window
 
 use crate::{addresses::TargetAddress, admit::permit::Permit, clock};
 
-/// The capacity of the buffer that records, between two runs of the background task, at which
-/// endpoint each failure occurred. It is large enough for all of one endpoint's requests in flight
-/// to fail at once.
+/// The maximum number of failures whose endpoint is buffered until the background task next reads
+/// the buffer. The limit is large enough for all of one endpoint's requests in flight to fail at
+/// once.
 const MAX_NAMED: usize = 16_384;
 
-/// The maximum number of endpoints tracked at a time. Those that failed most recently are kept.
+/// The maximum number of a backend's endpoints whose failures are counted at a time. The endpoints
+/// that failed most recently are kept.
 const MAX_TRACKED: usize = 4;
 
 const FAILED: Counts = Counts {
@@ -38,18 +39,18 @@ pub(crate) enum FailedAt {
 }
 
 impl Permit {
-    /// Records the result of an attempt at `endpoint`. Must be called before the request's outcome
-    /// is recorded.
+    /// If an attempt at `endpoint` failed, decides whether to blame that endpoint or the whole
+    /// backend. Call this before recording the request's final outcome.
     #[inline]
     pub fn attempted(&mut self, endpoint: &TargetAddress, class: OutcomeClass) {
         let OutcomeClass::Failure(kind) = class else {
             return;
         };
         let own = FailedAt::Endpoint(endpoint.salt());
-        // A failure is blamed on one endpoint only if the backend has another one that works. After
-        // a connection reset, even an ejected endpoint counts, if it passes its health checks. The
-        // reason is that all requests in flight break at once, before any of them could show that
-        // the other endpoint works.
+        // Blame a single endpoint only if the backend has another endpoint that works. After a
+        // connection reset, an ejected endpoint also counts as working if it passes its health
+        // checks. This exception is needed because all requests in flight break at once, before any
+        // request could show that the other endpoint works.
         let has_sibling = || {
             self.shard.shared.addresses.has_sibling(
                 endpoint,
@@ -64,13 +65,16 @@ impl Permit {
     }
 }
 
-/// The endpoint of each failure that the background task has not read yet. Successful requests
-/// never take this lock.
+/// A queue with one entry per failed request, naming the endpoint at which the request failed. The
+/// background task drains the queue to count failures per endpoint. Successful requests never take
+/// this lock.
 #[derive(Debug, Default)]
 pub(crate) struct FailedEndpoints(Mutex<VecDeque<ShedKey>>);
 
 impl FailedEndpoints {
-    /// Records the endpoint of a failed request. Must be called before the failure is counted.
+    /// Queues the endpoint at which a request failed. Call this before incrementing the backend's
+    /// failure count, because the background task takes one queued endpoint for each counted
+    /// failure.
     pub(crate) fn add(&self, endpoint: ShedKey) {
         let mut named = self.lock();
         if named.len() < MAX_NAMED {
@@ -96,8 +100,9 @@ struct Tracked {
 }
 
 impl EndpointFailures {
-    /// Takes the oldest `failures` entries from the buffer `named`, and counts each as a failure of
-    /// its endpoint at the time `now`. Any further entries stay in the buffer for a later call.
+    /// Counts new failures per endpoint, dated `now`. `named` queues the endpoint of each failed
+    /// request, and `failures` is the number of entries to take from its front. Any further entries
+    /// stay queued for a later call.
     pub(crate) fn add(&mut self, named: &FailedEndpoints, failures: u64, now: Timestamp) {
         for key in (0..failures).map_while(|_| named.lock().pop_front()) {
             let mut tracked = match self.0.iter().position(|tracked| tracked.key == key) {

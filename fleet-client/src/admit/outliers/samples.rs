@@ -32,20 +32,24 @@ const MAX_NOTES: usize = 2048;
 /// URLs than this fail, the fault is assumed to affect the whole backend.
 const MAX_MOVED: usize = 8;
 
-/// The outcome of one request.
+/// The outcome of one request together with its URL and client, recorded so that failures can be
+/// traced to a single URL or client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Note {
-    /// The hash of the request's URL, from
-    /// [`RequestClass::url`](crate::admit::latency::request_class::RequestClass::url).
+    /// The hash of the request's method and path, from
+    /// [`RequestClass::url`](crate::admit::latency::request_class::RequestClass::url). Outcomes are
+    /// grouped by this hash to find a failing URL.
     pub url: u64,
     /// The hash that identifies the request's client.
     pub caller: u64,
-    /// The outcome as the breaker counts it.
+    /// What this request adds to the breaker's counts of requests, failures, overloads and slow
+    /// calls.
     pub seen: Seen,
 }
 
-/// The outcomes recorded by one core. The background task holds the lock only to swap two pointers,
-/// and the core uses `try_lock`, so it never blocks.
+/// The request outcomes that one CPU core has buffered for the background task. Requests never
+/// block on this lock, because they use `try_lock`, and the background task holds it only to swap
+/// two pointers.
 #[derive(Debug, Default)]
 pub(crate) struct Notes(Mutex<Vec<Note>>);
 
@@ -80,9 +84,9 @@ const LATELY: usize = 64;
 /// share of a URL or client that starts failing.
 #[derive(Debug, Default)]
 pub(crate) struct RecentRequests {
-    /// A ring whose entries pack 32 bits each of a URL hash and a client hash. It is allocated on
-    /// the first request, because a fleet may have thousands of backends that this agent never
-    /// uses.
+    /// A ring buffer with one entry per recent request, holding 32 bits of the URL's hash and 32
+    /// bits of the client's hash. The buffer is allocated on the first request, because a fleet may
+    /// have thousands of backends that this agent never uses.
     requests: OnceLock<Box<[AtomicU64; LATELY]>>,
     next: AtomicUsize,
 }
@@ -92,7 +96,8 @@ const fn halves(url: u64, caller: u64) -> u64 {
 }
 
 impl RecentRequests {
-    /// Remembers a request. Only the owning core may call this.
+    /// Adds a request's URL and client to the ring buffer of recent requests. Only the CPU core
+    /// that owns the buffer may call this.
     pub(crate) fn add(&self, info: &RequestInfo) {
         let next = self.next.load(Relaxed);
         let none = || Box::new([const { AtomicU64::new(0) }; LATELY]);
@@ -122,20 +127,24 @@ impl RecentRequests {
 /// capacity.
 #[derive(Debug, Default)]
 pub struct Moved {
-    /// Whether any URL is currently diverted.
+    /// Whether any URL is currently diverted from this backend to another region. While this is
+    /// `false`, requests skip the lookup in `urls`.
     any: AtomicBool,
-    /// The diverted URLs. The table is allocated when the first URL is added.
+    /// The URLs whose requests this agent sends to another region because they keep failing at this
+    /// backend. The table is allocated when the first URL is added.
     urls: OnceLock<Box<[MovedUrl; MAX_MOVED]>>,
 }
 
 #[derive(Debug, Default)]
 struct MovedUrl {
-    /// The hash of the diverted URL, or 0 if this entry is free.
+    /// The hash of a URL whose requests are diverted to another region, or 0 if this table entry is
+    /// free.
     url: AtomicU64,
-    /// When one request for this URL may try the backend again, in milliseconds on the agent's
-    /// clock.
+    /// The time at which one request for this diverted URL may test whether the URL still fails at
+    /// this backend, in milliseconds on the agent's clock.
     until_ms: AtomicU64,
-    /// The pause between two attempts to send this URL to the backend again, in milliseconds.
+    /// The interval, in milliseconds, between test requests that check whether this diverted URL
+    /// still fails at this backend.
     pause_ms: AtomicU64,
 }
 
@@ -156,15 +165,16 @@ impl Moved {
         let until = moved.until_ms.load(Acquire);
         if now.as_millis() >= until {
             let next = now.as_millis() + moved.pause_ms.load(Relaxed);
-            // If the exchange fails, another core has just sent a request and started the pause.
+            // A failed exchange can be ignored, because it means that another core has just sent a
+            // test request and restarted the timer.
             let _ = moved
                 .until_ms
                 .compare_exchange(until, next, AcqRel, Relaxed);
         }
     }
 
-    /// Stops diverting a URL because a request for it succeeded. Requests that were sent before the
-    /// URL was diverted are ignored.
+    /// Stops diverting `url` to another region, because a request for it has succeeded at this
+    /// backend. A success is ignored if its request was admitted before the diversion began.
     pub(crate) fn served(&self, url: u64, admitted: Timestamp) {
         if let Some(moved) = self.find(url) {
             let pause = moved.pause_ms.load(Relaxed);
@@ -175,8 +185,9 @@ impl Moved {
         }
     }
 
-    /// Starts diverting a URL. Returns `false` if it is already diverted or the table is full. Only
-    /// the background task calls this.
+    /// Starts diverting requests for `url` to another region, letting one test request through
+    /// after every `pause`. Returns `false` if the URL is already diverted or the table is full.
+    /// Only the background task calls this.
     pub fn add(&self, url: u64, now: Timestamp, pause: Duration) -> bool {
         let known = self.find(url).is_some() || url == 0;
         let urls = self.urls.get_or_init(Box::default);
@@ -209,7 +220,8 @@ impl Moved {
         left
     }
 
-    /// Returns the number of diverted URLs.
+    /// Returns the number of URLs whose requests are diverted to another region because they fail
+    /// at this backend.
     pub fn count(&self) -> usize {
         let urls = self.urls().iter();
         urls.filter(|moved| moved.url.load(Relaxed) != 0).count()

@@ -15,22 +15,22 @@ use crate::{admit::permit::Permit, clock};
 #[must_use = "dropping this immediately records that the client saw the failure"]
 pub struct PendingOutcome {
     attempt: Option<(Permit, OutcomeClass)>,
-    /// Whether the request is still waiting for the backend. If so, dropping this value records
-    /// that the client disconnected.
+    /// Whether the request is still waiting to try the backend again. If this is `true`, dropping
+    /// the `PendingOutcome` records a client disconnect instead of the failure.
     is_waiting: bool,
 }
 
 impl PendingOutcome {
-    /// Counts the failure for this backend but not for the service, because the request is being
-    /// retried at another backend.
+    /// Counts the failed attempt against this backend, but not as an error that the client
+    /// received, because the request is being retried at another backend.
     pub fn forget(mut self) {
         if let Some((permit, class)) = self.attempt.take() {
             permit.finish(class, None);
         }
     }
 
-    /// Counts the failure for the backend without waiting for the next attempt, because no other
-    /// endpoint of this backend will be tried.
+    /// Counts the failed attempt against the backend immediately, because the request will not be
+    /// retried at another endpoint of this backend.
     pub fn count_for_backend(&mut self) {
         if let Some((permit, class)) = &mut self.attempt {
             permit.count_for_backend(*class);
@@ -46,13 +46,12 @@ impl PendingOutcome {
         }
     }
 
-    /// Returns the request's permit.
     pub fn permit(&self) -> Option<&Permit> {
         self.attempt.as_ref().map(|(permit, _)| permit)
     }
 
-    /// Returns the permit for a retry at the same backend. If the failure has not been counted yet,
-    /// it is discarded.
+    /// Returns the request's permit so that a retry at the same backend can reuse it. The failed
+    /// attempt is left out of the statistics, unless it has already been counted.
     pub fn go_on(mut self) -> Option<Permit> {
         let (mut permit, _) = self.attempt.take()?;
         permit.tentative = false;

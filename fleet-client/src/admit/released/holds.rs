@@ -42,23 +42,26 @@ impl FailoverRoom {
         self.0.set_limit(limit);
     }
 
-    /// Has no effect, because the queue itself detects when clients give up.
+    /// Does nothing, and exists only for compatibility with earlier releases. The request queue now
+    /// detects by itself when clients give up.
     pub fn set_callers_leave_soon(&self, _soon: bool) {}
 }
 
 impl crate::addresses::TargetAddress {
-    /// Has no effect, because the learned concurrency limit protects the remaining endpoints when
-    /// one is ejected.
+    /// Does nothing, and exists only for compatibility with earlier releases. The learned
+    /// concurrency limit now protects the remaining endpoints when one is ejected.
     pub fn set_responds(&self, _responds: bool) {}
 }
 
 impl Stall {
-    /// Has no effect, because the queue itself measures how long requests wait.
+    /// Does nothing, and exists only for compatibility with earlier releases. The request queue now
+    /// measures by itself how long requests wait.
     pub fn set_queued(&self, _seconds: f64) {}
 }
 
 impl CoreGate {
-    /// Calls [`wait_in_queue`](Self::wait_in_queue) without a deadline.
+    /// Queues a request until a backend can admit it, by calling
+    /// [`wait_in_queue`](Self::wait_in_queue) without a deadline.
     ///
     /// # Errors
     /// Fails if the queue is full or the wait times out.
@@ -77,7 +80,8 @@ impl CoreGate {
         .await
     }
 
-    /// The released name of [`wait_in_queue`](Self::wait_in_queue).
+    /// Queues a request until a backend can admit it. This is the old name of
+    /// [`wait_in_queue`](Self::wait_in_queue), kept for compatibility.
     ///
     /// # Errors
     /// Fails if the queue is full, the wait times out, or the request was denied for another

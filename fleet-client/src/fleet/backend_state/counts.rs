@@ -15,12 +15,13 @@ use crate::{
     fleet::{queue::LocalQueue, report::seen},
 };
 
-/// The time span over which this agent measures its own mix of priorities. The control plane uses
-/// the same span for the fleet.
+/// The time span over which this agent measures each priority's share of its own requests. The
+/// control plane uses the same span for the fleet-wide shares.
 const MIX_LASTS: Duration = Duration::from_secs(10);
 
 impl BackendState {
-    /// Collects the new counts from all cores, and returns whether there were any.
+    /// Collects the backend's new request counts from all CPU cores, and updates the queue estimate
+    /// and concurrency limit. Returns whether any count had changed.
     pub fn drain(&mut self, now: Timestamp) -> bool {
         let news = self.count(now);
         let waiting = self.waiting();
@@ -104,8 +105,9 @@ impl BackendState {
         }
         if shared.moved.sweep(now) == 0 && !self.pending.is_hot(now) {
             shared.failing.store(false, Relaxed);
-            // With little traffic, the breaker looks further back than its configured window. Keep
-            // the per-URL and per-client counts in that case, because it still needs them.
+            // Discard the per-URL and per-client failure counts only if the breaker no longer needs
+            // them. With little traffic, the breaker looks further back than its configured window
+            // and still uses them.
             if self.local.reach(now) <= self.local.configured.window {
                 self.blame = Blame::default();
             }

@@ -1,4 +1,5 @@
-//! Manages the trial leases that the control plane grants to this agent for a backend.
+//! Manages the leases that the control plane grants to this agent. Each lease permits one trial
+//! request, which tests whether a backend has recovered.
 
 use std::{sync::Arc, time::Duration};
 
@@ -8,12 +9,14 @@ use rampmeter_api::convert::decision::Decision;
 use super::BackendState;
 use crate::admit::{lease::Lease, rule::ruling};
 
-/// How long after an idempotent request the service is assumed to have idempotent traffic.
+/// How long after an idempotent request the service is assumed to have idempotent traffic. During
+/// that time, idempotent requests are preferred as recovery trials.
 const IDEMPOTENT_LATELY: Duration = Duration::from_secs(2);
 
 impl BackendState {
-    /// Accepts a lease from the control plane to send one trial request. Returns `false`, and
-    /// ignores the lease, unless the breaker is open or half-open and is being enforced.
+    /// Accepts the control plane's permission (a lease) to send one trial request to this backend.
+    /// A lease is usable only while the breaker is enforced and is open or half-open. Returns
+    /// `false` if the lease is unusable and was ignored.
     pub fn grant(
         &mut self,
         id: &str,
@@ -42,8 +45,8 @@ impl BackendState {
         at.is_some_and(|at| now.since(at) < IDEMPOTENT_LATELY)
     }
 
-    /// Applies a newer decision from the control plane. If the decision ends the current round of
-    /// trial requests, leases that no request has claimed are handed back.
+    /// Handles a newer decision from the control plane. Unless the breaker is now half-open, no
+    /// more trial requests are wanted, so unused permissions to send one (leases) are handed back.
     pub fn decided(&mut self, decision: &Decision, pop: &PopId, now: Timestamp) {
         match ruling(decision, pop, now) {
             Circuit::HalfOpen { .. } => {}

@@ -21,12 +21,14 @@ use crate::{
     fleet::{apply::Held, local::Moment},
 };
 
-/// The number of state changes that are kept for `/state`.
+/// The number of breaker state changes that are kept per backend for the admin port's `/state`
+/// page.
 const MAX_CHANGES: usize = 16;
 
 impl BackendState {
-    /// Advances the local breaker and recomputes the admission rule. Returns the control plane's
-    /// trial leases that have finished.
+    /// Advances the backend's local breaker and recomputes its admission rule. Returns the outcome
+    /// of each finished trial that the control plane had granted, so that the outcomes can be
+    /// reported.
     pub fn refresh(&mut self, context: &Context<'_>) -> Vec<(Arc<Lease>, TrialOutcome)> {
         let now = context.now;
         let fresh = context
@@ -52,8 +54,9 @@ impl BackendState {
             now,
         });
         let mut rule = self.throttle(rule, context);
-        // Retry-After depends on the length of the recovery ramp. A backend with no alternative
-        // region has its own ramp setting (no ramp, by default), so use that one.
+        // Retry-After depends on how long traffic takes to ramp up after a recovery. A backend with
+        // no alternative region has a separate ramp duration (zero by default), so use that
+        // duration here.
         if let Rule::Refuse {
             ramp,
             reason: RefusalReason::Local,
@@ -71,14 +74,16 @@ impl BackendState {
         ended
     }
 
-    /// Returns the active breaker mode.
+    /// Returns the mode in which the backend's breaker runs, such as enforce or shadow. The control
+    /// plane's decision takes precedence over the configured mode.
     pub(super) fn mode(&self, context: &Context<'_>) -> Mode {
         let configured = self.local.configured.mode;
         let mode = |held: &Held<Decision>| held.decision.mode(configured, context.now);
         context.held.map_or(configured, mode)
     }
 
-    /// Returns whether the active mode lets breakers and throttles make decisions.
+    /// Returns whether breakers and throttles are evaluated for this backend, which is the case in
+    /// the enforce and shadow modes.
     fn decides(&self, context: &Context<'_>) -> bool {
         matches!(self.mode(context), Mode::Enforce | Mode::Shadow)
     }
@@ -116,7 +121,9 @@ impl BackendState {
             }
             _ if self.taken_over && !fleet_holds => {
                 self.taken_over = false;
-                // If the local breaker has already closed, let its ramp continue.
+                // The control plane's breaker has closed, so reset the local breaker that stood in
+                // for it. Skip the reset if the local breaker has closed too, so that its gradual
+                // ramp-up of traffic continues.
                 if self.local.state() != StateName::Closed {
                     self.local.reset(now);
                 }
@@ -142,15 +149,16 @@ impl BackendState {
         for happening in self.local.evaluate_with(&moment, self.tuning, self.queue()) {
             self.log(&happening);
         }
-        // If the control plane is throttling the backend, its slowness is due to load and is
-        // already being handled, so do not also divert requests.
+        // If the control plane is throttling the backend, the backend is slow because of load and
+        // the throttle already deals with that. Requests are then not diverted to other regions as
+        // well.
         let metered = fresh && decision.is_some_and(|decision| decision.throttle.is_some());
         // If the backend is slow because of a traffic spike, do not divert requests. Only the
         // control plane knows whether another region can take the extra load.
         let is_crowd = self.queue().answers_surge();
         let avoid = &self.backend.shared.avoid;
-        // While the local breaker is open or half-open, do not prefer other regions. Otherwise this
-        // backend would get no trial requests, and the breaker could not close.
+        // While the local breaker is open or half-open, do not try other regions first. Doing so
+        // would leave this backend without trial requests, and its breaker could never close.
         let is_shut = self.local.state() != StateName::Closed;
         if context.alone || is_crowd || is_shut {
             avoid.end_slow(now);
@@ -202,7 +210,7 @@ impl BackendState {
             to: state,
             by_fleet,
         };
-        tracing::info!(backend = %self.backend.name, from = ?change.from, to = ?state, by_fleet, "state");
+        tracing::info!(backend = %self.backend.name, from = ?change.from, to = ?state, by_fleet, "breaker state changed");
         if self.changes.len() == MAX_CHANGES {
             self.changes.pop_front();
         }

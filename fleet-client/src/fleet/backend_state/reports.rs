@@ -10,13 +10,16 @@ use super::BackendState;
 use crate::fleet::report::{Gauges, Latencies, accused};
 
 impl BackendState {
-    /// Returns whether a periodic report is due. Urgent reports are handled separately.
+    /// Returns whether this backend's periodic report to the control plane is due. `calm` is the
+    /// normal report interval, and `hot` is the shorter one for a backend with problems. Urgent
+    /// reports are handled separately.
     pub fn is_due(&self, now: Timestamp, calm: Duration, hot: Duration) -> bool {
         let closed = self.stance().admission(now) >= 1.0;
         self.pending.is_due(now, closed, calm, hot)
     }
 
-    /// Builds a report from the counts that have not been reported yet.
+    /// Builds this backend's report to the control plane from the request counts that have not been
+    /// reported yet.
     pub fn report(&mut self, now: Timestamp, calm: Duration) -> v1::BackendReport {
         let latencies = self
             .pending
@@ -35,7 +38,8 @@ impl BackendState {
         }
     }
 
-    /// Builds a report from the wait times that have not been reported yet.
+    /// Builds a report for the control plane on how long this backend's requests have waited since
+    /// the last report. It also carries the samples from which the concurrency limit is learned.
     pub(in crate::fleet) fn report_waits(&mut self, now: Timestamp) -> v1::WaitsReport {
         let waiting = self.waiting();
         let queue = self.queue.as_mut();

@@ -16,21 +16,25 @@ use tonic::{Code, Request, transport::Channel};
 
 use super::Credentials;
 
-/// How long the control plane's response about a token's revocation is cached.
+/// How long the agent caches the control plane's response on whether an access token has been
+/// revoked.
 const ASK_EVERY: Duration = Duration::from_secs(10);
 
 /// How long an admin request waits for the control plane to check a token.
 const ASK_WITHIN: Duration = Duration::from_secs(1);
 
-/// The maximum number of cached token checks. Only tokens signed by the CA are checked and cached.
+/// The maximum number of access tokens whose revocation status is cached. Only tokens signed by the
+/// fleet's CA are checked and cached.
 const MAX_ANSWERS: usize = 1000;
 
 /// The access rules of the admin port.
 #[derive(Default)]
 pub struct AdminGuard {
-    /// Whether clients on other machines need a token or a certificate.
+    /// Whether clients on other machines need a token or a certificate to read the admin port's
+    /// pages.
     requires_login: bool,
-    /// Whether all clients, including those on this machine, need TLS and a token or a certificate.
+    /// Whether all clients of the admin port, including those on this machine, must use TLS and
+    /// present a token or a certificate.
     pub requires_tls: bool,
     /// Whether anyone may read the metrics without authentication.
     pub has_public_metrics: bool,
@@ -52,7 +56,8 @@ impl AdminGuard {
         }
     }
 
-    /// Uses this connection for revocation checks until the returned value is dropped.
+    /// Uses `channel` to ask the control plane whether access tokens have been revoked, for as long
+    /// as the caller keeps the returned `Arc`.
     pub(super) fn ask_over(&self, channel: Channel) -> Arc<Channel> {
         let channel = Arc::new(channel);
         self.revocations().control_plane = Arc::downgrade(&channel);
@@ -65,8 +70,9 @@ impl AdminGuard {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Checks with the control plane whether a token has been revoked. If the control plane is
-    /// unreachable, the last result is used, because metrics matter most during an outage.
+    /// Asks the control plane whether an access token has been revoked, and fails if it has. If the
+    /// control plane is unreachable, the previous result is reused, because operators need the
+    /// admin port's metrics most during an outage.
     async fn check_revoked(&self, id: String, token: &str) -> Result<(), String> {
         let last = match self.revocations().answers.get(&id).cloned() {
             Some((at, answer)) if at.elapsed() < ASK_EVERY => return answer,

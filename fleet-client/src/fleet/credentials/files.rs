@@ -15,7 +15,8 @@ pub(super) struct Files {
     pub(super) own: Own,
     pub(super) certificate: Certificate,
     pub(super) expiries: Vec<Expiry>,
-    /// Whether the agent's certificate was signed by the CA that currently issues certificates.
+    /// Whether the agent's certificate was signed by the CA that currently issues certificates. If
+    /// `false`, the certificate is due for renewal.
     is_current: bool,
 }
 
@@ -50,17 +51,19 @@ impl Files {
     }
 }
 
-/// The last valid certificate files of an agent whose certificate comes from an external CA.
+/// Keeps the last valid certificate files of an agent that uses an external CA, so that a broken
+/// replacement does not take effect.
 #[derive(Default)]
 pub(super) struct InUse {
     files: Option<Files>,
-    /// Why the newest certificate files were rejected, as it was last logged.
+    /// The last logged reason for rejecting new certificate files. It is kept so that the same
+    /// error is not logged repeatedly.
     refused: Option<String>,
 }
 
 impl InUse {
-    /// Switches to the newly read files, unless they are broken or not currently valid. Returns the
-    /// files that are in use afterwards.
+    /// Switches to the newly read certificate files, unless they are broken or outside their
+    /// validity period. Returns the files that are in use afterwards.
     pub(super) fn replace(&mut self, read: Result<Files, String>) -> Result<Files, String> {
         let Some(in_use) = &mut self.files else {
             return read.inspect(|files| self.files = Some(files.clone()));

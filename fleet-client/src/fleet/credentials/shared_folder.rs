@@ -10,11 +10,11 @@ pub(super) fn has_ca_key(folder: &Folder) -> bool {
     folder.path(AUTHORITY_KEY).exists()
 }
 
-/// Checks that `folder` is not a control plane's certificate directory, before an agent joins with
-/// a token and writes its own certificate there.
+/// Fails if `folder` is a control plane's certificate directory. An agent checks this before it
+/// joins with a token and writes its own certificate there.
 ///
-/// If the agent has already joined in a directory that holds the CA's key, this only logs a
-/// warning. The agent has requests to serve, and its certificate does no harm there, because
+/// If the agent has already joined using such a directory, the check only logs a warning. The agent
+/// must start because it has requests to serve, and its certificate is harmless there because
 /// control planes ignore it.
 pub(super) fn check(folder: &Folder) -> Result<(), String> {
     let own = folder.read_bytes(folder.names()[1]).ok().flatten();

@@ -13,6 +13,8 @@ use crate::fleet::{local::Identity, stream::End};
 pub enum Credentials {}
 
 impl Credentials {
+    /// Stands in for opening the agent's credentials in builds without TLS.
+    ///
     /// # Errors
     /// Always fails, because the `tls` feature is disabled.
     pub fn open(_: &Path, _: Option<&str>, _: bool) -> Result<Self, String> {

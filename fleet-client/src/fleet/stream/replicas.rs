@@ -15,8 +15,9 @@ use crate::{
     fleet::{drive::Shared, local::Identity},
 };
 
-/// The initial pause between searches for a replica that can reach its store. The pause doubles up
-/// to `MAX_STORE_PAUSE`, and gets up to 100 % of jitter.
+/// The initial pause between searches for a control plane replica that can reach its store, while
+/// the connected replica cannot. The pause doubles up to `MAX_STORE_PAUSE`, and gets up to 100 % of
+/// jitter.
 const FIRST_STORE_PAUSE: Duration = Duration::from_secs(1);
 const MAX_STORE_PAUSE: Duration = Duration::from_secs(16);
 
@@ -34,10 +35,11 @@ const AS_NEAR_EXTRA: Duration = Duration::from_millis(20);
 /// The gRPC service whose health check returns SERVING only while the replica can reach its store.
 const NEEDS_STORE: &str = "rampmeter.v1.OperatorService";
 
-/// Waits until the connected replica cannot reach its store but another replica can, and returns
-/// the other one's index in `planes`. Often there is none, because a store outage affects all
-/// replicas. The connected address is also a candidate, because it may be a load balancer in front
-/// of several replicas.
+/// Finds a control plane replica to move to when the connected replica cannot reach its store.
+/// Waits until another replica can reach the store, and returns that replica's index in `planes`.
+///
+/// Often no replica can, because a store outage affects all of them. The connected address is also
+/// a candidate, because it may be a load balancer in front of several replicas.
 pub(super) async fn with_store(control: &Shared, planes: &[ControlPlane]) -> usize {
     let lacks_store = || control.lock().status.store_unavailable;
     let mut pause = FIRST_STORE_PAUSE;
@@ -51,8 +53,9 @@ pub(super) async fn with_store(control: &Shared, planes: &[ControlPlane]) -> usi
         let who = control.lock().identity.clone();
         for (place, plane) in planes.iter().enumerate() {
             if lacks_store() && check(plane, &who).await.is_some() {
-                // The store may have just recovered, in which case the connected replica will reach
-                // it within this pause too. Wait, to avoid a needless move.
+                // Wait before moving to the other replica. If the store has only just recovered,
+                // the connected replica will also reach it during this pause, and no move is
+                // needed.
                 sleep(FIRST_STORE_PAUSE).await;
                 if lacks_store() {
                     return place;
@@ -62,9 +65,11 @@ pub(super) async fn with_store(control: &Shared, planes: &[ControlPlane]) -> usi
     }
 }
 
-/// Waits until this agent should move from the `connected` replica to another one, and returns the
-/// other one's index. Once all replicas have responded to a search, `is_settled` is set and no more
-/// searches are made, even after the move.
+/// Searches periodically for a control plane replica that is nearer than the `connected` one or
+/// spreads agents more evenly, and returns its index once one is found.
+///
+/// When all replicas have responded to a search, `is_settled` is set. That ends the searches, even
+/// after the agent has moved.
 pub(super) async fn own(
     control: &Shared,
     planes: &[ControlPlane],
@@ -88,8 +93,9 @@ pub(super) async fn own(
     std::future::pending().await
 }
 
-/// Picks one of the nearest replicas by rendezvous hashing. Agents spread evenly, and adding or
-/// removing a replica moves only that replica's agents.
+/// Picks the control plane replica that this agent should use, by rendezvous hashing among those
+/// with the shortest response `times`. The hashing spreads agents evenly, and adding or removing a
+/// replica moves only that replica's agents.
 fn choose(agent: &str, times: &[(&str, Option<Duration>)]) -> Option<usize> {
     let nearest = times.iter().filter_map(|(_, time)| *time).min()?;
     let near = nearest.mul_f64(AS_NEAR_FACTOR) + AS_NEAR_EXTRA;
@@ -101,8 +107,8 @@ fn choose(agent: &str, times: &[(&str, Option<Duration>)]) -> Option<usize> {
     (0..times.len()).filter(is_near).max_by_key(rank)
 }
 
-/// Returns how long a replica takes to confirm that it can reach its store, or `None` if it does
-/// not confirm that.
+/// Sends a health check to a control plane replica and returns the response time. Returns `None` if
+/// the replica does not respond or cannot reach its store.
 async fn check(plane: &ControlPlane, who: &Identity) -> Option<Duration> {
     let mut client = HealthClient::new(plane.channel(who).await.ok()?);
     let (service, asked) = (NEEDS_STORE.to_owned(), Instant::now());

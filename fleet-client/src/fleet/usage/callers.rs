@@ -1,4 +1,4 @@
-//! Reports a service's busiest clients.
+//! Reports to the control plane which clients send the most requests to a service.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,8 @@ use rampmeter_api::v1;
 
 use crate::admit::service::Service;
 
-/// The maximum number of clients in one report. Those with the most requests are included.
+/// The maximum number of clients named in a report of a service's busiest clients. The clients with
+/// the most requests are chosen.
 const CALLERS_NAMED: usize = 16;
 
 /// Returns a report of the service's busiest clients since the last call. Clients are counted only

@@ -6,8 +6,9 @@ use rampmeter_api::v1;
 use super::{Limited, Usage};
 
 impl Usage {
-    /// Handles the loss of the control plane. Each backend's granted number of concurrency slots is
-    /// replaced with the fallback number that came with the grant.
+    /// Handles the loss of the connection to the control plane. For each backend, the agent
+    /// switches from its granted number of concurrent requests (slots) to the fallback number that
+    /// the control plane sent for this case.
     pub(in crate::fleet) fn disconnected(&mut self) {
         self.grants_limits = false;
         for grant in self.grants.values_mut() {
@@ -19,8 +20,9 @@ impl Usage {
         self.apply_slots();
     }
 
-    /// Applies the granted concurrency slots to each backend. Until its first grant, an agent uses
-    /// the whole fleet-wide limit, because it does not know of any other agents.
+    /// Limits each backend to the number of concurrent requests (slots) that the control plane has
+    /// granted this agent. Until its first grant, an agent uses the whole fleet-wide limit, because
+    /// it does not know of any other agents.
     pub(super) fn apply_slots(&self) {
         for Limited { backend, limit, .. } in &self.limited {
             let grant = self.grants.get(backend.name.as_str());
@@ -30,7 +32,9 @@ impl Usage {
         }
     }
 
-    /// Returns slot reports for the backends whose usage has changed.
+    /// Returns reports that tell the control plane how many concurrent requests (slots) this agent
+    /// has in flight and wants for each backend. A backend is left out if its report has not
+    /// changed.
     pub(super) fn slots(&mut self) -> Vec<v1::SlotsReport> {
         let changed = self.limited.iter_mut().filter_map(|limited| {
             let (name, shared) = (limited.backend.name.as_str(), &limited.backend.shared);
@@ -38,8 +42,9 @@ impl Usage {
             report.sequence = self.grants.get(name)?.sequence;
             (report.backend, report.in_flight) = (name.to_owned(), limited.backend.in_flight());
             report.wanted = std::mem::take(&mut limited.wanted);
-            // Slots ran out, so ask for 50 % more than the current grant. The real demand is
-            // unknown, because requests that were rejected or diverted do not show up in any queue.
+            // The agent ran out of concurrency slots, so ask the control plane for 50 % more than
+            // it has now. The real demand is unknown, because rejected or diverted requests do not
+            // show up in any queue.
             if shared.slots.take_short() {
                 let slots = shared.slots.get();
                 report.wanted = report.wanted.max(slots.saturating_add(slots / 2 + 1));

@@ -19,7 +19,7 @@ use program::metrics::{Families, Family, Histogram, Labels, Value};
 use super::{BACKEND, of_backend};
 use crate::admin::{listed, state::state_name};
 
-/// Upper bounds of the latency histogram, in microseconds.
+/// The upper bounds of the buckets in the request latency histogram, in microseconds.
 const BOUNDS_US: [u64; 14] = [
     1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000, 1_000_000, 2_500_000,
     5_000_000, 10_000_000, 30_000_000,
@@ -31,7 +31,8 @@ const STATES: [StateName; 3] = [StateName::Closed, StateName::Open, StateName::H
 struct Listed<'a>(Vec<(Labels, &'a BackendState)>);
 
 impl Listed<'_> {
-    /// Adds one sample per backend to `family`.
+    /// Adds one sample per listed backend to the metric `family`. `value` computes each backend's
+    /// sample.
     fn each<V: Into<Value>>(&self, family: &mut Family, value: impl Fn(&BackendState) -> V) {
         family.by(
             &BACKEND,
@@ -55,7 +56,8 @@ impl Listed<'_> {
         family.by(&[&BACKEND[..], &[label]].concat(), samples);
     }
 
-    /// Adds one sample per backend for each counter in `tallies`, distinguished by `label`.
+    /// Adds to the metric `family` one sample per backend for each counter in `tallies`. Each
+    /// counter is paired with the value that the extra label `label` has in its samples.
     fn tallies<const N: usize>(
         &self,
         family: &mut Family,
@@ -188,11 +190,13 @@ fn states(control: &Control, listed: &Listed<'_>, all: &mut Families) {
     let held = |w: &BackendState| control.decisions.get(w.backend.name.as_str());
     let version =
         |w: &BackendState| held(w).map_or_else(Default::default, |held| held.decision.version);
-    let help = "Epoch of the active breaker decision, or 0 if there is none.";
+    let help = "Epoch (the major part of the version) of the active breaker decision, or 0 if there is \
+         none.";
     listed.each(all.gauge("rampmeter_agent_decision_epoch", help), |w| {
         version(w).epoch
     });
-    let help = "Revision of the active breaker decision, or 0 if there is none.";
+    let help = "Revision (the minor part of the version) of the active breaker decision, or 0 if there \
+         is none.";
     listed.each(all.gauge("rampmeter_agent_decision_revision", help), |w| {
         version(w).revision
     });
@@ -235,7 +239,7 @@ fn endpoints(control: &Control, listed: &Listed<'_>, all: &mut Families) {
 
 fn latencies(listed: &Listed<'_>, all: &mut Families) {
     let seconds = |tally| move |w: &BackendState| w.counters().get(tally) as f64 / 1e6;
-    let help = "Requests that took much longer than their baseline latency, or longer than \
+    let help = "Requests that took much longer than their usual (baseline) latency, or longer than \
          slow_call_duration.";
     listed.each(all.counter("rampmeter_agent_slow_calls_total", help), |w| {
         w.counters().slow()
@@ -246,7 +250,8 @@ fn latencies(listed: &Listed<'_>, all: &mut Families) {
         all.counter("rampmeter_agent_overdue_calls_total", help),
         counter(Tally::Overdue),
     );
-    let help = "Total duration of served requests whose baseline latency is known.";
+    let help = "Total duration of the served requests for which the agent knows the usual (baseline) \
+         latency.";
     listed.each(
         all.counter("rampmeter_agent_took_seconds_total", help),
         seconds(Tally::TookUs),

@@ -16,7 +16,8 @@ use crate::admin::listed;
 struct Listed<'a>(Vec<(Labels, &'a ServiceState)>);
 
 impl Listed<'_> {
-    /// Adds one sample to `family` for each service for which `value` returns one.
+    /// Adds one sample per listed service to the metric `family`, skipping services for which
+    /// `value` returns `None`.
     fn some<V: Into<Value>>(
         &self,
         family: &mut Family,
@@ -69,11 +70,13 @@ fn demand(listed: &Listed<'_>, all: &mut Families) {
 fn plans(control: &Control, listed: &Listed<'_>, all: &mut Families) {
     let held = |s: &ServiceState| control.steerings.get(s.service.name.as_str());
     let version = |s: &ServiceState| held(s).map_or_else(Default::default, |h| h.decision.version);
-    let help = "Epoch of the service's active failover plan, or 0 if there is none.";
+    let help = "Epoch (the major part of the version) of the service's active failover plan, or 0 if \
+         there is none.";
     listed.each(all.gauge("rampmeter_agent_plan_epoch", help), |s| {
         version(s).epoch
     });
-    let help = "Revision of the service's active failover plan, or 0 if there is none.";
+    let help = "Revision (the minor part of the version) of the service's active failover plan, or 0 if \
+         there is none.";
     listed.each(all.gauge("rampmeter_agent_plan_revision", help), |s| {
         version(s).revision
     });
@@ -105,11 +108,11 @@ fn quotas(control: &Control, listed: &Listed<'_>, all: &mut Families) {
     let now = nanos(control.clock.now());
     let standing = |s: &ServiceState| Some(s.service.quota.as_ref()?.standing(now));
     let help = "Requests per second that the quota allows at this agent, shared by all clients that \
-         have no bucket of their own.";
+         have no rate limit of their own.";
     listed.some(all.gauge("rampmeter_agent_quota_rate", help), |s| {
         Some(standing(s)?.rate)
     });
-    let help = "Number of clients that have their own quota bucket.";
+    let help = "Number of clients that the quota rate limits individually.";
     listed.some(all.gauge("rampmeter_agent_quota_keys", help), |s| {
         Some(standing(s)?.keys)
     });

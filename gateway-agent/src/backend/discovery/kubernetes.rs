@@ -22,12 +22,14 @@ use super::Finding;
 /// is still alive.
 const WATCH_FOR: Duration = Duration::from_secs(20);
 
-/// The timeout for the API server's response headers. It is also how long a watch may run past its
-/// requested end. `LIST_WITHIN` is the timeout for receiving a complete list.
+/// The timeout for the Kubernetes API server's response headers, and also how long a watch request
+/// may run past its requested end before the server counts as unresponsive. `LIST_WITHIN` is the
+/// timeout for receiving a complete list of EndpointSlices.
 const PATIENCE: Duration = Duration::from_secs(5);
 const LIST_WITHIN: Duration = Duration::from_secs(30);
 
-/// The initial backoff after a failure. The backoff doubles up to `LONGEST_PAUSE`.
+/// The initial delay before the Kubernetes API server is contacted again after a failure. The delay
+/// doubles with each failure, up to `LONGEST_PAUSE`.
 const FIRST_PAUSE: Duration = Duration::from_millis(250);
 const LONGEST_PAUSE: Duration = Duration::from_secs(4);
 
@@ -51,8 +53,9 @@ pub(crate) async fn watch(cluster: &Cluster, service: &KubernetesService, found:
     }
 }
 
-/// Lists the Service's slices, then watches them until the resource version expires or an error
-/// occurs.
+/// Lists a Kubernetes Service's EndpointSlices and then watches them for changes, passing each
+/// resulting endpoint list to `found`. Returns when the watched resource version expires or an
+/// error occurs.
 async fn follow(
     cluster: &Cluster,
     service: &KubernetesService,
@@ -85,8 +88,8 @@ async fn follow(
                 .map_or(0, |end| end + 1);
             for event in serde_json::Deserializer::from_slice(&buffer[..whole]).into_iter() {
                 match event.map_err(malformed)? {
-                    // An error event is usually 410 Gone: the resource version has expired, so list
-                    // again.
+                    // Return so that the caller lists the EndpointSlices again. An error event is
+                    // usually 410 Gone, which means that the watched resource version has expired.
                     Event::Error(_) => return Ok(()),
                     event => slices.apply(event),
                 }
@@ -94,8 +97,8 @@ async fn follow(
             buffer.drain(..whole);
             found(slices.finding(service));
         }
-        // If the server ends watches immediately, return so that the same backoff applies as after
-        // a failure.
+        // If the API server ended the watch almost immediately, return instead of starting another
+        // watch, so that the caller backs off as it would after a failure.
         if started.elapsed() < LONGEST_PAUSE {
             return Ok(());
         }
@@ -141,8 +144,8 @@ impl<'a> Api<'a> {
         Slices::from_list(&body).map_err(malformed)
     }
 
-    /// Sends a GET request for the slices. Returns `None` if the resource version has expired (410
-    /// Gone).
+    /// Requests the Service's EndpointSlices from the API server, with `query` appended to the URL.
+    /// Returns `None` if the resource version in `query` has expired (410 Gone).
     async fn get(&self, query: &str) -> Result<Option<Response>, Finding> {
         let (mut request, file) = (
             self.client.get(format!("{}{query}", self.url)),
@@ -154,7 +157,8 @@ impl<'a> Api<'a> {
         });
         match token.await.unwrap_or_else(|panic| Err(panic.into())) {
             Ok(token) => request = request.bearer_auth(token.trim()),
-            // A plain HTTP server such as `kubectl proxy` needs no token.
+            // Ignore an unreadable token file if the API server is reached over plain HTTP, because
+            // such a server, for example `kubectl proxy`, needs no token.
             Err(_) if self.url.starts_with("http:") => {}
             Err(error) => {
                 return Err(Finding::Unreachable(format!(

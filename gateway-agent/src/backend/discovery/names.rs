@@ -41,8 +41,8 @@ type Resolved = Result<Vec<SocketAddr>, LookupError>;
 enum Failing {
     /// The resolver itself failed, so the name may still be valid.
     Resolver,
-    /// DNS has reported since this time that the name has no addresses. The lookup is repeated
-    /// every second.
+    /// DNS has been reporting that the name has no addresses, starting at the given time. The
+    /// lookup is repeated every second.
     Missing(Instant),
     Gone,
 }
@@ -68,7 +68,8 @@ pub(crate) struct Names {
     failing: BTreeMap<Endpoint, Failing>,
     /// The time at which each name's TTL expires, where known.
     expiries: Rc<RefCell<BTreeMap<Endpoint, Instant>>>,
-    /// The background task that queries TTLs, if one is running.
+    /// The background task that asks DNS for the TTLs of resolved names, if such a task is running.
+    /// It is needed because the system resolver does not report TTLs.
     asking: JoinSet<()>,
 }
 
@@ -86,8 +87,11 @@ impl Names {
         self.resolve(snapshot, &names).await;
     }
 
-    /// Resolves a host name again if its TTL has expired, if DNS last reported that it does not
-    /// exist, or if a connection to it has failed.
+    /// Resolves again each endpoint host name for which at least one of these holds:
+    ///
+    /// - Its TTL has expired.
+    /// - DNS last reported that the name does not exist.
+    /// - A connection to it has failed.
     pub(crate) async fn resolve_due(&mut self, snapshot: &Snapshot) {
         let now = Instant::now();
         let names = names(snapshot, |endpoint| {
@@ -140,8 +144,8 @@ impl Names {
         self.ask_for_ttls(found);
     }
 
-    /// Records a failed lookup. Returns whether the name has just been declared gone, so that its
-    /// addresses must be dropped.
+    /// Records a failed DNS lookup of the endpoint's host name. Returns `true` only the first time
+    /// that the name has been missing from DNS for long enough that its addresses must be dropped.
     fn has_just_gone(&mut self, endpoint: &Endpoint, why: &LookupError) -> bool {
         self.expiries.borrow_mut().remove(endpoint);
         let state = self.failing.entry(endpoint.clone()).or_insert_with(|| {
@@ -182,8 +186,9 @@ impl Names {
     }
 }
 
-/// Returns the endpoints with a host name that must be resolved: those for which `is_due` is true,
-/// and those to which a connection has failed since the last call.
+/// Returns the endpoints whose host name must be resolved now. An endpoint is included if `is_due`
+/// returns true for it, or if a connection to it has failed since the last call. Endpoints given as
+/// IP addresses are skipped.
 fn names(snapshot: &Snapshot, is_due: impl Fn(&Endpoint) -> bool) -> BTreeSet<Endpoint> {
     let mut names = BTreeSet::new();
     for backend in snapshot.backends() {

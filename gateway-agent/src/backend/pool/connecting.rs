@@ -61,7 +61,7 @@ pub(crate) enum ConnectError {
     /// The agent's connection limit is reached. This is not the endpoint's fault.
     #[error("every connection is in use")]
     Limit,
-    /// Connecting or TLS failed.
+    /// Opening the TCP connection to the endpoint failed, or the TLS handshake did.
     #[error("{0}")]
     Dial(#[from] DialError),
     /// The connect timeout expired.
@@ -70,7 +70,7 @@ pub(crate) enum ConnectError {
     /// The HTTP handshake with the endpoint failed.
     #[error("{0}")]
     Handshake(Rc<hyper::Error>),
-    /// The connecting task failed, which indicates a bug in the agent.
+    /// The task that was opening the connection failed, which indicates a bug in the agent.
     #[error("{0}")]
     Internal(Rc<JoinError>),
 }
@@ -79,8 +79,9 @@ pub(crate) enum ConnectError {
 /// started it is cancelled.
 pub(super) type Connecting = Shared<LocalBoxFuture<'static, Result<Multiplexed, ConnectError>>>;
 
-/// A guard that counts an open connection towards the pool, core and address totals until it is
-/// dropped.
+/// A guard that keeps an open backend connection counted until the guard is dropped. The connection
+/// counts towards the totals of its pool, its core and its endpoint address, which enforce the
+/// connection limits.
 #[derive(Debug)]
 pub(crate) struct Open {
     pool: Rc<Pool>,
@@ -125,8 +126,9 @@ impl Pool {
             Protocol::Http2 => {
                 let made = Cell::new(false);
                 match within(limit, self.share(limit, &made)).await {
-                    // Connecting succeeded but other requests took every stream, so report a limit
-                    // rather than a timeout.
+                    // An HTTP/2 connection was established, but other requests took all of its
+                    // streams. Report this as reaching the connection limit, not as a connect
+                    // timeout.
                     Err(ConnectError::Timeout(_)) if made.get() && self.has_shared() => {
                         Err(ConnectError::Limit)
                     }
@@ -151,10 +153,12 @@ impl Pool {
             .map_err(handshake_failed)?;
         let (out, switched) = oneshot::channel();
         tokio::task::spawn_local(async move {
-            // If the connection fails before the upgrade, the request receives the error.
+            // An error can be ignored here, because if the connection fails before the upgrade, the
+            // upgrade request itself receives the error.
             if let Ok(Parts { io, read_buf, .. }) = task.without_shutdown().await {
                 let backend = io.into_inner();
-                // The receiver has been dropped if the backend did not switch protocols.
+                // Ignore a failed send, because it only means that the backend did not switch
+                // protocols and the receiver was dropped.
                 let _ = out.send(Switched {
                     backend,
                     early: read_buf,
@@ -342,8 +346,9 @@ impl Pool {
         self.count_failure(target);
     }
 
-    /// Counts a new connection towards the core's limit. If the limit is reached, first tries to
-    /// close an idle connection or evict a stalled client.
+    /// Counts a new backend connection towards this core's connection limit. If the limit is
+    /// reached, first tries to make room by closing an idle connection or aborting the request of a
+    /// stalled client.
     async fn count(&self) -> Result<Counted, ConnectError> {
         if let Some(counted) = self.connections.count(&self.of_backend) {
             return Ok(counted);
@@ -361,7 +366,8 @@ impl Pool {
             .evict_one(&self.search, Wanted::Connection, this)
     }
 
-    /// Logs a TLS error, at most once per `LOG_EVERY` for each pool.
+    /// Logs `error` if it is a TLS error. Each connection pool logs at most once per `LOG_EVERY`,
+    /// so that a failing endpoint does not flood the log.
     fn log_tls_error(&self, error: &DialError) {
         let due = |logged: Instant| logged.elapsed() >= LOG_EVERY;
         if let DialError::Tls(why) = error

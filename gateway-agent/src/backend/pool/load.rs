@@ -21,16 +21,18 @@ use crate::backend::stalled::Stands;
 #[derive(Debug)]
 pub(crate) struct Load {
     pool: Rc<Pool>,
-    /// The latency of successful response headers, and the time at which they arrived.
+    /// How long the endpoint took to send successful response headers, and when they arrived. Kept
+    /// so that the endpoint's latency estimate can be updated once the request has succeeded.
     header: Cell<Option<(Duration, Duration)>>,
     caller: Caller,
-    /// The request's sequence number among this core's requests to the backend.
+    /// The request's sequence number among this core's requests to the backend. It shows whether
+    /// the request started before or after an endpoint's first error or ejection.
     number: u64,
     judged: Cell<bool>,
 }
 
 impl Pool {
-    /// Adds a request to the endpoint's load.
+    /// Counts a new request as in flight at the endpoint until the returned guard is dropped.
     pub(crate) fn enter(self: &Rc<Self>) -> Load {
         self.in_flight.update(|n| n + 1);
         Load {
@@ -42,8 +44,9 @@ impl Pool {
         }
     }
 
-    /// Counts an abandoned request as in flight at the endpoint. Its outcome has already been
-    /// recorded, so the returned guard does not record one.
+    /// Counts a request that the agent has stopped waiting for as still in flight at the endpoint,
+    /// until the returned guard is dropped. The request's outcome has already been recorded, so the
+    /// guard does not record one.
     pub(crate) fn occupy(self: &Rc<Self>) -> Load {
         self.in_flight.update(|n| n + 1);
         Load {
@@ -67,7 +70,8 @@ impl Load {
         &self.pool.shared
     }
 
-    /// Registers a client with the pool, so that it can be evicted if it stalls.
+    /// Registers this request's client with the connection pool, so that the request can be aborted
+    /// to free capacity if the client stops reading or sending.
     pub(crate) fn may_stand(&self, client: Weak<dyn Stands>) {
         self.pool.standing.add(client);
     }
@@ -84,8 +88,8 @@ impl Load {
         self.header.set(Some((waited, at)));
     }
 
-    /// Records the outcome of an attempt for the endpoint, before `permit` records it for the
-    /// backend.
+    /// Records the outcome of one attempt to send the request in the statistics of the endpoint
+    /// that was tried. The backend-wide outcome is recorded later, through `permit`.
     pub(crate) fn judge_attempt(&self, class: OutcomeClass, permit: &mut Permit) {
         permit.attempted(&self.pool.target, class);
         self.judge(class);
@@ -104,7 +108,8 @@ impl Load {
             OutcomeClass::ClientGone => return,
         };
         self.judged.set(true);
-        // A connection failure has already been counted against its address.
+        // Skip failures to connect, because they were already counted against the endpoint's
+        // address while connecting.
         if matches!(class, OutcomeClass::Failure(kind) if kind != FailureKind::Connect) {
             pool.count_failure(&pool.target);
         }

@@ -37,18 +37,21 @@ const REFUSALS_COUNT_FOR: Duration = Duration::from_secs(3);
 pub(super) struct Record {
     latency: Cell<PeakEwma>,
     misses: Cell<Misses>,
-    /// The sequence number of the first request in the endpoint's current series of errors. Cleared
-    /// when a newer request gets a response that is not an error.
+    /// The sequence number of the first request in the endpoint's current series of errors, so that
+    /// successes of older requests are not taken as a sign of recovery. Cleared when a newer
+    /// request gets a response that is not an error.
     first_error: Cell<Option<u64>>,
     resets: Cell<Resets>,
-    /// The time at which the endpoint last rejected a request.
+    /// The time at which the endpoint last rejected a request as overloaded. Retries avoid an
+    /// endpoint that keeps rejecting requests only while this time is recent.
     refused_at: Cell<Option<Instant>>,
     comparison: RefCell<Comparison>,
     /// Identifies the client for which session affinity has just picked this endpoint. The value is
     /// passed on to that client's request when it starts.
     next_caller: Cell<Caller>,
-    /// A bit set of the session affinity clients that have already had a rejection counted against
-    /// this endpoint. Each client's rejections count only once.
+    /// A mask with one bit for each client that session affinity keeps at this endpoint. The bit is
+    /// set once a rejection of that client's request has counted against the endpoint, so that each
+    /// client counts only once.
     refused_callers: Cell<u64>,
 }
 
@@ -61,7 +64,8 @@ impl Record {
         let first_error = self.first_error.get();
         match ending {
             Ending::Served(_) if first_error.is_some_and(|first| number < first) => {
-                // Count the older request like a 4xx: neither an error nor a success.
+                // This request succeeded, but it started before the endpoint's current series of
+                // errors. Count it like a 4xx: neither an error nor a success.
                 return comparison.add(Ending::ClientError, all);
             }
             Ending::Abandoned => {}
@@ -72,9 +76,9 @@ impl Record {
         comparison.add(ending, all);
     }
 
-    /// Clears the error statistics of an ejected endpoint. Otherwise its old errors would still
-    /// count after it returns to service, and the next endpoint to fail would not stand out in
-    /// comparison.
+    /// Clears the error statistics of an endpoint that has been ejected (temporarily taken out of
+    /// use). If the old errors still counted after the endpoint's return, the next endpoint to fail
+    /// would not stand out in comparison.
     fn forget_errors(&self) {
         self.misses.take();
         self.comparison.take();
@@ -87,34 +91,39 @@ impl Record {
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Caller(Option<u8>);
 
-/// One core's combined statistics for all endpoints of a backend.
+/// One core's combined request statistics for all endpoints of a backend. Each endpoint is compared
+/// with them to find one that performs worse than the rest.
 #[derive(Debug, Default)]
 pub(crate) struct Siblings {
     totals: Cell<Totals>,
-    /// The number of requests started so far, which is also the next sequence number.
+    /// The number of requests that this core has started to the backend, which is also the sequence
+    /// number of the next request.
     begun: Cell<u64>,
     /// The endpoint ejections that this core is monitoring, to cancel any that do not improve the
     /// backend's results. There is at most one per address.
     reviews: RefCell<Vec<Ejected>>,
 }
 
-/// An ejection that this core started and is monitoring.
+/// An endpoint address that this core has ejected (temporarily taken out of use). The core monitors
+/// the ejection, and cancels it if the backend's results do not improve.
 #[derive(Debug)]
 struct Ejected {
     target: Arc<TargetAddress>,
     /// The start time of the ejection, which distinguishes it from a later ejection of the same
     /// address.
     since: Duration,
-    /// The sequence number of the first request after the ejection. Earlier requests say nothing
-    /// about the ejection's effect.
+    /// The sequence number of the first request that started after the endpoint was ejected.
+    /// Earlier requests are ignored when checking whether the ejection helped.
     first: u64,
-    /// The number of requests that started after the ejection and have ended.
+    /// The number of requests that started after the endpoint was ejected and have since ended.
+    /// Used to work out how many such requests are still in flight.
     ended: u64,
     review: Review,
 }
 
 impl Siblings {
-    /// Returns the sequence number for a new request.
+    /// Counts a new request to the backend and returns its sequence number, which records the order
+    /// in which this core started its requests.
     pub(super) fn begin(&self) -> u64 {
         self.begun.replace(self.begun.get() + 1)
     }
@@ -130,8 +139,9 @@ impl Pool {
             .needed(self.target.is_needed(now))
     }
 
-    /// Returns whether the endpoint rejected its last two requests from this core, the latest
-    /// within `REFUSALS_COUNT_FOR`.
+    /// Returns whether the endpoint has rejected its last two requests from this core, and the
+    /// second rejection was less than `REFUSALS_COUNT_FOR` ago. Requests that other endpoints
+    /// rejected are not retried at such an endpoint.
     pub(crate) fn keeps_refusing(&self) -> bool {
         let is_recent = |at| clock::elapsed(at) < REFUSALS_COUNT_FOR;
         self.record.misses.get().keeps_refusing()
@@ -143,8 +153,9 @@ impl Pool {
         &self.record.resets
     }
 
-    /// Records that session affinity chose this endpoint for the next request, whose client has the
-    /// key `key`.
+    /// Notes that session affinity chose this endpoint for the next request, whose client is
+    /// identified by `key`. If the endpoint keeps rejecting that client, only the first rejection
+    /// then counts against the endpoint.
     pub(crate) fn picked_for(&self, key: ShedKey) {
         let bit = key.place(key, 0) * f64::from(u64::BITS);
         let caller = Caller(Some(bit as u8 % u64::BITS as u8));
@@ -209,8 +220,9 @@ impl Pool {
         }
     }
 
-    /// Counts a failure of `target`, and ejects it after too many consecutive failures. `target` is
-    /// this pool's address or another address of the same host name.
+    /// Counts a failure of the address `target`, and ejects (temporarily stops using) the address
+    /// after too many consecutive failures. `target` is this pool's address or another address of
+    /// the same host name.
     pub(super) fn count_failure(&self, target: &Arc<TargetAddress>) {
         let now = clock::instant();
         if self.shared.addresses.failed(target, now) {
@@ -255,8 +267,9 @@ impl Pool {
         }
     }
 
-    /// Uses the outcome of a finished request to check whether ejecting the backend's other
-    /// endpoints has improved results. Cancels any ejection that has not.
+    /// Uses the outcome of a request to this endpoint to check whether ejecting other endpoints has
+    /// improved the backend's results. An ejected endpoint is put back into use if its ejection has
+    /// not helped.
     fn review(&self, number: u64, ending: Ending) {
         let (addresses, now) = (&self.shared.addresses, clock::instant());
         let time = addresses.since_start(now);

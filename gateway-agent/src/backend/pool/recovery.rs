@@ -31,16 +31,17 @@ impl Recovery {
         self.0.receiver_count() > 0
     }
 
-    /// Records that a connection attempt that started at `began` has succeeded.
+    /// Reports that a connection attempt that started at `began` has succeeded, so that requests
+    /// still waiting for a connection can try again. They are woken at most once per `WAKE_EVERY`.
     pub(super) fn connected(&self, began: Instant) {
         if self.is_awaited() && self.0.borrow().is_none_or(|last| began > last + WAKE_EVERY) {
             self.0.send_replace(Some(began));
         }
     }
 
-    /// Runs the connection attempt `connect`. The attempt is restarted if another one succeeds
-    /// first despite starting more than `head_start` later. In that case this attempt's packets
-    /// were evidently lost, and the kernel would take seconds to retransmit them.
+    /// Runs the connection attempt `connect`, and restarts it if a much newer attempt succeeds
+    /// first. Much newer means started more than `head_start` later. Such a success shows that this
+    /// attempt's packets were lost, and the kernel would take seconds to retransmit them.
     pub(crate) async fn attempt<T>(&self, head_start: Duration, connect: impl AsyncFn() -> T) -> T {
         let (mut began, later) = (self.0.subscribe(), Some(Instant::now() + head_start));
         tokio::select! {
@@ -52,8 +53,8 @@ impl Recovery {
     }
 }
 
-/// Sleeps in proportion to the time `left`, so that requests with less time left reach the
-/// backend's queue first, including those of other cores and agents.
+/// Delays a request in proportion to `left`, the time until its timeout. The most urgent requests
+/// therefore reach the backend's queue first, even across cores and agents.
 pub(crate) async fn wait_for_turn(left: Duration) {
     sleep((left / TURN_DIVISOR).min(MAX_TURN)).await;
 }

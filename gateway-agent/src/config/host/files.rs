@@ -13,7 +13,8 @@ use identity::expiry::{Expiry, check_replacement};
 /// The maximum size of the host file, and of each file that it refers to, in bytes.
 const MAX_FILE_BYTES: u64 = 16 << 20;
 
-/// The content of each file, or the reason why it could not be read, keyed by path.
+/// The contents of the host file and of the certificate and key files that it refers to, keyed by
+/// path. An unreadable file is stored as its error message.
 #[derive(Default, Hash)]
 pub(super) struct Files(BTreeMap<PathBuf, Result<Vec<u8>, String>>);
 
@@ -50,8 +51,9 @@ impl Files {
         all
     }
 
-    /// Returns, for each certificate of the host file, whether it is valid now. The result can
-    /// change over time even if the files do not.
+    /// Returns, for each certificate that the host file refers to, whether it is valid now. This is
+    /// part of detecting changes, because a certificate can expire or become valid while the files
+    /// stay the same.
     pub(super) fn validity(&self, path: &Path) -> Vec<bool> {
         let expiries = self.expiries(&self.config(path).unwrap_or_default());
         expiries

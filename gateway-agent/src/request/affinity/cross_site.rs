@@ -5,10 +5,10 @@ use std::net::Ipv4Addr;
 use http::{Uri, header, request::Parts, uri::Authority};
 
 /// Returns whether a page of another site sent this request with an unsafe method, such as the POST
-/// that ends a SAML login.
+/// that ends a SAML login. Browsers withhold `SameSite=Lax` cookies from such requests.
 ///
-/// Browsers send `Sec-Fetch-Site` only over HTTPS and to localhost. Without that header, `Origin`
-/// decides.
+/// The answer comes from `Sec-Fetch-Site`, which browsers send only over HTTPS and to localhost.
+/// Without that header, `Origin` is compared with the request's host.
 pub(crate) fn is_cross_site_write(request: &Parts) -> bool {
     if request.method.is_safe() {
         return false;
@@ -30,8 +30,9 @@ pub(crate) fn is_cross_site_write(request: &Parts) -> bool {
     }
 }
 
-/// Returns the site of a host: an IP address, or the last two labels of a name. The agent has no
-/// list of public suffixes, so all names under `co.uk` count as one site.
+/// Returns the part of `host` that is compared to detect cross-site requests: a whole IP address,
+/// or the last two labels of a name. The agent has no list of public suffixes, so all names under
+/// `co.uk` count as one site.
 fn site(host: &str) -> &str {
     match host.rmatch_indices('.').nth(1) {
         Some((dot, _)) if host.parse::<Ipv4Addr>().is_err() => &host[dot + 1..],

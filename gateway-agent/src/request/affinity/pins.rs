@@ -8,26 +8,31 @@
 use breaker_core::shed::ShedKey;
 use http::HeaderValue;
 
-/// The suffix that is appended to the affinity cookie's name to form the pin cookie's name.
+/// The suffix that turns the name of the session affinity cookie into the name of the pin cookie, a
+/// second cookie that records which endpoints the client has used.
 pub(crate) const SUFFIX: &str = "-at";
 
-/// The value of the pin cookie before any backend has responded.
+/// The initial value of the cookie that records which endpoints a client has used. It applies until
+/// a backend has responded to the client.
 pub(crate) const NONE: &str = "new";
 
-/// The maximum number of backends for which the pin cookie records the client's endpoint. Many
-/// entries may be needed, because several services can share one cookie.
+/// The maximum number of backends for which a client's cookie records the endpoint that the client
+/// uses. Many entries may be needed, because several services can share one cookie.
 const MOST: usize = 32;
 
-/// A response extension that holds the `Set-Cookie` value for an updated pin cookie.
+/// A response extension that holds the `Set-Cookie` value for updating the client's pin cookie,
+/// which records the endpoints that the client has used.
 #[derive(Debug, Clone)]
 pub(crate) struct NewPins(pub(crate) HeaderValue);
 
-/// The value of a pin cookie: `BACKEND-ENDPOINT` pairs separated by dots, most recent first. Each
-/// backend and endpoint is written as its [`tag`].
+/// The value of the pin cookie, which records the endpoint that a client uses at each backend. It
+/// consists of `BACKEND-ENDPOINT` pairs separated by dots, most recent first. Each backend and
+/// endpoint is written as a 16-bit hash, its [`tag`].
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Pins<'h>(pub(super) &'h str);
 
-/// Hashes a backend or endpoint to 16 bits, which is too few to reveal its address to the client.
+/// Hashes a backend or endpoint to 16 bits, to name it in a session affinity cookie. So few bits
+/// cannot reveal an address to the client.
 pub(super) fn tag(key: ShedKey) -> u16 {
     (key.place(ShedKey::of(b"pin"), 0) * 65_536.0) as u16
 }

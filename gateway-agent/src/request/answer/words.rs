@@ -25,8 +25,8 @@ impl<'a> Subject<'a> {
     }
 }
 
-/// The formatted body and `x-rampmeter` header of an error response, with the inputs they were
-/// built from. `Retry-After` is not included.
+/// The formatted body and `x-rampmeter` header of an error response, with the inputs that they were
+/// built from, so that an identical error can reuse them. `Retry-After` is not included.
 struct Words {
     status: StatusCode,
     reason: &'static str,
@@ -38,8 +38,8 @@ struct Words {
 }
 
 thread_local! {
-    /// The most recently formatted response, cached because rejections come in thousands and are
-    /// identical.
+    /// The most recently formatted error response. It is cached because the agent often rejects
+    /// thousands of requests in a row with the same response.
     static LAST: RefCell<Option<Words>> = const { RefCell::new(None) };
 }
 
@@ -76,7 +76,8 @@ fn text(face: &Face, subject: Option<Subject<'_>>) -> Bytes {
         ..
     } = face;
     let title = status.canonical_reason().unwrap_or("Error");
-    // Most descriptions include no sizes, and can be borrowed without allocating.
+    // Only an error about a size limit needs its description formatted. All other descriptions are
+    // fixed text, which is borrowed to avoid an allocation.
     let detail = match detail.excess {
         None => Cow::Borrowed(detail.text),
         Some(_) => Cow::Owned(detail.to_string()),

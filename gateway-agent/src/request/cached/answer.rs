@@ -31,15 +31,15 @@ const IN_304: [HeaderName; 9] = [
 /// The reason why a cached response is served.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Why {
-    /// The response is fresh, or the client accepts a stale one.
+    /// The cached response is fresh, or the client accepts a stale one.
     Hit,
     /// The response is stale and is being revalidated in the background (`stale-while-revalidate`).
     Admission,
     /// The request waited for a concurrent request for the same URL, which has just fetched this
     /// response.
     Collapsed,
-    /// The backend has just confirmed the response with a 304. `stored` says whether the refreshed
-    /// entry was stored.
+    /// The backend has just confirmed the cached response with a 304. `stored` says whether the
+    /// refreshed response was written back to the cache.
     Validated { stored: bool },
     /// The response is served because the backend could not provide a newer one. The value
     /// describes the failed backend request, and is `None` if the request was never forwarded.
@@ -100,7 +100,7 @@ fn part(stored: &Stored, get: &Get) -> Response<Body> {
     };
     let mut headers = kept.clone();
     headers.insert(header::CONTENT_LENGTH, bytes.len().into());
-    // This cannot fail, because the range is always a valid header value.
+    // The conversion cannot fail, because the `Content-Range` text is always a valid header value.
     if let Ok(range) = HeaderValue::try_from(range) {
         headers.insert(header::CONTENT_RANGE, range);
     }
@@ -136,7 +136,8 @@ fn status(why: Why, lifetime: Duration, age: Duration) -> String {
         Why::Collapsed => "rampmeter; fwd=miss; collapsed",
         Why::Validated { stored: true } => "rampmeter; fwd=stale; fwd-status=304; stored",
         Why::Validated { stored: false } => "rampmeter; fwd=stale; fwd-status=304",
-        // A request that was not forwarded counts as a hit, even if the response is stale.
+        // If the request was never forwarded to a backend, `Cache-Status` reports a hit, even if
+        // the cached response is stale.
         Why::Emergency(None) => "rampmeter; hit",
         Why::Emergency(Some(_)) => "rampmeter; fwd=",
     });
@@ -174,14 +175,15 @@ pub(crate) fn unshared(headers: &mut HeaderMap, why: &str, identifier: &Identifi
 }
 
 fn append(headers: &mut HeaderMap, text: &str) {
-    // This cannot fail, because the text consists only of tokens and digits.
+    // The conversion cannot fail, because the `Cache-Status` text consists only of tokens and
+    // digits.
     if let Ok(value) = HeaderValue::from_str(text) {
         headers.append(CACHE_STATUS, value);
     }
 }
 
-/// Sets `x-rampmeter` on a cached response that replaces a failure, using the reason code that the
-/// error response would have had.
+/// Sets the `x-rampmeter` header on a cached response that is served in place of an error. The
+/// header gives the error's `reason` code and says whether the cached response is stale.
 pub(crate) fn mark(response: &mut Response<Body>, reason: &str, stale: bool) {
     let how = if stale { "stale" } else { "kept" };
     if let Ok(value) = HeaderValue::try_from(format!("{reason}; {how}")) {

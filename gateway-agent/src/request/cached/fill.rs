@@ -19,7 +19,8 @@ use response_cache::{
 
 use crate::{backend::relay::Broken, request::body::Body};
 
-/// A response that is being collected for the cache.
+/// A response that is being copied while it streams to the client, so that it can be stored in the
+/// cache once it is complete.
 #[derive(Debug)]
 pub(crate) struct Fill {
     kept: Arc<ServiceCache>,
@@ -27,19 +28,20 @@ pub(crate) struct Fill {
     asked: Generation,
     head: Head,
     charge: Charge,
-    /// A copy of the body so far. Holding the original chunks would keep their whole read buffers
-    /// alive, which the cache could not account for.
+    /// A copy of the response body received so far. The bytes are copied because holding the
+    /// original chunks would keep their whole read buffers alive, and the cache could not account
+    /// for that memory.
     body: Charged,
     /// The number of further body bytes allowed before the response is too large to cache.
     left: usize,
-    /// The handle that releases the concurrent requests waiting for this response when it is
-    /// dropped.
+    /// A handle that makes concurrent requests for the same URL wait for this response. Dropping
+    /// the handle lets them continue.
     leading: Option<Leading>,
 }
 
 impl Fill {
-    /// Starts collecting a response whose length, if known, is `promised`. Returns `None` if the
-    /// response is too large or the cache has no space.
+    /// Starts collecting a response for the cache. `promised` is the body's declared length, if
+    /// known. Returns `None` if the response is too large or the cache has no space.
     pub(crate) fn new(
         kept: &Arc<ServiceCache>,
         key: Key,
@@ -72,7 +74,8 @@ impl Fill {
         })
     }
 
-    /// Appends `data` to the body. Returns `false` if the response no longer fits in the cache.
+    /// Appends `data` to the copy of the response body that is being collected for the cache.
+    /// Returns `false` if the response no longer fits in the cache.
     fn add(&mut self, data: &[u8]) -> bool {
         let Some(left) = self.left.checked_sub(data.len()) else {
             return false;
@@ -125,7 +128,8 @@ pub(crate) struct Tee {
 }
 
 impl Tee {
-    /// Wraps `body` so that `fill` collects it and stores it when it is complete.
+    /// Wraps a response `body` so that it is copied into `fill` as it streams to the client, and is
+    /// stored in the cache once complete.
     pub(crate) fn body(body: Body, fill: Fill) -> Body {
         if body.is_end_stream() {
             fill.keep();
@@ -143,7 +147,8 @@ impl Tee {
         let mut fill = self.fill.take();
         match &next {
             None => {}
-            // Responses with trailers are not cached.
+            // Discard the copy of the body if this frame holds trailers, because responses with
+            // trailers are not cached.
             Some(Ok(frame)) => {
                 let data = frame.data_ref();
                 fill = fill.filter(|_| data.is_some());
@@ -168,8 +173,8 @@ impl Tee {
 }
 
 impl Drop for Tee {
-    /// Stores the response if its whole declared length was read, because hyper stops polling the
-    /// body at that point.
+    /// Stores the response in the cache if its whole declared length was read. This must happen on
+    /// drop, because hyper stops polling at that length and so never reaches the end of the body.
     fn drop(&mut self) {
         if self.body.size_hint().exact() == Some(0)
             && let Some(fill) = self.fill.take()

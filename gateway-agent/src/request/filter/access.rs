@@ -92,7 +92,8 @@ impl Access {
     }
 }
 
-/// Returns whether two `access` settings authenticate clients in the same way.
+/// Returns whether two `access` settings authenticate clients in the same way, so that a request
+/// that has passed one need not be authenticated again for the other.
 pub(super) fn is_same_login(one: &fleet_config::Access, other: &fleet_config::Access) -> bool {
     one.jwt == other.jwt && one.forward_auth == other.forward_auth
 }

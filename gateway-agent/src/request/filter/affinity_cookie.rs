@@ -1,5 +1,6 @@
-//! Implements `affinity: cookie:NAME`. A client without the cookie is issued a random one, which
-//! already applies to its first request.
+//! Implements `affinity: cookie:NAME`, which keeps a client on one endpoint by means of a cookie. A
+//! client without the cookie is issued one with a random value, and that value is already used to
+//! route the client's first request.
 
 use fleet_config::model::{SameSite, Service};
 use http::{HeaderValue, header, request::Parts};
@@ -11,7 +12,8 @@ use crate::request::{
     headers::join_cookies,
 };
 
-/// The filter that issues the affinity cookie.
+/// The filter that gives each new client a cookie with a random ID, so that the client's requests
+/// keep going to the same endpoint.
 #[derive(Debug)]
 pub(super) struct AffinityCookie {
     name: Box<str>,

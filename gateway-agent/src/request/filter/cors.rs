@@ -1,6 +1,7 @@
-//! The `cors` filter, which lets web pages from other origins read responses. Depending on its
-//! settings, it covers only the responses that the agent generates, such as rejections, or all
-//! responses. Without it, a browser tells the page only that the request failed.
+//! The `cors` filter, which adds the CORS headers that let web pages from other origins read
+//! responses. Depending on its settings, the filter covers either all responses or only those that
+//! the agent generates, such as rejections. Without these headers, a browser tells the page only
+//! that the request failed.
 
 use std::rc::Rc;
 
@@ -20,8 +21,8 @@ const YES: HeaderValue = HeaderValue::from_static("true");
 #[derive(Debug)]
 pub(super) struct Cors {
     settings: fleet_config::Cors,
-    /// Set with `answers: all`, where the agent handles CORS for every response and overrides the
-    /// backend's CORS headers.
+    /// The CORS settings for `answers: all`, the mode in which the agent handles CORS for every
+    /// response and overrides the backend's CORS headers. `None` in other modes.
     all: Option<All>,
 }
 
@@ -42,7 +43,8 @@ enum Allowed {
     Any,
 }
 
-/// A cross-origin request from an allowed origin.
+/// The details of a cross-origin request whose `Origin` is allowed. They are kept in order to add
+/// CORS headers to the response.
 #[derive(Debug)]
 pub(super) struct Reader {
     origin: HeaderValue,
@@ -62,8 +64,9 @@ impl Cors {
         Rc::new(Self { settings, all })
     }
 
-    /// Records an allowed origin for use in the response. With `answers: all`, also responds to
-    /// preflight requests directly, because they carry no credentials for `access` to check.
+    /// Saves the request's `Origin` in `notes` if that origin is allowed, so that the response can
+    /// get CORS headers. With `answers: all`, also responds to preflight requests directly, because
+    /// they carry no credentials for the `access` filter to check.
     pub(super) fn on_request(&self, request: &Parts, notes: &mut Notes) -> Result<(), Stop> {
         let headers = &request.headers;
         let Some(origin) = headers.get(header::ORIGIN) else {
@@ -134,7 +137,8 @@ impl Cors {
         }
     }
 
-    /// Returns the response headers for a preflight request.
+    /// Returns the response headers that tell the browser which methods and headers a CORS
+    /// preflight allows, and how long to cache that result.
     fn preflight(&self, request: &HeaderMap) -> Vec<(HeaderName, HeaderValue)> {
         let (methods, headers, max_age) = match &self.all {
             Some(all) => (&all.methods, &all.headers, all.max_age.clone()),

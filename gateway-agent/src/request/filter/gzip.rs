@@ -36,7 +36,8 @@ const MIN_BYTES: u64 = 1024;
 const AT_ONCE: Duration = Duration::from_millis(20);
 const AT_ONCE_BYTES: usize = 256 << 10;
 
-/// The number of bytes compressed before yielding to the core's other connections.
+/// The number of bytes to compress in one go. The task then yields, so that the core's other
+/// connections are not held up.
 const SLICE_BYTES: usize = 32 << 10;
 
 /// The maximum number of bodies that a core compresses concurrently, each using about 300 KiB.
@@ -44,7 +45,8 @@ const SLICE_BYTES: usize = 32 << 10;
 const MOST_AT_A_TIME: usize = 128;
 
 thread_local! {
-    /// A counter of the bodies being compressed on this core. Each one holds a clone of this `Rc`.
+    /// Counts the bodies being compressed on this core. Each such body holds a clone of this `Rc`,
+    /// so the reference count gives their number.
     static RUNNING: Rc<()> = Rc::new(());
 }
 
@@ -57,12 +59,14 @@ const MARK: &str = "+gzip\"";
 pub(super) struct Asked {
     accepts: bool,
     is_head: bool,
-    /// Whether the request revalidates a copy that the agent compressed.
+    /// Whether `If-None-Match` shows that the client has cached a response that the agent
+    /// compressed.
     has_copy: bool,
 }
 
-/// Records whether the client accepts gzip, and restores the backend's original entity tags in the
-/// request's conditional headers.
+/// Records whether the client accepts gzip. Also removes the `+gzip` marker, which the agent adds
+/// to the `ETag` of compressed responses, from `If-Match` and `If-None-Match`, so that the backend
+/// recognizes its own tags.
 pub(super) fn on_request(request: &mut Parts) -> Asked {
     restore_tags(&mut request.headers, header::IF_MATCH);
     Asked {
@@ -72,8 +76,8 @@ pub(super) fn on_request(request: &mut Parts) -> Asked {
     }
 }
 
-/// Removes the gzip marker from the entity tags in the header `name`. Returns whether any tag had
-/// the marker.
+/// Restores the backend's entity tags in the header `name` by removing the `+gzip` marker that the
+/// agent added when it compressed the response. Returns whether any tag had the marker.
 fn restore_tags(headers: &mut HeaderMap, name: HeaderName) -> bool {
     let header::Entry::Occupied(mut fields) = headers.entry(name) else {
         return false;
@@ -131,9 +135,10 @@ fn is_accepted(request: &Parts) -> bool {
         .is_some_and(|weight| weight > 0.0)
 }
 
-/// Returns whether to compress the response body. Any compressible response gets
-/// `Vary: accept-encoding`, even if this client does not accept gzip. A 304 and a response to HEAD
-/// get the headers that a GET response would have.
+/// Returns whether to compress the response body, and adjusts the response headers. Every
+/// compressible response gets `Vary: accept-encoding`, even if this client does not accept gzip. A
+/// 304 or a response to HEAD has no body to compress, but gets the same headers as the response to
+/// a GET.
 pub(super) fn prepare(response: &mut Response<Body>, asked: Asked) -> bool {
     let headers = response.headers();
     let stated = || {

@@ -16,14 +16,16 @@ pub(crate) struct Changes {
     set: Vec<(HeaderName, Value)>,
     add: Vec<(HeaderName, Value)>,
     remove: Vec<HeaderName>,
-    /// The files from which header values are read.
+    /// The files that supply header values, for headers that are configured with a file path
+    /// instead of literal text.
     files: Vec<Arc<FileValue<HeaderValue>>>,
 }
 
 #[derive(Debug)]
 enum Value {
     Text(HeaderValue),
-    /// An index into [`Changes::files`].
+    /// A header value that is read from a file. The number is the file's index in
+    /// [`Changes::files`].
     File(usize),
 }
 
@@ -65,8 +67,8 @@ impl Changes {
             .chain(&self.remove)
     }
 
-    /// Returns an error, which rejects the request, if a header value file has never been read
-    /// successfully.
+    /// Checks that each file that supplies a header value has been read successfully at least once.
+    /// If not, returns an error that rejects the request.
     #[inline]
     pub(crate) fn check_files(&self) -> Result<(), AgentError> {
         match self.files.iter().all(|file| file.is_read()) {
@@ -75,8 +77,9 @@ impl Changes {
         }
     }
 
-    /// Applies the changes to the request headers. Also removes look-alikes of replaced headers, so
-    /// that a client cannot smuggle one in by writing `_` for `-`.
+    /// Sets, adds and removes the configured request headers. Also removes alternative spellings of
+    /// the headers that are set or removed, so that a client cannot smuggle such a header in by
+    /// writing `_` for `-`.
     pub(crate) fn on_attempt(&self, headers: &mut HeaderMap) {
         let replaced = self.set.iter().map(|(name, _)| name).chain(&self.remove);
         strip_aliases(headers, replaced);

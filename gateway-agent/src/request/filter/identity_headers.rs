@@ -1,8 +1,8 @@
-//! Strips client-supplied copies of the identity headers, which `access` uses to tell backends who
-//! the client is.
+//! Strips identity headers that a client has sent. These are the headers in which the `access`
+//! filter tells backends who the client is.
 //!
-//! The filter runs on every route of the service, including unauthenticated routes and routes that
-//! split or mirror to it, so that no client can forge these headers.
+//! So that no client can forge them, they are stripped on every route that leads to the service,
+//! including unauthenticated routes and routes that split or mirror traffic to the service.
 
 use std::{collections::BTreeSet, rc::Rc};
 
@@ -13,7 +13,8 @@ use http::{HeaderMap, HeaderName, header};
 
 use crate::request::{field_lists::remove_connection_options, header_aliases::strip_aliases};
 
-/// Returns the names of the identity headers that `access` sets for any of `services`.
+/// Returns the names of the headers in which the `access` filter tells the backends of `services`
+/// who the client is.
 pub(crate) fn of_services<'n, 'f>(
     services: impl Iterator<Item = &'n ServiceName>,
     fleet: &'f Fleet,
@@ -22,9 +23,9 @@ pub(crate) fn of_services<'n, 'f>(
     names.map(String::as_str).collect()
 }
 
-/// Returns whether clients send their credentials in the header `name`. Unlike other identity
-/// headers, such a header must not be stripped on arrival, because the `access` filter has to read
-/// it first. The filter then replaces it.
+/// Returns whether clients send their credentials in the header `name`. Other headers that identify
+/// the client to backends are stripped on arrival, but this one must stay until the `access` filter
+/// has read it. That filter then replaces its value.
 pub(crate) fn is_sent_by_clients(name: &str) -> bool {
     Access::is_client_credential(name)
 }
@@ -41,8 +42,9 @@ impl IdentityHeaders {
         (!all.is_empty()).then(|| Rc::new(Self(names.collect())))
     }
 
-    /// Removes the identity headers from a request, except those set by the `access` checks that it
-    /// has already `passed`.
+    /// Removes the headers that tell backends who the client is, so that clients cannot forge them.
+    /// If the request has already `passed` an `access` filter, the headers set by that filter are
+    /// kept.
     pub(super) fn remove_from(&self, headers: &mut HeaderMap, passed: Option<&Access>) {
         let is_verified = |name: &HeaderName| {
             passed.is_some_and(|access| access.identity_headers().any(|own| own == name.as_str()))
@@ -52,8 +54,9 @@ impl IdentityHeaders {
         for name in self.0.iter().filter(|name| !is_verified(name)) {
             headers.remove(name);
         }
-        // Some HTTP/1.1 backends merge trailers into the headers. Removing `Trailer` prevents that,
-        // because only announced trailers are forwarded to them.
+        // Remove the `Trailer` header, because some HTTP/1.1 backends merge trailers into the
+        // headers, which would let a client forge a header. Such backends are sent only the
+        // trailers that `Trailer` announces.
         headers.remove(header::TRAILER);
     }
 }

@@ -27,7 +27,8 @@ use crate::{
     config::external::External,
 };
 
-/// A builder that holds the parts shared between the filters of one configuration.
+/// Builds the request filters of all routes in one configuration, and caches the parts that several
+/// routes can share.
 pub(crate) struct Parts<'a> {
     external: &'a External,
     fleet: &'a Fleet,
@@ -107,15 +108,16 @@ impl<'a> Parts<'a> {
         )
     }
 
-    /// Builds the filters that apply to a route's requests after a split or mirror has sent them to
-    /// `target`.
+    /// Builds the filters for requests that the route `entry` sends to another service, `target`,
+    /// through a traffic split or mirror.
     pub(crate) fn of_target(&mut self, entry: RouteEntry<'_>, target: &Service) -> Option<Filters> {
         let mut filters = entry.route.filters.clone();
         filters.change_headers(&target.own_headers);
         all([], self.for_any_service(entry, &filters))
     }
 
-    /// Builds the filters that run after the service has been chosen.
+    /// Builds the filters that apply whether a request goes to the route's own service or to a
+    /// split or mirror target: CORS, path rewriting, request headers, response headers and gzip.
     fn for_any_service(
         &mut self,
         entry: RouteEntry<'_>,

@@ -36,7 +36,8 @@ impl Respond {
     }
 }
 
-/// Builds an empty response for a filter, with `reason` in the `x-rampmeter` header.
+/// Builds an empty response that a filter sends to the client instead of forwarding the request.
+/// `reason` goes into the `x-rampmeter` header, to show why the agent responded itself.
 pub(super) fn own_answer(status: StatusCode, reason: HeaderValue) -> BoxedResponse {
     let mut response = Box::new(Response::new(Body::Empty));
     *response.status_mut() = status;

@@ -74,11 +74,13 @@ impl Rewrite {
         Ok(())
     }
 
-    /// Maps a backend's `path` back to the path that a client would use. Returns `None` if the path
-    /// needs no change or is not reachable through this route.
+    /// Reverses the path rewrite: maps a `path` as the backend sees it to the path that a client
+    /// would use. Returns `None` if the path needs no change or is not reachable through this
+    /// route.
     pub(crate) fn undo(&self, path: &str) -> Option<String> {
         let from = self.from.as_str();
-        // A backend that supports `X-Forwarded-Prefix` has already added the prefix.
+        // Leave the path unchanged if it already starts with the route's prefix, as it does when
+        // the backend supports `X-Forwarded-Prefix`.
         let known = from != "/" && paths::has_prefix(path, from);
         if known || self.is_whole {
             return None;

@@ -38,11 +38,14 @@ type Answered = Result<BoxedResponse, Rejection>;
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct FellBack;
 
-/// One core's state for the traffic split of one route.
+/// One core's state for a route's traffic split, which sends a share of the route's users to other
+/// services.
 #[derive(Debug)]
 pub(crate) struct Split {
     targets: Rc<[Target]>,
-    /// The header that identifies a user. If it is absent, the service's affinity key is used.
+    /// The request header that identifies a user, so that each user stays on one side of the
+    /// traffic split. Without this header, the user is identified by the service's session affinity
+    /// key.
     key: Option<HeaderName>,
     /// The salt for hashing users to split targets. It keeps the choice of target independent of
     /// which users are rejected first under overload.
@@ -62,9 +65,9 @@ struct Target {
     state: Arc<SplitState>,
 }
 
-/// Records one request's outcome for the split target that served it. If the route's own service
-/// served it, the outcome is added to every target's baseline, which is what that target is
-/// compared with.
+/// Records the outcome of one request on a route with a traffic split. If a split target served the
+/// request, the outcome counts for that target. If the route's own service did, the outcome counts
+/// towards the baseline that each target is compared with.
 struct Counter {
     all: Rc<[Target]>,
     target: Option<(usize, UserGroup)>,
@@ -142,9 +145,11 @@ impl Split {
         (!target.state.is_rolled_back()).then_some(&target.destination)
     }
 
-    /// Awaits a response and counts its outcome. For a request sent to a split target, `target`
-    /// holds that target's index in `targets`, and the group that the user is counted in. It is
-    /// `None` for a request sent to the route's own service.
+    /// Awaits a response and records whether it failed or was slow, so that split targets can be
+    /// compared with the route's own service.
+    ///
+    /// `target` is `None` for a request sent to the route's own service. Otherwise it holds the
+    /// split target's index in `targets` and the group that the user is counted in.
     async fn watch(
         &self,
         context: &Context,
@@ -184,8 +189,9 @@ impl Split {
     }
 }
 
-/// Forwards a request on a route with a split. The request goes to the chosen target if that admits
-/// it, and otherwise to the route's own service.
+/// Forwards a request on a route that splits its traffic between services. The request goes to the
+/// split target that was chosen for it. If no target was chosen, or the target rejects the request,
+/// it goes to the route's own service.
 pub(crate) async fn run(
     context: &Context,
     asked: Box<ClientRequest>,
@@ -201,7 +207,8 @@ pub(crate) async fn run(
     let deadline = Deadline::of_request(&asked);
     let own_trip = Trip::new(&own, &asked, deadline.as_deref());
     let (gate, grpc) = (&context.core.gate, own_trip.grpc);
-    // The route's quota applies to all of its users, whichever version serves them.
+    // Charge the request to the quota of the route's own service, even if a split target will serve
+    // the request, because that quota applies to all users of the route.
     gate.pay_quota(own.service(), &own_trip.info, clock::instant())?;
     let chosen = |target: &Target| Rc::ptr_eq(&target.destination, &context.destination);
     if let Some(at) = split.targets.iter().position(chosen) {
@@ -215,9 +222,9 @@ pub(crate) async fn run(
                 return split.watch(context, Some((at, user)), grpc, answer).await;
             }
             Err(denied) if is_by_breaker(&denied) => target.state.count_refusal(gate.core(), user),
-            // Only rejections by the target's breaker count against the target, because the others
-            // do not show that its current version is faulty. For example, after a split is
-            // resumed, the target still rejects requests while its traffic is ramped up.
+            // Other rejections do not count against the split target, because only a rejection by
+            // its breaker shows that its current version is faulty. For example, a healthy target
+            // also rejects requests while its traffic is ramped up after a split is resumed.
             Err(_) => {}
         }
         record.routed(&own.service().name, &own.destination.route);
@@ -241,8 +248,8 @@ fn is_by_breaker(denied: &Denied) -> bool {
     matches!(denied, Denied::Refused(refusal) if matches!(refusal.reason, Open | HalfOpen | Local))
 }
 
-/// Returns whether the request failed, judging by the response headers. Client errors and exceeded
-/// quotas do not count against either version.
+/// Returns whether a request counts as failed when a split target is compared with the route's own
+/// service, judging by the response headers. Client errors and exceeded quotas are not failures.
 fn has_failed(answered: &Answered, grpc: bool) -> bool {
     let response = match answered {
         Ok(response) => response,

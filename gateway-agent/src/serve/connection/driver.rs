@@ -24,7 +24,8 @@ use crate::serve::{
     idle::LAST_REQUEST,
 };
 
-/// The reason why `drive` returned.
+/// The reason why `drive` stopped polling a client connection, which tells the caller what to do
+/// with the connection next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Ended {
     /// The connection is still open, but has been idle long enough to free its buffers.
@@ -48,7 +49,8 @@ enum AfterPoll {
     Look,
 }
 
-/// Drives a connection, enforces its time-outs, and closes it gracefully on drain.
+/// Polls a client connection until it ends or becomes idle. Enforces the connection's timeouts, and
+/// closes it gracefully when the agent shuts down (drains).
 pub(super) async fn drive<C: GracefulConnection>(
     mut connection: Pin<&mut C>,
     activity: &Activity,
@@ -57,31 +59,33 @@ pub(super) async fn drive<C: GracefulConnection>(
 ) -> Ended {
     let mut bell = pin!(drain.bell());
     let mut look = pin!(sleep_until(Instant::now()));
-    // The waker that was last registered with the drain signal (`bell`) and the timer (`look`).
-    // Polling them on every wake-up would be expensive, and is unnecessary while the waker stays
-    // the same.
+    // The waker that was last registered with the shutdown signal (`bell`) and the timeout timer
+    // (`look`). While the task's waker stays the same, those two futures need not be polled on
+    // every wake-up, which would be expensive.
     let mut registered: Option<Waker> = None;
     let mut draining = false;
-    // The time when the drain began. Set only while the client may still send one last request.
+    // The time when this connection noticed that the agent is shutting down. It is `Some` only
+    // during the grace period in which the client may send one last request.
     let mut last_call: Option<Instant> = None;
     loop {
         let turn = poll_fn(|cx| {
-            // Check for a drain first, so that a response sent in this poll already announces the
+            // Check whether the agent is shutting down before polling the connection, so that a
+            // response sent during this poll already tells the client that the connection will
             // close.
             if !draining && drain.has_begun() {
                 return Poll::Ready(AfterPoll::Drains);
             }
             if let Poll::Ready(ended) = connection.as_mut().poll(cx) {
-                // The error needs no reporting, because each request has already recorded its own
-                // outcome.
+                // A connection error is not reported here, because each request on the connection
+                // has already recorded its own outcome.
                 return Poll::Ready(AfterPoll::Over(ended.map_or(Ended::Cut, |()| Ended::Whole)));
             }
             if let Some(Poll::Ready(Err(_))) = batched.map(|socket| socket.poll_send(cx)) {
                 return Poll::Ready(AfterPoll::Over(Ended::Cut));
             }
-            // During a drain, start closing an HTTP/2 connection as soon as a request is in
-            // progress. This is not done for HTTP/1, where hyper would close the connection even
-            // after a response whose headers had promised keep-alive.
+            // During a shutdown, start closing an HTTP/2 connection as soon as a request is in
+            // progress. HTTP/1 connections are excluded, because hyper would close them even after
+            // a response whose headers had promised keep-alive.
             if last_call.is_some() && activity.is_http2() && !activity.rests() {
                 return Poll::Ready(AfterPoll::Busy);
             }
@@ -93,8 +97,9 @@ pub(super) async fn drive<C: GracefulConnection>(
             }
             let rang = !draining && bell.as_mut().poll(cx).is_ready();
             let looked = look.as_mut().poll(cx);
-            // If tokio's cooperative budget is used up, the polls above registered no waker and
-            // must be repeated.
+            // Remember the registered waker only if tokio's cooperative budget is not used up.
+            // Without budget, polling the shutdown signal and the timer registers no waker, so both
+            // must be polled again next time.
             registered = has_budget_remaining().then(|| cx.waker().clone());
             match looked {
                 _ if rang => Poll::Ready(AfterPoll::Drains),

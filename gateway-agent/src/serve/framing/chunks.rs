@@ -45,7 +45,8 @@ impl Chunks {
         }
     }
 
-    /// Returns how many of `bytes` belong to the body, and whether it ends there.
+    /// Scans the next `bytes` of a chunked body. Returns the number of those bytes that belong to
+    /// the body, and a flag that says whether the body ends with them.
     pub(super) fn read(&mut self, bytes: &[u8]) -> Result<(usize, bool), Broken> {
         let mut read = 0;
         while let Some(byte) = bytes.get(read) {
@@ -61,7 +62,8 @@ impl Chunks {
             match self.step(*byte) {
                 Ok(Some(next)) => self.at = next,
                 Ok(None) => return Ok((read + 1, true)),
-                // Pass on the valid bytes first. The next call returns the error.
+                // The chunked encoding is invalid at this byte. Return the valid bytes before it
+                // first, and leave the error for the next call.
                 Err(Broken) if read > 0 => return Ok((read, false)),
                 Err(Broken) => return Err(Broken),
             }

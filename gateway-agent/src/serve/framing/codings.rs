@@ -9,7 +9,8 @@ use crate::request::validate::Invalid;
 /// The canonical spelling of the chunked transfer coding.
 pub(crate) const CHUNKED: &str = "chunked";
 
-/// The codings that may precede `chunked`. `identity` means no coding, and is dropped.
+/// The transfer codings that a request may list before `chunked` in `Transfer-Encoding`. `identity`
+/// means no coding, so it is dropped from the forwarded header.
 const KNOWN: [&str; 6] = [
     "gzip",
     "x-gzip",
@@ -36,7 +37,8 @@ impl Codings {
     /// Adds the codings of one `Transfer-Encoding` header.
     pub(super) fn add(&mut self, name: &[u8], value: &[u8]) -> Result<(), Invalid> {
         if name.contains(&b'_') {
-            // Servers that treat `_` as `-` would read this header as `Transfer-Encoding`.
+            // Reject a header named `Transfer_Encoding`, because servers that treat `_` as `-`
+            // would read it as `Transfer-Encoding`.
             let why = "transfer_encoding is too like transfer-encoding";
             return Err(Invalid::Ambiguous(why));
         }

@@ -36,7 +36,8 @@ pub(super) enum Payload {
 pub(super) struct Head {
     /// The offset at which the current, unfinished line starts.
     line: usize,
-    /// The offset up to which the input has been searched for a line ending.
+    /// The offset up to which the input has been searched for a line ending, so that the search can
+    /// resume there when more bytes arrive.
     seen: usize,
     /// The number of empty lines seen before the request line.
     empty: u32,
@@ -55,8 +56,8 @@ pub(super) struct Head {
 #[derive(Debug)]
 struct RequestLine {
     http10: bool,
-    /// The position of the request target and its replacement. Set if the target is empty or
-    /// contains characters that hyper rejects.
+    /// The byte range of the request target, and the text to replace the target with. Set only if
+    /// hyper would reject the original, because it is empty or contains invalid characters.
     target: Option<Box<(Range<usize>, String)>>,
 }
 
@@ -121,7 +122,8 @@ impl Head {
                 Excess::of_unfinished(LimitedPart::Target, target, limits.max_target_bytes);
             return excess.map_or(Ok(()), |excess| Err(Invalid::TooLarge(excess)));
         };
-        // The colon, the space after it and the CR do not count towards the size limit.
+        // Check the size of the unfinished header line. Three bytes are subtracted because the
+        // colon, the space after it and the CR do not count towards the limit.
         let checked = self.check_size(line.len().saturating_sub(3), limits);
         checked.map_err(|unfit| match unfit {
             Invalid::TooLarge(excess) => Invalid::TooLarge(Excess {
@@ -134,7 +136,8 @@ impl Head {
 
     fn check_size(&self, field: usize, limits: &HostLimits) -> Result<(), Invalid> {
         let too_long = Excess::of(LimitedPart::Field, field, limits.max_field_bytes);
-        // More headers may follow, so the error cannot state the total size.
+        // Check the total size of the headers so far. The error does not state a size, because more
+        // headers may follow.
         let all = self.size + field;
         let all = || Excess::of_unfinished(LimitedPart::Header, all, limits.max_header_bytes);
         match too_long.or_else(all) {
@@ -186,7 +189,8 @@ impl Head {
         let Some(line) = head.request_line else {
             return Err(Invalid::Ambiguous("there is no request line"));
         };
-        // Control characters are allowed only as line ends.
+        // Reject the request if it has any control characters besides tabs and the CR LF that ends
+        // each line.
         if controls(&bytes[..head.line]) != 2 * (head.fields + head.empty + 2) {
             let why = "there is a control character in the header";
             return Err(Invalid::Ambiguous(why));
@@ -216,8 +220,8 @@ impl Head {
     }
 }
 
-/// The bytes allowed in a request line in addition to the target, for the method, two spaces and
-/// the version.
+/// The number of bytes by which a request line may exceed the size limit for its target, to leave
+/// room for the method, two spaces and the HTTP version.
 const REST_OF_LINE: usize = 64;
 
 fn request_line(line: &[u8], begin: usize, limits: &HostLimits) -> Result<RequestLine, Invalid> {
@@ -242,7 +246,8 @@ fn request_line(line: &[u8], begin: usize, limits: &HostLimits) -> Result<Reques
         return Err(Invalid::TooLarge(excess));
     }
     let other = match target {
-        // An empty path means `/`.
+        // Replace an empty request target with `/`, which has the same meaning and which hyper
+        // accepts.
         [] => Some("/".to_owned()),
         target => target::checked(target, limits)?,
     };
@@ -267,8 +272,8 @@ static TOKEN: [bool; 256] = {
     table
 };
 
-/// Returns whether `name` contains only token characters. The loop avoids branches because it runs
-/// for every header name.
+/// Returns whether `name` contains only the characters allowed in methods and header names. For
+/// speed, the loop has no branches, because it runs for every header name.
 fn is_token(name: &[u8]) -> bool {
     name.iter()
         .fold(true, |good, byte| good & TOKEN[usize::from(*byte)])
@@ -292,7 +297,8 @@ fn length(name: &[u8], value: &[u8]) -> Result<u64, Invalid> {
     let number = std::str::from_utf8(value).ok().filter(|_| digits);
     let number = number.and_then(|text| text.parse().ok()).ok_or(WRONG)?;
     match name.contains(&b'_') {
-        // Servers that treat `_` as `-`, as CGI does, would read this header as `Content-Length`.
+        // Reject a header named `Content_Length`, because servers that treat `_` as `-`, as CGI
+        // does, would read it as `Content-Length`.
         true => Err(Invalid::Ambiguous(
             "content_length is too like content-length",
         )),
@@ -300,7 +306,8 @@ fn length(name: &[u8], value: &[u8]) -> Result<u64, Invalid> {
     }
 }
 
-/// Returns a copy of the request head with the target replaced and the transfer codings normalised.
+/// Returns a copy of the request line and headers in the form that is given to hyper. If set,
+/// `target` replaces the request target, and `codings` replaces all `Transfer-Encoding` headers.
 fn rewritten(
     head: &[u8],
     target: Option<Box<(Range<usize>, String)>>,

@@ -18,7 +18,8 @@ use chunks::Chunks;
 use head::{Head, Payload, Whole};
 
 /// The size limit for a "small" request body, in bytes. A request with such a body is passed to
-/// hyper only once the whole body has arrived.
+/// hyper only once the whole body has arrived, so that a slow sender does not occupy a concurrency
+/// slot at the backend.
 pub(crate) const SMALL_BODY: u64 = 64 << 10;
 
 /// The parser state for the input of one HTTP/1 connection.
@@ -38,7 +39,8 @@ enum At {
     Small(Whole, u64),
     Body(u64),
     Chunks(Chunks),
-    /// Waiting for the response to a request with an `Upgrade` header.
+    /// Holding back further input until the response to an `Upgrade` request has been sent, because
+    /// only then is it known whether that input is still HTTP.
     Asked,
     /// The connection has switched protocols, so its bytes pass without checks.
     Open,
@@ -46,7 +48,7 @@ enum At {
     Broken,
 }
 
-/// What to do with received bytes.
+/// The HTTP/1 parser's decision on what to do with the bytes received from a client.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Next {
     /// Pass this many bytes to hyper unchanged.
@@ -76,7 +78,8 @@ impl Framing {
         matches!(self.at, At::Open)
     }
 
-    /// Returns whether a request is being held back until its small body is complete.
+    /// Returns whether a request's headers are complete, but are being withheld from hyper until
+    /// the request's small body has fully arrived.
     pub(crate) fn in_small_body(&self) -> bool {
         matches!(self.at, At::Small(..))
     }
@@ -91,8 +94,9 @@ impl Framing {
         matches!(&self.at, At::Head(head) if head.has_begun())
     }
 
-    /// Returns whether the current request has both an `Upgrade` header and a body. No input after
-    /// such a request can be trusted (CVE-2026-58055).
+    /// Returns whether the current request has both an `Upgrade` header and a body. The connection
+    /// must be closed after such a request, because the agent and the client may disagree about
+    /// where its body ends (CVE-2026-58055).
     pub(crate) fn asked_with_body(&self) -> bool {
         self.upgrade && self.in_body()
     }
@@ -102,8 +106,9 @@ impl Framing {
         self.at = At::Open;
     }
 
-    /// Decides what to do with `bytes`, which must start with any bytes that an earlier call left
-    /// unconsumed. `answered` is the number of requests whose response is complete.
+    /// Parses `bytes` from the client and decides whether to pass them to hyper, wait or reject
+    /// them. `bytes` must start with any bytes that an earlier call left unconsumed. `answered` is
+    /// the number of requests on this connection whose response is complete.
     pub(crate) fn next(&mut self, bytes: &[u8], answered: u64, limits: &HostLimits) -> Next {
         match &mut self.at {
             At::Open => Next::Pass(bytes.len()),
@@ -153,7 +158,8 @@ impl Framing {
         match head.payload {
             Payload::Length(length @ 1..=SMALL_BODY) if !head.expect => {
                 self.at = At::Small(head, length);
-                // The body may have arrived in the same read as the headers.
+                // Check right away whether the body is complete, because it may have arrived in the
+                // same read as the headers.
                 self.await_small_body(bytes)
             }
             _ => self.begin(head),

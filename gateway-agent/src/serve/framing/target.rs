@@ -28,7 +28,8 @@ static PLAIN: [bool; 256] = {
 /// no change.
 pub(super) fn checked(target: &[u8], limits: &HostLimits) -> Result<Option<String>, Invalid> {
     let plain = target.first() == Some(&b'/') && target.iter().all(|b| PLAIN[usize::from(*b)]);
-    // hyper limits the length of a URI to just under `u16::MAX` bytes.
+    // A target of ordinary characters needs no further checks, provided that it is within hyper's
+    // limit on URI length, which is just under `u16::MAX` bytes.
     if plain && target.len() < usize::from(u16::MAX) - 1 {
         return Ok(None);
     }
@@ -55,7 +56,8 @@ fn escaped(target: &[u8]) -> String {
     let text = std::str::from_utf8(target).is_ok();
     let mut out = String::with_capacity(target.len() + 32);
     let mut query = false;
-    // Each piece holds valid UTF-8 characters followed by any invalid bytes.
+    // Process the target in pieces, each of which holds valid UTF-8 characters followed by any
+    // invalid bytes. Invalid bytes are always percent-encoded.
     for piece in target.utf8_chunks() {
         for character in piece.valid().chars() {
             query |= character == '?';

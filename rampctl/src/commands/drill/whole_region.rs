@@ -1,5 +1,5 @@
 //! Implements `rampctl drill failover --all-services`, which runs one drill for each service in a
-//! region. If any drill reaches its safety limit, all of them are stopped.
+//! region. If any drill reaches its safety limit, rampctl stops all the drills.
 
 use rampmeter_api::v1::{Drill, DrillState, Fate, ListDrillsResponse, StartDrillRequest};
 use tokio::time::{Instant, sleep};
@@ -68,7 +68,8 @@ pub(in crate::commands) async fn whole_region(
     match all > 0 && passed == all {
         true => Ok(()),
         false => Err(Failure::NotPassed(format!(
-            "the drill did not pass: {passed} of {all} services with enough requests passed"
+            "the drill did not pass: of {all} services with enough requests to judge, {passed} \
+             passed"
         ))),
     }
 }

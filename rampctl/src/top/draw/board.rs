@@ -22,8 +22,8 @@ use crate::{
     wrap::cut,
 };
 
-/// The height of the selected backend's details: a title, two lines for the cause, and one each for
-/// the impact and the next step.
+/// The height, in lines, of the panel that describes the selected backend: one line for the title,
+/// two for the cause of its state, one for the impact on clients, and one for what happens next.
 const STORY: usize = 5;
 
 /// The maximum number of events to render, which is enough to fill a very tall terminal.
@@ -51,7 +51,8 @@ pub(super) fn board(
 
     let rows = fleet.rows(&screen.filter);
     let chosen = screen.position(rows.iter().map(|(one, _)| one.name.as_str()));
-    // Events get the space that the table does not need, and at least a fifth of the screen.
+    // Reserve space below the table of backends. The list of events gets at least a fifth of the
+    // screen, plus any space that the table does not need.
     let below = STORY + 2 + height / 5;
     let height = usize::from(area.height).saturating_sub(below).max(4);
     let place = take(&mut area, height.min(rows.len().max(1) + 1));
@@ -126,8 +127,8 @@ fn headline(fleet: &Fleet) -> Word {
     Word::new(format_args!("{} {text}", shape.sign()), shape.tone())
 }
 
-/// Returns the summary line with the request rate, the share of requests not served, the number of
-/// agents in sync, and the store's availability.
+/// Returns the fleet's summary line: the request rate, the share of requests not served, the number
+/// of agents in sync, and whether the control plane's data store is available.
 fn figures(fleet: &Fleet) -> Vec<Word> {
     let traffic = fleet.services.values().filter_map(|one| one.traffic);
     let (mut wanted, mut lost) = (0.0, 0.0);
@@ -161,8 +162,8 @@ fn figures(fleet: &Fleet) -> Vec<Word> {
 /// Returns at most `room` warning lines for the problems of the fleet and its agents.
 fn problems(fleet: &Fleet, room: usize) -> Vec<Vec<Word>> {
     let agents = fleet.agents.agents.iter().filter_map(condition::trouble);
-    // A narrow terminal truncates long lines, so put the numbers of failed and rejected requests
-    // first.
+    // Reword a backend's outage warning so that the numbers of failed and rejected requests come
+    // first, because a narrow terminal cuts off the end of long lines.
     let cost_first = |problem: &String| {
         let (backend, rest) = problem.split_once(" is ")?;
         let outage = fleet

@@ -1,4 +1,5 @@
-//! Draws the overlays of `rampctl top`: the form for a change, and the help page.
+//! Draws the overlays of `rampctl top`: the form in which the user overrides or drains a backend,
+//! and the help page.
 
 use ratatui::{
     Frame,

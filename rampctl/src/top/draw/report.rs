@@ -48,8 +48,8 @@ pub(super) fn report(
     write(frame, area, [last]);
 }
 
-/// Returns the page title: a backend's name and state, or else the list of tabs with the open one
-/// in brackets.
+/// Returns the page title. A backend's page shows the backend's name and state. Every other page
+/// shows the list of tabs, with the open tab in brackets.
 fn title(fleet: &Fleet, screen: &Screen, open: &Topic) -> Vec<Word> {
     if let Topic::Backend(name) = open {
         let is = fleet.backends.get(name).map(|one| fleet.condition(one));

@@ -14,14 +14,15 @@ use crate::{
     words,
 };
 
-/// The minimum and maximum width, in columns, of each of the two graphs in a row.
+/// The minimum and maximum width, in terminal columns, of the request graph and of the failure
+/// graph in a backend's row.
 const GRAPH: std::ops::RangeInclusive<usize> = 5..=30;
 
 /// The terminal width, in columns, at or above which the table has a NOTE column.
 const NOTED: usize = 140;
 
-/// The number of columns reserved for statistics. Long backend names are truncated to leave this
-/// much space.
+/// The number of terminal columns reserved for the statistics in a backend's row. Long backend
+/// names are truncated to leave this much space.
 const FIGURES: usize = 48;
 
 type Row<'a> = (&'a Backend, Condition);

@@ -1,4 +1,5 @@
-//! Reports what the candidate configuration would have done, as statistics and as sentences.
+//! Reports what the candidate configuration would have done, as statistics and as sentences. A
+//! candidate is evaluated alongside the live configuration, but is not enforced.
 
 use breaker_core::{BackendName, Mode, Timestamp, breaker::StateName};
 use rampmeter_api::{convert::timestamp, v1};
@@ -111,8 +112,8 @@ fn in_words(
     text
 }
 
-/// Describes what a candidate's breaker would have done, such as "would have opened 14:02–14:06,
-/// rejected 31,000, moved 8,000 requests/s".
+/// Describes what a backend's breaker would have done under the candidate configuration, such as
+/// "would have opened 14:02–14:06, rejected 31,000, moved 8,000 requests/s".
 fn outcome(beside: &Beside, now: Timestamp) -> String {
     let (count, rejected) = beside.total();
     let Some(last) = beside.episodes().last() else {
@@ -146,8 +147,8 @@ fn times(episode: &Episode, now: Timestamp) -> String {
     }
 }
 
-/// Formats a time in UTC. Shows seconds for times within the last hour, and the date for older
-/// times on another day.
+/// Formats `at` as a UTC time of day in hours and minutes. Seconds are added if `at` is within the
+/// last hour. If `at` is older and was not today, the date is added.
 fn clock(at: Timestamp, now: Timestamp) -> String {
     const HOUR_MS: u64 = 3_600_000;
     let text = timestamp(at).to_string();

@@ -8,14 +8,17 @@ use rampmeter_api::v1::{DiversionReason, OutageCause};
 
 use crate::{outages::words, plane::Plane, store::DiversionView};
 
-/// The maximum number of sentences in one response. Those that cover the most requests are kept.
+/// The maximum number of sentences about moved or rejected requests in one API response. The
+/// sentences that cover the most requests are kept.
 const MAX_SENTENCES: usize = 6;
 
-/// The maximum number of POPs that one sentence names. Those with the most requests are named.
+/// The maximum number of POPs that are named in a sentence about moved or rejected requests. The
+/// POPs with the most such requests are chosen.
 const NAMED_POPS: usize = 5;
 
-/// Returns one sentence for each backend and diversion reason, each with a leading space. Returns
-/// an empty string if no requests are diverted.
+/// Describes the requests for `backends` that agents move to another region or reject outside the
+/// failover plan. Returns one sentence, with a leading space, for each backend and reason, or an
+/// empty string if there are no such requests.
 pub(super) fn of<'a>(plane: &Plane, backends: impl IntoIterator<Item = &'a BackendName>) -> String {
     let (diversions, now) = (&plane.figures.diversions, plane.clock.now());
     let views = backends
@@ -48,8 +51,8 @@ fn sentences(views: &[DiversionView]) -> String {
     text
 }
 
-/// Rewords a plan's summary for when agents deviate from the plan, so that it does not claim that
-/// requests go where planned.
+/// Rewords a failover plan's summary to say where requests "are planned" to go instead of where
+/// they "go". This is used when agents deviate from the plan.
 pub(super) fn as_planned(summary: &str) -> String {
     summary.replace(
         "go to their preferred region",
@@ -57,8 +60,8 @@ pub(super) fn as_planned(summary: &str) -> String {
     )
 }
 
-/// The diversions for one backend and reason, summed over all POPs and replicas. Rates are in
-/// thousandths of a request per second.
+/// The requests that agents moved away from one backend, or rejected, for one reason, summed over
+/// all POPs and replicas. Rates are in thousandths of a request per second.
 #[derive(Default)]
 struct Sum<'a> {
     agents: u32,
@@ -95,7 +98,8 @@ impl<'a> Sum<'a> {
         format!(" {agents} at {} {what}: {}.", self.pops(), why(reason))
     }
 
-    /// Formats the POPs as a list such as "fra1, iad1 and 3 more", busiest first.
+    /// Lists the POPs where requests are moved or rejected, such as "fra1, iad1 and 3 more". The
+    /// POP with the most such requests comes first.
     fn pops(&self) -> String {
         let mut pops: Vec<_> = self.pops.iter().collect();
         pops.sort_by_key(|(_, rate)| Reverse(**rate));
@@ -141,7 +145,8 @@ fn why(reason: DiversionReason) -> &'static str {
     }
 }
 
-/// Formats a rate given in thousandths as requests per second, with one decimal below 10.
+/// Formats `milli`, a rate in thousandths of a request per second, as requests per second. Rates
+/// below 10 get one decimal place.
 fn rate(milli: u64) -> String {
     match milli as f64 / 1000.0 {
         few if few < 9.95 => format!("{:.1}", few.max(0.1)),

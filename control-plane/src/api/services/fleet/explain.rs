@@ -24,7 +24,7 @@ use crate::{
     store::{EventQuery, ReplicaView},
 };
 
-/// The number of recent events that an explanation includes.
+/// The number of a backend's recent events that the response to `rampctl explain` includes.
 const HISTORY: usize = 20;
 
 pub(super) async fn explain(
@@ -91,7 +91,8 @@ pub(super) async fn explain(
     let backend = render::backend(plane, fleet, name);
     let outage = outages::sentence_about(plane, name);
     let mut text = outage.map_or_else(String::new, |outage| format!("{outage}. "));
-    // Mention a drill or drain before the state, because it explains the failures.
+    // Mention any drill or drain before the breaker's state, because the drill or drain explains
+    // the backend's failures.
     text.push_str(&services::done_to(plane, name, now));
     text.push_str(&summary(
         name,
@@ -112,9 +113,9 @@ pub(super) async fn explain(
     }
     text.push_str(&diverted);
     if let Some(seen) = &seen {
-        // Do not describe a throttle that was set because the backend is slow, if a concurrency
-        // limit was described above. That throttle only imitates the limit for agents that cannot
-        // enforce it.
+        // Describe the backend's throttle, unless it was set because the backend is slow and the
+        // text already describes a concurrency limit. Such a throttle only imitates that limit for
+        // agents that cannot enforce the limit.
         if limit.is_none() || !breaker.is_metered_for_slowness() {
             text.push_str(&throttle(name, seen, now));
         }
@@ -158,7 +159,8 @@ fn summary(
     now: Timestamp,
 ) -> String {
     let mut text = match forced(breaker) {
-        // Omit the breaker's own state, which is frozen during the override and would mislead.
+        // An operator's override is active, so describe only the override. The breaker's own state
+        // is frozen during an override and would mislead.
         Some((over, how)) => format!(
             "{name} {how} by {} for another {:.0} s: {}.",
             over.actor,
@@ -167,8 +169,8 @@ fn summary(
         ),
         None => decided(name, breaker, policy, last, is_drained, now),
     };
-    // Show the statistics only while the breaker admits requests. Otherwise they are frozen at the
-    // time of the last state change.
+    // Show the request statistics only while the breaker admits requests. While it admits none, the
+    // statistics still date from its last state change.
     let live = breaker.admission(policy, None, now) > 0.0;
     if let (true, Some(evidence)) = (live, evidence) {
         text.push_str(&format!(" Now: {}.", evidence.summary));
@@ -196,7 +198,8 @@ fn low_coverage(evidence: &v1::Evidence, policy: &BreakerPolicy) -> String {
 fn failed_how(fleet: &Fleet, name: &BackendName, seen: &Seen, live: bool) -> String {
     let counts = seen.figures.failures();
     let mut text = match (live, explain::failures(&counts)) {
-        // While requests are admitted, the evidence summary already lists the failures.
+        // Do not list the failures while the breaker admits requests (`live`), because the "Now: …"
+        // sentence of the explanation already lists them.
         (true, _) => String::new(),
         (false, none) if none.is_empty() => none,
         (false, kinds) => format!(" Failures in the last 10 s: {kinds}."),
@@ -211,8 +214,8 @@ fn failed_how(fleet: &Fleet, name: &BackendName, seen: &Seen, live: bool) -> Str
     text
 }
 
-/// Returns the override that replaces the breaker's decisions, if there is one, and a phrase for
-/// its effect on requests.
+/// Returns the operator's override if it forces the breaker open, forces it closed or disables it.
+/// The second value is a phrase that describes the override's effect on requests.
 fn forced(breaker: &Breaker) -> Option<(&Override, &'static str)> {
     let over = breaker.over.as_ref()?;
     match over.mode {
@@ -223,7 +226,8 @@ fn forced(breaker: &Breaker) -> Option<(&Override, &'static str)> {
     }
 }
 
-/// Describes the breaker's state and its last change, for a backend that no override has forced.
+/// Describes a breaker's state and its last state change. This is used when no operator's override
+/// forces or disables the breaker.
 fn decided(
     name: &BackendName,
     breaker: &Breaker,
@@ -242,7 +246,8 @@ fn decided(
     let since = now.since(convert::backend::since(circuit)).as_secs_f64();
     match last {
         Some(last) => {
-            // The event's summary starts with the backend's name, which the sentence already has.
+            // Strip the backend's name from the start of the event's summary, because the sentence
+            // being built already names the backend.
             let what = last.summary.strip_prefix(name.as_str());
             let what = what.unwrap_or(&last.summary).trim_start();
             text.push_str(&format!(" (state changed {since:.1} s ago): {what}."));
@@ -271,9 +276,9 @@ fn decided(
     text
 }
 
-/// Returns a sentence, with a leading space, about the requests that would be rejected without
-/// SHADOW mode. `wanted` is the demand in requests per second. Returns an empty string if there are
-/// none.
+/// For a breaker in SHADOW mode, returns a sentence (with a leading space) that says how many
+/// requests it would reject if it were enforced. `wanted` is the demand in requests per second.
+/// Returns an empty string in other modes, or if no requests would be rejected.
 fn would_have_refused(
     breaker: &Breaker,
     policy: &BreakerPolicy,

@@ -8,7 +8,8 @@ use super::{Reader, render, services};
 #[derive(Debug, Default)]
 pub(in crate::api) struct Overview {
     pub(in crate::api) fleet: v1::GetFleetResponse,
-    /// The services, without their backends, which are listed in `backends`.
+    /// All configured services. Their own backend lists are left empty, because the `backends`
+    /// field below holds every backend.
     pub(in crate::api) services: Vec<v1::GetServiceResponse>,
     pub(in crate::api) backends: Vec<v1::Backend>,
     pub(in crate::api) agents: Vec<v1::Agent>,
@@ -30,7 +31,8 @@ impl Reader {
         let names = fleet.config.services.keys();
         let of = |name: &str| services::service(&self.plane, &fleet, name, Vec::new());
         overview.services = names.map(|name| of(name.as_str())).collect();
-        // This cannot fail, because an empty service name selects all backends.
+        // Listing the backends fails only for an unknown service name, and the empty name used here
+        // selects all services.
         overview.backends = self.backends(&fleet, "").unwrap_or_default();
         overview
     }

@@ -16,11 +16,12 @@ use crate::{
     rollouts, splits, traffic,
 };
 
-/// The maximum number of problems of one kind that are listed. The rest are counted.
+/// The maximum number of problems of one kind that `rampctl status` and the dashboard list. Further
+/// problems are shown only as a count.
 const NAMED: usize = 5;
 
-/// How long a lost agent is reported as a problem, in seconds. It stays in the agent list for
-/// longer.
+/// For how many seconds an agent that has lost its connection is reported as a problem. The agent
+/// stays in the agent list for longer.
 const LOST_FOR: i64 = 3600;
 
 /// Returns all current problems, most urgent first.
@@ -33,10 +34,10 @@ pub(super) fn all(plane: &Plane, fleet: Option<&Fleet>, agents: &[v1::Agent]) ->
             all.push(format!("{more} more {what}"));
         }
     };
-    // Do not change the format of this problem's text, because clients parse it. Older `rampctl`
-    // versions recognise a region outage by the command at the end. Newer clients show the
-    // `RegionOutage` message instead, and hide the problem whose text starts with that outage's
-    // headline.
+    // Do not change the format of the problem text for a region outage, because clients parse it.
+    // Older `rampctl` versions recognise a region outage by the command at the end of the text.
+    // Newer clients show the `RegionOutage` message instead, and hide the problem whose text starts
+    // with that outage's headline.
     let regions = outages::region::ongoing(plane).into_iter();
     add(
         regions
@@ -92,8 +93,8 @@ pub(super) fn all(plane: &Plane, fleet: Option<&Fleet>, agents: &[v1::Agent]) ->
     all
 }
 
-/// Returns whether an agent was lost recently. A host that was removed for good should not be a
-/// problem for a whole day.
+/// Returns whether an agent lost its connection recently enough to be reported as a problem.
+/// Without this time limit, a host that was removed for good would be reported for a whole day.
 fn is_recent(agent: &v1::Agent) -> bool {
     let silence = agent.last_heard.as_ref();
     silence.is_some_and(|ago| ago.seconds < LOST_FOR)
@@ -147,8 +148,8 @@ fn refusing(plane: &Plane) -> Vec<String> {
     refusing.collect()
 }
 
-/// Reports other replicas whose CA this replica does not trust. An agent with a certificate from
-/// such a replica would be rejected here.
+/// Returns a problem for each replica whose CA this replica does not trust, because this replica
+/// would reject agents with a certificate from that CA.
 fn foreign(plane: &Plane) -> Vec<String> {
     let Some(pki) = &plane.access.pki else {
         return Vec::new();

@@ -29,7 +29,8 @@ pub(super) fn backend(plane: &Plane, fleet: &Fleet, name: &BackendName) -> Optio
     let fresh = breaker_core::Breaker::new(0, fleet.since(name));
     let breaker = seen.as_ref().map_or(&fresh, |s| &s.breaker);
     let mut backend = convert::backend::backend(name, breaker, &service.breaker, now);
-    // A breaker that has never opened has been closed since its backend was configured.
+    // A breaker that has never opened has no time of last state change, so report the time at which
+    // its backend was configured.
     if backend.state_time.is_none_or(|t| t.seconds == 0) {
         backend.state_time = Some(timestamp(fleet.since(name)));
     }
@@ -40,8 +41,9 @@ pub(super) fn backend(plane: &Plane, fleet: &Fleet, name: &BackendName) -> Optio
     backend.traffic = figures.map(|figures| board::traffic(figures, now));
     backend.pop_traffic = figures.map_or_else(Vec::new, |figures| board::by_pop(figures, now));
     let last = seen.as_ref().map(|s| s.last_transition.clone());
-    // Decoding cannot fail, because a control plane encoded this event. If there was no state
-    // change, the bytes are empty and decode to an event without a summary.
+    // Decode the event of the breaker's last state change. This cannot fail, because a control
+    // plane encoded the event. If the state has never changed, the bytes are empty and decode to an
+    // event without a summary.
     let last = v1::Event::decode(last.unwrap_or_default()).unwrap_or_default();
     backend.last_change = match (outages::sentence_about(plane, name), last.summary) {
         (None, last) => last,
@@ -91,7 +93,8 @@ pub(super) fn agents(plane: &Plane) -> Vec<v1::Agent> {
     let others = plane.peers.agents().into_iter();
     agents.extend(others.filter(|(replica, _)| *replica != plane.name));
     agents.extend(plane.peers.lost(now));
-    // The sort is stable, so deduplication keeps the first entry added for each agent.
+    // An agent can be listed more than once. The sort is stable, so deduplication keeps the entry
+    // that was added first, which prefers this replica's own information.
     agents.sort_by(|(_, a), (_, b)| a.agent.cmp(&b.agent));
     agents.dedup_by(|(_, a), (_, b)| a.agent == b.agent);
     let mut suspects = plane.board.suspects();
@@ -123,7 +126,8 @@ pub(super) fn fleet(plane: &Plane) -> v1::GetFleetResponse {
     fleet_with(plane, agents(plane))
 }
 
-/// Builds the fleet summary. `all` is the result of [`agents`].
+/// Builds the fleet summary for `GetFleet`. `all` lists every known agent, including disconnected
+/// ones, as returned by [`agents`].
 pub(super) fn fleet_with(plane: &Plane, all: Vec<v1::Agent>) -> v1::GetFleetResponse {
     let fleet = plane.fleet();
     let problems = problems::all(plane, fleet.as_deref(), &all);

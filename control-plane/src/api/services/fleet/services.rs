@@ -31,8 +31,8 @@ pub(super) fn service(
     let diverted = diversions::of(plane, configured.backends.values().map(|b| &b.name));
     let mut in_force = steering.plan.as_ref().map(rendered);
     if let Some((plan, made)) = in_force.as_mut().zip(steering.plan.as_ref()) {
-        // Remove the request rate from the plan's summary, because it may be out of date. A plan
-        // that moves no traffic is not replaced when demand changes.
+        // Remove the request rate from the failover plan's summary. The rate may be out of date,
+        // because a plan that moves no traffic is not recomputed when demand changes.
         plan.summary = plan.summary.replace(
             &format!("all {} requests/s go", whole(made.demand())),
             "all requests go",
@@ -99,7 +99,8 @@ pub(super) fn by_plan(plane: &Plane, name: &BackendName) -> String {
     })
 }
 
-/// Returns the drain of a backend's region, if there is one.
+/// Returns the operator's drain that keeps traffic away from this backend's region, or `None` if
+/// the region is not drained for the backend's service.
 pub(super) fn drain_of(plane: &Plane, name: &BackendName) -> Option<v1::Drain> {
     let seen = plane.board.services.get(name.service())?;
     let (region, of) = seen.steering.drains.get_key_value(name.region())?;
@@ -115,8 +116,9 @@ pub(super) fn capacity(plane: &Plane, name: &BackendName, configured: Option<f64
     })
 }
 
-/// Describes the traffic that remains at a drained backend, and the rate limit derived from its
-/// load reports. Each sentence has a leading space.
+/// Returns up to two sentences about a backend, each with a leading space. If the backend is
+/// drained, one says how many requests and connections remain. If the backend's load reports limit
+/// its request rate, another gives that limit.
 fn usage(plane: &Plane, name: &BackendName, steering: &Steering) -> String {
     let is_drained = steering.drains.contains_key(name.region());
     let remaining = is_drained.then(|| match plane.usage.remaining(name) {

@@ -27,25 +27,28 @@ use crate::{
 /// for large numbers of machines.
 const WATCHERS: usize = 256;
 
-/// The number of messages that are buffered between a watcher's task and its connection.
+/// The number of messages that a watch stream buffers while its client has not read them yet.
 const WAITING: usize = 16;
 
-/// The number of recent events that are fetched on each notification. If more occur at once,
-/// clients must use `ListEvents` to see the rest.
+/// The number of recent events that a `WatchEvents` stream fetches each time it checks for new
+/// ones. If more events occur between two checks, clients must use `ListEvents` to see the rest.
 const EVENTS: usize = 200;
 
-/// The delay before watchers are notified of a change, so that agents get it first.
+/// The minimum delay before a state change is sent to watch streams and dashboards, so that agents
+/// get the change first.
 pub(in crate::api) const AGENTS_FIRST: Duration = Duration::from_millis(20);
 
-/// The extra delay before watchers are notified of a change, added once for each open watcher. More
-/// watchers need a longer delay, because each one scans every backend.
+/// The delay per open watch stream before the streams are told of a state change. The delay grows
+/// with the number of streams because each stream scans every backend.
 const FOR_EACH_READER: Duration = Duration::from_millis(5);
 
-/// The interval at which watchers are refreshed even if no decision has changed. This is needed
-/// because a backend's learned capacity changes independently of decisions.
+/// The interval at which a `WatchBackends` stream checks for changes without being notified. This
+/// is needed because a backend's learned capacity can change without a new decision, and only
+/// decisions cause notifications.
 const CAPACITIES: Duration = Duration::from_secs(30);
 
-/// The interval for polling events, in case a notification was lost.
+/// The interval at which a `WatchEvents` stream polls the store for new events, in case the
+/// notification about an event was lost.
 const LOOK: Duration = Duration::from_secs(2);
 
 /// The limit on concurrent watch streams.
@@ -67,7 +70,8 @@ impl Watchers {
     }
 }
 
-/// Returns how long a watcher waits after a change, so that agents get the change first.
+/// Returns how long a watch stream waits before it sends a state change to its client, so that
+/// agents get the change first.
 fn pause(watcher: &OwnedSemaphorePermit) -> Duration {
     let readers = WATCHERS.saturating_sub(watcher.semaphore().available_permits());
     let readers = u32::try_from(readers).unwrap_or(u32::MAX);
@@ -105,8 +109,8 @@ pub(super) fn backends(
     Box::pin(ReceiverStream::new(receiver))
 }
 
-/// Returns the backends whose state differs from `sent`, and updates `sent`. New statistics alone
-/// do not count as a change.
+/// Returns the backends that changed or were removed since they were last sent to the client, and
+/// records their new state in `sent`. New statistics alone do not count as a change.
 fn changed(
     plane: &Plane,
     service: &str,
@@ -133,7 +137,8 @@ fn changed(
             admission: None,
             trial_leases: Vec::new(),
             pop_traffic: Vec::new(),
-            // `last_change` contains an outage's request counts, which change constantly.
+            // Leave `last_change` out of the comparison, because during an outage it contains
+            // request counts that change constantly.
             last_change: String::new(),
             ..backend.clone()
         };
@@ -163,7 +168,8 @@ pub(super) async fn events(
                 () = sender.closed() => return,
                 () = until_set(&plane.ending) => return,
             }
-            // If the store is slow or unreachable, the next poll tries again.
+            // Treat a slow or unreachable store as having no new events, because the next poll
+            // tries again.
             let found = latest(&plane, &query).await.unwrap_or_default();
             for event in sent.new_of(found) {
                 let message = v1::WatchEventsResponse { event: Some(event) };
@@ -188,7 +194,8 @@ async fn latest(plane: &Plane, query: &EventQuery) -> Result<Vec<v1::Event>, Sto
     Ok(events)
 }
 
-/// The IDs of the events already sent. Twice as many are kept as one poll can return.
+/// The IDs of the events that a watch stream has already sent, so that no event is sent twice. The
+/// number of IDs kept is twice the number of events that one poll can return.
 #[derive(Default)]
 struct Sent {
     ids: BTreeSet<String>,

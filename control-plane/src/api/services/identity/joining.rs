@@ -20,24 +20,26 @@ use crate::{
     store::{AccessRecord, JoinTokenUse},
 };
 
-/// The retry delay for an agent whose name is in use.
+/// How long a joining agent is told to wait before it retries, if a connected agent already has its
+/// name.
 const RETRY_DUPLICATE: Duration = Duration::from_secs(2);
 
-/// The period within which joins are combined into one event.
+/// Agents that join the fleet within this period are reported together in one event.
 const JOINS_GATHERED: Duration = Duration::from_secs(5);
 
-/// The number of joins that are remembered, so that a repeated join is not reported again.
+/// The maximum number of agent joins that are remembered, so that an agent that repeats its join
+/// request is not reported twice.
 const JOINS_REMEMBERED: usize = 10_000;
 
-/// The host name in every agent's certificate, by which clients can verify its admin port
-/// regardless of its address.
+/// The host name in every agent's certificate. Clients of an agent's admin port can verify the
+/// certificate against this name, whatever the agent's address is.
 const AGENT_NAME: &str = "agent.rampmeter";
 
 /// The agents that have joined through this replica.
 #[derive(Default)]
 pub(super) struct Joined {
     reported: BTreeSet<String>,
-    /// The joins to include in the next event.
+    /// Descriptions of the recent agent joins that have not been reported in an event yet.
     waiting: Vec<String>,
 }
 
@@ -50,8 +52,8 @@ impl Identities {
     ) -> Result<(String, String), Status> {
         if !self.plane.access.knows_revocations() {
             return Err(Status::unavailable(
-                "the store is unreachable: no certificates are issued until the revocations can \
-                 be read from it",
+                "the store is unreachable: no certificates are issued until the list of \
+                 revocations can be read from it",
             ));
         }
         let mut validity = Validity::of_machine(SystemTime::now());
@@ -80,8 +82,8 @@ impl Identities {
                 agents: BTreeSet::new(),
                 until: token.until,
             });
-            // An agent that joins again is not counted twice, because the first response may have
-            // been lost.
+            // Count each agent name only once, because an agent repeats its join request if the
+            // first response was lost.
             let is_new = entry.agents.insert(agent.to_string());
             if is_new && entry.agents.len() > uses as usize {
                 return Err(Status::permission_denied(format!(
@@ -128,8 +130,8 @@ impl Identities {
             pop: token.pop.clone(),
             agent: agent.clone(),
         };
-        // Sign before counting the use, so that an invalid signing request does not use up the
-        // token.
+        // Sign the certificate before counting this use of the join token, so that an invalid
+        // signing request does not use up the token.
         let (certificate, authorities) = self.certify(&request.signing_request, &holder)?;
         self.use_up(&token, &agent).await?;
         // If the agent was revoked indefinitely, lift that revocation. An admin created this join

@@ -49,8 +49,8 @@ impl Identities {
         let subject = subject.to_string();
         let at = end_of_second(SystemTime::now());
         let made = access::change(&self.plane, |record| {
-            // Date the new revocation after any earlier one, regardless of clocks, because the
-            // later one wins when records are merged.
+            // If the subject was revoked before, give the new revocation a later timestamp even if
+            // the clocks disagree, because the later revocation wins when records are merged.
             let earlier = record
                 .revoked(&subject)
                 .map(|earlier| earlier.at + Duration::from_millis(1));
@@ -87,8 +87,8 @@ impl Identities {
         }))
     }
 
-    /// Validates the name to revoke. Returns a warning if no such agent is connected, and otherwise
-    /// an empty string.
+    /// Validates the name of the agent, person or token that is to be revoked. Returns a warning if
+    /// it names an agent that is not connected, and an empty string in all other valid cases.
     fn check_subject(&self, subject: Subject<'_>) -> Result<String, Status> {
         match subject {
             Subject::Agent(name) => {
@@ -147,8 +147,8 @@ impl RevocationService for Identities {
     }
 }
 
-/// Rounds `time` up to the end of its second. Tokens' issue times are rounded up in the same way,
-/// so a revocation with an unrounded time would miss tokens issued earlier in that second.
+/// Rounds a revocation's `time` up to the end of its second. Tokens' issue times are rounded up in
+/// the same way, so without rounding a revocation would miss tokens issued earlier in that second.
 fn end_of_second(time: SystemTime) -> SystemTime {
     let since = time.duration_since(UNIX_EPOCH).unwrap_or_default();
     UNIX_EPOCH + Duration::from_secs(since.as_secs() + 1)

@@ -53,7 +53,8 @@ impl OwnerTokenService for Identities {
 }
 
 impl Identities {
-    /// Creates a person's token. If `owners` is empty, the token's role applies to the whole fleet.
+    /// Creates a person's token. The token's role applies to the services of `owners`, or to the
+    /// whole fleet if `owners` is empty.
     pub(super) async fn make_token(
         &self,
         request: Request<v1::CreateTokenRequest>,
@@ -92,7 +93,8 @@ impl Identities {
         }))
     }
 
-    /// Records a new token in the journal, so that it can be listed.
+    /// Records a new token's details in the journal, which replicas share through the store, so
+    /// that `ListTokens` can show the token.
     pub(super) async fn list_token(
         &self,
         id: &str,
@@ -109,8 +111,8 @@ impl Identities {
         token.create_time = Some(SystemTime::now().into());
         token.expire_time = Some(until.into());
         self.plane.journal.lock().tokens.put(token);
-        // If the store is unreachable, the record is written by a later periodic exchange of the
-        // journal with the store.
+        // Write the token's record to the store now. A failure is ignored, because the periodic
+        // sync with the store writes the record later.
         let _ = journal::exchange(&self.plane).await;
     }
 }
@@ -121,7 +123,8 @@ impl TokenService for Identities {
         &self,
         _: Request<v1::ListTokensRequest>,
     ) -> Result<Response<v1::ListTokensResponse>, Status> {
-        // If the store is unreachable, respond with this replica's copy.
+        // Fetch the latest token records from the store. If the store is unreachable, list the
+        // tokens that this replica already knows.
         let _ = journal::exchange(&self.plane).await;
         let (now, revocations) = (
             self.plane.clock.now(),

@@ -18,10 +18,11 @@ use crate::{
     store::{ConfigChange, ConfigRecord},
 };
 
-/// The maximum number of field violations in one error. They are limited because they are sent in a
-/// header, alongside the error text.
+/// The maximum number of validation errors that are attached as details when a fleet file is
+/// rejected. There is a limit because gRPC sends the details in a header, alongside the error text.
 const VIOLATIONS: usize = 20;
-/// The maximum length in bytes of each of the [`VIOLATIONS`].
+/// The maximum length, in bytes, of the field name and of the message in each validation error that
+/// is returned to the client. [`VIOLATIONS`] limits the number of these errors.
 const VIOLATION_LIMIT: usize = 150;
 
 pub(super) async fn apply(
@@ -38,7 +39,8 @@ pub(super) async fn apply(
         );
         return Err(status::invalid("yaml", message));
     }
-    // The reason is optional, because `rampctl` of release f72f49e does not send one.
+    // Allow the operator to give no reason for the change, because `rampctl` of release f72f49e
+    // does not send one.
     let caller = Caller {
         broke_glass: request.break_glass,
         ..fields::caller_with_any_reason(&request.actor, &request.reason, from)?
@@ -121,7 +123,8 @@ pub(in crate::api) fn is_admin<T>(plane: &Plane, request: &Request<T>) -> bool {
             }
         ),
         (None, Some(peer)) => plane.access.role_without_token(peer) == Some(Role::Admin),
-        // A request without a peer is an in-process call, which is trusted.
+        // A request with neither a credential nor a network peer comes from within this process, so
+        // it is trusted as an admin.
         (None, None) => true,
     }
 }
@@ -148,7 +151,8 @@ pub(in crate::api) async fn earlier(
 
 fn change(mut change: ConfigChange) -> v1::ConfigChange {
     secrets::hide_in_summary(&mut change.summary);
-    // Only changes made by an operator have a reason to show.
+    // Show the reason for a configuration change only if an operator made it. A change without an
+    // actor came from a file on a control plane's disk.
     if change.actor.is_empty() {
         change.reason.clear();
     }

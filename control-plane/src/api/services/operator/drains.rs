@@ -21,7 +21,8 @@ use crate::{
     status, what_if,
 };
 
-/// The maximum number of reasons that one error lists.
+/// When a region drain is rejected for several services, the error message lists at most this many
+/// of the reasons.
 const NAMED: usize = 5;
 
 /// Drains a region for the requested services. With `only_movable`, services that have no other
@@ -143,8 +144,8 @@ fn shedding(loss: v1::PredictLossResponse) -> impl Iterator<Item = String> {
     })
 }
 
-/// Resolves the region and the services that a request refers to. An empty `service` selects all
-/// services in the region.
+/// Looks up the region and the services that an operator's request names. An empty `service`
+/// selects every service that has a backend in the region.
 pub(in crate::api) fn targets<'a>(
     fleet: &'a Fleet,
     region: &str,
@@ -213,7 +214,8 @@ fn check_all(
     Err(status::precondition("DRAIN_REFUSED", message))
 }
 
-/// Sets or clears one service's drain by compare-and-swap.
+/// Sets one service's drain of `region` in the store, or clears it if `drain` is `None`. Uses
+/// compare-and-swap, and retries if the service's record changed concurrently.
 async fn put(
     plane: &Plane,
     fleet: &Fleet,
@@ -242,8 +244,8 @@ async fn put(
     Err(status::too_fast(known.name.as_str()))
 }
 
-/// Rolls back a partly applied drain by restoring each service's previous drain. Failures are only
-/// logged.
+/// Rolls back a region drain that succeeded for only some services, by restoring the drain that
+/// each of them had before, if any. A failure to roll back is only logged.
 async fn undo(
     plane: &Plane,
     fleet: &Arc<Fleet>,

@@ -26,11 +26,12 @@ use crate::{
     status,
 };
 
-/// The allowed duration of a drill. A shorter one would end before it is detected, and a longer one
-/// might be forgotten.
+/// The allowed range for the duration of a drill (a simulated backend failure). A shorter drill
+/// would end before the failure is detected, and a longer one might be forgotten.
 const LASTING: RangeInclusive<Duration> = Duration::from_secs(5)..=Duration::from_secs(3600);
 
-/// The allowed range for an injected delay, and for the latency at which a drill is aborted.
+/// The allowed range for two settings of a drill: the delay that it injects into requests, and the
+/// latency at which it is aborted.
 const LATE: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::from_secs(60);
 
 /// The allowed range for the grace period, during which a drill's abort conditions are not checked.
@@ -64,7 +65,8 @@ pub(super) async fn start(
         ));
     }
     for _ in 0..ATTEMPTS {
-        // Check again on every attempt, because another replica's change may now forbid the drill.
+        // Repeat the safety checks on every attempt to store the drill, because another replica may
+        // have made a change that now forbids the drill.
         let standing = ServiceStanding::of_service(plane, &fleet, service).await?;
         let now = plane.clock.now();
         standing.may_drill(asked.backend.region(), now)?;
@@ -113,7 +115,8 @@ pub(super) async fn stop(
     Ok(v1::StopDrillResponse { drill })
 }
 
-/// Ends a drill by compare-and-swap.
+/// Stops the running drill `id` and returns its final state. Updates the store by compare-and-swap,
+/// and retries if the service's record changed concurrently.
 async fn end(
     plane: &Plane,
     fleet: &Fleet,
@@ -262,7 +265,8 @@ fn share(field: &str, value: f64, default: f64) -> Result<f64, Status> {
         value if value > 0.0 && value <= 1.0 => Ok(value),
         value => {
             let message = format!(
-                "is {value}, but must be above 0 and at most 1; 0 means the default, {default}"
+                "is {value}, but must be above 0 and at most 1; omit it to use the default, \
+                 {default}"
             );
             Err(status::invalid(field, message))
         }
@@ -348,7 +352,8 @@ fn seconds(time: Duration) -> String {
     }
 }
 
-/// Formats a duration from a request, which may be negative.
+/// Formats a duration from an API request for an error message. Unlike `std::time::Duration`, the
+/// value may be negative.
 fn in_words(value: &prost_types::Duration) -> String {
     match Duration::try_from(*value) {
         Ok(time) => seconds(time),

@@ -13,12 +13,14 @@ use crate::{
     status,
 };
 
-/// The minimum duration of an override or drain, which is long enough for it to take effect.
+/// The minimum duration of an operator's override or drain. It gives the override or drain enough
+/// time to take effect.
 const MIN_LASTING: Duration = Duration::from_secs(1);
 /// The maximum duration of an override or drain, so that a forgotten one expires by itself.
 const MAX_LASTING: Duration = Duration::from_secs(24 * 3600);
 
-/// The maximum length of a reason or an actor name, in bytes.
+/// The maximum length, in bytes, of the name and of the reason that an operator gives with a
+/// change.
 const TEXT_LIMIT: usize = 500;
 
 /// The address and identity of the client that made a call.
@@ -26,13 +28,14 @@ pub(in crate::api) struct Origin {
     address: String,
     /// The name in the client's token or certificate, if it presented one.
     verified: Option<String>,
-    /// The owners to which the client is limited, or `None` if it may change any service.
+    /// The owners (teams) whose services the client may change, or `None` if the client may change
+    /// any service.
     pub(in crate::api) only: Option<OnlyOwners>,
 }
 
 impl Origin {
-    /// Fails if the client may change only certain owners' services, and the service or backend
-    /// `name` is not one of them.
+    /// Checks that the client may change the service or backend `name`. Fails if the client is
+    /// limited to certain owners' services and `name` does not belong to one of those owners.
     pub(in crate::api) fn check_owns(&self, plane: &Plane, name: &str) -> Result<(), Status> {
         let (Some(only), Some(service)) = (&self.only, name.split('/').next()) else {
             return Ok(());
@@ -121,7 +124,8 @@ fn bounded(field: &str, text: &str) -> Result<String, Status> {
         let message = format!("has {} bytes, but the limit is {TEXT_LIMIT}", text.len());
         return Err(status::invalid(field, message));
     }
-    // Escape control characters, because older clients and grpcurl print the text as it is.
+    // Escape control characters in the operator's text, because older clients and grpcurl would
+    // print them to the terminal unchanged.
     Ok(breaker_core::text::escape(text).into_owned())
 }
 

@@ -85,7 +85,8 @@ pub(super) async fn clear(
     })
 }
 
-/// Sets or clears an override by compare-and-swap.
+/// Sets a backend's override in the store, or clears it if `over` is `None`. Uses compare-and-swap,
+/// and retries if the backend's record changed concurrently.
 async fn put(
     plane: &Plane,
     policy: &BreakerPolicy,

@@ -40,8 +40,8 @@ pub(super) async fn approve(
         .known;
     let seen = proposed(&known, version)?;
     for _ in 0..ATTEMPTS {
-        // If the proposed plan has changed in the meantime, it is not the one that the operator
-        // approved.
+        // Fail if the proposed failover plan has changed since it was first read, because the
+        // operator approved the earlier plan.
         if known.steering.proposed.as_ref() != Some(&seen) {
             return Err(another(name, known.steering.version));
         }
@@ -63,7 +63,8 @@ pub(super) async fn approve(
     Err(status::too_fast(name.as_str()))
 }
 
-/// Returns the proposed plan, provided that it still has the `version` that the operator saw.
+/// Returns the failover plan that is waiting for approval. Fails if there is no such plan, or if
+/// its version is not the `version` that the operator reviewed.
 fn proposed(known: &KnownService, version: Version) -> Result<Plan, Status> {
     let plan = known.steering.proposed.clone();
     let plan = plan.ok_or_else(|| nothing(&known.name))?;

@@ -19,10 +19,12 @@ use crate::{
     store::SyncRequest,
 };
 
-/// The number of services that are read in one store call, so that the call does not time out.
+/// The maximum number of services whose state is read in one store call, so that the call does not
+/// time out.
 const CHUNK: usize = 100;
 
-/// One service's current state in the store: its plan, drains, drill and breakers.
+/// One service's failover plan, drains, drill and breakers, freshly read from the store so that an
+/// operator's change can be checked for safety.
 pub(super) struct ServiceStanding<'a> {
     pub(super) policy: &'a BreakerPolicy,
     pub(super) known: KnownService,
@@ -103,7 +105,8 @@ impl<'a> ServiceStanding<'a> {
         })
     }
 
-    /// Returns whether any other region admits requests, because it is neither drained nor open.
+    /// Returns whether the service has a region other than `region` that admits requests, meaning
+    /// that it is not drained and its breaker is not open.
     fn others_admitted(&self, region: &str, now: Timestamp) -> bool {
         let others = self.backends.iter().filter(|(r, _)| r.as_str() != region);
         others.into_iter().any(|(other, known)| {
@@ -113,8 +116,8 @@ impl<'a> ServiceStanding<'a> {
         })
     }
 
-    /// Returns a warning if none of the service's regions other than `region` is admitting all of
-    /// its requests, and the best one admits only a share.
+    /// Returns a warning if draining `region` may cause requests to be rejected, because even the
+    /// best of the service's remaining regions admits only part of its requests.
     pub(super) fn others_ramp(&self, region: &str, now: Timestamp) -> Option<String> {
         let others = self.backends.iter().filter(|(other, _)| {
             let drain = self.known.steering.drains.get(*other);
@@ -134,9 +137,9 @@ impl<'a> ServiceStanding<'a> {
         })
     }
 
-    /// Rejects a change that would take the service's last region out of traffic, unless
-    /// `break_glass` is set. Returns whether `break_glass` was needed. `doing` names the change in
-    /// the error.
+    /// Rejects a change that would take the service's last region out of traffic, unless the
+    /// operator overrides this check with `break_glass`. Returns whether `break_glass` was needed.
+    /// `doing` describes the change in the error message, such as "draining it".
     pub(super) fn may_lose(
         &self,
         region: &str,
@@ -160,8 +163,8 @@ impl<'a> ServiceStanding<'a> {
     }
 
     /// Rejects a drill that would turn the service off, or that could be confused with a real
-    /// failure. When a drill ends, its backend's breaker is closed, which would be wrong if the
-    /// backend had really failed.
+    /// failure. The second check is needed because ending a drill closes the backend's breaker,
+    /// which would be wrong if the backend had really failed.
     pub(super) fn may_drill(&self, region: &str, now: Timestamp) -> Result<(), Status> {
         let service = &self.known.name;
         if let Some(drill) = self.known.steering.running_drill() {
@@ -216,8 +219,9 @@ impl<'a> ServiceStanding<'a> {
         Err(status::precondition("NOT_CLOSED", message))
     }
 
-    /// Explains why the other regions admit no requests, such as " (us-west is drained by ada,
-    /// eu-west is OPEN)". Returns an empty string if there are no other regions.
+    /// Explains why the service's regions other than `region` admit no requests, such as " (us-west
+    /// is drained by ada, eu-west is OPEN)". Returns an empty string if the service has no other
+    /// region.
     fn why_others_are_not(&self, region: &str, now: Timestamp) -> String {
         let others = self.backends.iter().filter(|(r, _)| r.as_str() != region);
         let whys = others.map(|(other, known)| {

@@ -11,13 +11,14 @@ use fleet_config::{Backend, Service};
 
 use crate::{board::Seen, plane::Plane};
 
-/// How far in the past the period for measuring served requests ends. More recent counts are
-/// incomplete, because reports arrive up to two seconds late.
+/// How old request counts must be before they are used to measure the rate that a region serves.
+/// Newer counts are incomplete, because agents' reports arrive up to two seconds late.
 const COMPLETE_AFTER: Duration = Duration::from_secs(2);
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// A snapshot of all regions of one service.
+/// The breaker states and capacities of all regions of one service at one moment, from which its
+/// failover plan is computed.
 pub(super) struct Regions {
     regions: BTreeMap<RegionName, Region>,
     now: Timestamp,
@@ -35,8 +36,9 @@ impl Regions {
     pub(super) fn read(plane: &Plane, service: &Service) -> Self {
         let now = plane.clock.now();
         let is_empty = |backend: &Backend| plane.usage.capacity(backend) == Some(0.0);
-        // If no region has endpoints, the plan sheds nothing, so that the first endpoint to appear
-        // gets requests immediately.
+        // A region without endpoints normally gets no traffic. If no region has endpoints, however,
+        // the failover plan sheds nothing, so that the first endpoint to appear gets requests
+        // immediately.
         let are_all_empty = service.backends.values().all(is_empty);
         let regions = service.backends.iter().map(|(region, backend)| {
             let seen = plane.board.get(&backend.name);
@@ -46,8 +48,8 @@ impl Regions {
                 .map(|limit| limit.rate);
             let capacity = plane.usage.capacity(backend).filter(|_| !is_empty(backend));
             let capacity = capacity.into_iter().chain(by_load).reduce(f64::min);
-            // Ignore capacities in SHADOW mode, so that the plan moves and sheds nothing for any
-            // kind of agent.
+            // Ignore the region's capacity if the breaker is in SHADOW (observe-only) mode, so that
+            // the failover plan makes no agent of any kind move or shed traffic.
             let capacity = capacity.filter(|_| service.breaker.mode != Mode::Shadow);
             let mut read = Region::read(seen, capacity, &service.breaker, now);
             if is_empty(backend) && !are_all_empty {
@@ -66,7 +68,8 @@ impl Regions {
         regions.map(|(name, r)| (name.clone(), r.input)).collect()
     }
 
-    /// Returns the version of each region's breaker in this snapshot.
+    /// Returns the version of each region's breaker, so that the caller can later tell whether a
+    /// breaker has changed since the failover plan was computed.
     pub(super) fn versions(&self) -> BTreeMap<RegionName, Version> {
         let version = |(name, region): (&RegionName, &Region)| {
             let seen = region.seen.as_ref()?;
@@ -75,8 +78,8 @@ impl Regions {
         self.regions.iter().filter_map(version).collect()
     }
 
-    /// Returns the requests per second served by each healthy region without a configured capacity,
-    /// with the time of measurement.
+    /// Returns the measurements from which capacities are learned: each healthy region that has no
+    /// configured capacity, the requests per second that it served, and the time of measurement.
     pub(super) fn served(&self) -> impl Iterator<Item = (&RegionName, f64, Timestamp)> {
         let to_learn = |region: &Region| region.shows_capacity && !region.input.configured;
         let regions = self.regions.iter().filter(move |(_, r)| to_learn(r));

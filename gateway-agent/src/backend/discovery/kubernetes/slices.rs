@@ -36,7 +36,8 @@ struct List {
     items: Option<Vec<Slice>>,
 }
 
-/// An EndpointSlice. The lists are optional because Kubernetes sends `null` for an empty one.
+/// A Kubernetes EndpointSlice, which lists some of a Service's pods and their ports. The list
+/// fields are optional because Kubernetes sends `null` for an empty list.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Slice {
@@ -178,8 +179,9 @@ impl Slice {
         tcp.filter_map(|port| Some((port.name.as_deref().unwrap_or_default(), port.port?)))
     }
 
-    /// Returns the TCP port with the `wanted` name or number or, if none is specified, the slice's
-    /// only TCP port. Port numbers can differ between slices.
+    /// Returns the number of the TCP port whose name or number is `wanted`. If `wanted` is `None`,
+    /// returns the EndpointSlice's TCP port provided that it has exactly one. The port is looked up
+    /// for each slice, because port numbers can differ between slices.
     fn port(&self, wanted: Option<&str>) -> Option<u16> {
         let is_wanted = |(name, number): &(&str, u16)| {
             wanted.is_none_or(|wanted| wanted == *name || wanted.parse() == Ok(*number))

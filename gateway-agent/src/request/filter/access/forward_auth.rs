@@ -23,7 +23,8 @@ use crate::{
     },
 };
 
-/// The minimum interval between failure warnings, per route and core.
+/// The minimum interval between logged warnings that the auth service is failing, for each route on
+/// each core.
 const WARN_EVERY: Duration = Duration::from_secs(10);
 
 /// The header that marks the agent's own requests to the auth service. If the auth URL leads back
@@ -54,7 +55,8 @@ pub(super) struct ForwardAuth {
     /// invalid.
     service: Option<(Rc<AuthPool>, Uri)>,
     copied: Vec<HeaderName>,
-    /// Whether the latest request to the auth service failed.
+    /// Whether the latest request to the auth service failed. The `fail_open` setting lets requests
+    /// through unchecked only while this is true.
     fails: Cell<bool>,
     warned: Cell<Option<Instant>>,
 }
@@ -203,7 +205,8 @@ impl ForwardAuth {
 /// same host, this is only the path and query, because oauth2-proxy ignores absolute URLs that are
 /// not on its allowlist.
 fn way_back<'u>(login: &str, url: &'u str) -> &'u str {
-    // Browsers treat `//x` and `/\x` as URLs of another host, so these do not count as paths.
+    // Browsers treat `//x` and `/\x` as URLs of another host, so text that starts like this must
+    // not be used as a path to redirect to.
     let is_path = |text: &str| {
         text.strip_prefix('/')
             .is_some_and(|rest| !rest.starts_with(['/', '\\']))

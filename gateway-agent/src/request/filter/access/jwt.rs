@@ -11,7 +11,8 @@ use serde_json::Value;
 use super::seen::{self, Verified};
 use crate::{config::external::External, request::agent_error::AgentError};
 
-/// The allowed clock skew between the agent and the token issuer.
+/// The allowed difference between the clocks of the agent and the token issuer when checking
+/// whether a JWT is currently valid.
 const LEEWAY: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
@@ -19,7 +20,8 @@ pub(super) struct Jwt {
     settings: Rc<fleet_config::Jwt>,
     expected: Expected,
     keys: Option<Arc<Keys>>,
-    /// The claims to forward, each with the name of the header that carries it.
+    /// The JWT claims to forward to the backend, each with the name of the request header that
+    /// carries it.
     claims: Vec<(String, HeaderName)>,
 }
 
@@ -123,8 +125,8 @@ fn why(fault: &TokenFault) -> &'static str {
     }
 }
 
-/// Returns the claim called `name`. If there is none, treats a dotted name such as `org.id` as a
-/// path into nested objects.
+/// Returns the JWT claim called `name`. If no claim has that exact name, treats a dotted name such
+/// as `org.id` as a path into nested objects.
 fn find<'v>(claims: &'v Value, name: &str) -> Option<&'v Value> {
     let nested = || {
         name.split('.')
@@ -148,12 +150,14 @@ fn as_field(claim: &Value) -> Option<HeaderValue> {
         }
         other => text(other),
     };
-    // Drop values with surrounding whitespace, because backends would read `admin ` as `admin`.
+    // Do not forward a claim whose value has leading or trailing whitespace, because backends trim
+    // header values and would read `admin ` as `admin`.
     (text.trim_ascii() == text).then(|| HeaderValue::try_from(text).ok())?
 }
 
-/// Percent-encodes commas, percent signs and surrounding whitespace in a list item, so that it
-/// cannot be mistaken for different items.
+/// Escapes one item of a JWT claim's array for a comma-separated header value. Commas, percent
+/// signs and surrounding whitespace are percent-encoded, so that a backend cannot read the item as
+/// several items or as a different one.
 fn as_item(text: &str) -> String {
     let inner = text.len() - text.trim_ascii_start().len()..text.trim_ascii_end().len();
     let mut item = String::with_capacity(text.len());

@@ -18,24 +18,27 @@ thread_local! {
 
 #[derive(Default)]
 struct Seen {
-    /// The verified tokens, keyed by the value of the `Authorization` header.
+    /// The JWTs that have passed verification, keyed by the value of the `Authorization` header
+    /// that carried each token.
     tokens: HashMap<Box<[u8]>, Rc<Verified>>,
     bytes: usize,
 }
 
-/// A token that has passed verification.
+/// A JWT that has passed verification. It is cached so that later requests with the same token skip
+/// the signature check.
 pub(super) struct Verified {
-    /// The JWT settings that the token was verified against.
+    /// The JWT settings that the token was verified against. The cached result is reused only on
+    /// routes with equal settings.
     pub(super) settings: Rc<fleet_config::Jwt>,
     pub(super) keys_version: u64,
     /// The token's expiry, in seconds since the Unix epoch.
     pub(super) expires: u64,
-    /// The header value of each claim that is forwarded to backends.
+    /// The values of the token's claims that are forwarded to backends as request headers.
     pub(super) values: Vec<Option<HeaderValue>>,
 }
 
-/// Returns the cached token if it was verified with the same settings and keys, and has not
-/// expired.
+/// Looks up the JWT in `authorization` in this core's cache of verified tokens. Returns `None` if
+/// the token is not cached, has expired, or was verified with different settings or keys.
 pub(super) fn find(
     authorization: &HeaderValue,
     settings: &Rc<fleet_config::Jwt>,
