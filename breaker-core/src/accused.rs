@@ -45,9 +45,9 @@ pub struct Accused {
 /// The maximum number of failing URLs and clients tracked for one backend, across all agents.
 pub const ACCUSED_KEPT: usize = 16;
 
-/// If a failing URL or client accounts for at least this share of a backend's requests, the whole
-/// backend counts as failing. Too little other traffic remains to show that the backend is
-/// otherwise healthy.
+/// The share of a backend's traffic from which one failing URL or client makes the whole backend
+/// count as failing. At this share or more, too little other traffic remains to show that the
+/// backend is healthy.
 const NEARLY_ALL: f64 = 0.8;
 
 /// The minimum number of requests needed to measure a URL's or client's share of the traffic.
@@ -92,9 +92,9 @@ impl Accused {
         all.failures + all.overloads + all.slow
     }
 
-    /// Returns the share of the backend's requests that belonged to this URL or client before its
-    /// failures began. If too few requests were counted before the failures, measures the share
-    /// from the time `since` instead.
+    /// Returns this URL's or client's share of the backend's requests. Normally this is the share
+    /// measured before its failures began. If that measurement covers too few requests, the share
+    /// is computed from the requests after the time `since` instead.
     fn known_share(&self, seen: &Window, since: Timestamp) -> f64 {
         if self.share_of >= LEAST_SHARED {
             return self.share;
@@ -115,10 +115,11 @@ impl Accused {
     }
 }
 
-/// Returns the one URL or client that explains the failures after `since`, if there is one. Such
-/// failures should not open the breaker, because the other requests are healthy. `seen` holds all
-/// of the backend's outcomes. `lately` is the start of the recent period set by the policy's
-/// `window`.
+/// Returns the one URL or client that explains the backend's failures, if there is one. Such
+/// failures should not open the breaker, because the other requests are healthy.
+///
+/// `seen` holds all of the backend's request outcomes, and only failures after the time `since`
+/// count. `lately` is the start of the recent period whose length is the policy's `window` setting.
 pub(crate) fn blame(
     rule: &Rule,
     seen: &Window,
@@ -142,7 +143,8 @@ pub(crate) fn blame(
         })
     };
     let all = rule.bad_of(rule.total(seen, since));
-    // If other URLs and clients account for most of the failures, the backend is the cause.
+    // Blame a URL or client only if it accounts for at least half of the failures. If most failures
+    // are elsewhere, the backend itself is the cause.
     let worst = accused
         .iter()
         .filter(|one| !one.is_endpoint())

@@ -17,16 +17,17 @@ use crate::{
     time::Timestamp,
 };
 
-/// While an operator's override rejects requests, their `Retry-After` values are spread randomly
-/// over this period. The period is fixed because the time at which the override will end is not
+/// The period over which `Retry-After` values are randomly spread when an operator's override
+/// blocks a backend. The period is fixed because the time at which the override will end is not
 /// known.
 const OVERRIDE_WAIT: Duration = Duration::from_secs(10);
 
-/// A timestamp in the past, meaning that the next trial request is due at any moment.
+/// The time given for a blocked backend's next recovery test (trial request) when that test may
+/// happen at any moment. The value is simply a timestamp in the past.
 const AT_ONCE: Timestamp = Timestamp::from_millis(0);
 
-/// The control plane's decision about a backend, reduced to the breaker states and throttle that
-/// apply at one point of presence (POP).
+/// The part of the control plane's decision about a backend that applies at one point of presence
+/// (POP). It consists of the breaker states and the overload throttle.
 #[derive(Debug, Clone, Copy)]
 pub struct PopDecision<'a> {
     fleet: &'a Circuit,
@@ -102,7 +103,8 @@ pub struct LocalCircuit<'a> {
 }
 
 impl<'a> LocalCircuit<'a> {
-    /// Creates a view of a local breaker from its state and the length of its recovery ramp.
+    /// Creates a view of an agent's local breaker from its state, `circuit`. `ramp_duration` is the
+    /// period over which traffic is gradually restored after the breaker closes.
     pub const fn new(circuit: &'a Circuit, ramp_duration: Duration) -> Self {
         Self {
             circuit,
@@ -144,7 +146,7 @@ pub struct Limits {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Shut {
-    /// The reason given for rejected requests.
+    /// The reason reported for requests that are rejected because the backend is blocked.
     pub reason: RefusalReason,
     /// The approximate time at which the next trial request may be sent to test whether the backend
     /// has recovered.
@@ -191,10 +193,12 @@ impl Limits {
         }
     }
 
-    /// Returns the share of requests admitted at `now` and the reason for rejecting the rest, or
-    /// `None` if all are admitted. `planned` is true if an up-to-date failover plan routes the
-    /// requests to this backend. Such a plan already restores traffic gradually, so the fleet-wide
-    /// recovery ramp is then skipped.
+    /// Returns the share of requests admitted at `now` and the reason for rejecting the rest.
+    /// Returns `None` if all requests are admitted.
+    ///
+    /// `planned` is true if an up-to-date failover plan routes the requests to this backend. Such a
+    /// plan already restores traffic gradually after a recovery, so the fleet-wide breaker's own
+    /// gradual increase (ramp) is then skipped.
     pub fn binding(&self, now: Timestamp, planned: bool) -> Option<(f64, RefusalReason)> {
         match self.shut {
             _ if self.shadow => None,
@@ -215,11 +219,13 @@ impl Limits {
 /// applies.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Shares {
-    /// The gradual increase of traffic (ramp) after the fleet-wide breaker closes. An up-to-date
-    /// failover plan already accounts for this ramp.
+    /// The gradual increase of traffic (ramp) after the fleet-wide breaker closes. It is skipped
+    /// for requests routed by an up-to-date failover plan, because the plan already includes this
+    /// increase.
     pub fleet: Option<Ramp>,
     /// The gradual increase of traffic (ramp) after the breaker for this point of presence (POP)
-    /// closes. Failover plans do not account for this ramp.
+    /// closes. It applies even to requests routed by a failover plan, because plans do not include
+    /// this increase.
     pub pop: Option<Ramp>,
     /// The gradual increase of traffic (ramp) after the agent's local breaker closes.
     pub local: Option<Ramp>,
@@ -271,7 +277,8 @@ impl Shares {
         shares.min_by(|(a, _), (b, _)| a.total_cmp(b))
     }
 
-    /// Returns whether no ramp or throttle is active, so that all requests are admitted.
+    /// Returns whether all requests are admitted, because the backend is neither throttled nor
+    /// having its traffic gradually restored after a recovery.
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }

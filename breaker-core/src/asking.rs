@@ -16,9 +16,9 @@ use crate::{breaker::StateName, ids::PopId, time::Timestamp};
 const REFUSALS: u32 = 3;
 const REFUSING_FOR: Duration = Duration::from_millis(500);
 
-/// The minimum interval between asking agents for the immediate reports that the overload throttle
-/// needs. Asking sooner is unnecessary, because agents keep reporting at a faster rate for a while
-/// after being asked.
+/// The minimum interval between two calls on agents to report immediately about a backend that may
+/// need throttling. Asking sooner is unnecessary, because agents keep reporting at a faster rate
+/// for a while after being asked.
 const AGAIN_AFTER: Duration = Duration::from_secs(5);
 
 /// The minimum interval between asking agents for immediate reports when those reports could open a
@@ -50,8 +50,8 @@ pub struct Refusals {
 }
 
 impl Refusals {
-    /// Adds the overload responses from one report. Returns true if the recent total is too high
-    /// for normal operation.
+    /// Counts the overload responses, such as 503 and 429, from one agent's report. Returns true if
+    /// the backend has recently sent so many that agents should be asked to report immediately.
     pub fn add(&mut self, overloads: u32, now: Timestamp) -> bool {
         if overloads == 0 {
             return false;
@@ -94,9 +94,9 @@ pub struct Asking {
 }
 
 impl Asking {
-    /// Returns whether enough time has passed to ask agents again for reports about a backend with
-    /// many overload responses ([`Refusals`]). If so, restarts the waiting period, and the caller
-    /// may call [`for_throttle`](Self::for_throttle).
+    /// Returns whether enough time has passed to ask agents again for reports about an overloaded
+    /// backend (see [`Refusals`]). If so, restarts the timer, and the caller may select the agents
+    /// to ask with [`for_throttle`](Self::for_throttle).
     pub fn is_due_for_throttle(&mut self, now: Timestamp) -> bool {
         take_if_due(&mut self.for_throttle, AGAIN_AFTER, now)
     }
@@ -121,8 +121,9 @@ impl Asking {
         }
     }
 
-    /// Selects the agents to ask for immediate reports when the controller [wants
-    /// reports](crate::controller::Decision::wants_reports) to decide whether to open a breaker.
+    /// Selects the agents to ask for immediate reports about a failing backend. Call this when the
+    /// controller [wants reports](crate::controller::Decision::wants_reports) to decide whether to
+    /// open the backend's breaker.
     pub fn for_verdict<Agent>(
         &mut self,
         users: impl FnOnce() -> Vec<(Agent, PopId)>,

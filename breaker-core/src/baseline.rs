@@ -18,7 +18,8 @@ pub struct Baseline {
 /// of 200 requests fails, the true rate is below 1.5 % (the statistical rule of three).
 pub const LEARNED: u64 = 200;
 
-/// The request count above which all counts are halved, so that old data fades.
+/// The number of requests above which the counts behind a backend's normal failure rates are
+/// halved, so that old data fades.
 const FADING: u64 = 20_000;
 
 impl Baseline {

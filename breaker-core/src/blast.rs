@@ -16,13 +16,14 @@ const MAX_OPEN_SHARE: f64 = 0.5;
 /// The period over which newly opened breakers are counted, to cap how many may open at once.
 const SPAN: Duration = Duration::from_mins(1);
 
-/// After a breaker closes, it still counts against the cap on open breakers for this long.
-/// Otherwise a second backend that failed and recovered at the same time could have its breaker
-/// opened needlessly, before its recovery is reported.
+/// The time for which a breaker that has just closed still counts towards the cap on open breakers.
+/// Another backend may have failed and recovered at the same time, without its recovery being
+/// reported yet. If the cap were freed at once, that backend's breaker could open needlessly.
 const AFTER_CLOSING: Duration = Duration::from_secs(2);
 
-/// This many breakers may always open, even if that is more than half of all backends. Otherwise a
-/// small fleet could not handle two regions of one service failing together.
+/// The number of breakers that may always open together, even if that exceeds the usual cap of half
+/// of all backends. Without this minimum, a small fleet could not handle two regions of one service
+/// failing together.
 const ALWAYS: usize = 2;
 
 /// Returns whether one more backend's breaker may open fleet-wide without exceeding the cap on

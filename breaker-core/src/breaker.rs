@@ -57,9 +57,9 @@ pub struct Breaker {
     /// agents are tried first, so that one agent's broken network path does not keep the breaker
     /// open for everyone.
     pub failed_trials: Vec<AgentId>,
-    /// Whether the breaker opened, or the backend was throttled, because of high latency. If so, a
-    /// slow trial request counts as a failure, and the absence of overload responses does not imply
-    /// spare capacity.
+    /// Whether high latency is the reason why the breaker opened or the backend was throttled. If
+    /// so, a slow response to a trial request (a test for recovery) counts as a failure. Also, the
+    /// absence of overload responses is then not taken as a sign of spare capacity.
     pub slow: bool,
 }
 
@@ -77,8 +77,9 @@ pub enum Circuit {
         /// The number of times in a row that the breaker recently opened. A higher count lengthens
         /// the next open period.
         trips: u32,
-        /// How long the breaker was last open. After the breaker closes, requests must succeed for
-        /// that long before `trips`, the count of consecutive openings, is reset.
+        /// How long the breaker's last open period lasted. After the breaker closes, requests must
+        /// succeed for an equally long time before `trips`, the count of consecutive openings, is
+        /// reset.
         last_open: Duration,
         /// How long client requests have succeeded since the breaker closed. Once this is long
         /// enough, the count of consecutive openings is reset.
@@ -116,15 +117,17 @@ pub enum Circuit {
     },
 }
 
-/// A linear increase of the share of admitted requests. The share stays at `from` until `from_at`,
-/// then rises at a rate that would cover 0 to 1 in `duration`.
+/// A linear increase of the share of admitted requests, used to restore traffic gradually after a
+/// recovery. The share stays at `from` until the time `from_at`, then rises at a rate that would
+/// cover 0 to 1 in `duration`.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Ramp {
     /// The share of requests admitted at the start of the ramp, from 0 to 1.
     pub from: f64,
     /// The time at which the admitted share starts to rise.
     pub from_at: Timestamp,
-    /// The time that the ramp would take to go from no requests to all requests.
+    /// The time that this gradual increase of traffic would take to go from 0 to 100 % of requests.
+    /// It sets the speed of the increase.
     pub duration: Duration,
 }
 
@@ -138,7 +141,8 @@ impl Ramp {
         (self.from + rise).clamp(0.0, 1.0)
     }
 
-    /// Returns the time at which the ramp admits all requests.
+    /// Returns the time at which this gradual increase of traffic ends and all requests are
+    /// admitted.
     pub fn ends(&self) -> Timestamp {
         let left = (1.0 - self.from).clamp(0.0, 1.0);
         // Round up, so that the admitted share is exactly 1 at the returned time.
@@ -162,7 +166,8 @@ pub struct TrialLease {
 /// An operator's manual override of a breaker's mode.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Override {
-    /// The mode that the operator has put the breaker in. Never `Enforce`.
+    /// The mode that the operator has put the breaker in. Never `Enforce`, which is the mode of
+    /// normal automatic operation.
     pub mode: Mode,
     /// The operator who set the override.
     pub actor: String,
@@ -225,9 +230,9 @@ impl Breaker {
         self.over.as_ref().map_or(policy.mode, |over| over.mode)
     }
 
-    /// Returns the time from which request outcomes count as evidence of a fault. This is the
-    /// latest time at which the breaker closed, fleet-wide or for any point of presence. Earlier
-    /// outcomes say nothing about the backend's current health.
+    /// Returns the earliest time whose request outcomes may count towards opening the breaker. This
+    /// is when the breaker last closed, fleet-wide or for any point of presence. Earlier outcomes
+    /// say nothing about the backend's current health.
     pub fn evidence_since(&self) -> Timestamp {
         self.circuits()
             .filter_map(|(_, circuit)| match circuit {
@@ -365,12 +370,12 @@ impl Circuit {
         }
     }
 
-    /// Returns the time at which to cut the open period short and send a trial request, if no other
-    /// region can serve the clients. The breaker may have been given a long open period while
-    /// another region was still available.
+    /// Returns when an open breaker should test for recovery early, because no other region can
+    /// serve the clients. The breaker may have been given a long open period while another region
+    /// was still available.
     ///
-    /// Returns `None` if the policy allows a fixed number of concurrent trials greater than one,
-    /// because earlier trials may still be in flight.
+    /// Returns `None` if the policy allows a fixed number of concurrent trial requests greater than
+    /// one, because earlier trials may still be in flight.
     pub(crate) fn tried_at(&self, policy: &BreakerPolicy) -> Option<Timestamp> {
         match self {
             Self::Open { since, trips, .. }

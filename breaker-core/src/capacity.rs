@@ -5,7 +5,8 @@ use std::{collections::BTreeMap, time::Duration};
 
 use crate::{histogram, time::Timestamp};
 
-/// The seconds of load measurements needed before a capacity is reported.
+/// The number of seconds for which a backend's load must be measured before its capacity is
+/// estimated.
 const KNOWN_FROM: u64 = 60;
 
 /// A backend's capacity is estimated as this multiple of its typical peak load (the `OFTEN`
@@ -21,8 +22,9 @@ const OFTEN: f64 = 0.95;
 /// previous working week.
 const FADING: u64 = 7 * 24 * 3600;
 
-/// A capacity inherited from another replica counts as this many seconds of measurements. With that
-/// weight, it takes about a day of lower loads to replace the inherited value.
+/// The weight of a capacity estimate inherited from another replica, expressed in seconds of load
+/// measurements. With this weight, it takes about a day of lower loads to replace the inherited
+/// value.
 const RESUMED: u64 = 3600;
 
 /// The scale factor for storing request rates as integers: rates are recorded in thousandths of a

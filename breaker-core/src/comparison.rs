@@ -3,17 +3,18 @@
 
 use std::time::Duration;
 
-/// The log-likelihood ratio at which a difference between two groups' rates of failed or slow
-/// requests is significant: odds of one in 65 million. The threshold is high because the test is
-/// repeated continuously.
+/// The strength of evidence needed to conclude that one group of requests fails or is slow more
+/// often than another. The value is a log-likelihood ratio and corresponds to odds of one in 65
+/// million. It is high because the test is repeated continuously.
 pub(crate) const CERTAIN: f64 = 18.0;
 
-/// The log-likelihood ratio at which a second comparison of failure rates confirms a difference
-/// that the main comparison has already found. It is lower than the main comparison's threshold.
+/// The strength of evidence (a log-likelihood ratio) needed to confirm that one group of requests
+/// fails more often than another. It applies to a second comparison, made after the main comparison
+/// has found a difference, and is lower than the main threshold `CERTAIN`.
 pub(crate) const CONFIRMING: f64 = CERTAIN / 3.0;
 
-/// A group counts as clearly worse only if its rate of failed or slow requests is at least this
-/// multiple of the other group's.
+/// The minimum factor by which one group of requests must fail or be slow more often than another
+/// group to count as clearly worse.
 const WORSE_BY_FACTOR: f64 = 2.0;
 /// The minimum amount by which one group of requests must exceed another in failure rate
 /// (`MORE_FAILED`) or slow-request rate (`MORE_SLOW`) to count as clearly worse. For example, 0.02

@@ -60,8 +60,8 @@ const TRIALS_KEPT: usize = 64;
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Controller {
     baseline: Baseline,
-    /// The last one-second interval whose request outcomes were considered for learning the
-    /// backend's normal failure rate, as a timestamp in seconds.
+    /// The timestamp, in seconds, of the last one-second interval that was examined to learn the
+    /// backend's normal failure rate.
     learned_s: u64,
     /// Measures how requests queue at the backend. `None` until the first request.
     queue: Option<Box<QueueMonitor>>,
@@ -77,8 +77,9 @@ pub struct Controller {
 }
 
 impl Controller {
-    /// Returns the steady-state failure rates learned from [`Observations::own_view`]. The calling
-    /// code must put them in the `FleetView` that it supplies for the next evaluation.
+    /// Returns the backend's normal failure rates, learned from the request outcomes in
+    /// [`Observations::own_view`]. The calling code must include these rates in the statistics
+    /// (`FleetView`) that it supplies for the backend's next evaluation.
     pub const fn baseline(&self) -> Baseline {
         self.baseline
     }
@@ -99,7 +100,8 @@ impl Controller {
         }
     }
 
-    /// Starts an evaluation of the backend. `policy` must be the [active policy](Self::policy).
+    /// Starts an evaluation of the backend, which decides whether its breaker or throttle should
+    /// change. `policy` must be the [active policy](Self::policy).
     pub fn look<'a>(
         &'a mut self,
         observed: &'a Observations<'a>,

@@ -24,11 +24,12 @@ use late::Late;
 /// The log-likelihood score, in nats, at which the evidence is strong enough to open a breaker.
 pub const CONVICT_SCORE: f64 = 16.0;
 
-/// A fault must still be evident when the agent or POP with the most failures is excluded. The
-/// remaining outcomes must reach this share of the normal score and request-count thresholds.
+/// The share of the normal thresholds that is needed to confirm a backend's fault. A fault is
+/// confirmed by checking the score and the request count again, without the agent or point of
+/// presence (POP) that has the most failures.
 ///
-/// Requiring 100 % would make a fleet of 4 POPs fail two more requests before opening. It would add
-/// no safety, because failures seen by only one agent are excluded either way.
+/// Requiring 100 % would make a fleet of 4 POPs fail two more requests before opening the breaker.
+/// It would add no safety, because failures seen by only one agent are excluded either way.
 const CONFIRM_SHARE: f64 = 2.0 / 3.0;
 
 /// The evidence of failure, in nats, that must remain after excluding the agent or point of
@@ -56,11 +57,12 @@ impl TripReason {
     pub const RATES: [Self; 3] = [Self::FailureRate, Self::OverloadRate, Self::SlowCallRate];
 }
 
-/// The strength of the evidence that a backend is failing, according to one rule.
+/// The strength of the evidence that a backend is failing, judged by one rate: failures, overload
+/// responses or slow calls.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Score {
-    /// The log-likelihood ratio of "failing" against "healthy" since `onset`, in nats. 0 means no
-    /// evidence.
+    /// The strength of the evidence that the backend has been failing from the time `onset`. This
+    /// is the log-likelihood ratio of "failing" against "healthy", in nats. 0 means no evidence.
     pub nats: f64,
     /// The most likely time at which the fault began.
     pub onset: Timestamp,
@@ -95,8 +97,9 @@ pub(crate) const METERED_VOLUME: u64 = 8;
 /// traffic report at least once per second.
 const SILENCE: Duration = Duration::from_secs(1);
 
-/// A rule that opens a breaker on its failure, overload or slow-call rate, with weights derived
-/// from the policy and the baseline.
+/// A rule that opens a breaker when the backend's failure, overload or slow-call rate is too high.
+/// Each request adds a weight to the evidence of a fault. The weights are derived from the breaker
+/// policy and the backend's normal rates.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Rule {
     /// Which rate this rule checks: failures, overload responses or slow calls.
@@ -117,13 +120,15 @@ pub struct Rule {
     /// opened. If so, a series of rejections does not open the breaker as long as other requests
     /// are being served.
     metered: bool,
-    /// The time up to which all agents have reported their outcomes. With the throttle enabled,
-    /// rejections that began after this time cannot open the breaker yet. Agents report successes
-    /// up to a second later than failures, so the backend may look worse than it is.
+    /// The time up to which all agents have reported their request outcomes. With the throttle
+    /// enabled, overload responses that began after this time cannot open the breaker yet. The
+    /// breaker waits because agents report successes up to a second later than failures, so the
+    /// backend may look worse than it is.
     known: Timestamp,
-    /// The time up to which a sample of the agents, at least one in
-    /// [`HEARD_SHARE`](crate::vantage::HEARD_SHARE), has reported its request outcomes. With enough
-    /// rejections, this sample can open the breaker before all agents have reported.
+    /// The time up to which a sample of the agents has reported its request outcomes. The sample
+    /// contains at least one in [`HEARD_SHARE`](crate::vantage::HEARD_SHARE) agents. If there are
+    /// enough overload responses, the sample is sufficient to open the breaker before all agents
+    /// have reported.
     partly_known: Timestamp,
     /// Whether to ignore isolated overload responses from long before the current fault when
     /// deciding if the backend is down (see [`Late`]). This is set only when scoring the whole
@@ -140,8 +145,9 @@ impl Rule {
             TripReason::FailureRate => policy.failure_rate_threshold,
             TripReason::OverloadRate => policy.overload_rate_threshold,
             TripReason::SlowCallRate => {
-                // With no other region, a slow backend is better than none, so only a configured
-                // `slow_call_duration` opens the breaker.
+                // Do not open the breaker for slowness if no other region can serve, because a slow
+                // backend is better than no backend. An explicitly configured `slow_call_duration`
+                // still applies.
                 let learned = policy.slow_call_factor > 0.0 && !policy.is_alone;
                 if policy.slow_call_duration.is_none() && !learned {
                     return None;
@@ -219,8 +225,8 @@ impl Rule {
         bad.min(counts.requests)
     }
 
-    /// Returns the request counts in `seen` as this rule uses them. The slow-call rule also counts
-    /// pending requests that are overdue.
+    /// Returns the request counts from `seen` that this rule scores. For the slow-call rule, the
+    /// counts include requests that are still in flight and already overdue.
     pub(crate) fn of(&self, seen: Seen) -> Counts {
         match self.reason {
             TripReason::SlowCallRate => seen.as_slow(),
@@ -228,7 +234,8 @@ impl Rule {
         }
     }
 
-    /// Sums the outcomes in `window` after `since`, counted as this rule counts them.
+    /// Returns the total counts of the request outcomes that `window` recorded after the time
+    /// `since`. For the slow-call rule, the counts include overdue requests.
     pub(crate) fn total(&self, window: &Window, since: Timestamp) -> Counts {
         self.of(window.seen_since(since))
     }
@@ -242,16 +249,16 @@ impl Rule {
         })
     }
 
-    /// Returns the log-likelihood ratio, in nats, for `bad` failed or slow requests out of
-    /// `requests`.
+    /// Returns the strength of the evidence that a backend is failing, given `bad` failed or slow
+    /// requests out of `requests`. The result is a log-likelihood ratio in nats.
     pub fn nats(&self, requests: u64, bad: u64) -> f64 {
         bad as f64 * self.bad + requests.saturating_sub(bad) as f64 * self.good
     }
 
     /// Returns the evidence score at which a point of presence (POP) votes that the backend is
-    /// failing. This is the lower of [`LEAN_SCORE`] and the score of a single failure, so one
-    /// failure with no success after it is always enough. A single failure has the lower score
-    /// until the backend's normal failure rate has been learned.
+    /// failing. The result is [`LEAN_SCORE`], capped at the score of a single failure, so that one
+    /// failure with no success after it is always enough. The cap takes effect until the backend's
+    /// normal failure rate has been learned.
     pub fn lean(&self) -> f64 {
         self.bad.min(LEAN_SCORE)
     }
@@ -263,14 +270,16 @@ impl Rule {
         self.scan(window, None, since, bar)
     }
 
-    /// Scores the outcomes in `window` after `since`, leaving out those in `part`. This checks that
-    /// a fault is evident without one agent or POP, so it uses lower thresholds than a full score.
+    /// Returns the evidence of a fault without the request outcomes of one agent or point of
+    /// presence (`part`). Only outcomes in `window` after the time `since` count. The result only
+    /// confirms a fault, so the thresholds are lower than for a full score.
     pub fn score_without(&self, window: &Window, part: &Window, since: Timestamp) -> Score {
         self.confirm(window, Some(part), since)
     }
 
-    /// Scores a `window` from which the agents or POPs with the most failures were already removed.
-    /// This only confirms a fault, so it uses lower thresholds than a full score.
+    /// Returns the evidence of a fault that is visible without the worst agents or points of
+    /// presence. The caller must already have removed their request outcomes from `window`. The
+    /// result only confirms a fault, so the thresholds are lower than for a full score.
     pub(crate) fn confirms(&self, window: &Window, since: Timestamp) -> Score {
         self.confirm(window, None, since)
     }
@@ -280,8 +289,9 @@ impl Rule {
         self.scan(window, without, since, bar)
     }
 
-    /// Tries every time slot as the start of the fault, and returns the strongest score. Sums are
-    /// integers, so that the same traffic gives the same score in whatever order it was added.
+    /// Returns the strongest evidence of a fault, trying every time slot as the fault's start.
+    /// Request counts are summed as integers, so that the score does not depend on the order in
+    /// which outcomes were recorded.
     fn scan(
         &self,
         window: &Window,
@@ -366,9 +376,9 @@ pub struct Evidence {
     /// The rule (failure rate, overload rate or slow-call rate) that gives the strongest evidence
     /// of a fault.
     pub rule: TripReason,
-    /// The evidence of a fault that remains after excluding the point of presence (POP) with the
+    /// The evidence of a fault according to all points of presence (POPs) except the one with the
     /// most failures. If only one POP has traffic, its agent with the most failures is excluded
-    /// instead. The `failing` flag shows whether the remaining outcomes confirm the fault.
+    /// instead. The score's `failing` flag shows whether the included outcomes confirm the fault.
     pub score: Score,
     /// The evidence of a fault from all agents together, including agents whose failures no other
     /// agent confirms.
@@ -388,7 +398,8 @@ pub struct Evidence {
     pub pops: Vec<PopEvidence>,
     /// The agents that see failures which no other agent confirms.
     pub suspects: Vec<Suspect>,
-    /// The share of the known agents that are reporting, from 0 to 1.
+    /// The share of the known agents that are reporting request outcomes to the control plane, from
+    /// 0 to 1.
     pub coverage: f64,
     /// The single URL, client or endpoint that causes the failures, if there is one.
     pub blamed: Option<Blamed>,

@@ -197,7 +197,8 @@ pub fn failures(counts: &FailureCounts) -> String {
     words.collect::<Vec<_>>().join(", ")
 }
 
-/// Lists recent failures by kind in parentheses, for example " (7 timeouts in the last 10 s)".
+/// Formats the backend's recent failures by kind, as a suffix for an operator message. An example
+/// is " (7 timeouts in the last 10 s)".
 fn how(evidence: &Evidence) -> String {
     match failures(&evidence.failures) {
         none if none.is_empty() => none,
@@ -205,8 +206,8 @@ fn how(evidence: &Evidence) -> String {
     }
 }
 
-/// Describes the evidence so far, and what is still missing to open the breaker fleet-wide. The
-/// numeric scores are left to [`Evidence`].
+/// Describes a backend's failures so far, and what is still needed to open its breaker fleet-wide.
+/// The text omits the numeric scores, which are available in [`Evidence`].
 fn fleet(evidence: &Evidence) -> String {
     let Evidence { overall, score, .. } = evidence;
     let mut text = format!(
@@ -226,9 +227,9 @@ fn fleet(evidence: &Evidence) -> String {
                 false => "; no request has succeeded since",
             };
     }
-    // The backend counts as failing although its evidence score or failure rate is below the
-    // threshold. A series of consecutive failures would have returned earlier, so the only
-    // remaining cause is that the agents' local breakers are open.
+    // Name the agents' open local breakers as the cause if the backend counts as failing despite a
+    // low evidence score or failure rate. The only other possible cause, a series of consecutive
+    // failures, was handled above.
     if overall.failing && (is_rare || overall.nats < CONVICT_SCORE) {
         return text + "; the local breakers of all agents are open";
     } else if is_rare {
@@ -255,7 +256,8 @@ fn fleet(evidence: &Evidence) -> String {
     text
 }
 
-/// Describes the evidence from `pop`, or from the whole fleet if `pop` is `None`.
+/// Describes the evidence that a backend is failing, as seen from the point of presence `pop`. If
+/// `pop` is `None`, describes the evidence from the whole fleet.
 pub fn scope(figures: &Evidence, pop: Option<&PopId>) -> String {
     let own = figures.pops.iter().find(|own| Some(&own.pop) == pop);
     own.map_or_else(|| evidence(figures), |own| alone(figures.rule, own))
@@ -269,7 +271,8 @@ fn alone(rule: TripReason, pop: &PopEvidence) -> String {
     }
 }
 
-/// Describes a score's counts, for example "23 of 24 requests failed".
+/// Describes how many requests failed, were rejected or were slow, for example "23 of 24 requests
+/// failed".
 fn seen(rule: TripReason, score: &Score) -> String {
     let how = match rule {
         TripReason::OverloadRate => "failed or were rejected as overload",

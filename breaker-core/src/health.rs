@@ -119,8 +119,9 @@ impl Availability {
         Self { failing, ..self }
     }
 
-    /// Sets whether the region is too busy or slow to take failover traffic from another region:
-    /// see [`QueueState::can_replace`](crate::queue::QueueState::can_replace).
+    /// Sets whether the region is too busy or too slow to take failover traffic from another
+    /// region. [`QueueState::can_replace`](crate::queue::QueueState::can_replace) makes that
+    /// decision.
     #[must_use]
     pub const fn full(self, full: bool) -> Self {
         Self { full, ..self }
@@ -131,7 +132,8 @@ impl Availability {
         if self.drained { 0.0 } else { self.admission }
     }
 
-    /// Returns whether recent request outcomes show signs of failure.
+    /// Returns whether recent requests to the region show signs of failure. A failing region does
+    /// not count as able to serve.
     pub const fn is_failing(self) -> bool {
         self.failing
     }
@@ -162,7 +164,7 @@ pub struct Leaving {
     pub queue: QueueState,
     /// Whether high latency is the reason for the failover.
     pub is_slow: bool,
-    /// Whether the traffic has already failed over.
+    /// Whether this backend's traffic has already failed over to another region.
     pub has_moved: bool,
 }
 
@@ -174,8 +176,8 @@ pub struct Standby {
     queue: QueueState,
     /// Whether the region is being throttled.
     pub is_metered: bool,
-    /// Whether traffic may fail over to this region: the clients' POPs list it, and no operator
-    /// approval is pending.
+    /// Whether traffic may fail over to this region. The clients' points of presence must list the
+    /// region, and the failover must not be waiting for an operator's approval.
     pub is_allowed: bool,
     /// The requests per second that the region may receive, or infinity if unknown.
     pub capacity: f64,
@@ -196,9 +198,9 @@ impl Standby {
     /// Returns the requests per second that this region can take over from `from`, or 0 if it
     /// cannot take any.
     pub fn room(&self, from: &Leaving) -> f64 {
-        // If traffic has already failed over to this region, check whether more clients give up
-        // here than in the original region, which is a reason to move back soon. Skip the check
-        // before a failover, so that it cannot keep traffic in a failing region.
+        // After a failover, check whether more clients give up in this region than in the original
+        // one. If so, the traffic should move back soon. Skip the check before a failover, so that
+        // it cannot keep traffic in a failing region.
         let is_worse = from.has_moved && self.queue.loses_callers_of(&from.queue);
         let is_full =
             self.is_metered || is_worse || !self.queue.can_replace(&from.queue, from.is_slow);
@@ -242,8 +244,8 @@ impl Steering {
             })
     }
 
-    /// Returns whether a region is drained at `now`. A drain stops applying when it expires, even
-    /// before the expiry is committed.
+    /// Returns whether an operator's drain keeps traffic away from `region` at the time `now`. An
+    /// expired drain no longer applies, even if the control plane has not committed its expiry yet.
     pub fn is_drained(&self, region: &str, now: Timestamp) -> bool {
         let drain = self.drains.get(region);
         drain.is_some_and(|drain| now < drain.expires)
@@ -284,8 +286,9 @@ impl Evidence {
         self.overall.nats < TROUBLE_SCORE
     }
 
-    /// Returns whether there are no signs of a fault after excluding the worst POP, or the worst
-    /// agent if there is only one POP.
+    /// Returns whether the backend shows no signs of a fault when the point of presence (POP) with
+    /// the most failures is ignored. If there is only one POP, the agent with the most failures is
+    /// ignored instead.
     pub fn is_calm_without_worst_witness(&self) -> bool {
         self.score.nats < TROUBLE_SCORE
     }

@@ -23,8 +23,9 @@ pub fn is_heavy(requests: f64, all: f64) -> bool {
     requests >= least + BY_CHANCE * least.max(1.0).sqrt()
 }
 
-/// The largest share of the demand that may be treated as missing from the failover plan. Heavy
-/// clients are shed further to compensate for that share (see `with_unplanned`).
+/// The cap on the share of a service's demand that is treated as missing from the failover plan. A
+/// plan that underestimates demand admits too many requests. To compensate, more requests are
+/// rejected from the clients that send the most (see `with_unplanned`).
 const MOST_UNPLANNED: f64 = 0.9;
 
 /// The clients that send a large share of the demand, and whose requests are therefore shed first.
@@ -53,8 +54,9 @@ impl HeavyCallers {
         all
     }
 
-    /// Sets the share of the demand that the failover plan does not account for. The plan then
-    /// admits too many requests, and heavy clients are shed further to compensate.
+    /// Sets the share of the demand that the failover plan does not account for. Such a plan admits
+    /// too many requests. To compensate, more requests are rejected from heavy clients, which are
+    /// those that send a large share of the demand.
     #[must_use]
     pub fn with_unplanned(self, share: f64) -> Self {
         let unplanned = if share > 0.0 {

@@ -7,8 +7,9 @@ const PER_OCTAVE: u64 = 32;
 /// The number of buckets in the latency histogram, enough to cover 1 µs to 2³⁶ µs (19 hours).
 pub const BUCKETS: usize = 32 * 32;
 
-/// Returns the bucket for a latency in microseconds. The first 64 buckets are exact, and values
-/// beyond the range fall into the last bucket.
+/// Returns the index of the histogram bucket for a latency in microseconds. Each of the first 64
+/// buckets holds exactly one value. Latencies beyond the histogram's range fall into the last
+/// bucket.
 pub const fn bucket(micros: u64) -> usize {
     if micros < PER_OCTAVE {
         return micros as usize;

@@ -60,8 +60,8 @@ macro_rules! name {
         pub struct $type(Arc<str>);
 
         impl PartialEq for $type {
-            /// Compares pointers first, so that clones match without reading the text, which is
-            /// rarely in the CPU cache.
+            /// Compares two names for equality. Pointers are compared first, so that clones match
+            /// without reading the text, which is rarely in the CPU cache.
             #[inline]
             fn eq(&self, other: &Self) -> bool {
                 Arc::ptr_eq(&self.0, &other.0) || self.0 == other.0
@@ -188,7 +188,8 @@ impl fmt::Display for BackendName {
     }
 }
 
-/// Hashes only the text, so that a hash map can be queried with a `str`.
+/// Hashes only the text of the backend name, so that a hash map keyed by backend name can be
+/// queried with a `str`.
 impl std::hash::Hash for BackendName {
     fn hash<H: std::hash::Hasher>(&self, state: &mut H) {
         self.name.hash(state);

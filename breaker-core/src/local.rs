@@ -22,13 +22,13 @@ use crate::{
     window::{Seen, Window, reach},
 };
 
-/// The time for which calls must be slow before an agent prefers other regions. The fleet has more
-/// evidence and normally decides sooner.
+/// How long a backend's responses must stay slow before an agent prefers other regions on its own.
+/// The control plane has more evidence and normally decides sooner.
 const SLOW_FOR: Duration = Duration::from_secs(4);
 
-/// The minimum number of requests needed to open a local breaker when no other region can serve and
-/// the control plane is reachable. The value is higher than normal so that the control plane, which
-/// has more evidence, decides first.
+/// The minimum number of requests needed to open an agent's local breaker while the control plane
+/// should decide first. This applies when no other region can serve and the control plane is
+/// reachable. The value is higher than normal because the control plane has more evidence.
 const VOLUME_BESIDE_FLEET: u32 = 16;
 
 /// The context that an agent supplies to its local breaker, in addition to request outcomes.
@@ -81,8 +81,8 @@ impl<'a> Situation<'a> {
     }
 }
 
-/// For a local breaker, the only trial candidate is the agent itself, which uses its next request
-/// as the trial.
+/// Lets an agent's local breaker assign trial requests, which test whether the backend has
+/// recovered. The only candidate is the agent itself, which uses its next request as the trial.
 impl Surroundings for Situation<'_> {
     fn trial_candidates(&self, _now: Timestamp) -> Vec<TrialCandidate> {
         vec![TrialCandidate {
@@ -108,12 +108,14 @@ pub struct LocalBreaker {
     configured: Arc<BreakerPolicy>,
     /// The active policy, which differs from the configured one while no other region can serve.
     policy: Arc<BreakerPolicy>,
-    /// Whether no other region could serve at the last evaluation.
+    /// Whether this backend was the service's only region able to serve when the breaker was last
+    /// evaluated.
     was_alone: bool,
     /// Whether this breaker is probably open for an outdated reason. It opened while the control
     /// plane was unreachable, and the control plane now reports the backend as healthy.
     outdated: bool,
-    /// The time of the next evaluation, if no traffic arrives before then.
+    /// The time at which the local breaker must next be evaluated, unless new traffic causes an
+    /// earlier evaluation.
     wake_at: Option<Timestamp>,
     /// Whether the breaker needs to be evaluated again, because new outcomes or settings have
     /// arrived after the last evaluation.
@@ -147,8 +149,8 @@ impl LocalBreaker {
         self.circuit().leases().last()
     }
 
-    /// Returns whether the permission (lease) to send a trial request that has this ID is still
-    /// outstanding.
+    /// Returns whether the local breaker still has an outstanding lease with the ID `lease`. A
+    /// lease is a permission to send one trial request.
     pub fn holds(&self, lease: &str) -> bool {
         self.circuit().leases().iter().any(|held| held.id == lease)
     }
@@ -174,8 +176,8 @@ impl LocalBreaker {
         }
     }
 
-    /// Closes the local breaker and discards its outcomes, for when the fleet's decision takes
-    /// precedence.
+    /// Closes the agent's local breaker and discards its recorded request outcomes. Call this when
+    /// the control plane's decision takes precedence.
     pub fn reset(&mut self, now: Timestamp) {
         let untouched = self.window.is_empty() && self.breaker.version.revision == 0;
         if !untouched {
@@ -202,7 +204,8 @@ impl LocalBreaker {
     }
 
     /// Opens the local breaker if the fleet-wide breaker was OPEN or HALF_OPEN when the agent lost
-    /// the control plane. The local breaker then continues to handle the outage by itself.
+    /// contact with the control plane. The local breaker then continues to handle the backend's
+    /// outage by itself.
     pub fn take_over(&mut self, fleet: &Circuit, now: Timestamp) {
         self.reset(now);
         let (until, trips) = match fleet {
@@ -219,8 +222,8 @@ impl LocalBreaker {
         self.dirty = true;
     }
 
-    /// Evaluates the recorded outcomes, any deadlines, and the result of a finished `trial`.
-    /// Returns the resulting events.
+    /// Updates the local breaker's state, and returns the resulting events. The update considers
+    /// the recorded request outcomes, any deadlines, and the result of a finished `trial` request.
     pub fn evaluate(
         &mut self,
         situation: &Situation<'_>,
@@ -241,7 +244,8 @@ impl LocalBreaker {
         observed.retry_after = [situation.retry_after, None];
         observed.queue = Some(situation.queue);
         let judged_by = BreakerPolicy {
-            // Only the control plane throttles, so disable the throttle while it is unreachable.
+            // Disable the overload throttle while the control plane is unreachable, because only
+            // the control plane can throttle.
             overload_throttle: self.policy.overload_throttle && situation.metered,
             // Do not open a local breaker just because responses are slower than normal, because
             // the agent itself may be what is slow. Such slowness only makes the agent prefer other
@@ -265,7 +269,7 @@ impl LocalBreaker {
         happenings
     }
 
-    /// Returns the age of the oldest outcomes that still count as evidence.
+    /// Returns how far back in time request outcomes still count towards opening the local breaker.
     pub fn reach(&self, now: Timestamp) -> Duration {
         reach([&self.window].into_iter(), self.policy.window, now)
     }
@@ -273,8 +277,9 @@ impl LocalBreaker {
     /// Returns whether the backend's responses have been much slower than normal for several
     /// seconds, so that the agent should prefer other regions.
     pub fn is_slow(&self, now: Timestamp) -> bool {
-        // Use only outcomes within the policy's `window`. Agents stop sending requests to a slow
-        // region, so its old slow outcomes would otherwise never be replaced.
+        // Judge slowness only by recent requests, within the policy's `window` duration. Agents
+        // stop sending requests to a slow region, so its old slow responses would otherwise count
+        // forever.
         let since = self
             .breaker
             .evidence_since()
@@ -335,7 +340,8 @@ impl LocalBreaker {
         }
     }
 
-    /// Presents this agent's outcomes as the view of a fleet with one agent.
+    /// Presents this agent's request outcomes as those of a fleet with one agent. This lets the
+    /// local breaker reuse the fleet-wide breaker logic.
     fn view(&self, situation: &Situation<'_>) -> FleetView {
         let (baseline, since) = (Baseline::default(), self.breaker.evidence_since());
         let mine = std::iter::once((situation.agent, &self.window));

@@ -8,8 +8,8 @@ pub enum OutcomeClass {
     Success,
     /// The backend, or the path to it, failed.
     Failure(FailureKind),
-    /// The backend rejected the request: 503, 429, gRPC `RESOURCE_EXHAUSTED`, or `UNAVAILABLE` with
-    /// pushback.
+    /// The backend rejected the request as overloaded. It sent status 503 or 429, gRPC
+    /// `RESOURCE_EXHAUSTED`, or gRPC `UNAVAILABLE` with a retry delay (pushback).
     Overload,
     /// The client disconnected first, which says nothing about the backend.
     ClientGone,

@@ -38,17 +38,16 @@ use crate::{
     time::Timestamp,
 };
 
-/// A failover plan is recomputed when the real demand exceeds the planned demand by this share.
-/// Below that threshold, a region can get up to this much more traffic than planned, so the value
-/// is kept small.
+/// The relative rise in demand that causes a failover plan to be recomputed. Until then, a region
+/// can get up to this much more traffic than planned, so the value is kept small.
 pub(crate) const RISE: f64 = 0.03;
 
-/// The demand that a failover plan assumes is lowered immediately when the real demand falls below
-/// this share of the assumed demand. The value ignores noise of ±10 %, in which the lowest demand
-/// is 82 % of the highest.
+/// The fraction of its planned level to which demand must fall for a failover plan to adopt the
+/// lower demand immediately. The value is low enough to ignore noise of ±10 %, in which the lowest
+/// demand is 82 % of the highest.
 const FALL: f64 = 0.8;
 
-/// Once a plan is this old, the demand that it assumes is updated to the real demand, however small
+/// The age at which a failover plan's assumed demand is updated to the real demand, however small
 /// the difference.
 const HOLD: Duration = Duration::from_secs(60);
 
@@ -69,8 +68,8 @@ const MIX_SECONDS: f64 = 10.0;
 /// region. The updates are spaced out because each plan is committed and sent to every agent.
 pub const DWELL: Duration = Duration::from_millis(200);
 
-/// The minimum share of a POP group's traffic that returns to its preferred region in one step of a
-/// gradual failback.
+/// The smallest step by which traffic gradually returns to its preferred region after a failover.
+/// The step is a share of the traffic of one group of points of presence.
 const LEAST_PART: f64 = 0.02;
 
 /// A list of regions in order of preference. POPs with the same list are planned as one group,
@@ -95,10 +94,11 @@ pub struct Plan {
 /// that order.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct OriginPlan {
-    /// The demand from this group of POPs, in requests per second.
+    /// The requests per second that this group of points of presence needs to have served.
     pub demand: f64,
-    /// Each priority's share of this group's requests. Agents use it to send the most important
-    /// requests to the most preferred region, and to shed the least important.
+    /// Each priority's share of the requests from this group of points of presence. Agents use the
+    /// shares to send the most important requests to the most preferred region, and to shed the
+    /// least important.
     pub mix: Mix,
     /// The share of the demand sent to each region, from 0 to 1. The remainder is shed.
     pub shares: Vec<f64>,
@@ -127,8 +127,8 @@ pub struct RegionFigures {
 pub struct PlanInput {
     /// Every region of the service.
     pub regions: BTreeMap<RegionName, RegionInput>,
-    /// The demand in requests per second, keyed by order of preferred regions. The orders contain
-    /// only regions of this service.
+    /// The requests per second of each priority, for each group of points of presence. A group is
+    /// identified by its order of preferred regions, which contains only regions of this service.
     pub origins: BTreeMap<RegionOrder, ByPriority>,
     /// Share of a region's capacity that traffic from other regions may fill, (0, 1].
     pub target_utilization: f64,
@@ -144,8 +144,8 @@ pub struct RegionInput {
     pub capacity: Option<f64>,
     /// Whether the capacity comes from the configuration, as opposed to being learned.
     pub configured: bool,
-    /// The share of requests that the region's breaker admits: 0 while OPEN or HALF_OPEN, and the
-    /// ramp's value after it closes.
+    /// The share of requests that the region's breaker admits. The share is 0 while the breaker is
+    /// OPEN or HALF_OPEN, and rises gradually after the breaker closes.
     pub admission: f64,
     /// Whether an operator has drained the region.
     pub drained: bool,
@@ -173,9 +173,9 @@ pub fn plan(input: &PlanInput, previous: Option<&Plan>, now: Timestamp) -> Plan 
     work_out(input, bounds, now).plan
 }
 
-/// Returns the demand to plan for. This is the previous plan's value (`planned`) while the real
-/// `demand` stays close to it, so that plans do not follow noise. A rise or a large drop is adopted
-/// immediately, and a small drop only once the plan is old.
+/// Returns the demand that a new failover plan should assume. The previous plan's value (`planned`)
+/// is kept while the real `demand` stays close to it, so that plans do not follow noise. A rise or
+/// a large drop is adopted immediately, and a small drop only once the previous plan is old.
 fn held(planned: f64, demand: f64, age: Duration) -> f64 {
     let risen = demand > planned * (1.0 + RISE);
     let fallen = demand < planned * FALL;
@@ -204,7 +204,8 @@ pub(crate) fn followed(planned: Mix, demand: ByPriority, sheds: bool) -> Mix {
     }
 }
 
-/// Returns the interval between successive plans during a gradual failback.
+/// Returns the time between successive failover plans while traffic gradually returns to its
+/// preferred region.
 pub(crate) fn back_interval(failback_per_second: f64) -> Duration {
     let least = LEAST_PART / failback_per_second.clamp(0.001, 1.0);
     Duration::from_secs_f64(least).max(DWELL)
@@ -223,7 +224,8 @@ impl Plan {
         self.origins.values().map(|origin| origin.demand).sum()
     }
 
-    /// Returns the requests per second that `next` routes or sheds differently from this plan.
+    /// Returns how much traffic the failover plan `next` routes or sheds differently from this
+    /// plan, in requests per second.
     pub(crate) fn moved(&self, next: &Self) -> f64 {
         let moved = |(order, origin): (&RegionOrder, &OriginPlan)| {
             let shares = self.origins.get(order)?.shares.iter().zip(&origin.shares);
@@ -270,8 +272,9 @@ impl Plan {
 }
 
 impl OriginPlan {
-    /// Returns the cumulative shares: item `n` is the share of the demand served by the first
-    /// `n + 1` regions.
+    /// Returns the running totals of the traffic shares that the failover plan gives to regions, in
+    /// order of preference. Item `n` is the share of the demand served by the first `n + 1`
+    /// regions.
     fn reach(&self) -> impl Iterator<Item = f64> {
         self.shares.iter().scan(0.0, |sum, share| {
             *sum += share;

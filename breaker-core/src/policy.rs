@@ -53,8 +53,8 @@ pub struct BreakerPolicy {
     /// A call counts as slow if it takes longer than the backend's baseline latency times this
     /// factor. Must be greater than 1, or 0 to disable the check.
     pub slow_call_factor: f64,
-    /// The breaker opens only after at least this many requests have been seen since the fault
-    /// began. At least 1.
+    /// The minimum number of requests needed to open the breaker, counted from the start of the
+    /// fault. At least 1.
     pub min_request_volume: u32,
     /// How long a request's outcome counts towards the decision to open the breaker, from 1 s to 60
     /// s.
@@ -77,7 +77,7 @@ pub struct BreakerPolicy {
     pub quorum: f64,
     /// The share of the known agents that must be reporting for a fleet-wide decision, from 0 to 1.
     pub min_coverage: f64,
-    /// How long an agent's permission to send a trial request (its lease) stays valid: the route's
+    /// How long an agent's permission to send a trial request stays valid. The value is the route's
     /// total timeout plus 1 s.
     pub trial_timeout: Duration,
     /// The more lenient settings that apply while no other region can serve the backend's requests.
@@ -87,22 +87,27 @@ pub struct BreakerPolicy {
     pub is_alone: bool,
 }
 
-/// Breaker settings in addition to the [`BreakerPolicy`], and flags for the values that the fleet
-/// file sets explicitly. Explicit values apply as written, while defaults may be adapted to the
-/// situation.
+/// Additional breaker settings beyond the [`BreakerPolicy`]. The flags record which values the
+/// fleet file sets explicitly. Explicit values apply as written, while defaults may be adapted to
+/// the situation.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Tuning {
-    /// The latency to keep the backend within by rejecting excess requests, from 1 ms to 1 h. If
-    /// `None`, the target is learned from how long clients wait before giving up.
+    /// The latency that the backend should not exceed, from 1 ms to 1 h. Excess requests are
+    /// rejected to meet this target. If `None`, the target is learned from how long clients wait
+    /// before giving up.
     pub latency_target: Option<Duration>,
-    /// Whether the fleet file sets `open_duration` or `max_open_duration`.
+    /// Whether the fleet file sets `open_duration` or `max_open_duration` explicitly. Explicit
+    /// values are never adjusted automatically.
     pub fixed_open_duration: bool,
-    /// Whether the fleet file sets `half_open_max_trials`.
+    /// Whether the fleet file sets `half_open_max_trials` explicitly. An explicit value is never
+    /// adjusted automatically.
     pub fixed_trials: bool,
-    /// Whether the fleet file sets `half_open_successes`.
+    /// Whether the fleet file sets `half_open_successes` explicitly. An explicit value is never
+    /// adjusted automatically.
     pub fixed_successes: bool,
-    /// Whether the fleet file sets `min_request_volume`.
+    /// Whether the fleet file sets `min_request_volume` explicitly. An explicit value is never
+    /// adjusted automatically.
     pub fixed_volume: bool,
 }
 
@@ -118,9 +123,11 @@ pub struct Alone {
     /// short, because clients are waiting for the backend to recover. Early in an outage, trial
     /// requests are sent [even sooner](BreakerPolicy::during_outage).
     pub open_duration: Duration,
-    /// Replaces [`BreakerPolicy::max_open_duration`] while no other region can serve.
+    /// The longest time that the breaker stays open while no other region can serve. Replaces
+    /// [`BreakerPolicy::max_open_duration`].
     pub max_open_duration: Duration,
-    /// Replaces [`BreakerPolicy::ramp_duration`] while no other region can serve.
+    /// The time over which traffic ramps up after the breaker closes, while no other region can
+    /// serve. Replaces [`BreakerPolicy::ramp_duration`].
     pub ramp_duration: Duration,
 }
 

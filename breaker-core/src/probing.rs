@@ -24,9 +24,9 @@ pub struct Probed {
     pub probers: u32,
 }
 
-/// Assigns the health checks of every endpoint to agents. Each POP uses the `probers` agents with
-/// the highest hash weight, or all of its agents if it has fewer. The result lists every agent,
-/// including those with nothing to check.
+/// Assigns the health checks of every endpoint to agents. In each point of presence, rendezvous
+/// hashing selects `probers` agents per endpoint, or all agents if there are fewer. The result
+/// lists every agent, including those with nothing to check.
 pub fn assign<'a>(
     endpoints: &'a [Probed],
     agents: &BTreeMap<PopId, BTreeSet<AgentId>>,
@@ -64,7 +64,8 @@ fn heaviest<'a>(
 ) -> impl Iterator<Item = &'a AgentId> {
     let weigh = |(hash, agent): &(u64, &'a AgentId)| (finish(key ^ finish(*hash)), *agent);
     let mut weighed: Vec<_> = agents.iter().map(weigh).collect();
-    // Keep only the `count` agents with the highest hash weights. The agent's name breaks ties.
+    // Keep only the `count` agents with the highest hash weights, which will health-check the
+    // endpoint. The agent's name breaks ties.
     if count < weighed.len() {
         weighed.select_nth_unstable_by(count, |a, b| b.cmp(a));
         weighed.truncate(count);
@@ -185,12 +186,12 @@ pub fn merge<'a>(findings: impl IntoIterator<Item = Finding<'a>>) -> BTreeMap<St
     judged.collect()
 }
 
-/// The prefix of the health check error for an endpoint that is healthy overall, but whose hostname
-/// resolves to some failing addresses.
+/// The prefix of the health check error that is reported when only some of an endpoint's IP
+/// addresses fail. The endpoint as a whole still counts as healthy.
 pub const SOME_ADDRESSES_FAIL: &str = "some addresses fail";
 
-/// Returns the marker that is added to a backend's list of unhealthy endpoints when only some of
-/// this endpoint's IP addresses fail.
+/// Returns a marker which says that only some of `endpoint`'s IP addresses fail their health
+/// checks. The marker is added to the backend's list of unhealthy endpoints.
 ///
 /// The marker tells every agent to resolve the hostname and check the resulting addresses itself,
 /// because a hostname can resolve differently in each location. Agents built from commit e8bd73a

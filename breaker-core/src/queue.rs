@@ -27,30 +27,30 @@ pub use self::released::{Flow, Queue, SPAN, Slowness, failover::FailoverLimit};
 /// queue.
 const NOISE: f64 = 0.3;
 
-/// The predicted queue wait of a new request is at most this multiple of the latency of the
-/// backend's fastest recent responses. The cap exists because fast responses prove that new
-/// requests do not wait behind all pending requests.
+/// Caps the predicted time that a new request spends in a backend's queue. The cap is this multiple
+/// of the latency of the backend's fastest recent responses. Fast responses prove that new requests
+/// do not wait behind all pending requests.
 const OVERTAKES: f64 = 4.0;
 
-/// The share of clients giving up at which a backend counts as serving almost nobody.
+/// The share of clients that must give up waiting for a backend to count as serving almost nobody.
 const NEARLY_ALL: f64 = 0.75;
 
-/// A region counts as worse than another if the share of clients that give up there is more than
-/// `LOSES_SHARE` higher (3 percentage points). The share is measured over about the last
-/// `LOSES_SAMPLE` requests.
+/// The margin for deciding that more clients give up in one region than in another. The share of
+/// clients that give up must be higher by more than `LOSES_SHARE` (3 percentage points). The share
+/// is measured over about the last `LOSES_SAMPLE` requests.
 const LOSES_SHARE: f64 = 0.03;
 const LOSES_SAMPLE: f64 = 128.0;
 
-/// If clients wait at least this many seconds for a response before giving up, their requests may
-/// be long polls, which are slow by design.
+/// The client timeout, in seconds, at or above which requests may be long polls. Long polls are
+/// slow by design, so their latency does not indicate a queue.
 const LONG_POLL: f64 = 8.0;
 
 /// The time that a backend needs after a stall before its throughput can be measured again, as a
 /// multiple of its baseline latency.
 const RECOVERY: f64 = 4.0;
 
-/// After a region has had a queue, it counts as too busy to take over another region's traffic for
-/// this long.
+/// How long a region counts as too busy to take over another region's traffic after it last had a
+/// queue.
 const FULL_FOR: Duration = Duration::from_secs(30);
 
 /// The measured state of one backend's queue. Times are in seconds, and rates are in requests per
@@ -76,18 +76,19 @@ pub struct QueueState {
     /// The latency of the backend's fastest recent responses, or the time since its last response
     /// if that is longer.
     pub delay: f64,
-    /// How many seconds the backend's fastest recent responses lie above its normal latency range.
-    /// A clear excess marks the backend as slow.
+    /// The number of seconds by which the backend's fastest recent responses are slower than its
+    /// normal latency range. A clear excess marks the backend as slow.
     pub excess: f64,
     /// How many seconds clients wait for a response before two thirds of them have given up, or
     /// `None` if that has not been observed.
     pub patience: Option<f64>,
     /// Whether more requests per second are destined for the backend than is normal for it.
     pub is_in_demand: bool,
-    /// Whether demand is above its baseline while throughput has held up, so that any queue is
-    /// caused by load.
+    /// Whether any queue at the backend is caused by high load. This is true if demand is above
+    /// normal and throughput has not dropped.
     pub is_crowded: bool,
-    /// Whether demand has been above its baseline at any time since the backend became slow.
+    /// Whether the backend's slowness may be caused by load. This is true if demand has been above
+    /// normal at any time after the backend became slow.
     pub(crate) is_slow_by_demand: bool,
     /// Whether the backend has no spare capacity: requests are queueing at the backend or at
     /// agents, or more requests are in flight than is normal at the current request rate.
@@ -98,13 +99,14 @@ pub struct QueueState {
     /// The mean time that a request stays in flight while there is no queue, whether or not it gets
     /// a response. Computed as requests in flight divided by the request rate, or 0 if unknown.
     pub stay: f64,
-    /// The age, in seconds, of the newest request that has been pending for much longer than this
-    /// backend's errors take to arrive. Such a request shows that the backend is accepting work
-    /// instead of failing at once. `None` if there is no such request.
+    /// Evidence that the backend is accepting work instead of failing at once. The evidence is a
+    /// request that has been pending for much longer than the backend's errors take to arrive.
+    /// Holds the age in seconds of the newest such request, or `None` if there is no such request.
     pub(crate) outlasts_failures: Option<f64>,
     /// The requests per second that the backend serves while there is no queue.
     usual_rate: f64,
-    /// The highest `latency` since the backend last responded at its baseline speed.
+    /// The backend's peak `latency` during its current slow period, in seconds. Another region must
+    /// be clearly faster than this to take over the traffic.
     worst: f64,
     /// The share of requests that ended without a response. Unlike `leaving`, this covers more
     /// requests and includes clients that gave up early.
@@ -116,8 +118,8 @@ pub struct QueueState {
     /// Whether a traffic spike slowed the backend before clients began to give up. If so, the extra
     /// demand is real and not just retries by those clients.
     began_with_crowd: bool,
-    /// The time since the last traffic spike, that is, since demand was last above twice its
-    /// baseline.
+    /// The time that has passed since the last traffic spike. A spike is demand above twice the
+    /// backend's normal request rate.
     since_surge: Option<Duration>,
     /// Whether the backend is returning responses. If true, `delay` is the latency of actual
     /// responses. If false, `delay` is the time since the last response.
@@ -135,7 +137,8 @@ impl QueueState {
         self.patience.is_some_and(|patience| patience < LONG_POLL)
     }
 
-    /// Returns whether demand is more than twice its baseline, by more than chance can explain.
+    /// Returns whether the backend is in a traffic spike. Demand must be more than twice the normal
+    /// request rate, and the rise must be too large to be chance.
     pub(crate) fn is_surging(&self) -> bool {
         self.is_in_demand && self.wanted > 2.0 * self.usual_rate
     }
@@ -147,8 +150,8 @@ impl QueueState {
             .is_some_and(|since| since.as_secs_f64() < self.latency)
     }
 
-    /// Returns the backend's normal request rate divided by the current demand, capped at 1.
-    /// Returns `None` unless a traffic spike occurred less than `within` ago.
+    /// Returns the share of the current demand that equals the backend's normal request rate,
+    /// capped at 1. Returns `None` unless a traffic spike occurred less than `within` ago.
     pub(crate) fn usual_share(&self, within: Duration) -> Option<f64> {
         let has_surged = self.since_surge.is_some_and(|since| since < within);
         has_surged.then(|| (self.usual_rate / self.wanted).min(1.0))
@@ -162,8 +165,9 @@ impl QueueState {
         }
     }
 
-    /// Returns the seconds after a stall during which the backend's capacity is still unknown.
-    /// Returns 0 if a traffic spike has already shown that the backend cannot serve all demand.
+    /// Returns how many seconds it takes to measure the backend's capacity again after the backend
+    /// has stalled. Returns 0 if a traffic spike has already shown that the backend cannot serve
+    /// all demand.
     pub fn recovery(&self) -> f64 {
         match self.began_with_crowd {
             true => 0.0,
@@ -180,7 +184,7 @@ impl QueueState {
     }
 
     /// Returns whether a clearly larger share of clients gives up at this backend than at the
-    /// backend `other`, for example because this backend's region is too far away for clients with
+    /// backend `other`. This can happen if this backend's region is too far away for clients with
     /// short timeouts.
     pub fn loses_callers_of(&self, other: &Self) -> bool {
         self.lost > other.lost + LOSES_SHARE
@@ -242,7 +246,8 @@ impl QueueState {
 pub struct Elsewhere {
     /// The spare capacity of the other regions in requests per second, or 0 if there is none.
     pub room: f64,
-    /// The latency above baseline in the best of the other regions, in seconds.
+    /// The lowest extra latency among the service's other regions, in seconds. Extra latency is the
+    /// amount above a region's normal latency.
     pub excess: f64,
     /// The time after which clients give up, in seconds, as measured in the other regions.
     pub patience: Option<f64>,

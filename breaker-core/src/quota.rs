@@ -21,15 +21,16 @@ pub const ALONE: f64 = 0.75;
 /// The demand for a quota from one agent, or from all agents of one replica.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Claim {
-    /// The number of agents whose demand this claim covers. Part of each quota is split evenly per
-    /// agent, and a claim with 0 agents gets none of that part.
+    /// The number of agents whose demand this claim adds up. Part of each quota is split evenly per
+    /// agent, so a claim with 0 agents gets none of that part.
     pub agents: u32,
     /// The demand in requests per second. Must not be negative.
     pub wanted: f64,
 }
 
 impl Claim {
-    /// Creates the claim of a single agent that wants `wanted` requests per second.
+    /// Creates a single agent's claim to part of a quota. `wanted` is the agent's demand in
+    /// requests per second.
     pub const fn of_agent(wanted: f64) -> Self {
         Self { agents: 1, wanted }
     }
@@ -55,8 +56,8 @@ pub fn split(rate: f64, reserved: f64, claims: &[Claim]) -> Vec<f64> {
     claims.iter().map(part).collect()
 }
 
-/// Returns the rate that each of `agents` may use without a control plane. Together they use
-/// [`ALONE`] of the quota.
+/// Returns the requests per second that one agent may use while it cannot reach the control plane.
+/// The share [`ALONE`] of the quota's `rate` is divided equally among the `agents`.
 pub fn alone(rate: f64, agents: u32) -> f64 {
     ALONE * rate / f64::from(agents.max(1))
 }

@@ -28,12 +28,12 @@ const SERVES_FOR: Duration = Duration::from_secs(10);
 pub enum Sign {
     /// The backend's breaker is open for the whole fleet.
     Down,
-    /// The backend's latest requests failed but its breaker is closed, possibly because there is no
-    /// other region.
+    /// The backend's latest requests failed, but its breaker is still closed, for example because
+    /// no other region could take the traffic.
     Failing,
     /// The backend served its latest request.
     Serving,
-    /// The backend has had too few recent requests to tell.
+    /// The backend has had too few recent requests to show whether it is healthy.
     Unknown,
 }
 

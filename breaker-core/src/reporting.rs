@@ -15,10 +15,12 @@ use crate::{
     window::{Counts, SLOT},
 };
 
-/// The interval between reports in steady state, unless the control plane sets another.
+/// The default interval between an agent's reports to the control plane in steady state. The
+/// control plane can set a different interval.
 pub const CALM: Duration = Duration::from_secs(1);
 
-/// The interval between reports during a fault, unless the control plane sets another.
+/// The default interval between an agent's reports to the control plane during a fault. The control
+/// plane can set a different interval.
 pub const HOT: Duration = Duration::from_millis(100);
 
 /// An agent drops request counts that it has not reported after this long, because the control
@@ -39,13 +41,15 @@ const EMPTY_EVERY: Duration = Duration::from_millis(100);
 /// The minimum time between two immediate failure reports.
 const MIN_GAP: Duration = SLOT;
 
-/// The sustained rate of immediate failure reports, per second.
+/// The maximum number of immediate failure reports that an agent sends per second, averaged over
+/// time.
 const URGENT_RATE: f64 = 10.0;
 
-/// The maximum burst of immediate failure reports.
+/// The maximum number of immediate failure reports that an agent may send in one burst.
 const URGENT_BURST: f64 = 5.0;
 
-/// The reporting schedule for one backend or service.
+/// Decides when an agent next reports one backend's or service's request outcomes to the control
+/// plane.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Rhythm {
     urgent: bool,
@@ -55,7 +59,8 @@ pub struct Rhythm {
 }
 
 impl Rhythm {
-    /// Records a failure, which is reported immediately and switches to the faster reporting rate.
+    /// Records a failed request. The agent then reports to the control plane immediately, and
+    /// switches to its faster reporting rate.
     pub fn failed(&mut self, now: Timestamp) {
         self.hurry();
         self.heat(now);
@@ -86,7 +91,8 @@ impl Rhythm {
         self.urgent = true;
     }
 
-    /// Returns whether an immediate report is pending.
+    /// Returns whether the agent must report to the control plane now, without waiting for the
+    /// regular interval.
     pub fn is_urgent(&self) -> bool {
         self.urgent
     }
@@ -135,8 +141,9 @@ impl Rhythm {
         }
     }
 
-    /// Returns when a report must be sent even if it is empty, no earlier than `from`. Returns
-    /// `None` unless the control plane has recently asked for immediate reports.
+    /// Returns when the agent must send a report even if it has had no traffic. The time is no
+    /// earlier than `from`. Returns `None` unless the control plane has recently asked for
+    /// immediate reports.
     #[inline]
     pub fn empty_due_at(&self, from: Timestamp) -> Option<Timestamp> {
         let due = from.max(self.sent + EMPTY_EVERY);
@@ -186,8 +193,8 @@ impl CalmRound {
     }
 }
 
-/// Decides which outcomes of a backend are reported immediately: failures, overload responses, and
-/// more slow calls than chance explains.
+/// Decides whether an agent reports a backend's request outcomes immediately. Failures and overload
+/// responses are always urgent. Slow calls are urgent only if they are too frequent to be chance.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Urgency {
     /// Decaying counts of recent requests (`requests`) and of the slow calls among them (`slow`).
@@ -231,7 +238,8 @@ impl Default for Pace {
 }
 
 impl Pace {
-    /// Returns whether an immediate report may be sent now, and takes a token if so.
+    /// Returns whether the rate limit allows an immediate failure report now. If so, counts the
+    /// report against the limit.
     pub fn allow(&mut self, now: Timestamp) -> bool {
         let earned = now.since(self.filled).as_secs_f64() * URGENT_RATE;
         self.tokens = (self.tokens + earned).min(URGENT_BURST);

@@ -63,7 +63,8 @@ pub fn wait_after_refusal(asked: Option<Duration>, dice: f64) -> Duration {
 }
 
 /// Returns how recently an agent must have heard from the control plane to skip a heartbeat.
-/// `named` is the value from the `Welcome` message, or zero if there is none.
+/// `named` is the period that the control plane set in its `Welcome` message, or zero if it set no
+/// period.
 pub fn heard_within(named: Duration) -> Duration {
     named.max(HEARD_LATELY)
 }

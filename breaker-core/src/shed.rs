@@ -12,7 +12,8 @@ use std::ops::{Add, AddAssign, Index, IndexMut};
 pub enum Priority {
     /// The highest priority, shed last. For example, payments.
     Critical,
-    /// The second-highest priority. These requests are shed only after all NORMAL and LOW requests.
+    /// The second-highest priority. These requests are shed only after all NORMAL and LOW requests
+    /// have been shed.
     High,
     /// The default priority.
     #[default]
@@ -127,8 +128,8 @@ impl Mix {
         before + self.0[priority] * place
     }
 
-    /// Returns the share of this priority's requests that are admitted, given that `admission` is
-    /// the admitted share of all requests.
+    /// Returns the share of the requests with this `priority` that are admitted when load is shed.
+    /// `admission` is the admitted share across all priorities.
     pub fn admitted(&self, priority: Priority, admission: f64) -> f64 {
         if admission >= 1.0 {
             return 1.0;
@@ -137,8 +138,8 @@ impl Mix {
         let share = self.0[priority];
         match share > 0.0 {
             true => ((admission - before) / share).clamp(0.0, 1.0),
-            // This priority has had no requests so far, so admit all of its requests if the higher
-            // priorities leave any room, and none if they do not.
+            // No requests of this priority have been seen so far. Admit the priority fully if the
+            // higher priorities do not use up the admitted share, and reject it fully if they do.
             false => f64::from(u8::from(before < admission)),
         }
     }
@@ -156,7 +157,8 @@ impl ShedKey {
         Self(fnv1a(value))
     }
 
-    /// Returns the hash, which is displayed instead of the key's value.
+    /// Returns the shed key's hash, which is displayed instead of the original value (such as a
+    /// user ID).
     pub const fn bits(self) -> u64 {
         self.0
     }
@@ -169,7 +171,8 @@ impl ShedKey {
     /// request does not affect whether the request is throttled.
     pub fn place(self, salt: Self, hour: u64) -> f64 {
         let mixed = finish(self.0 ^ finish(salt.0 ^ finish(hour)));
-        // Use the top 53 bits, which is the precision of an `f64`.
+        // Convert the hash to a number in [0, 1). Use only its top 53 bits, because that is the
+        // precision of an `f64`.
         (mixed >> 11) as f64 / (1_u64 << 53) as f64
     }
 }

@@ -1,8 +1,8 @@
 //! Divides a fleet-wide concurrency limit or quota among agents by max-min fairness.
 
-/// Divides `total` concurrency slots among agents by max-min fairness. Agents that want few slots
-/// get all of them, and the others share the rest equally. For example, 10 slots for demands of 2,
-/// 9 and 9 give 2, 4 and 4.
+/// Divides `total` concurrency slots among agents by max-min fairness. Agents with a small demand
+/// get as many slots as they want, and the other agents share the rest equally. For example, 10
+/// slots for demands of 2, 9 and 9 give 2, 4 and 4.
 ///
 /// Slots that nobody wants are spread evenly, so that an idle agent has one for its first request.
 /// Any remainder from rounding goes to the first agents in the list.

@@ -17,8 +17,8 @@ use crate::{
 /// Each is the time constant of a set of exponentially decaying counts.
 const SCALES: [f64; 4] = [1.0, 10.0, 100.0, 1000.0];
 
-/// An agent that handles at least this share of a split target's requests can trigger a rollback
-/// without confirmation from other agents.
+/// Rolling back a traffic split normally needs evidence from several agents. One agent is enough if
+/// it handles at least this share of the new version's requests.
 const ONLY_WITNESS: f64 = 0.75;
 
 /// The users of a traffic split's new version are hashed into this many groups. The group with the
@@ -26,7 +26,8 @@ const ONLY_WITNESS: f64 = 0.75;
 /// rollback.
 pub const USER_GROUPS: usize = 16;
 
-/// The latency above which a request counts as slow until a median latency is known.
+/// The initial latency threshold above which a traffic split counts a request as slow. It applies
+/// only until the service's median latency has been measured.
 const SLOW_FROM_AT_FIRST: Duration = Duration::from_secs(1);
 
 /// The request outcomes of one side of a traffic split: either the original service or the new
@@ -86,8 +87,8 @@ impl Comparison {
         self.plus(other, 1.0, now)
     }
 
-    /// Returns the outcomes of about the last 100 s, for the original service and for the split
-    /// target.
+    /// Returns the request outcomes of about the last 100 s: first the original service's, then
+    /// those of the traffic split's new version.
     pub fn recent(&self) -> [Outcomes; 2] {
         self.scales[2]
     }
@@ -134,8 +135,9 @@ impl Comparison {
     }
 
     /// Returns the reason to roll back a traffic split's new version, like
-    /// [`verdict`](Self::verdict). The problem must also show without `users`, the outcomes of [the
-    /// worst group of users](UserGroups::worst), so that one user cannot cause a rollback.
+    /// [`verdict`](Self::verdict). `users` holds the outcomes of [the worst group of
+    /// users](UserGroups::worst). The problem must still be evident after subtracting these
+    /// outcomes, so that one user cannot cause a rollback.
     pub fn verdict_without(&self, users: &Self, worst: &Self, now: Timestamp) -> Option<Verdict> {
         let [all, others, other_users] =
             [&Self::default(), worst, users].map(|part| self.plus(part, -1.0, now).scales);
@@ -175,7 +177,8 @@ impl Comparison {
 pub struct UserGroups(Box<[Comparison; USER_GROUPS]>);
 
 impl UserGroups {
-    /// Adds new outcomes, one entry per user group.
+    /// Adds new request outcomes of a traffic split's new version. `new` has one entry for each
+    /// group into which users are hashed.
     pub fn add(&mut self, new: impl IntoIterator<Item = Outcomes>, now: Timestamp) {
         let none = Outcomes::default();
         for (group, new) in self.0.iter_mut().zip(new).filter(|(_, new)| *new != none) {
@@ -236,8 +239,8 @@ impl Witnesses {
         self.all
     }
 
-    /// Returns the outcomes of the agent that sees the most failed or slow requests at the split
-    /// target.
+    /// Returns the request outcomes of the worst agent: the one that sees the most failed or slow
+    /// requests at a traffic split's new version.
     pub fn worst(&self) -> Comparison {
         let worst = self.worst.as_ref().and_then(|agent| self.agents.get(agent));
         worst.copied().unwrap_or_default()

@@ -1,5 +1,5 @@
-//! The committed traffic steering state of one service: its failover plan, drains and drill, and
-//! the inputs that change them.
+//! The stored state that decides which regions get one service's traffic, and the inputs that
+//! change this state. It consists of the failover plan, the drained regions and the failure drill.
 //!
 //! In failover mode `manual`, each group of POPs may use only the regions that the active plan
 //! gives it. A plan that needs another region waits for an operator's approval, even if it only
@@ -28,7 +28,8 @@ use crate::{
     time::Timestamp,
 };
 
-/// The committed failover plan, drains and drill of one service.
+/// The stored state that decides which regions get one service's traffic: the failover plan, the
+/// drained regions and the failure drill.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Steering {
     /// The version of this steering state. Its revision increases with every committed change.
@@ -43,9 +44,9 @@ pub struct Steering {
     /// The service's running failure drill, or its most recent drill if none is running.
     pub drill: Option<Drill>,
     /// Each priority's share of the service's total demand. An agent uses these shares to shed load
-    /// if the failover plan has no entry for its order of regions.
+    /// if the failover plan does not cover the agent's list of preferred regions.
     pub mix: Mix,
-    /// The learned capacity of each region, in requests per second.
+    /// The requests per second that each region can serve, as learned from its traffic.
     pub learned: BTreeMap<RegionName, f64>,
 }
 
@@ -91,7 +92,8 @@ pub struct Drill {
     pub reason: String,
     /// The time at which the drill started.
     pub started: Timestamp,
-    /// The scheduled end of a running drill, or the actual end of a finished one.
+    /// The time at which a running drill is scheduled to end, or at which a finished drill actually
+    /// ended.
     pub ends: Timestamp,
     /// What the drill has measured so far, such as the time to fail over and the number of failed
     /// requests.
@@ -117,7 +119,8 @@ pub struct Guard {
     pub min_success_rate: f64,
     /// The drill is aborted if the service's p99 latency exceeds this value. `None` means no limit.
     pub max_latency_p99: Option<Duration>,
-    /// The time after the drill starts during which failures are expected and do not abort it.
+    /// The grace period at the start of a drill. Failures are expected during this period and do
+    /// not abort the drill.
     pub grace: Duration,
 }
 
@@ -169,10 +172,11 @@ pub struct DrillReport {
 pub struct SteeringSettings {
     /// Whether failover plans take effect automatically or need an operator's approval.
     pub mode: FailoverMode,
-    /// The share of a region's capacity up to which the region accepts failover traffic from other
-    /// regions, in (0, 1].
+    /// Limits the failover traffic that a region accepts from other regions. The region accepts it
+    /// until the load reaches this share of its capacity, in (0, 1].
     pub target_utilization: f64,
-    /// The share of the demand that fails back to its preferred region each second, in (0, 1].
+    /// The speed at which traffic returns to its preferred region after a failover, as a share of
+    /// the demand per second, in (0, 1].
     pub failback_per_second: f64,
 }
 
@@ -209,7 +213,8 @@ pub enum SteeringInput<'a> {
     /// An operator starts a failure drill. The drill's `report` must still be empty. This input is
     /// ignored while another drill is running.
     StartDrill(Box<Drill>),
-    /// Ends the running drill with the given state and final observation.
+    /// Ends the running failure drill. The fields are the drill's final state and the last
+    /// measurement of the service's traffic.
     EndDrill(DrillState, &'a DrillObservation),
 }
 
@@ -219,9 +224,9 @@ pub struct Observed {
     /// The state of every region of the service. The entries hold only configured capacities:
     /// learned capacities and drains are filled in later from the stored steering state.
     pub regions: BTreeMap<RegionName, RegionInput>,
-    /// The demand, in requests per second, for each order of region preference that connected
-    /// agents use. An order is listed even if it has no demand, so that a failover plan exists
-    /// before its first request.
+    /// The demand in requests per second, grouped by the connected agents' lists of preferred
+    /// regions. A list is included even if it has no demand, so that a failover plan exists before
+    /// the first request arrives.
     pub demand: BTreeMap<RegionOrder, ByPriority>,
     /// The learned capacity of each region in requests per second, where known.
     pub learned: BTreeMap<RegionName, f64>,
@@ -236,7 +241,8 @@ pub struct Observed {
 /// A service's traffic while a drill runs.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct DrillObservation {
-    /// Whether the drilled backend's breaker blocks all requests at the POPs where the drill runs.
+    /// Whether the breaker of the backend that the drill targets blocks all requests, at the POPs
+    /// where the drill runs.
     pub open: bool,
     /// The outcomes that clients saw in the last second.
     pub recent: Callers,
@@ -246,7 +252,8 @@ pub struct DrillObservation {
     pub latency_p99: Option<Duration>,
     /// The requests per second in each region, measured over one second.
     pub rates: BTreeMap<RegionName, f64>,
-    /// The start of the second over which `rates` was measured. `None` means just now.
+    /// The start of the one-second period over which `rates` was measured. If `None`, the current
+    /// time is used.
     pub rates_since: Option<Timestamp>,
 }
 
@@ -267,7 +274,7 @@ impl Callers {
         self.succeeded + self.failed + self.refused
     }
 
-    /// Share of requests that succeeded; `None` without requests.
+    /// Returns the share of requests that succeeded, or `None` if there were no requests.
     pub fn success_rate(&self) -> Option<f64> {
         let requests = self.requests();
         (requests > 0.0).then(|| self.succeeded / requests)
@@ -299,7 +306,8 @@ pub enum Steered {
     ShedEnded,
     /// A region was drained.
     DrainSet(RegionName, Drain),
-    /// A drain ended. The flag is true if it expired, and false if an operator ended it.
+    /// A region's drain ended. The flag is true if the drain expired, and false if an operator
+    /// ended the drain.
     DrainEnded(RegionName, Drain, bool),
     /// A drill started.
     DrillStarted(Box<Drill>),
@@ -307,7 +315,7 @@ pub enum Steered {
     DrillEnded(Box<Drill>),
 }
 
-/// The result of applying one input to a service's steering state.
+/// The result of applying one input to a service's failover plan, drains and drill.
 #[derive(Debug, Clone, PartialEq)]
 pub struct SteeringStep {
     /// The new state to commit, with its revision incremented. `None` if nothing changed that

@@ -125,8 +125,8 @@ impl Opening {
             .saturating_mul(doubled)
             .min(policy.max_open_duration);
         let spread = 0.8 + 0.4 * self.jitter.clamp(0.0, 1.0);
-        // Ignore `Retry-After` if no other region can serve, because it is only a guess and would
-        // keep clients waiting.
+        // If no other region can serve, do not keep the breaker open for the backend's
+        // `Retry-After`. That header is only a guess, and following it would keep clients waiting.
         let asked = self.retry_after.filter(|_| !policy.is_alone);
         let asked = asked.unwrap_or_default().min(MAX_RETRY_AFTER);
         base.mul_f64(spread).max(asked)

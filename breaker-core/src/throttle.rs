@@ -33,8 +33,8 @@ pub struct Throttle {
     pub since: Timestamp,
     /// The time at which `admission` last changed, used to space out changes.
     pub changed: Timestamp,
-    /// The value of `admission` that the last throttle event announced. A new event is recorded
-    /// only when `admission` differs enough from this value.
+    /// The value of `admission` in the most recent event that was recorded about this throttle. A
+    /// new event is recorded only when `admission` differs enough from this value.
     pub told: f64,
 }
 
@@ -51,9 +51,9 @@ const ALL_TAKEN: Duration = Duration::from_millis(1600);
 /// accepts less than a tenth of its requests has its breaker opened instead.
 pub const FLOOR: f64 = 0.05;
 
-/// The smallest change in the throttle's admitted share that is committed. Below a share of 20 %,
-/// the smallest change is a twentieth of the share instead. Smaller changes are skipped because
-/// each commit is sent to every agent.
+/// The smallest change in the throttle's admitted share that is stored. Smaller changes are skipped
+/// because each stored change is sent to every agent. While less than 20 % of the demand is
+/// admitted, the threshold is a twentieth of the admitted share instead.
 const STEP: f64 = 0.01;
 
 /// The minimum time between two throttle changes.
@@ -67,8 +67,8 @@ const EVENT_STEP: f64 = 0.2;
 /// milliseconds, and report ten times per second.
 const LAG: Duration = Duration::from_millis(200);
 
-/// The shortest period over which load is measured. The period is extended while it contains fewer
-/// than [`VOLUME`] requests.
+/// The shortest period over which a backend's load is measured for the throttle. The period is
+/// extended until it contains [`VOLUME`] requests.
 pub(crate) const SHORTEST: Duration = Duration::from_secs(1);
 
 /// The number of requests needed to measure the share that a backend accepts with a precision of
@@ -79,8 +79,8 @@ const VOLUME: u64 = 100;
 /// throttle.
 pub const LONGEST: Duration = Duration::from_secs(10);
 
-/// The minimum number of overload responses before the throttle acts, since every backend restart
-/// causes a few.
+/// A backend is throttled only after at least this many overload responses, because every backend
+/// restart causes a few.
 const MIN_OVERLOADS: u64 = 5;
 
 /// The demand for a backend and how much of it the backend accepted, summed over all agents. The
@@ -95,7 +95,8 @@ pub struct Load {
     /// the recovery ramp or an agent's own limit. Requests rejected for other reasons are excluded,
     /// because they say nothing about the backend's capacity.
     pub wanted: u64,
-    /// The number of `wanted` requests that the throttle and the ramp let through.
+    /// The number of requests, out of `wanted`, that the throttle and the recovery ramp let
+    /// through.
     pub tried: u64,
     /// The number of `tried` requests that ended with anything other than an overload response.
     pub accepted: u64,
@@ -170,7 +171,8 @@ impl Load {
         self.tried.saturating_sub(self.accepted)
     }
 
-    /// Returns the share of the tried requests that were rejected as overload.
+    /// Returns the share of requests that were rejected as overload, out of those that the throttle
+    /// and the recovery ramp let through.
     pub(crate) fn refused(&self) -> f64 {
         share(self.overloads(), self.tried)
     }
@@ -180,9 +182,9 @@ impl Load {
         MARGIN * share(self.accepted, self.wanted)
     }
 
-    /// Returns whether the backend rejects more requests than expected. The throttle deliberately
-    /// sends 10 % more than the backend accepts to detect spare capacity, so that many rejections
-    /// are normal.
+    /// Returns whether the backend rejects more requests than expected. Some rejections are normal,
+    /// because the throttle deliberately sends 10 % more than the backend accepts in order to
+    /// detect spare capacity.
     fn is_overloaded(&self) -> bool {
         self.overloads() >= MIN_OVERLOADS && MARGIN * (self.accepted as f64) < self.tried as f64
     }
@@ -225,7 +227,8 @@ pub(crate) fn next(held: Option<Throttle>, load: &Load, now: Timestamp) -> Optio
     }
 }
 
-/// Returns a throttle that admits the given share, or `None` if the share is 1 or more.
+/// Returns a throttle that admits the share `admission` of the demand. Returns `None` if that share
+/// is 1 or more, because no throttle is then needed.
 pub(crate) fn set(held: Option<Throttle>, admission: f64, now: Timestamp) -> Option<Throttle> {
     if admission >= 1.0 {
         return None;
@@ -269,8 +272,8 @@ fn admission_after(held: Option<Throttle>, load: &Load, now: Timestamp) -> f64 {
     };
     match target >= admission || load.is_overloaded() {
         true => target.clamp(FLOOR.min(admission), 1.0),
-        // The target share is lower although the backend is not overloaded, so the drop in traffic
-        // has another cause. Keep the currently admitted share.
+        // Do not tighten the throttle. The computed share is lower than the current one, but the
+        // backend is not overloaded, so the drop in accepted requests has another cause.
         false => admission,
     }
 }

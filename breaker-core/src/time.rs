@@ -1,5 +1,5 @@
-//! Points in time as plain numbers, so that tests start at zero and records can
-//! be stored.
+//! Represents points in time as plain numbers, so that tests can start their clock at zero and
+//! timestamps can be stored.
 
 use std::{
     fmt,

@@ -10,8 +10,8 @@ use crate::{
     time::Timestamp,
 };
 
-/// The maximum number of trial requests that may be outstanding at once for one backend, whatever
-/// its policy allows.
+/// A hard cap on the trial requests that may be outstanding at once for one backend. It applies
+/// even if the breaker policy allows more.
 const MOST_TRIALS: u32 = 100;
 
 impl Breaker {
@@ -54,9 +54,9 @@ impl Circuit {
         self.leases().iter().filter(|l| l.expires > now).count()
     }
 
-    /// Returns whether this HALF_OPEN breaker needs another trial request. The outstanding trials
-    /// never outnumber the successes still needed, so that no trial is left in flight when the
-    /// breaker closes.
+    /// Returns whether this HALF_OPEN breaker needs another trial request. A trial is needed only
+    /// while fewer trials are outstanding than the breaker needs successes to close. As a result,
+    /// no trial is still in flight when the breaker closes.
     fn has_room(&self, policy: &BreakerPolicy, now: Timestamp) -> bool {
         match self {
             Self::HalfOpen { successes, .. } => {
@@ -84,9 +84,9 @@ pub struct TrialCandidate {
 /// Picks the agent for the next trial request, or returns `None` if no agent has requests for the
 /// backend. The preferences are, in order:
 ///
-/// 1. Agents with no failed trial since the breaker opened, or else the one whose trial failed
+/// 1. Agents with no failed trial since the breaker opened, or else the agent whose trial failed
 ///    longest ago.
-/// 2. POPs, and then agents, that have not had a trial since the circuit became HALF_OPEN.
+/// 2. POPs, and then agents, that have not had a trial since the breaker became HALF_OPEN.
 /// 3. Agents with more idempotent requests.
 pub fn choose_trial<'a>(
     breaker: &Breaker,

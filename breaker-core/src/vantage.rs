@@ -24,8 +24,8 @@ use crate::{
     window::{Counts, FINE, Window, reach},
 };
 
-/// To tell whether a backend still serves requests, reports are needed from only one in this many
-/// of the agents that have seen no failures.
+/// The sample of agents that must report before the control plane can tell whether a backend still
+/// serves requests. Of the agents that have seen no failures, one in this many must have reported.
 pub(crate) const HEARD_SHARE: usize = 4;
 
 /// If only one agent in each POP has seen failures, more POPs than the normal quorum are needed to
@@ -43,15 +43,16 @@ pub struct Verdict {
     pub fleet: bool,
     /// The POPs for which the backend is failing, if it is not failing for the whole fleet.
     pub pops: Vec<PopId>,
-    /// Whether the backend appears to be failing fleet-wide, but too few agents are reporting to
-    /// act on that.
+    /// Whether the backend appears to be failing fleet-wide, but too few agents are reporting for
+    /// the breaker to be opened.
     pub thin: bool,
     /// The fleet's request outcomes in the last second, without agents whose failures no other
     /// agent confirms. They show whether the backend is healthy while its breaker closes or its
     /// traffic ramps up.
     pub recent: Counts,
-    /// The fleet's outcomes over the whole evidence period, excluding agents with unconfirmed
-    /// failures. Used to decide when to clear the trip count.
+    /// The fleet's request outcomes over the whole period that the verdict covers. Agents whose
+    /// failures no other agent confirms are excluded. These counts decide when the breaker's trip
+    /// count is cleared.
     pub seen: Counts,
 }
 
@@ -67,7 +68,8 @@ pub fn judge(
     judge_with(view, policy, since, now, Known::default())
 }
 
-/// Facts about the agents that supplement their reported outcomes.
+/// Additional facts about the agents that are used, together with their reported request outcomes,
+/// to decide whether a backend is failing.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Known {
     /// If set, every agent is assumed to have reported its outcomes up to this time, even if its
@@ -88,8 +90,9 @@ pub(crate) fn judge_with(
 ) -> Verdict {
     let since = oldest_evidence(view, policy, since, now);
     let mut rules = Rule::all(policy, view.baseline);
-    // Skip the rules that have no failed or slow request, since they cannot open the breaker.
-    // Always keep the first rule, so that there is a verdict to return.
+    // Skip each rule for opening the breaker (failures, overload, slow calls) that no request has
+    // matched, because such a rule cannot trigger. Always keep the first rule, so that there is a
+    // verdict to return.
     let has_bad = |rule: &Rule| {
         view.pops
             .iter()
@@ -126,9 +129,9 @@ fn oldest_evidence(
     }
 }
 
-/// Returns whether the control plane should ask agents for immediate reports. It should if the
-/// breaker would open fleet-wide unless agents still have successes to report. This applies only to
-/// overload responses, and only while the throttle is enabled.
+/// Returns whether the control plane should ask agents for immediate reports. It should ask if the
+/// outcomes so far would open the breaker fleet-wide, but unreported successes could still change
+/// that. This applies only to overload responses, and only while the throttle is enabled.
 pub fn awaits_reports(
     view: &FleetView,
     policy: &BreakerPolicy,
@@ -235,8 +238,8 @@ fn judge_by(
     }
     let mut pops: Vec<PopEvidence> = judged.into_iter().map(|p| p.evidence).collect();
     let lone = |pop: &PopId| active.iter().any(|p| p.pop == *pop && p.has_lone_witness());
-    // When requests fail at every POP, one POP briefly looks worst by chance. Do not open the
-    // breaker for that POP alone right away.
+    // When requests fail at every POP, one POP may briefly look worst by chance. While the failures
+    // are that new, do not open the breaker for a single POP.
     let fails_everywhere = active.len() > 1 && votes >= needed && !convicted;
     let is_early =
         |p: &PopEvidence| fails_everywhere && unreported::is_recent(p.score.onset, &active, now);
@@ -364,7 +367,7 @@ fn lone_suspect(rule: &Rule, pop: &PopView, since: Timestamp) -> Option<Suspect>
 struct PopJudged<'a> {
     evidence: PopEvidence,
     suspect: Option<Suspect>,
-    /// The POP's outcomes, excluding those of an agent with unconfirmed failures.
+    /// The POP's request outcomes, leaving out any agent whose failures no other agent confirms.
     trusted: Cow<'a, Window>,
     /// `total` holds all of the POP's request outcomes. `worst` holds those of the agent with the
     /// worst results, which is left out when the POP is scored.
@@ -416,8 +419,8 @@ impl<'a> PopJudged<'a> {
         }
     }
 
-    /// Returns the POP's outcomes without those of its worst agent. The result is empty if that is
-    /// its only agent.
+    /// Returns the POP's request outcomes without those of its worst agent. The result is empty if
+    /// the POP has no other agent.
     fn without_worst(&self) -> Window {
         let worst = self.worst.map(|worst| self.total.without(worst));
         worst.unwrap_or_default()
@@ -440,8 +443,9 @@ fn coverage(view: &FleetView) -> f64 {
     }
 }
 
-/// Returns the weakest of the given scores. Each was computed without one POP, so the result is the
-/// evidence that remains without the POP that sees the most failures.
+/// Returns the score with the weakest evidence that a backend is failing. Each of the `scores`
+/// leaves out a different POP, so the result shows how strong the evidence is without the worst
+/// POP.
 fn weakest(scores: impl Iterator<Item = Score>) -> Score {
     scores.min_by(Score::cmp_strength).unwrap_or_default()
 }

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use crate::time::Timestamp;
 
-/// The number of buckets in a wait-time histogram for each doubling of the wait. Waits are thus
-/// recorded with a precision of one eighth.
+/// The resolution of a histogram of request wait times. Each doubling of the wait time is divided
+/// into this many buckets, which gives a precision of one eighth.
 const PER_OCTAVE: u32 = 8;
 
-/// The first bucket of a wait-time histogram holds all waits below 2 to this power, in milliseconds
-/// (16 ms).
+/// The upper bound of a wait-time histogram's first bucket, as a power of two in milliseconds. That
+/// bucket holds all waits below 2^4 = 16 ms.
 const FIRST_OCTAVE: u32 = 4;
 
 /// The number of buckets in an [`Ages`] histogram. The last bucket starts at two minutes.
@@ -35,12 +35,12 @@ impl Ages {
         &self.0
     }
 
-    /// Adds `count` requests that waited for `waited`.
+    /// Adds `count` requests to the histogram, each with the wait time `waited`.
     pub fn add(&mut self, waited: Duration, count: u32) {
         self.add_at(bucket(waited), count);
     }
 
-    /// Adds all requests of `other`.
+    /// Adds the counts of the histogram `other` to this histogram.
     pub fn merge(&mut self, other: &Self) {
         for (at, count) in other.0.iter().enumerate().rev() {
             self.add_at(at, *count);
@@ -85,7 +85,8 @@ impl Ages {
     }
 }
 
-/// The counts and wait times of one backend's requests since the last sample.
+/// The numbers of requests to one backend, and how long they waited, since the backend's queue was
+/// last measured.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Waits {
@@ -108,9 +109,9 @@ pub struct Waits {
     pub in_flight: u64,
     /// The number of requests queued at agents for the backend.
     pub held: u64,
-    /// The longest recent wait for the backend that at least two agents have seen, or that the
-    /// backend's only agent has seen. Requiring two agents keeps one broken network path from
-    /// looking like a queue.
+    /// The longest time that a request recently waited for the backend, as confirmed by at least
+    /// two agents. The confirmation keeps one broken network path from looking like a queue. If the
+    /// backend has only one agent, that agent's measurement is used.
     pub confirmed: Duration,
 }
 

@@ -36,8 +36,8 @@ use crate::{
 const POSITIONS: u32 = 200;
 
 /// The requests per second that Envoy or HAProxy is told to route to a region whose breaker needs a
-/// trial request. The rate is low so that usually only one request gets through before the route is
-/// withdrawn, about 20 ms after that request.
+/// trial request. The route is withdrawn about 20 ms after the first request. The rate is low so
+/// that usually no second request gets through in that time.
 const TRIAL_RATE: f64 = 2.0;
 
 /// The state of one region from the perspective of an Envoy or HAProxy.
@@ -102,8 +102,8 @@ pub struct Weight {
     pub share: f64,
     /// The share of the region's requests that the proxy rejects.
     pub refused: f64,
-    /// The share of the service's requests that were meant for this region but are sent to another,
-    /// beyond what the failover plan already moves.
+    /// The share of the service's requests that is diverted from this region to other regions, in
+    /// addition to what the failover plan moves.
     pub moved: f64,
     /// The reason why the region does not admit all requests, if any.
     pub limit: Option<RefusalReason>,
@@ -120,8 +120,8 @@ pub struct Weights(Vec<Weight>);
 
 impl Weights {
     /// Computes each region's routing weight for Envoy or HAProxy. Returns `None` while the first
-    /// region gets all traffic and no region is limited, so that the proxy's own configuration
-    /// applies.
+    /// region gets all traffic and no region is limited. The proxy's own configuration applies in
+    /// that case.
     pub fn of(strategy: &Strategy, regions: &[Region], now: Timestamp) -> Option<Self> {
         let plan = match strategy {
             Strategy::Planned(bands) => Some(bands),
@@ -217,16 +217,17 @@ impl<'a> Spread<'a> {
             .is_some_and(|reason| self.regions[at].refusal_helps(reason))
     }
 
-    /// Routes `share` of the service's requests to the region at index `at`, although no region
-    /// admits them. If `is_refused` is true, the proxy is told to reject these requests.
+    /// Assigns requests that no region admits to the region at index `at`. `share` is their share
+    /// of the service's requests. If `is_refused` is true, the proxy is told to reject these
+    /// requests.
     fn leave(&mut self, at: usize, share: f64, is_refused: bool) {
         self.weights[at].share += share;
         self.weights[at].refused += if is_refused { share } else { 0.0 };
     }
 
-    /// Distributes the requests when there is no failover plan. Each region in `order` takes the
-    /// share that it admits of the requests still left. Any final remainder goes to the first
-    /// region that admits any requests.
+    /// Distributes a service's requests over the regions when there is no failover plan. Each
+    /// region in `order` takes as many of the remaining requests as its breaker admits. Requests
+    /// that are left at the end go to the first region that admits any requests.
     fn in_order(&mut self, order: &[usize]) {
         let mut left = 1.0;
         for at in order {

@@ -1,7 +1,8 @@
 //! Counts request outcomes in time slots that can be summed across agents and replicas.
 //!
-//! A window is sparse and exact. Unlike a decaying average, it yields exact integers when agents
-//! are summed, when one agent is subtracted, and when the same traffic is replayed.
+//! A window is a series of such slots, and stores only the slots that have traffic. Unlike a
+//! decaying average, it yields exact integers when agents are summed, when one agent is subtracted,
+//! and when the same traffic is replayed.
 
 mod reach;
 
@@ -54,7 +55,7 @@ pub struct Seen {
     /// The number of overdue requests: slow calls that have not completed yet.
     pub overdue: u64,
     /// The number of completed requests that had already been counted as slow (`overdue`) while
-    /// still pending. It is kept so that they are not counted twice.
+    /// still pending. This number is needed to avoid counting those requests twice.
     pub late: u64,
 }
 
@@ -176,8 +177,9 @@ impl Slot {
 /// search.
 const NEAR_END: usize = 12;
 
-/// The longest span, in time slots (one minute), over which windows are summed using an array with
-/// one entry per slot. Windows that span longer are merged one by one instead.
+/// The longest span of time slots (one minute) for which request outcomes are summed in an array
+/// with one entry per slot. For a longer span, the windows of outcomes are merged one by one
+/// instead.
 const DENSE: u64 = 3_000;
 
 impl Window {
@@ -285,7 +287,7 @@ impl Window {
         let gone = self.slots.partition_point(ended_by(expired.min(merging)));
         self.slots.drain(..gone);
         let old = self.slots.partition_point(ended_by(merging));
-        // Skip the slots that earlier calls have already merged.
+        // Skip the old time slots that earlier calls have already merged into 100 ms slots.
         let is_merged = |slot: &&Slot| slot.index.is_multiple_of(MERGED);
         let merged = self.slots.range(..old).take_while(is_merged).count();
         let mut kept = merged;
@@ -334,7 +336,8 @@ impl Window {
         })
     }
 
-    /// Returns a copy of this window in which each slot's counts are capped at those of `whole`.
+    /// Returns a copy of these request outcomes in which no count exceeds the count for the same
+    /// time slot in `whole`.
     #[must_use]
     pub fn within(&self, whole: &Self) -> Self {
         let mut theirs = whole.seen().peekable();
@@ -348,8 +351,8 @@ impl Window {
         Self { slots }
     }
 
-    /// Returns this window with `part` subtracted. `part` must be one of the windows that were
-    /// summed into this one.
+    /// Returns these request outcomes minus those of `part`, time slot by time slot. `part` must be
+    /// one of the windows that were summed into this one, such as a single agent's.
     pub fn without(&self, part: &Self) -> Self {
         let mut slots: VecDeque<_> = self
             .newest_first_without(Some(part))

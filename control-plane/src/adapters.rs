@@ -56,8 +56,8 @@ pub(crate) struct Adapters {
     messages: [[Counter; Message::ALL.len()]; KINDS.len()],
 }
 
-/// The request outcomes that are exported for Envoys and HAProxys, because alerts depend on them.
-/// Each is a value of the `fate` label in the agents' request metric.
+/// The request outcomes that are exported as metrics for Envoy and HAProxy instances. Alerts depend
+/// on these outcomes. Each is a value of the `fate` label in the agents' request metric.
 const FATES: [&str; 4] = ["succeeded", "failed", "refused", "drilled"];
 
 const KINDS: [Kind; 2] = [Kind::Envoy, Kind::HaProxy];
@@ -139,8 +139,8 @@ pub(crate) fn add_metrics(plane: &Plane, all: &mut Families) {
                 )
             })
         });
-    let help =
-        "Envoy messages and HAProxy log lines and agent checks received, by processing result.";
+    let help = "Inputs received from proxies, by processing result. An input is an Envoy message, an \
+         HAProxy log line or an HAProxy agent check.";
     all.counter("rampmeter_control_proxy_messages_total", help)
         .by(&["kind", "result"], messages);
     let fleet = plane.fleet();

@@ -1,4 +1,5 @@
-//! Makes the decisions about backends and services, and commits them to the store.
+//! Decides the state of each backend's breaker and each service's failover plan, and commits these
+//! decisions to the store.
 
 pub mod candidate;
 pub mod commit;

@@ -96,8 +96,8 @@ pub fn of_config(plane: &Plane, kind: v1::EventKind, summary: String, source: &s
 /// therefore started a new history (epoch).
 pub fn of_epoch(plane: &Plane, epoch: u64) -> Bytes {
     let summary = format!(
-        "epoch {epoch} started because the store lost or changed its data; the decisions held by \
-         replicas and agents were written to the store again"
+        "the store lost or changed its data, so a new history (epoch {epoch}) started; the \
+         decisions held by replicas and agents were written to the store again"
     );
     let event = stamp(plane, None, None).event(v1::EventKind::EpochStarted, summary);
     Bytes::from(event.encode_to_vec())
@@ -247,7 +247,9 @@ pub fn of_quota(
     let (kind, what) = match news {
         News::Exhausted => (
             v1::EventKind::QuotaExhausted,
-            format!("is exhausted: {who} {wanted:.0}/s, of which {admitted:.0}/s are admitted"),
+            format!(
+                "is exhausted: {who} {wanted:.0} requests/s, but only {admitted:.0}/s are admitted"
+            ),
         ),
         News::Recovered { lasted, refused } => (
             v1::EventKind::QuotaRecovered,

@@ -184,7 +184,8 @@ impl Metrics {
             ("reports", "Reports received from agents.", &self.reports),
             (
                 "reports_urgent",
-                "Reports that contained failed or slow requests and were evaluated immediately.",
+                "Reports from agents that were evaluated immediately because they contained \
+                 failed or slow requests.",
                 &self.reports_urgent,
             ),
             (
@@ -206,7 +207,8 @@ impl Metrics {
             ),
             (
                 "trials_granted",
-                "Permissions to send a trial request that this replica granted to agents.",
+                "Times that this replica allowed an agent to send a trial request, which tests \
+                 whether a backend has recovered.",
                 &self.trials,
             ),
             (
@@ -242,7 +244,7 @@ impl Metrics {
             &["to"],
             by_state.map(|(state, counter)| (Labels::of([state]), counter.get())),
         );
-        let help = "Time from a decision until an agent acknowledges it.";
+        let help = "Time from a control plane decision until an agent acknowledges that decision.";
         all.histogram("rampmeter_control_convergence_seconds", help)
             .set(self.convergence.histogram());
         let help = "Time from starting to process a report of failed or slow requests until the \

@@ -352,8 +352,8 @@ async fn reconcile_drain(
             if committed.drain.is_none() && is_one_too_many(plane, order, &known.name, service) =>
         {
             let text = format!(
-                "the drain of {} was not restored, because all other regions have since been \
-                 drained",
+                "the store lost the drain of {}; the drain was not restored, because all other \
+                 regions are now drained",
                 order.backend
             );
             losses::report(plane, &order.key(), text).await;

@@ -140,8 +140,8 @@ pub(crate) async fn exclude_others<'p>(
     while journal::exchange(plane).await? {}
     match open(plane).into_iter().find(|one| !belongs_to(one, owners)) {
         Some(other) => Err(ChangeError::Forbidden(vec![format!(
-            "this change would end rollout {}, which is not limited to those services: wait for \
-             it to finish, or ask an admin",
+            "this change would end rollout {}, which is not limited to your team's services: \
+             wait for the rollout to finish, or ask an admin",
             other.id
         )])),
         None => Ok(turn),

@@ -45,9 +45,10 @@ use crate::{
     store::{REPLICA_TTL, ReplicaId},
 };
 
-/// How long usage exchanges through the store must keep failing before a replica considers itself
-/// partitioned and falls back to fixed shares. This is long enough to ignore a single timeout, and
-/// short enough that requests waiting for a concurrency slot still get one.
+/// How long a replica must fail to exchange usage data with other replicas before it considers
+/// itself cut off. It then gives each of its agents a fixed share of the fleet-wide limits. The
+/// time is long enough to ignore a single timeout, and short enough that requests waiting for a
+/// concurrency slot still get one.
 const APART_AFTER: Duration = Duration::from_millis(500);
 
 /// Each other replica's latest summary of how its agents use shared resources, such as concurrency
@@ -64,7 +65,8 @@ pub(crate) struct Usage {
     /// between replicas.
     capacities: Mutex<BTreeMap<BackendName, f64>>,
     hurry: Notify,
-    /// Whether this replica has finished its last usage exchange during shutdown.
+    /// Whether this replica, while shutting down, has finished its final exchange of usage data
+    /// with the other replicas.
     pub(crate) has_left: watch::Sender<bool>,
 }
 
@@ -78,7 +80,7 @@ struct State {
     splits: splits::Splits,
     endpoints: endpoints::Endpoints,
     others: Vec<(ReplicaId, UsageRegister)>,
-    /// The time at which `others` was read from the store.
+    /// The time at which the other replicas' usage data (`others`) was read from the store.
     read: Timestamp,
     /// The number of agents across all replicas, as of the last time that usage data was exchanged
     /// with the other replicas.
@@ -173,8 +175,8 @@ impl Usage {
         }
     }
 
-    /// Applies `read` to each other replica's usage snapshot, and returns the results that are not
-    /// `None`.
+    /// Applies `read` to the latest usage data from each other replica, and returns the results
+    /// that are not `None`.
     pub(crate) fn of_others<T>(
         &self,
         read: impl Fn(&UsageRegister) -> Option<T>,
@@ -234,9 +236,9 @@ impl Usage {
     }
 
     /// Returns the number of agents across all replicas. This is normally `listed`, the number of
-    /// agents that this replica currently knows of. While usage data cannot be exchanged with the
-    /// other replicas, returns the last good number instead, because their agents then gradually
-    /// drop out of `listed`.
+    /// agents that this replica currently knows of. While this replica is cut off from the other
+    /// replicas, their agents gradually drop out of `listed`, so the number from before the
+    /// interruption is returned instead.
     fn agents_known(&self, listed: u32) -> u32 {
         let mut state = self.lock();
         if state.fails_since.is_none() {

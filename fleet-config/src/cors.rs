@@ -88,7 +88,8 @@ impl CorsOptions {
         .contains(&true);
         if written && answers_all == Some(false) {
             fields.at.error(
-                "methods, headers, expose_headers and max_age have no effect with answers: own: use answers: all",
+                "methods, headers, expose_headers and max_age have no effect with `answers: \
+                 own`; to use them, set `answers: all`",
             );
         }
         answers_all

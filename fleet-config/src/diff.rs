@@ -279,6 +279,7 @@ fn changed_order(old: &Fleet, new: &Fleet) -> Option<String> {
     });
     let (was, is) = old.iter().zip(&new).find(|(was, is)| was != is)?;
     Some(format!(
-        "~ services: {is} now comes before {was}, and wins where their routes tie"
+        "~ services: {is} now comes before {was}, and gets the requests that both match equally \
+         well"
     ))
 }

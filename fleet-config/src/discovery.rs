@@ -64,8 +64,8 @@ impl Backend {
         }
         if fields.read("scheme", &mut self.srv_scheme, one_of(&SCHEMES)) && self.srv.is_none() {
             fields.at.error(
-                "scheme applies only to the targets of srv: endpoints and kubernetes set \
-                     their own scheme",
+                "scheme applies only to the targets of srv, which is not set; `endpoints` and \
+                 `kubernetes` set their own scheme",
             );
         }
         fields.read("envoy_weights", &mut self.envoy_weights, envoy_weights);
@@ -80,7 +80,8 @@ impl Backend {
         let best = self.endpoints.iter().map(|one| one.scheme).max();
         if scheme.unwrap_or(self.srv_scheme) == Scheme::Https && best == Some(Scheme::Http) {
             at.error(
-                "discovered endpoints use TLS, but none in `endpoints` does: add one with https://",
+                "discovered endpoints use TLS, but every entry in `endpoints` uses http://; add \
+                 an https:// entry to `endpoints`",
             );
         }
     }

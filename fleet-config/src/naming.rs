@@ -163,9 +163,9 @@ pub(crate) fn warn_of_names(
     let mut silent = silent.filter(|backend| backend.host_header.is_none());
     if let Some(endpoint) = silent.find_map(|backend| backend.endpoints.iter().find(other)) {
         at.report.warn(format!(
-            "{}.host_header is not set, so {endpoint} gets the client's Host header, to which a \
-             hosted service that expects its own name returns 404. Set host_header to endpoint, \
-             to a name, or to client if this is intended",
+            "{}.host_header is not set, so {endpoint} gets the client's Host header. A hosted \
+             service that expects its own name then returns 404. Set host_header to `endpoint` \
+             or to a host name, or to `client` if this is intended",
             at.path
         ));
     }

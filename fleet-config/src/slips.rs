@@ -38,7 +38,8 @@ pub(crate) fn thousands(at: &At<'_>, number: f64) {
         .all(|byte| byte.is_ascii_digit());
     if are_digits && (1.0..1000.0).contains(&number) && after.len() == 3 && after.ends_with('0') {
         at.warn(format_args!(
-            "{before}.{after} is {number}, as the dot is a decimal point: write {before}{after} or {number}"
+            "{before}.{after} is {number}, as the dot is a decimal point: write {before}{after} \
+             or {number}"
         ));
     }
 }
@@ -72,8 +73,9 @@ pub(crate) fn conditions(at: &At<'_>, fields: &[(String, String)]) {
             ));
         } else if name == "x-forwarded-proto" {
             at.warn(
-                "x-forwarded-proto is compared with what the client sends, not with its connection: \
-                 this route does not match a direct HTTPS client, and anybody can match it",
+                "x-forwarded-proto is compared with what the client sends, not with its \
+                 connection: this route does not match a direct HTTPS client, and any client can \
+                 forge the header",
             );
         }
     }
@@ -254,7 +256,7 @@ pub(crate) fn port(at: &At<'_>, scheme: Scheme, port: u16) {
 pub(crate) fn percent(at: &At<'_>, percent: f64) {
     if percent < 1.0 {
         at.warn(format_args!(
-            "{percent} means {percent} %: write {:.0} for {0:.0} %",
+            "{percent} means {percent} %: write {:.0} if you mean {0:.0} %",
             100.0 * percent
         ));
     }

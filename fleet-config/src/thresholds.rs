@@ -143,8 +143,8 @@ fn mode(at: &At<'_>) -> Option<Mode> {
     {
         return at.refuse(
             "a mode that the fleet file can set",
-            "use `rampctl override`, which asks for a reason and an expiry; here use ENFORCE, \
-             SHADOW, DISABLED",
+            "use `rampctl override`, which asks for a reason \
+             and an expiry; here use ENFORCE, SHADOW, DISABLED",
         );
     }
     match word(at, text, &modes) {
@@ -246,8 +246,7 @@ pub(crate) fn check_slow_call(service: &Fields<'_>, settings: &Settings) {
     let total = settings.service.timeouts.total;
     match settings.thresholds.policy.slow_call_duration {
         Some(slow) if slow >= total => service.at.error(format_args!(
-            "breaker.slow_call_duration ({}) is not below timeouts.total ({}), so no call could be \
-             slow",
+            "breaker.slow_call_duration ({}) is not below timeouts.total ({}), so no call could be slow",
             show_duration(slow),
             show_duration(total)
         )),

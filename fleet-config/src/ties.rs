@@ -66,8 +66,8 @@ pub(crate) fn warn(services: &Services<'_>, order: &[ServiceName]) {
         }
         if let Some((first, _)) = winner {
             at.warn(format_args!(
-                "ties with {}, which gets the requests that match both, as it comes first \
-                 in the file",
+                "ties with {}: requests that match both routes go to that route, because it \
+                 comes first in the file",
                 first.place()
             ));
         }

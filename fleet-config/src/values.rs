@@ -292,8 +292,9 @@ pub(crate) fn affinity(at: &At<'_>) -> Option<Affinity> {
             Some(name) => Some(Affinity::Cookie(name.to_owned())),
             None => at.refuse(
                 "an affinity",
-                "use client_address, cookie:NAME for a cookie that the gateway sets, or \
-                 header:NAME for a header that clients send from their first request on",
+                "use client_address, cookie:NAME for a cookie that the agent sets, or \
+                 header:NAME for a header that clients send with every request, including the \
+                 first",
             ),
         },
     }

@@ -264,7 +264,8 @@ fn capacity(host: &HostFile, cores: usize, listeners: usize) -> usize {
     if connections < allowed {
         let text = format!(
             "the open file limit allows only {connections} client connections, although \
-             limits.max_connections is {allowed}; raise it with ulimit -Hn or LimitNOFILE"
+             limits.max_connections is {allowed}; raise the open file limit with ulimit -Hn or \
+             LimitNOFILE"
         );
         match allowed == HostLimits::default().max_connections as usize {
             true => tracing::info!("{text}"),
@@ -445,7 +446,7 @@ impl ControlParts {
             let delay = limits.load().limits.drain_delay;
             tracing::info!(
                 ?delay,
-                "shutting down: reporting not ready to load balancers"
+                "shutting down: reporting to load balancers that this agent is not ready"
             );
             sleep(delay).await;
         };

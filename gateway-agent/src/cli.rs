@@ -299,9 +299,11 @@ impl Cli {
                 () if token.is_some() => Err(
                     "--join: the control plane address is missing; use TOKEN@HOST:PORT".to_owned(),
                 ),
-                () if newer.admin_require_tls => {
-                    Err("--admin-require-tls needs a certificate: see --join".to_owned())
-                }
+                () if newer.admin_require_tls => Err(
+                    "--admin-require-tls needs a certificate: join a fleet with --join to \
+                         get one"
+                        .to_owned(),
+                ),
                 () if self.admin_login => {
                     Err("--admin-login needs a certificate: join a fleet with --join".to_owned())
                 }

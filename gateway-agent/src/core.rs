@@ -367,7 +367,8 @@ impl Upstream {
 
     fn note_reset(&self, core: &Core, pool: &Pool) {
         if self.endpoints.count_reset(pool) && self.shared.shared.avoid.resets(core.gate.now()) {
-            tracing::info!(backend = %self.name, "connections to the backend keep breaking; trying other regions first");
+            tracing::info!(backend = %self.name, "connections to the backend keep breaking, so this agent now tries other regions \
+                 first");
         }
     }
 

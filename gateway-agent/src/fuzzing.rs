@@ -115,7 +115,7 @@ pub fn directives(field: &[u8]) {
     }
     // Reaching this point is a bug. An unterminated quoted string may hide later directives on its
     // own line, but never the `no-store` that was appended as a separate line.
-    panic!("no-store on a line of its own always applies");
+    panic!("the parser missed a no-store directive on a line of its own");
 }
 
 /// Fuzzes the PROXY protocol parser with an input that consists of just the header.

@@ -34,7 +34,11 @@ pub fn prepare(folder: &Folder) -> Result<Roots, Failed> {
     let trusted = read(folder, AUTHORITY)?;
     let next = match (folder.read(NEXT)?, folder.read(NEXT_KEY)?) {
         (Some(next), Some(_)) if trusted.contains(next.trim_end()) => {
-            return Err("the next CA is already prepared and trusted: switch to it".into());
+            return Err(
+                "the next CA is already prepared and trusted: switch to it with `rampctl \
+                 authority switch`"
+                    .into(),
+            );
         }
         (Some(next), Some(_)) => next,
         _ => {
@@ -60,7 +64,10 @@ pub fn switch(folder: &Folder) -> Result<Roots, Failed> {
     let (next, next_key) = (read(folder, NEXT)?, read(folder, NEXT_KEY)?);
     let (trusted, key) = (read(folder, AUTHORITY)?, read(folder, AUTHORITY_KEY)?);
     if !trusted.contains(next.trim_end()) {
-        return Err("the next CA is not trusted yet: prepare it first".into());
+        return Err(
+            "the next CA is not trusted yet: prepare it first with `rampctl authority prepare`"
+                .into(),
+        );
     }
     let before = trusted.replace(next.trim_end(), "");
     let both = format!("{}\n{}", next.trim_end(), before.trim_start());
@@ -87,7 +94,11 @@ pub fn switch(folder: &Folder) -> Result<Roots, Failed> {
 pub fn finish(folder: &Folder) -> Result<Roots, Failed> {
     let _lock = folder.lock()?;
     if folder.read(NEXT)?.is_some() {
-        return Err("the next CA does not sign yet: switch to it first".into());
+        return Err(
+            "the next CA does not sign certificates yet: switch to it first with `rampctl \
+             authority switch`"
+                .into(),
+        );
     }
     let signs = Authority::open(&read(folder, AUTHORITY)?, &read(folder, AUTHORITY_KEY)?)?;
     folder.write(AUTHORITY, signs.pem())?;

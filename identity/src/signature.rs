@@ -63,7 +63,9 @@ impl Roots {
             Holder::Replica(_)
         ) {
             return Err(Refusal::Other(
-                "it does not belong to a control plane".to_owned(),
+                "the signer's certificate is rejected because it does not belong to a control \
+                 plane"
+                    .to_owned(),
             ));
         }
         let key = PublicAuthority::from_der(&chain[0]);

@@ -44,8 +44,11 @@ impl Stream {
             return Ok(Self::Plain(stream));
         }
         let acceptor = acceptor();
-        let acceptor =
-            acceptor.ok_or_else(|| io::Error::other("cannot accept TLS without a certificate"))?;
+        let acceptor = acceptor.ok_or_else(|| {
+            io::Error::other(
+                "cannot accept a TLS connection because this server has no certificate",
+            )
+        })?;
         let accepted = acceptor.accept(stream).await?;
         Ok(Self::Tls(Box::new(accepted)))
     }

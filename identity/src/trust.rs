@@ -230,8 +230,8 @@ impl Roots {
                 trusted: self.fingerprints(),
             },
             Error::NameConstraintViolation => Refusal::Other(
-                "a name constraint of its CA excludes it, or constrains URIs, which is not \
-                 supported: use a CA without URI constraints"
+                "the CA has a name constraint that either excludes this certificate or applies \
+                 to URIs, which is not supported: use a CA without URI constraints"
                     .to_owned(),
             ),
             error => Refusal::Other(error.to_string()),

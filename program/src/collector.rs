@@ -50,8 +50,8 @@ impl FromStr for Collector {
         let endpoint = Endpoint::from_shared(url.to_owned()).ok();
         let endpoint = endpoint.filter(|endpoint| endpoint.uri().scheme_str() == Some("http"));
         let endpoint = endpoint.ok_or_else(|| {
-            "use http://HOST:PORT, for example http://127.0.0.1:4317; for TLS run a collector on \
-             this host"
+            "use http://HOST:PORT, for example http://127.0.0.1:4317; TLS is not supported, so \
+             run a collector on this host to forward over TLS"
                 .to_owned()
         })?;
         Ok(Self(endpoint.connect_timeout(CALL)))

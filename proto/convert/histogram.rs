@@ -35,7 +35,8 @@ pub fn from_sparse(deltas: &[u32], counts: &[u32]) -> Result<Buckets, WireError>
             deltas.len(),
             counts.len()
         );
-        let allowed = format!("encoded with equal numbers of both, at most {BUCKETS}");
+        let allowed =
+            format!("encoded with as many deltas as counts, and at most {BUCKETS} of each");
         return Err(WireError::range(field, value, allowed));
     }
     let mut index: u32 = 0;

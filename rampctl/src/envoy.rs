@@ -88,8 +88,8 @@ pub(crate) fn run(control_planes: &str, io: &mut Io<'_>, command: Envoy) -> Resu
         .ok_or_else(|| Failure::Refused(format!("{first:?} is not of the form HOST:PORT")))?;
     if all.contains(',') {
         io.warn(&format!(
-            "Envoy uses only the first address, {first}: point that name or a load balancer at \
-             all replicas"
+            "Envoy uses only the first address, {first}: to reach all control plane replicas, \
+             use a DNS name or load balancer that covers them all"
         ))?;
     }
     let of_token = invitation

@@ -242,7 +242,7 @@ where
             };
             permit.finish(OutcomeClass::Failure(kind), None);
             let why = format!(
-                "this call to {} was failed deliberately by a drill",
+                "a drill injected a failure into this call to {}",
                 route.service.name
             );
             return Err(Refusal::new(Reason::Drill, Duration::from_secs(1), why).into());

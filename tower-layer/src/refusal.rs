@@ -99,7 +99,7 @@ impl Refusal {
             Denied::NoRegion => Self::new(
                 Reason::NoRegion,
                 WITHOUT_REGION,
-                format!("{service} has no backend in any of this POP's regions"),
+                format!("{service} has no backend in any of the regions that this POP uses"),
             ),
         }
     }

@@ -12,7 +12,8 @@ use crate::{
     window::{SLOT, Window},
 };
 
-/// The marker in the upper 32 bits of a hash that identifies an endpoint instead of a client.
+/// The marker that distinguishes a failing endpoint from a failing client, because agents report
+/// both in the same format. It is stored in the upper 32 bits of the endpoint's hash.
 const MARK: u64 = u32::from_be_bytes(*b"endp") as u64;
 
 /// Thresholds for deciding that a whole backend is failing, and not just one of its endpoints. The
@@ -41,8 +42,9 @@ impl Accused {
 }
 
 impl Blamed {
-    /// Returns whether the failures are blamed on an endpoint, as opposed to a URL or client. An
-    /// endpoint is recognised by `requests` being 0, because only its failures are counted.
+    /// Returns whether a backend's failures are blamed on one endpoint, as opposed to a URL or
+    /// client. `requests` is 0 for an endpoint, because only an endpoint's failures are counted,
+    /// not its requests.
     pub(crate) const fn is_endpoint(&self) -> bool {
         self.requests == 0
     }

@@ -33,7 +33,8 @@ pub fn without_room(refused: f64, dice: f64) -> Duration {
 }
 
 /// Returns the `Retry-After` for a request that was rejected because only a share of traffic is
-/// admitted, during either a recovery ramp or overload throttling.
+/// admitted. This happens while an overloaded backend is throttled, and while traffic is gradually
+/// restored after a recovery.
 pub fn over_share(shares: &Shares, reason: RefusalReason, now: Timestamp, dice: f64) -> Duration {
     if reason == RefusalReason::Throttle {
         return without_room(1.0 - shares.throttle.unwrap_or(1.0), dice);
@@ -50,7 +51,8 @@ pub fn while_shut(until_trial: Duration, ramp: Duration, dice: f64) -> Duration 
     (until_trial + spread(ramp, dice)).max(LEAST)
 }
 
-/// Returns a random delay of up to `wait` plus `SPREAD`, so that retries are spread evenly.
+/// Returns a random delay for `Retry-After`, so that rejected clients do not all retry together.
+/// The delay is between zero and `wait` plus `SPREAD`. `dice` is a random number in [0, 1).
 fn spread(wait: Duration, dice: f64) -> Duration {
     (wait + SPREAD).mul_f64(dice)
 }

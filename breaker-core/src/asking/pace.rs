@@ -13,8 +13,9 @@ pub const CALM_REPORTS: Duration = reporting::CALM;
 /// The shortest interval between an agent's reports during a fault.
 const HOT_REPORTS: Duration = reporting::HOT;
 
-/// During a fault, the interval between an agent's reports is this duration times the number of
-/// agents. The interval grows with the fleet because an opening breaker makes all agents report.
+/// The time that each agent in the fleet adds to the interval between reports during a fault. The
+/// interval grows with the fleet because all agents report to the control plane when a breaker
+/// opens.
 const HOT_FOR_EACH: Duration = Duration::from_micros(500);
 
 /// With at least this many agents, their acknowledgements of a decision are spread over time, so
@@ -22,21 +23,22 @@ const HOT_FOR_EACH: Duration = Duration::from_micros(500);
 /// immediately.
 const PACED_FROM_AGENTS: u32 = 100;
 
-/// The time allowed for acknowledging a decision is this duration times the number of agents: for
-/// example, 1 s for 5,000 agents.
+/// The time that each agent in the fleet adds to the deadline for acknowledging a control-plane
+/// decision. For example, a fleet of 5,000 agents is allowed 1 s.
 const ACKNOWLEDGE_FOR_EACH: Duration = Duration::from_micros(200);
 
-/// The minimum time allowed for acknowledging a decision in a large fleet. A minimum is needed
-/// because the first agents to connect get a value computed while the fleet still looks small.
+/// The minimum time that agents in a large fleet are allowed for acknowledging a control-plane
+/// decision. The allowed time grows with the number of connected agents, so without a minimum the
+/// first agents to connect would get too little.
 const ACKNOWLEDGE_LEAST: Duration = Duration::from_millis(200);
 
 /// The longest time that agents may be given to acknowledge a decision of the control plane. Agents
 /// do not accept a longer value.
 const ACKNOWLEDGE_MOST: Duration = Duration::from_secs(5);
 
-/// Determines how long an agent that is sending reports waits for a message from the control plane
-/// before it sends a heartbeat. The wait is `HEARTBEAT_FOR_EACH` times the number of agents,
-/// clamped between `HEARTBEAT_LEAST` and `HEARTBEAT_MOST`.
+/// These constants set how long a reporting agent waits for a message from the control plane before
+/// sending a heartbeat. The timeout is `HEARTBEAT_FOR_EACH` times the number of agents, clamped
+/// between `HEARTBEAT_LEAST` and `HEARTBEAT_MOST`.
 const HEARTBEAT_FOR_EACH: Duration = Duration::from_millis(1);
 const HEARTBEAT_LEAST: Duration = Duration::from_millis(2500);
 const HEARTBEAT_MOST: Duration = Duration::from_secs(8);
@@ -47,8 +49,9 @@ pub fn hot_reports(agents: usize) -> Duration {
     for_each(HOT_FOR_EACH, agents).clamp(HOT_REPORTS, CALM_REPORTS)
 }
 
-/// Returns the time within which agents acknowledge a decision. The first half is reserved for
-/// sending the decision to all agents, and the second half for their acknowledgements.
+/// Returns the time allowed for a fleet of this size to acknowledge a control-plane decision. The
+/// first half is reserved for sending the decision to all agents, and the second half for their
+/// acknowledgements.
 pub fn acknowledge_within(agents: usize) -> Duration {
     match agents < PACED_FROM_AGENTS as usize {
         true => Duration::ZERO,

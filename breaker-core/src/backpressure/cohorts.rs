@@ -11,13 +11,13 @@ pub const STEP_MS: u64 = 100;
 
 const STEP: f64 = STEP_MS as f64 / 1e3;
 
-/// A constant, in seconds, added to latencies before they are compared, so that differences much
-/// smaller than this have little effect.
+/// An offset, in seconds, that is added to latencies before they are compared. Its purpose is to
+/// keep small latency differences, well below this value, from affecting the comparison.
 pub(super) const NOISE: f64 = 0.2;
 
-/// The number of requests needed to measure latency from one cohort (a group of consecutively sent
-/// requests). `SIZE` applies if they were sent within about one response time. A cohort sent over a
-/// longer time needs proportionally fewer, but at least `LEAST_SIZE`.
+/// The number of consecutively sent requests needed for one latency measurement. `SIZE` requests
+/// are needed if they were sent within about one response time. If they were sent over a longer
+/// time, proportionally fewer are needed, but at least `LEAST_SIZE`.
 const SIZE: f64 = 20.0;
 const LEAST_SIZE: f64 = 5.0;
 
@@ -76,14 +76,16 @@ impl AddAssign for Step {
 /// A group of consecutively sent requests whose latency is measured together.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(super) struct Cohort {
-    /// The time at which the cohort's first request was sent, in seconds.
+    /// The time, in seconds, at which the first request of this group (cohort) was sent.
     pub(super) began: f64,
-    /// The number of ended requests in this cohort (a group of consecutively sent requests).
+    /// The number of requests in this group (cohort) that have ended.
     pub(super) count: f64,
-    /// The mean number of requests in flight when the cohort's requests were sent.
+    /// The mean number of requests in flight at the backend while this group of requests (cohort)
+    /// was being sent.
     pub(super) in_flight: f64,
     pub(super) latency: f64,
-    /// The share of the ended requests whose clients received no response.
+    /// The share of this group's ended requests that were wasted, because their clients received no
+    /// response.
     pub(super) in_vain: f64,
 }
 
@@ -147,8 +149,9 @@ impl Cohorts {
             if span >= 0.5 && sums.count() >= (SIZE / span.max(1.0)).max(LEAST_SIZE) {
                 if let Some(cohort) = sums.cohort() {
                     known.push(cohort);
-                    // Requests sent after the last completed one are carried over to the next group
-                    // to be measured, because they may be the first sign of a slowdown.
+                    // Latency is measured over groups of requests. Start the next group right after
+                    // the last completed request, because the pending requests sent later may be
+                    // the first sign of a slowdown.
                     (self.first, self.at_least) = (last_ended + 1, 0.0);
                 } else {
                     self.at_least = self.at_least.max(sums.latency(1.0));
@@ -203,8 +206,8 @@ impl Sums {
         })
     }
 
-    /// Returns the latency of this group of requests in seconds. A request without a response is
-    /// assumed to take its waiting time so far multiplied by `times`.
+    /// Returns the latency of this group of requests in seconds. For a request without a response,
+    /// the latency is estimated by multiplying the time it has waited by the factor `times`.
     fn latency(&self, times: f64) -> f64 {
         let Step {
             answered,
@@ -213,9 +216,10 @@ impl Sums {
             lost_speed,
             ..
         } = self.all;
-        // Count abandoned and pending requests as no faster than the served ones. Otherwise a
-        // request that was just sent, or whose client gave up early, would make the backend look
-        // fast. If nothing was served, the cap is NaN, which `min` ignores.
+        // When estimating latency, count abandoned and pending requests as no faster than the
+        // served ones. Otherwise a request that was just sent, or whose client gave up early, would
+        // make the backend look fast. If nothing was served, `speed / answered` is NaN, which `min`
+        // ignores.
         let lost_speed = (lost_speed / times).min(lost * speed / answered);
         let pending_speed = (self.pending_speed / times).min(self.pending * speed / answered);
         // Give pending requests less weight when they far outnumber the completed ones. If other

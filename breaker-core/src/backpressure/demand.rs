@@ -26,9 +26,10 @@ pub struct Sample {
     /// The number of requests that were rejected or abandoned after queueing, since the last
     /// sample.
     pub unserved: f64,
-    /// The number of requests currently in flight.
+    /// The number of requests that the agent currently has in flight to the backend, for each
+    /// priority.
     pub in_flight: [f64; 4],
-    /// The number of requests currently in the agent's queue.
+    /// The number of requests that are currently waiting in the agent's queue, for each priority.
     pub waiting: [f64; 4],
     /// Whether the agent prefers another region and uses this backend only for failover.
     pub is_standby: bool,
@@ -118,9 +119,9 @@ impl Meter {
             self.demand.mean_in_flight * of_rate + next.in_flight * (1.0 - of_rate);
         for priority in 0..4 {
             let rank = self.rank(priority);
-            // Estimate the needed slots from the request rate as well as from in-flight and queued
-            // requests. Otherwise requests that fail over to another region instead of queueing
-            // would not count.
+            // Estimate how many concurrency slots the agent needs. Use the request rate as well as
+            // in-flight and queued requests, so that requests that fail over to another region
+            // instead of queueing count too.
             let need = self.last.in_flight[priority]
                 + self.last.waiting[priority]
                 + next.wanted[rank] * NEED_SPAN / 2.0;

@@ -29,7 +29,7 @@ const LEAST_DELAY_SHARE: f64 = 0.2;
 /// flight.
 const SPARE: f64 = 1.0;
 
-/// The concurrency limit counts as reached once the requests in flight exceed this share of it.
+/// The share of the concurrency limit that must be in use for the limit to count as reached.
 const NEAR: f64 = 0.8;
 
 /// The concurrency limit is lifted after it has not been needed for this many seconds.
@@ -44,18 +44,18 @@ const LONG_POLL: f64 = 9.0;
 /// that limit.
 const TAKES_EFFECT: f64 = 0.3;
 
-/// The factor by which a backend's real throughput may exceed its measured response rate. The
-/// measurement lags behind while the concurrency limit rises.
+/// An allowance for underestimating a backend's throughput: the real value may be up to this factor
+/// above the measured response rate. The allowance is needed because the measurement lags behind
+/// while the concurrency limit rises.
 const RATE_LAG: f64 = 1.3;
 
-/// The ideal concurrency limit is estimated as a probability distribution. The actual limit is
-/// changed only when it falls outside these two quantiles of the distribution, so that it does not
-/// follow uncertain estimates.
+/// The tolerance range within which the concurrency limit is left unchanged, so that it does not
+/// follow uncertain estimates. The ideal limit is estimated as a probability distribution, and the
+/// range lies between these two quantiles of that distribution.
 const BETWEEN: [f32; 2] = [0.4, 0.7];
 
-/// Caps each adjustment of the concurrency limit. The limit is raised to at most this multiple of
-/// the concurrency just measured, and lowered to no less than that concurrency divided by this
-/// value.
+/// The maximum factor for one adjustment of the concurrency limit. The new limit may be at most
+/// this many times higher or lower than the number of requests just measured in flight.
 const MOST_CHANGE: f64 = 4.0;
 
 /// After a backend has shown queueing, its concurrency limit rises gradually towards a higher
@@ -66,12 +66,13 @@ const RISES_WITHIN: f64 = 4.0;
 /// queueing delay.
 const QUICK: f64 = 1.0 / 3.0;
 
-/// Controls a periodic increase of the concurrency limit, which checks whether an unusually slow
-/// backend has spare capacity. A constant limit would never reveal spare capacity.
+/// These constants control a test of whether an unusually slow backend has spare capacity. The test
+/// periodically raises the concurrency limit, because a constant limit would never reveal spare
+/// capacity.
 ///
-/// The increase is alternately on and off, each time for about `SWINGS_EVERY` response times.
-/// `SWING` is the size of the increase. It is a share of the whole limit in a mild overload, and
-/// otherwise a share of the slots that exceed what the backend can process in parallel.
+/// The limit is raised for about `SWINGS_EVERY` response times, and then restored for just as long.
+/// In a mild overload, the increase is `SWING` times the limit. In a heavier overload, it is
+/// `SWING` times the part of the limit that exceeds what the backend can process in parallel.
 const SWING: f64 = 0.5;
 const SWINGS_EVERY: f64 = 3.0;
 
@@ -81,9 +82,9 @@ const SWINGS_EVERY: f64 = 3.0;
 const TESTED_EVERY: f64 = 40.0;
 const TESTED_WITH: f64 = 0.6;
 
-/// Sets how many requests per second are sent beyond the concurrency limit to detect when an
-/// unresponsive backend recovers. The rate is this constant divided by the seconds without a
-/// response: for example, 2 per second after 2 s.
+/// Sets the rate of probe requests, which detect when an unresponsive backend recovers. Probes are
+/// sent in addition to the concurrency limit. Their rate is this constant divided by the seconds
+/// without a response: for example, 2 per second after 2 s.
 const PROBES: f64 = 4.0;
 
 /// What the limit algorithm ([`Law`]) has learned about a backend. Another replica or agent can
@@ -99,7 +100,8 @@ pub struct Memory {
     pub is_limiting: bool,
 }
 
-/// The inputs to the limit algorithm other than per-request measurements.
+/// The inputs for computing a backend's concurrency limit, such as demand and the latency target.
+/// Measurements of individual requests are supplied separately.
 #[derive(Debug, Clone, Copy, Default)]
 #[non_exhaustive]
 pub struct Terms {
@@ -121,8 +123,9 @@ pub struct Terms {
     pub target: Option<f64>,
     /// The time after which most clients give up, in seconds, if that has been observed.
     pub patience: Option<f64>,
-    /// The Unix time in seconds. It serves as a shared clock, so that all replicas and agents that
-    /// limit a backend raise or lower their limits for a test at the same time.
+    /// The current Unix time in seconds. Replicas and agents test a backend's capacity by briefly
+    /// changing their concurrency limits, and this shared clock makes them all do so at the same
+    /// time.
     pub unix: f64,
     /// Whether the backend may also get requests from agents whose traffic is not reported to this
     /// replica or agent.
@@ -168,25 +171,25 @@ pub struct Law {
     /// The last time at which requests were seen queueing inside the backend. `None` if no queueing
     /// has been seen while the current concurrency limit has been active.
     queued_at: Option<f64>,
-    /// The estimated latency without queueing at the start of the last test. A test briefly lowers
-    /// the concurrency limit to check this estimate.
+    /// The estimate of the backend's latency without queueing, as it stood when the last capacity
+    /// test began. Such a test briefly lowers the concurrency limit to check this estimate.
     tested_base: Option<f64>,
     /// The start of the current test, which briefly lowers the concurrency limit to check the
     /// capacity estimate. `None` if no test is running.
     test_since: Option<f64>,
     /// Whether the limit is temporarily raised to look for spare capacity.
     is_swung: bool,
-    /// The time at which the backend's current silence began, meaning that requests are pending and
-    /// no response arrives. `None` if nothing is pending, or if a response has arrived after the
-    /// last call to `decide`.
+    /// The time since which the backend has had pending requests without sending any response.
+    /// `None` if nothing is pending, or if a response has arrived after the last call to `decide`.
     answered_at: Option<f64>,
-    /// The time of the last call to `decide`, in seconds.
+    /// The time, in seconds, at which the concurrency limit was last computed by `decide`.
     at: f64,
     unix: f64,
 }
 
 impl Law {
-    /// Adds request counts to time step `at`, which is the time in milliseconds divided by
+    /// Records counts of sent and completed requests, from which the backend's latency is measured.
+    /// `at` identifies their time step: it is the time in milliseconds divided by
     /// [`STEP_MS`](super::STEP_MS).
     pub fn record(&mut self, at: u64, step: Step) {
         self.answered_at.take_if(|_| step.answered > 0.0);
@@ -315,9 +318,9 @@ impl Law {
                 .is_some_and(|target| self.last.latency > target)
     }
 
-    /// Returns the extra requests per second to allow beyond the concurrency limit when almost all
-    /// clients give up. Abandoned requests may then occupy every slot, so about 50 % more requests
-    /// are sent to detect a recovery. Returns 0 at other times.
+    /// Returns how many extra requests per second may bypass the concurrency limit to detect a
+    /// recovery. The result is 0 unless almost all clients are giving up. In that case abandoned
+    /// requests may occupy every slot, so about 50 % more requests are sent.
     fn probes_while_wasted(&self) -> f64 {
         f64::from(self.last.is_wasted()) * self.places / 2.0 / self.last.latency.max(SPARE)
     }
@@ -349,9 +352,9 @@ impl Law {
         is_unusual && self.overload.is_lasting && self.model.is_some()
     }
 
-    /// Starts or ends the periodic increase of the concurrency limit that checks the backend for
-    /// spare capacity. A mild overload may be caused by the limit itself, so in a mild overload
-    /// each increase also makes the capacity model less certain that the backend is full.
+    /// Starts or ends a test for spare capacity, which periodically raises the backend's
+    /// concurrency limit. In a mild overload, each test also makes the capacity model less certain
+    /// that the backend is full, because the limit itself may be causing the overload.
     fn follow_swing(&mut self) {
         let is_up = self.is_exploring() && self.turn(SWINGS_EVERY, self.unix).is_multiple_of(2);
         let was_up = std::mem::replace(&mut self.is_swung, is_up);
@@ -416,7 +419,8 @@ impl Law {
             self.places = self.places.max(generous);
         } else if cohort.is_wasted() {
             // Almost all clients gave up, so the measured latency reflects their timeout and not
-            // the backend.
+            // the backend. Assume that the backend has a queue, and lower the concurrency limit
+            // without using that latency.
             self.queued_at = Some(self.at);
             self.places = self.places.min(
                 (cohort.in_flight / 2.0)
@@ -455,10 +459,10 @@ impl Law {
             + NO_QUEUE_IN_FLIGHT
     }
 
-    /// Estimates how many old requests were still in flight while newer ones completed, such as
-    /// long polls. These are the requests in flight beyond what the request rate and latency
-    /// explain. They may be waiting in a different queue, so they are left out when estimating the
-    /// backend's capacity.
+    /// Estimates how many long-running requests, such as long polls, are in flight while newer
+    /// requests complete. The estimate is the number of requests in flight beyond what the request
+    /// rate and latency explain. Such requests may be waiting in a different queue, so they are
+    /// left out when estimating the backend's capacity.
     fn overtaken(&self, all: &Demand) -> f64 {
         let ahead = 2.0 * all.rate().max(all.answered) * self.last.latency;
         (self.last.in_flight - self.usual.in_flight.max(1.0) - ahead).max(0.0)
@@ -492,10 +496,10 @@ impl Law {
                 || in_flight > NEAR * self.places
                 || all.rate() * cohort.latency > RATE_LAG * in_flight
                 || self.is_too_late(terms));
-        // The backend still serves most of the demand, so it may just have slowed down. A slowdown
-        // also raises the number of requests in flight, without any queue, so make the model less
-        // certain that there is a queue. The latency measured after the concurrency limit is
-        // lowered will show which explanation is right.
+        // Make the capacity model less certain that the backend has a queue. The backend still
+        // serves most of the demand, so it may just have slowed down, which also raises the number
+        // of requests in flight. The latency measured after the concurrency limit is lowered will
+        // show whether there is a queue.
         if is_harmful
             && all.answered > NEAR * all.rate()
             && most < NEAR * self.places

@@ -36,8 +36,9 @@ pub struct Grant {
     pub places: f64,
     /// The share of the agent's concurrency slots reserved for fast requests.
     pub reserve: f64,
-    /// For each priority, the probability that a request may be sent when the agent's share of the
-    /// limit is less than one slot. Such an agent sends only one request at a time.
+    /// For each priority, the probability that a request may be sent. It applies only if the
+    /// agent's share of the concurrency limit is less than one slot. Such an agent sends only one
+    /// request at a time.
     pub chance: [f64; 4],
     /// For each priority, the share of requests that can expect to be served if they wait in the
     /// agent's queue. This is below 1 only during a sustained overload.
@@ -53,16 +54,17 @@ pub struct Grant {
 }
 
 impl Limit {
-    /// Returns the share of this limit for the agent whose demand `meter` tracks.
+    /// Returns one agent's share of this concurrency limit. `meter` tracks that agent's demand for
+    /// the backend.
     pub fn grant(&self, meter: &Meter) -> Grant {
         let (places, all, own) = (self.memory.places, &self.demand, &meter.demand);
         let needed = fill(places, &all.need)
             .into_iter()
             .zip(own.need)
             .map(|(share, need)| share * need);
-        // Give each agent the unused concurrency slots divided by the square root of the number of
-        // agents, which is more than an equal share. This is safe because few agents have a burst
-        // at the same time.
+        // Compute each agent's allowance of the unused concurrency slots. Dividing by the square
+        // root of the number of agents gives each more than an equal share. This is safe because
+        // few agents have a burst at the same time.
         let spare = (places - all.need.iter().sum::<f64>()).max(0.0) / all.agents.max(1.0).sqrt();
         // Compute the request rate that the limit allows: the current throughput, plus enough to
         // fill the free slots within one response time (at least one second).

@@ -15,36 +15,40 @@ use super::{
     usual::Usual,
 };
 
-/// The logarithmic spacing, about 15 % per step, of the grid of candidate values for a backend's
-/// latency without queueing and its number of parallel workers. The grid covers 5 ms to 80 s and
-/// half a worker to a million workers, and takes 29 KB.
+/// The spacing of the grid of candidate values from which a backend's capacity is estimated. The
+/// spacing is logarithmic, about 15 % per step. One axis is the latency without queueing (5 ms to
+/// 80 s), and the other is the number of parallel workers (half a worker to a million). The grid
+/// takes 29 KB.
 const STEP: f64 = 0.14;
 pub(super) const LEAST_BASE: f64 = 0.005;
 const BASES: usize = 70;
 const LEAST_WORKERS: f64 = 0.5;
 const WORKERS: usize = 104;
 
-/// Predicted latencies are computed at this many times the resolution of the model's grid of
-/// candidate latencies.
+/// The number of parts into which each step of the capacity model's latency grid is divided.
+/// Predicted latencies are computed at this finer resolution.
 const PARTS: usize = 4;
 
-/// The probabilities that a backend's latency without queueing changes during one response time.
-/// `BASE_JUMPS` is for a sudden change to any value, and `BASE_DRIFTS` is for a move to each
-/// adjacent value on the model's grid.
+/// How likely the capacity model considers a change in a backend's latency without queueing, per
+/// response time. `BASE_JUMPS` is the probability of a sudden change to any value. `BASE_DRIFTS` is
+/// the probability of a small change, to the next higher or next lower candidate value.
 const BASE_JUMPS: f32 = 0.03;
 const BASE_DRIFTS: f32 = 0.05;
 
 /// The model's assumptions about how likely a backend is to change during one response time.
 pub(super) struct Changes {
-    /// The probabilities that the number of requests the backend can process in parallel changes.
-    /// `workers_jump` is for a sudden change to any value, and `workers_drift` is for a move to
-    /// each adjacent value on the model's grid.
+    /// How likely a change is in the number of requests that the backend can process in parallel.
+    /// `workers_jump` is the probability of a sudden change to any value. `workers_drift` is the
+    /// probability of a small change, to the next higher or next lower candidate value.
     workers_jump: f32,
     workers_drift: f32,
-    /// The strength of the model's bias towards lower latencies, which reflects that slowdowns end.
-    /// Each update reduces a candidate latency's probability by this share times the candidate's
-    /// index, so higher latencies lose more. Without the bias, the latency estimate would drift
-    /// upwards while the concurrency limit is constant.
+    /// The strength of the capacity model's assumption that slowdowns end. Without this bias
+    /// towards lower latencies, the latency estimate would drift upwards while the concurrency
+    /// limit is constant.
+    ///
+    /// The model keeps a probability for each candidate latency, in ascending order. Each update
+    /// reduces that probability by this share times the candidate's index, so higher latencies lose
+    /// more.
     fades: f32,
 }
 
@@ -69,8 +73,9 @@ pub(super) const SHARED: Changes = Changes {
 /// is high because a slowdown usually develops over several measurements.
 const CHANGES_AGAIN: f32 = 0.3;
 
-/// The exponent that shapes the transition from idle workers to queueing. Requests start to wait
-/// before all workers are busy, and a higher exponent makes the transition sharper.
+/// The exponent that sets how sharply the modelled latency starts to rise as a backend fills up. A
+/// higher exponent gives a sharper bend. The rise is gradual because requests start to wait before
+/// all of the backend's workers are busy.
 const BEND: i32 = 4;
 
 /// Describe how far a measured latency may differ from the model's prediction. `ERROR` is the
@@ -91,8 +96,9 @@ pub(super) struct Estimate {
 
 #[derive(Debug, Clone)]
 pub(super) struct Model {
-    /// The probability of each candidate description of the backend. The outer index selects the
-    /// number of parallel workers, and the inner index selects the latency without queueing.
+    /// The probability of each combination of worker count and latency that the backend might have.
+    /// The outer index selects the number of parallel workers, and the inner index selects the
+    /// latency without queueing.
     cells: Vec<[f32; BASES]>,
     /// How likely each candidate value is after a sudden change in the backend: `new_base` for the
     /// latency without queueing, and `new_workers` for the number of parallel workers.
@@ -110,8 +116,9 @@ impl Model {
     /// (`usual`) and the current request `rate`.
     pub(super) fn new(usual: &Usual, estimate: Estimate, rate: f64) -> Self {
         let latency = usual.latency.max(LEAST_BASE);
-        // Once the backend's normal behaviour is known, treat it as unlikely that the backend is
-        // faster, or has fewer parallel workers, than that behaviour implies.
+        // Choose the weight for capacity estimates that contradict the backend's normal behaviour,
+        // by assuming a lower latency or fewer parallel workers. Such estimates count as unlikely
+        // once the normal behaviour is known.
         let unlikely = if usual.is_known() { 0.03 } else { 1.0 };
         let new_base = distribution(|at| {
             let times = base_at(at) / latency;
@@ -120,8 +127,8 @@ impl Model {
             } else {
                 unlikely * times.sqrt()
             };
-            // Give extra weight to the baseline latency, because a sudden change is often a return
-            // to normal.
+            // Make the backend's normal latency an especially likely result of a sudden latency
+            // change, because such a change is often a return to normal.
             any + 4.0 * near_one(times)
         });
         // Make large worker counts gradually less likely: a backend with at least n workers has a
@@ -194,8 +201,8 @@ impl Model {
             .for_each(|cell| *cell /= total);
     }
 
-    /// Makes the model less certain that the backend is full, by shifting a tenth of the
-    /// probability to the hypothesis that the requests in `cohort` were served without queueing.
+    /// Makes the model less certain that the backend is full. A tenth of the probability moves to
+    /// the hypothesis that the measured group of requests (`cohort`) was served without queueing.
     pub(super) fn doubt_queue(&mut self, mut usual: Usual, cohort: &Cohort) {
         (usual.latency, usual.in_flight) = (cohort.latency, cohort.in_flight);
         let other = Self::new(&usual, Estimate::default(), 0.0).cells;
@@ -228,8 +235,8 @@ impl Model {
         }
         quantiles.map(|share| {
             let places = workers_at(quantile(shares, share));
-            // A backend with few workers and variable request costs needs extra queued requests to
-            // stay busy.
+            // Add a margin to the concurrency limit (`places`). A backend with few workers and
+            // variable request costs needs extra queued requests to stay busy.
             places + (places * self.variance / 2.0).sqrt()
         })
     }
@@ -245,9 +252,10 @@ impl Model {
         std::array::from_fn(|b| self.cells.iter().map(|row| row[b]).sum())
     }
 
-    /// Returns a lookup table of how likely the measured latency of `cohort` is, for each latency
-    /// that the model could predict. The table extends to four times the largest base latency, to
-    /// allow for queueing.
+    /// Returns a lookup table that rates how well each possible predicted latency explains a
+    /// measurement. Each entry is the likelihood of the latency measured for the group of requests
+    /// `cohort`. To allow for queueing, the table extends to four times the model's largest latency
+    /// without queueing.
     fn fits(&self, cohort: &Cohort) -> [f32; (BASES + 10) * PARTS] {
         let variance = self.variance / cohort.count.max(1.0) + ERROR * ERROR;
         std::array::from_fn(|at| {

@@ -3,15 +3,17 @@
 
 use super::{Demand, NO_QUEUE_IN_FLIGHT, blend};
 
-/// An overload counts as sustained once requests have been queueing for this many seconds plus the
-/// backend's normal latency. If demand is less than twice the capacity, the wait is up to twice as
-/// long. A sustained overload ends after this many seconds plus the normal latency without a
-/// backlog.
+/// The time, in seconds, that requests must keep queueing before an overload counts as sustained.
+/// The backend's normal latency is added to this time. If demand is less than twice the capacity,
+/// the queueing must last up to twice as long.
+///
+/// A sustained overload ends once there has been no backlog for this many seconds plus the normal
+/// latency.
 const LASTS_AFTER: f64 = 4.0;
 
-/// With more than this many queued requests per agent, an overload is declared sustained sooner,
-/// because such a queue uses a lot of memory. The longer the queue, the shorter the wait, down to
-/// about a second.
+/// The queue length per agent above which an overload is declared sustained sooner than usual,
+/// because such a queue uses a lot of memory. The longer the queue, the sooner this happens, but it
+/// takes at least about a second.
 const LARGE: f64 = 250.0;
 
 /// The share of a backend's throughput that is treated as safe capacity. While demand stays below
@@ -19,16 +21,17 @@ const LARGE: f64 = 250.0;
 /// certain to be served, up to the safe capacity.
 const FITS: f64 = 0.9;
 
-/// If more than this share of requests is rejected or abandoned after queueing, even a short queue
-/// counts as a sign of overload, because the queue is short only as a result of those losses.
+/// The share of lost requests above which even a short queue is a sign of overload. A request is
+/// lost if it is rejected or abandoned after queueing. With that many losses, the queue is short
+/// only because requests keep dropping out of it.
 const SOME: f64 = 0.03;
 
 /// During a sustained overload, request and response rates are averaged over about this many
 /// responses.
 const ANSWERS: f64 = 20.0;
 
-/// The published share of requests that an overloaded backend serves is updated only when it
-/// changes by at least this much, because every update must be sent to the whole fleet.
+/// The smallest change in an overloaded backend's share of served requests that is worth
+/// publishing. Smaller changes are skipped because every update must be sent to the whole fleet.
 const SHARE_STEP: f64 = 0.1;
 
 #[derive(Debug, Clone, Default)]

@@ -11,9 +11,9 @@ const USUAL_AFTER: f64 = 120.0;
 /// normal behaviour is trusted.
 const KNOWN_FROM: f64 = 4.0;
 
-/// `VARIANCE` is the value assumed for the variance of log(latency) until that variance has been
-/// measured. `MOST_WEIGHT` caps how much one new measurement can move the running average of the
-/// variance.
+/// Constants for estimating how much a backend's latency varies, measured as the variance of
+/// log(latency). `VARIANCE` is the initial value, used until the variance has been measured.
+/// `MOST_WEIGHT` caps how much one new measurement can move the running average.
 const VARIANCE: f64 = 0.3;
 const MOST_WEIGHT: f64 = 0.1;
 
@@ -34,8 +34,9 @@ pub(super) struct Usual {
 }
 
 impl Usual {
-    /// Takes `latency` and `in_flight` as a first guess at the backend's normal values, unless it
-    /// already has such values. The guess may include queueing.
+    /// Takes `latency` and `in_flight` as a first guess at the backend's normal latency and
+    /// concurrency. Does nothing if these normal values are already set. The guess may include
+    /// queueing.
     pub(super) fn guess(&mut self, latency: f64, in_flight: f64) {
         if self.in_flight == 0.0 {
             (self.latency, self.in_flight, self.variance) = (latency, in_flight, VARIANCE);

@@ -30,7 +30,8 @@ pub enum Input<'a> {
     /// Re-evaluates the breaker, because time has passed or new request outcomes have been
     /// reported.
     Tick {
-        /// The result of evaluating the recent request outcomes.
+        /// The assessment of whether the backend's recent request outcomes justify opening the
+        /// breaker.
         verdict: &'a Verdict,
         /// The `Retry-After` delay that the backend itself sent, if any, capped at 300 s.
         retry_after: Option<Duration>,
@@ -73,8 +74,9 @@ pub enum Input<'a> {
         /// reopens.
         jitter: f64,
     },
-    /// Closes a HALF_OPEN breaker because no agent has had a request to use as a trial. The next
-    /// request is then forwarded instead of rejected, and shows whether the backend has recovered.
+    /// Closes a HALF_OPEN breaker because no agent has had a request with which to test the
+    /// backend. The next request is then forwarded instead of rejected, and shows whether the
+    /// backend has recovered.
     Unwanted {
         /// The point of presence (POP) whose breaker is to close, or `None` for the fleet-wide
         /// breaker.
@@ -88,9 +90,9 @@ pub enum Input<'a> {
         /// The recent demand for the backend, and how many of those requests the backend served.
         load: &'a Load,
     },
-    /// A health check succeeded while no agent had a request to use as a trial. The check counts as
-    /// a successful trial instead. At most one check counts per `interval`, measured from when the
-    /// breaker became HALF_OPEN.
+    /// A health check succeeded while no agent had a client request with which to test the backend
+    /// for recovery. The check counts as a successful trial request. At most one check counts per
+    /// `interval`, measured from when the breaker became HALF_OPEN.
     Probe {
         /// The point of presence (POP) whose breaker the health check counts for, or `None` for the
         /// fleet-wide breaker.
@@ -126,20 +128,23 @@ pub enum Happening {
         /// The time of the breaker's next scheduled change, such as the end of the open period.
         next: Option<Timestamp>,
     },
-    /// An agent was granted a lease to send a trial request.
+    /// An agent was given permission (a lease) to send a trial request, which tests whether the
+    /// backend has recovered.
     TrialGranted(TrialLease),
     /// A trial request ended. Holds the permission (lease) under which it was sent, and its
     /// outcome.
     TrialEnded(TrialLease, TrialOutcome),
     /// An agent's permission (lease) to send a trial request expired before a result was reported.
     TrialLost(TrialLease),
-    /// A successful health check was counted as a trial request.
+    /// A successful health check was counted as evidence that the backend has recovered, in place
+    /// of a trial request.
     ProbeSucceeded {
         /// The point of presence (POP) whose breaker the health check counted for, or `None` for
         /// the fleet-wide breaker.
         pop: Option<PopId>,
     },
-    /// New failures reduced the share of requests admitted during a recovery ramp.
+    /// The share of admitted requests was reduced, because new failures occurred while traffic was
+    /// being gradually restored after a recovery.
     RampCut {
         /// The point of presence (POP) whose recovering traffic was reduced, or `None` for the
         /// whole fleet.
@@ -147,7 +152,8 @@ pub enum Happening {
         /// The new share of admitted requests, from 0 to 1.
         admission: f64,
     },
-    /// A recovery ramp finished, so all requests are admitted again.
+    /// The gradual increase of traffic (ramp) after a recovery finished, so all requests are
+    /// admitted again.
     RampFinished {
         /// The point of presence (POP) whose traffic is fully restored, or `None` for the whole
         /// fleet.
@@ -191,8 +197,9 @@ pub struct Step {
     /// The new state to commit, with its revision incremented. `None` if nothing changed that
     /// agents or replicas need to know.
     pub next: Option<Breaker>,
-    /// The events that this step produced, in order. If the breaker did not change (`next` is
-    /// `None`), the only possible event is `ShadowTrip`.
+    /// The events that the input caused, in order. If the breaker did not change (`next` is
+    /// `None`), the only possible event is `ShadowTrip`, which reports that the breaker would have
+    /// opened but was kept closed.
     pub happenings: Vec<Happening>,
     /// The deadline by which the breaker must be evaluated again, even if no new request outcomes
     /// arrive.

@@ -39,8 +39,8 @@ pub struct Look<'a> {
     observed: &'a Observations<'a>,
     policy: &'a BreakerPolicy,
     stage: Stage,
-    /// The number of changes to the breaker that this stage of the evaluation may still propose,
-    /// including retries.
+    /// The number of breaker changes that may still be proposed before the evaluation moves on to
+    /// its next stage. Retries after a conflict with another replica count too.
     attempts_left: usize,
     /// The breakers that the current step of the evaluation has yet to process, once each. An entry
     /// names a point of presence (POP), or is `None` for the fleet-wide breaker.
@@ -82,7 +82,7 @@ pub struct Conclusion {
     pub wanted_reports: bool,
 }
 
-/// The stages of an evaluation, in the order in which they run.
+/// The stages of one evaluation of a backend's breaker, in the order in which they run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
     Reset,
@@ -95,8 +95,8 @@ enum Stage {
     Done,
 }
 
-/// A change that the evaluation proposes for the breaker. It is turned into an `Input` later, by
-/// adding references to data that the evaluation owns.
+/// A proposed change to a backend's breaker. It is later turned into an `Input` for the breaker's
+/// state machine, by adding references to data that the running evaluation owns.
 enum Proposal {
     Input(Input<'static>),
     EndTrial,
@@ -125,9 +125,10 @@ impl<'a> Look<'a> {
         }
     }
 
-    /// Returns the next decision for the breaker's current state, or `None` when the evaluation is
-    /// finished. If [`applied`](Self::applied) was not called for the previous decision, another
-    /// replica is assumed to have committed first, and that decision is made again.
+    /// Returns the next proposed change to the breaker, or `None` when the evaluation is finished.
+    /// Call [`applied`](Self::applied) after committing each change. Without that call, this method
+    /// assumes that another replica committed first, and makes the previous decision again from the
+    /// breaker's current state.
     pub fn next(
         &mut self,
         breaker: &Breaker,
@@ -146,8 +147,8 @@ impl<'a> Look<'a> {
         None
     }
 
-    /// Records that the last decision was committed or changed nothing. `step` is the result of
-    /// applying it.
+    /// Tells the evaluation that its last decision was committed or changed nothing, so that the
+    /// decision is not retried. `step` is the result of applying the decision to the breaker.
     pub fn applied(&mut self, step: &Step) {
         match self.stage {
             Stage::EndTrials => {
@@ -192,8 +193,9 @@ impl<'a> Look<'a> {
         }
     }
 
-    /// Runs a whole evaluation on a breaker that no other replica changes. Returns the conclusion
-    /// and the resulting events.
+    /// Evaluates the backend and applies all resulting changes to the breaker in one call. Use this
+    /// only for a breaker that no other replica changes. Returns the evaluation's conclusion and
+    /// the events that it produced.
     pub fn run(
         mut self,
         breaker: &mut Breaker,
@@ -279,9 +281,9 @@ impl<'a> Look<'a> {
                 let share = share_to_commit(self.share, breaker);
                 let admission = share.filter(|_| around.meters())?;
                 let mut load = self.observed.load(&[], breaker.evidence_since(), now)?;
-                // Use the demand from the queue measurements if it is higher than the demand
-                // counted from request outcomes. Outcomes omit requests that are still queued, so
-                // the throttle event shown to operators would otherwise understate the demand.
+                // Correct the demand figure in the throttle event that operators see. Demand
+                // counted from request outcomes omits requests that are still queued, so use the
+                // demand from the queue measurements if that is higher.
                 let wanted = self.queue().wanted * load.span.as_secs_f64();
                 load.wanted = load.wanted.max(wanted as u64);
                 self.load = Some(load);
@@ -411,8 +413,9 @@ impl<'a> Look<'a> {
         };
         self.verdict = Some(verdict);
         self.wanted_reports |= wants_reports;
-        // Default to evaluating again immediately. A successful commit overwrites this, so it only
-        // takes effect if every attempt conflicts with another replica's commit.
+        // Schedule an immediate re-evaluation of the backend in case this change cannot be
+        // committed. A successful commit overwrites `wake_at`, so this only takes effect if every
+        // attempt conflicts with another replica's commit.
         self.wake_at = Some(now);
         Proposal::Tick {
             may_open: !opens || around.may_open(now),

@@ -16,8 +16,9 @@ use crate::{
     window::Window,
 };
 
-/// The maximum number of agents that one replica lists as candidates for a trial request. A list of
-/// this size is enough to find an agent in a POP that has not sent a trial yet.
+/// The maximum number of agents that one replica lists as able to send a trial request, which tests
+/// a backend for recovery. This many are enough to find an agent in a point of presence (POP) that
+/// has not sent a trial yet.
 pub const CANDIDATES_TOLD: usize = 8;
 
 /// The statistics from which the controller makes decisions about one backend, combined over all
@@ -25,7 +26,7 @@ pub const CANDIDATES_TOLD: usize = 8;
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Observations<'a> {
-    /// The recent request outcomes, by POP.
+    /// The backend's recent request outcomes, grouped by point of presence (POP).
     pub view: &'a FleetView,
     /// A uniform random number in [0, 1), used to vary how long the breaker stays open.
     pub jitter: f64,
@@ -38,8 +39,8 @@ pub struct Observations<'a> {
     pub metered: Option<&'a Window>,
     /// The demand that the failover plan sends to this backend, in requests per second.
     pub directed: ByPriority,
-    /// The requests per second destined for the backend. If unknown (`None`), only trial requests
-    /// can close the breaker.
+    /// The requests per second destined for the backend. If unknown (`None`), an open breaker can
+    /// only be closed by successful trial requests, never because of a lack of traffic.
     pub demand: Option<f64>,
     /// The agents that have requests for the backend and could therefore send a trial request. Each
     /// replica lists at most [`CANDIDATES_TOLD`] agents.
@@ -104,8 +105,8 @@ impl<'a> Observations<'a> {
     pub fn believed_retry_after(&self) -> Option<Duration> {
         let [largest, confirmed] = self.retry_after;
         let served: u32 = self.view.pops.iter().map(|pop| pop.agents).sum();
-        // Count the agents that want to send requests as well as those that did, because no agent
-        // sends any while the breaker is open.
+        // Check whether at most one agent uses the backend. Check the agents that want to send
+        // requests as well as those that did, because no agent sends any while the breaker is open.
         let is_only_user = served <= 1 && self.wanting.len() <= 1;
         if is_only_user { largest } else { confirmed }
     }
@@ -144,7 +145,8 @@ pub trait Surroundings {
         Duration::ZERO
     }
 
-    /// Returns when a health check last succeeded at the given POP, or at any POP for `None`.
+    /// Returns when a health check of the backend last succeeded at the given point of presence
+    /// (POP). If `_pop` is `None`, checks at any POP count.
     fn probe_succeeded(&self, _pop: Option<&PopId>) -> Option<Timestamp> {
         None
     }
@@ -185,7 +187,8 @@ pub trait Surroundings {
         false
     }
 
-    /// Returns whether agents can be asked for immediate reports.
+    /// Returns whether the controller can ask agents to report their request outcomes immediately,
+    /// without waiting for their next regular report.
     fn can_ask(&self) -> bool {
         false
     }

@@ -25,13 +25,14 @@ pub(super) struct Opening<'a> {
     pub(super) view: &'a FleetView,
     pub(super) queue: QueueState,
     pub(super) in_flight: &'a InFlight,
-    /// Whether the outcomes come from the whole fleet, as opposed to a single agent.
+    /// Whether the request outcomes being judged come from the whole fleet, as opposed to a single
+    /// agent.
     pub(super) sees_fleet: bool,
 }
 
 impl Opening<'_> {
-    /// Returns `verdict` without any decision to open a breaker that would not help clients, for
-    /// example because the backend has already recovered.
+    /// Filters `verdict`, which says which breakers should open, and keeps only the openings that
+    /// would help clients. For example, opening does not help if the backend has already recovered.
     pub(super) fn restrict(&self, mut verdict: Verdict, now: Timestamp) -> Verdict {
         let (for_fleet, for_pops) = match verdict.evidence.rule {
             TripReason::SlowCallRate => self.if_slow(&verdict.evidence, now),
@@ -90,9 +91,10 @@ impl Opening<'_> {
         (is_down && self.sees_fleet, false)
     }
 
-    /// Returns whether the backend should be throttled instead of having its breaker opened. That
-    /// is the case when the backend rejects requests because its queue is full. Always returns
-    /// false if another region can serve and the fleet file overrides `overload_rate_threshold`.
+    /// Returns whether to throttle the backend instead of opening its breaker. Throttling is
+    /// preferred when the backend rejects requests because its queue is full. However, the result
+    /// is always false if another region can serve and the operator has configured a non-default
+    /// `overload_rate_threshold`.
     fn throttle_is_enough(&self) -> bool {
         let policy = self.policy;
         let default = BreakerPolicy::default().overload_rate_threshold;
@@ -107,9 +109,9 @@ impl Opening<'_> {
         policy.overload_throttle && is_overloaded
     }
 
-    /// Returns whether the backend is accepting enough requests to keep its breaker closed, once
-    /// pending and abandoned requests count as accepted. Completed requests alone overstate the
-    /// failure rate, because errors return immediately while successes take longer.
+    /// Returns whether the backend accepts enough requests for its breaker to stay closed. Pending
+    /// and abandoned requests count as accepted. Counting only completed requests would overstate
+    /// the failure rate, because errors return immediately while successes take longer.
     fn takes_requests(&self, evidence: &Evidence) -> bool {
         let score = &evidence.overall;
         let grown = self.in_flight.grown_since(score.onset).max(0);
@@ -146,9 +148,9 @@ impl Opening<'_> {
     }
 }
 
-/// Returns whether the backend fails only intermittently. This is so if most of the last second's
-/// failures happened before the current series of failures began, which makes that series just one
-/// of several bursts.
+/// Returns whether the backend fails in intermittent bursts instead of continuously. The failures
+/// count as intermittent if most of those in the last second happened before the current run of
+/// failures began.
 const fn fails_in_part(verdict: &Verdict) -> bool {
     verdict.recent.failures > verdict.evidence.overall.bad.saturating_mul(2)
 }

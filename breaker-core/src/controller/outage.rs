@@ -14,11 +14,13 @@ use crate::{
     window::Counts,
 };
 
-/// The delay before the first trial request when no other region can serve.
+/// The delay before an open breaker first tests the backend for recovery, when no other region can
+/// serve the clients.
 const FIRST_PAUSE: Duration = Duration::from_millis(500);
 
-/// When no other region can serve, the delay between trial requests grows by the outage's duration
-/// divided by this number. For example, it is 2 s longer after 100 s.
+/// Sets how quickly recovery tests (trial requests) become less frequent when no other region can
+/// serve. The delay between tests grows by the outage's duration divided by this number. For
+/// example, the delay is 2 s longer after 100 s.
 const AGE_PARTS: u32 = 50;
 
 /// The minimum number of requests needed to reopen a breaker that has just closed, when no other
@@ -92,8 +94,8 @@ fn is_unproven(circuit: &Circuit) -> bool {
 
 impl BreakerPolicy {
     /// Returns the [active policy](Self::in_force) for an outage that has lasted `age`. If no other
-    /// region can serve (`is_alone`), the defaults are adjusted to detect a recovery sooner.
-    /// Settings made in the fleet file are never changed.
+    /// region can serve (`is_alone`), the default settings are adjusted to detect a recovery
+    /// sooner. Settings that the operator made in the fleet's configuration file are never changed.
     pub fn during_outage(&self, tuning: Tuning, is_alone: bool, age: Duration) -> Cow<'_, Self> {
         if !is_alone {
             return Cow::Borrowed(self);
@@ -106,9 +108,9 @@ impl BreakerPolicy {
         if !tuning.fixed_trials {
             policy.half_open_max_trials = Self::SIDE_BY_SIDE;
         }
-        // Close after one successful trial, unless the fleet file sets the number of successes or
-        // the open duration. Setting either suggests that the operator prefers a proven recovery to
-        // a quick one.
+        // Close the breaker after one successful trial request, unless the operator configured the
+        // number of successes or the open duration. Configuring either one suggests that the
+        // operator prefers a proven recovery to a quick one.
         if !tuning.fixed_successes && !tuning.fixed_open_duration {
             policy.half_open_successes = 1;
         }

@@ -32,17 +32,17 @@ const START_WITHIN: Duration = Duration::from_millis(2400);
 /// URLs or clients are taken as the cause, and the backend does not count as overloaded.
 const MAX_OUTLIERS: usize = 6;
 
-/// The time until a throttle change shows in agents' reports. The periods over which its effect is
-/// measured are multiples of this duration.
+/// The time that a change of the throttle takes to become visible in agents' reports. The change's
+/// effect is measured over multiples of this duration.
 const LAG: Duration = Duration::from_millis(400);
 
 /// The strength of evidence needed to decide whether sending less traffic reduced a backend's
 /// rejections, as a log-likelihood ratio in nats.
 const DECIDES: f64 = 3.0;
 
-/// The maximum time spent measuring whether a tighter throttle reduces a backend's overload
-/// responses, counted from when the throttle takes effect. After this time, the question is decided
-/// even if there were very few requests.
+/// The maximum duration of a test of whether a tighter throttle reduces a backend's overload
+/// responses. It is counted from when the throttle takes effect. After this time, the test is
+/// decided even if there were very few requests.
 const LONGEST_TEST: Duration = Duration::from_millis(1500);
 
 /// Tightening the throttle counts as unhelpful if the backend's throughput then drops below this
@@ -57,8 +57,8 @@ const LOST: f64 = 0.6;
 /// requests then grows by more than this factor.
 const RELAPSE: f64 = 3.0;
 
-/// If a throttle admits less than this share of requests when the backend stops rejecting them, it
-/// is removed at once. Relaxing it gradually from so low a share would take seconds.
+/// The admitted share below which a throttle is removed in one step once the backend stops
+/// rejecting requests. Relaxing the throttle gradually from so low a share would take seconds.
 const DEEP: f64 = 0.2;
 
 /// How long to suspend throttling after a test shows that it does not help: `FIRST_PAUSE` the first
@@ -86,7 +86,8 @@ enum State {
     /// The backend is not throttled.
     #[default]
     Free,
-    /// The throttle has been or is about to be tightened, and stays unchanged until the effect is
+    /// A test is running to see whether a tighter throttle reduces the backend's rejections. The
+    /// throttle has been or is about to be tightened, and then stays unchanged until the effect is
     /// known.
     Testing {
         cut_at: Option<Timestamp>,
@@ -100,11 +101,13 @@ enum State {
         /// from just before. They are kept to check that the test did not pass by chance.
         test: Option<(Timestamp, Before)>,
     },
-    /// Throttling is suspended because it did not help at a demand of `wanted` requests per second.
+    /// Throttling is suspended until `until`, because it did not reduce the backend's rejections.
+    /// `wanted` is the demand at which throttling failed to help, in requests per second.
     Paused { until: Timestamp, wanted: f64 },
 }
 
-/// A backend's measurements from before the throttle was tightened or removed.
+/// A backend's rejection rate and throughput from before the throttle was tightened or removed.
+/// They are compared with later values to judge the effect of that change.
 #[derive(Debug, Clone, Copy, PartialEq)]
 struct Before {
     /// The share of requests that the backend rejected.
@@ -140,8 +143,9 @@ impl Figures<'_> {
         self.in_flight.as_sent(ended, self.now)
     }
 
-    /// Returns the load statistics, marked to say that overload is not confirmed as the cause of
-    /// the backend's rejections. Updating the throttle with these statistics removes it.
+    /// Returns load statistics that will cause the throttle to be removed. They are the current
+    /// statistics, marked to say that overload is not confirmed as the cause of the backend's
+    /// rejections.
     fn not_by_load(&self) -> Load {
         Load {
             confirmed: false,
@@ -204,7 +208,8 @@ impl Figures<'_> {
         for pop in &self.view.pops {
             all += pop.total.total_since(from);
         }
-        // Count pending requests as accepted, however late their responses arrive.
+        // Count pending requests as accepted by the backend, however late their responses arrive.
+        // Rejections return immediately, so a request that is still pending was not rejected.
         all.requests += self.in_flight.grown_since(from).max(0).unsigned_abs();
         let theirs = accused.iter().map(|one| one.window.total_since(from));
         let others = theirs.fold(all, Counts::saturating_sub);
@@ -217,8 +222,9 @@ impl Figures<'_> {
 }
 
 impl Refusals {
-    /// Returns the load from which to adjust the throttle, or `None` to leave the throttle
-    /// unchanged. `admission` is the share currently admitted.
+    /// Returns the backend's load statistics from which to adjust the throttle, or `None` to leave
+    /// the throttle unchanged. `admission` is the share of requests that the throttle currently
+    /// admits.
     pub(super) fn load(&mut self, admission: f64, figures: &Figures<'_>) -> Option<Load> {
         let queue = &figures.queue;
         self.has_surged = queue.is_surging() || (self.has_surged && admission < 1.0);
@@ -324,9 +330,9 @@ impl State {
             _ => match figures.overload() {
                 Some(load) => self.start(load, figures),
                 None => {
-                    // If throttling recently failed to help, keep remembering that failure while
-                    // the backend still rejects any requests, so that a brief dip in the rejection
-                    // rate does not erase it.
+                    // Check whether throttling recently failed to help. If so, stay in the `Paused`
+                    // state while the backend still rejects any requests, so that a brief dip in
+                    // the rejection rate does not erase the record of that failure.
                     let has_failed =
                         matches!(*self, Self::Paused { until, .. } if now < until + LATER_PAUSE);
                     if !has_failed || figures.load.overloads() == 0 {
@@ -340,8 +346,8 @@ impl State {
 
     /// Starts throttling, as a test of whether less traffic reduces the backend's rejections.
     /// During or just after a traffic spike, the throttle admits at least the normal request rate.
-    /// The measured throughput would give too low a limit then, because the backend is still
-    /// clearing the spike's backlog.
+    /// A limit based on the measured throughput would be too low at that time, because the backend
+    /// is still clearing the spike's backlog.
     fn start(&mut self, load: Load, figures: &Figures<'_>) -> Option<Load> {
         let usual = figures.queue.usual_share(START_WITHIN).unwrap_or_default();
         let accepted = load.accepted.max((usual * load.wanted as f64) as u64);
@@ -357,9 +363,9 @@ impl State {
     }
 
     fn paused(until: Timestamp, load: &Load) -> Self {
-        // Record the demand at which throttling is paused, because a large rise above it ends the
-        // pause. Use at least the failover plan's demand: a short sample may be low by chance, and
-        // normal traffic would then look like a rise.
+        // Record the current demand, because a large rise above this level ends the pause in
+        // throttling. Use at least the demand that the failover plan sends to this backend. A short
+        // sample may be low by chance, and normal traffic would then look like a rise.
         let wanted = load.per_second(load.wanted).max(load.directed.total());
         Self::Paused { until, wanted }
     }
@@ -423,9 +429,9 @@ impl Before {
             && self.nats_for(after.refused(), after) >= DECIDES
     }
 
-    /// Returns the log-likelihood ratio, in nats, of two explanations for the observed `load`. A
-    /// positive result favours a rejection rate of `refused`, and a negative one favours the
-    /// earlier rate in `self`.
+    /// Returns how strongly the observed `load` suggests that the backend's rejection rate has
+    /// changed to `refused`. The result is a log-likelihood ratio in nats. A positive value favours
+    /// the rate `refused`, and a negative value favours the earlier rate stored in `self`.
     fn nats_for(&self, refused: f64, load: &Load) -> f64 {
         let (now, before) = (refused.clamp(0.01, 0.99), self.refused.clamp(0.01, 0.95));
         load.overloads() as f64 * (now / before).ln()

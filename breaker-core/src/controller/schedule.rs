@@ -20,8 +20,8 @@ pub const HOT: Duration = Duration::from_millis(100);
 pub const SPACING: Duration = Duration::from_millis(5);
 
 /// Returns the regular interval between evaluations of a backend. The interval is short while the
-/// backend is restricted, failing or queueing requests. Occasional failures do not shorten it,
-/// because each report of a failure triggers an evaluation anyway.
+/// backend is failing, is queueing requests, or has its traffic restricted. Occasional failures do
+/// not shorten the interval, because each report of a failure triggers an evaluation anyway.
 pub(super) fn interval(
     breaker: &Breaker,
     evidence: &Evidence,
@@ -50,8 +50,8 @@ pub(super) fn next_look(
     interval.min(wake).max(SPACING)
 }
 
-/// Returns whether a backend has just begun to fail and its breaker is still closed, so that only
-/// reports from more agents are needed to open the breaker.
+/// Returns whether the breaker is about to open. That is the case if the backend has just begun to
+/// fail, and the breaker is still closed only because reports from more agents are needed.
 pub(super) fn is_about_to_open(breaker: &Breaker, evidence: &Evidence, now: Timestamp) -> bool {
     let score = &evidence.overall;
     breaker.fleet.state() == StateName::Closed

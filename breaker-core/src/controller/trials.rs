@@ -22,9 +22,9 @@ use crate::{
 /// request in flight, so that an idle agent does not keep the breaker open.
 pub const IDLE_FOR: Duration = Duration::from_secs(5);
 
-/// When no other region can serve, more agents are permitted to send a trial request, until those
-/// agents together receive this many requests per second. This ensures that a trial request is sent
-/// soon.
+/// The combined traffic, in requests per second, that the agents chosen to test a backend for
+/// recovery should have. When no other region can serve, more agents are permitted to send a trial
+/// request until this rate is reached, so that a trial is sent soon.
 const TRIAL_DEMAND: f64 = 3.0;
 
 /// The result of a trial request, with the ID of the permission (lease) under which the request was
@@ -157,9 +157,10 @@ fn beside_others<'a>(
     (demand < TRIAL_DEMAND).then(|| choose_among(breaker, pop, candidates, |c| !holds(c)))?
 }
 
-/// Returns whether agents whose health checks fail for all endpoints are excluded from trials. The
-/// exclusion ends after `max_open_duration`, so that a broken health check cannot keep a breaker
-/// open forever.
+/// Returns whether to skip agents with failing health checks when choosing who sends a trial
+/// request. An agent is skipped if its checks fail for all of the backend's endpoints. Skipping
+/// ends after `max_open_duration`, so that a broken health check cannot keep a breaker open
+/// forever.
 fn spares_unhealthy(circuit: &Circuit, policy: &BreakerPolicy, now: Timestamp) -> bool {
     match circuit {
         Circuit::HalfOpen { since, .. } => now.since(*since) < policy.max_open_duration,

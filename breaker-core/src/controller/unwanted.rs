@@ -98,10 +98,12 @@ impl Unwanted {
     }
 }
 
-/// Returns whether a HALF_OPEN breaker gets enough requests for one to be used as a trial soon. The
-/// breaker of a point of presence (POP) also needs an agent in that POP that has requests. If the
-/// list of agents with requests is at its size limit, such an agent may have been left out, so one
-/// is assumed to exist.
+/// Returns whether a HALF_OPEN breaker gets enough traffic to test the backend with a trial request
+/// soon.
+///
+/// For the breaker of a point of presence (POP), an agent in that POP must also have requests. Such
+/// an agent is assumed to exist if the list of agents with requests is full, because the agent may
+/// have been left out.
 fn is_wanted(pop: Option<&PopId>, observed: &Observations<'_>) -> bool {
     let wanting = observed.wanting;
     let is_among =

@@ -67,9 +67,9 @@ pub fn cheaper_of_two<T>(candidates: &[T], cost: impl Fn(&T) -> Cost, roll: u64)
     })
 }
 
-/// Returns the candidate for `key` by rendezvous hashing, so that every agent picks the same one. A
-/// key moves only when its candidate is removed or a new candidate outranks it. `salt` identifies a
-/// candidate.
+/// Picks one of `candidates` for `key` by rendezvous hashing, so that every agent picks the same
+/// one. The choice for a key changes only when the chosen candidate is removed or a new candidate
+/// outranks it. `salt` returns the value that identifies a candidate in the hash.
 #[inline]
 pub fn for_key<T>(candidates: &[T], salt: impl Fn(&T) -> ShedKey, key: ShedKey) -> Option<&T> {
     let place = |candidate: &T| key.place(salt(candidate), 0);

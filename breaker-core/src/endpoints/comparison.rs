@@ -22,9 +22,9 @@ const LEAST_SHARE: f64 = 0.1;
 /// Equally healthy endpoints reach it by chance less than once in ten million requests.
 const CERTAIN: f64 = 17.0;
 
-/// An endpoint's ejection is ended early, as not helping, once the remaining endpoints have this
-/// many excess failures. Excess failures are those beyond half of the ejected endpoint's error
-/// rate.
+/// The number of excess failures at the remaining endpoints after which an ejected endpoint is
+/// brought back early, because ejecting it did not help. The remaining endpoints may fail at half
+/// of the ejected endpoint's error rate. Failures beyond that rate are excess.
 const TOLERATED: f64 = 5.0;
 
 /// After an ejection, the remaining endpoints count as overloaded if `QUEUED_ANSWERS` consecutive
@@ -33,9 +33,9 @@ const TOLERATED: f64 = 5.0;
 const QUEUED_ANSWERS: u32 = 8;
 const QUEUED_FACTOR: f64 = 1.5;
 
-/// A response that arrives within this time is never taken as a sign that an ejection has
-/// overloaded the remaining endpoints. So short a wait is better than risking an error at the
-/// ejected endpoint.
+/// The latency below which a response never counts as a sign that ejecting one endpoint has
+/// overloaded the others. Waiting this briefly is better than risking an error at the ejected
+/// endpoint.
 const QUICK: Duration = Duration::from_millis(250);
 
 /// Counts of completed and unsuccessful requests, used to compare the error rates of a backend's
@@ -90,7 +90,8 @@ pub struct Comparison {
     failed: u64,
     refused: u64,
     served: u64,
-    /// The total time that the served requests waited for their response headers.
+    /// The sum of the times to response headers, over the requests that this endpoint served. Used
+    /// to compute the endpoint's mean latency.
     waited: Duration,
 }
 
@@ -190,8 +191,9 @@ impl Comparison {
             true => self.errors().share(),
             false => 1.0,
         };
-        // Base the threshold for "too slow" on the ejected endpoint's latency. A threshold based on
-        // the other endpoints would rise with every ejection, as their queues grow.
+        // Compute the latency above which the remaining endpoints count as overloaded by this
+        // ejection. Base it on the ejected endpoint's mean latency. A threshold based on the
+        // remaining endpoints would rise with every ejection, as their queues grow.
         let wait = self.waited.as_secs_f64() / self.served as f64;
         let queued = Duration::try_from_secs_f64(QUEUED_FACTOR * wait);
         Review {
@@ -203,14 +205,16 @@ impl Comparison {
     }
 }
 
-/// Checks whether an ejection helps. With the extra load, the remaining endpoints must still
-/// perform clearly better than the ejected endpoint did.
+/// Checks whether ejecting an endpoint from load balancing helps. Despite the extra load, the
+/// remaining endpoints must perform clearly better than the ejected endpoint did.
 #[derive(Debug, Clone, Copy)]
 pub struct Review {
     /// The share of requests that the remaining endpoints may fail before the ejection stops being
     /// worthwhile.
     allowed: f64,
-    /// The latency above which a response is assumed to have waited in a queue.
+    /// The latency above which a response from one of the remaining endpoints is assumed to have
+    /// queued. Many such responses in a row show that ejecting an endpoint has overloaded the
+    /// others.
     queued: Duration,
     queued_in_a_row: u32,
     /// The number of failures at the remaining endpoints beyond the share that is tolerated after

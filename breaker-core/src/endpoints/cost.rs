@@ -13,8 +13,8 @@ use super::{Ending, MORE_OFTEN, peak_ewma::PeakEwma};
 /// would normally give it. That is enough to notice a recovery, or to warm up a new endpoint.
 const LEAST_PART: f64 = 1.0 / 16.0;
 
-/// An endpoint is assumed to have a queue if it has this many times as many requests in flight as
-/// another.
+/// The load ratio at which the busier of two endpoints is assumed to have a queue. Load is measured
+/// as the number of requests in flight.
 const BUSIER: f64 = 6.0;
 
 /// The approximate number of requests over which an endpoint's rate of unsuccessful requests is
@@ -30,15 +30,16 @@ pub const SLOW_START: Duration = Duration::from_secs(30);
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Misses {
     in_a_row: u8,
-    /// The number of most recent consecutive requests that failed or were rejected.
+    /// Two counts of the endpoint's latest consecutive requests. The first counts requests that
+    /// failed or were rejected, and the second counts only rejected requests.
     errors_in_a_row: u8,
     refusals_in_a_row: u8,
     share: f64,
 }
 
 impl Misses {
-    /// Returns the endpoint's counts of recent unsuccessful requests, updated for one more request
-    /// that ended as described by `ending`.
+    /// Returns the endpoint's counts of recent unsuccessful requests, updated with one more
+    /// request. `ending` is that request's outcome.
     #[inline]
     #[must_use]
     pub fn with(self, ending: Ending) -> Self {
@@ -72,24 +73,25 @@ impl Misses {
         self.refusals_in_a_row >= 2
     }
 
-    /// Returns whether the endpoint has had more consecutive unsuccessful requests than a merely
-    /// flaky endpoint would have by chance.
+    /// Returns whether the endpoint seems to serve no requests at all. This is so once it has had
+    /// more consecutive unsuccessful requests than a merely flaky endpoint would have by chance.
     #[inline]
     pub fn serves_nothing(self) -> bool {
         f64::from(self.in_a_row) >= 2.0 * LATELY
     }
 
-    /// Returns the probability that this endpoint gets a request when it is less loaded than
-    /// `other`. The result is normally 1. If this endpoint is clearly less reliable than `other`,
-    /// the result halves with each of its consecutive unsuccessful requests.
+    /// Returns the probability that this endpoint gets a request when it is less loaded than the
+    /// endpoint `other`. The probability is normally 1. If this endpoint is clearly less reliable
+    /// than `other`, the probability halves with each consecutive unsuccessful request, so that
+    /// traffic moves away.
     #[inline]
     fn part_beside(self, other: Self) -> f64 {
         let is_worse = || {
             self.share > MORE_OFTEN * other.share
                 || 1.0 - other.share > MORE_OFTEN * (1.0 - self.share)
         };
-        // Do not penalise this endpoint for abandoned requests if `other` keeps returning errors.
-        // An endpoint that is merely slow is the better of the two.
+        // Do not penalise this endpoint for requests that its clients abandoned if the endpoint
+        // `other` keeps returning errors, because a slow endpoint is better than a failing one.
         let is_only_late = || self.errors_in_a_row == 0 && other.errors_in_a_row >= 2;
         match self.in_a_row > 0 && is_worse() && !is_only_late() {
             true => 0.5_f64.powi(self.in_a_row.into()).max(LEAST_PART),
@@ -134,8 +136,8 @@ impl Cost {
         self
     }
 
-    /// Sets whether the endpoint is needed despite its errors: it serves some requests, and the
-    /// other endpoints could not take over its load.
+    /// Sets whether the backend needs this endpoint despite the endpoint's errors. An endpoint is
+    /// needed if it serves some requests and the other endpoints could not take over its load.
     #[inline]
     #[must_use]
     pub const fn needed(mut self, is_needed: bool) -> Self {
@@ -177,9 +179,9 @@ impl Cost {
     /// `other`. The result is below 1 if this endpoint is failing or still warming up.
     #[inline]
     fn part_beside(self, other: Self) -> f64 {
-        // Reduce the traffic of a new endpoint only if it already has more requests in flight than
-        // its warm-up progress warrants. Below that level the endpoint takes requests freely, which
-        // relieves endpoints that have a queue.
+        // Reduce a new endpoint's traffic only if it has too many requests in flight for how far it
+        // has warmed up. Until then the new endpoint takes requests freely, which relieves
+        // endpoints that have a queue.
         let has_its_part = self.load() * other.warmth > other.load() * self.warmth;
         let started = match has_its_part {
             true => (self.warmth / other.warmth).min(1.0),

@@ -7,9 +7,10 @@ use std::time::Duration;
 /// endpoint is used again within minutes.
 const MAX_TIMES: u32 = 10;
 
-/// When no more endpoints may be ejected, the oldest ejection can be ended early to make room, but
-/// only after it has lasted this long. That is enough time for a restart. If the restored endpoint
-/// is still dead, one failed request ejects it again.
+/// The minimum time that an endpoint stays ejected before it may be restored early to make room for
+/// another ejection. This is enough time for a restart. Room is needed only when the maximum number
+/// of endpoints is already ejected. If the restored endpoint is still dead, one failed request
+/// ejects it again.
 const LEAST_OUT: Duration = Duration::from_secs(1);
 
 /// The settings for ejecting an endpoint that fails while the backend's other endpoints do not.
@@ -62,16 +63,19 @@ impl EjectionReason {
 }
 
 impl Ejection {
-    /// Returns whether an endpoint is ejected for `reason` only after comparing it with the
-    /// backend's other endpoints. The comparison is skipped in one case: the reason is consecutive
-    /// failures, and the fleet file changes the default ejection settings.
+    /// Returns whether an endpoint must be compared with the backend's other endpoints before being
+    /// ejected for `reason`. The comparison is skipped only if both of these hold:
+    ///
+    /// * The reason is consecutive failures.
+    /// * The fleet file changes the default ejection settings.
     pub fn heeds_siblings(&self, reason: EjectionReason) -> bool {
         reason != EjectionReason::FailuresInARow || *self == Self::default()
     }
 
-    /// Returns whether another endpoint's `last_failure` is recent enough to suggest a fault that
-    /// affects the whole backend. During such a fault any endpoint may have consecutive failures by
-    /// chance, so an endpoint is ejected only if it fails significantly more often than the rest.
+    /// Returns whether another endpoint failed recently enough to suggest a fault of the whole
+    /// backend. `last_failure` is the time of that failure. During such a fault any endpoint may
+    /// have consecutive failures by chance, so an endpoint is ejected only if it fails
+    /// significantly more often than the rest.
     pub fn shares_trouble(&self, last_failure: Duration, now: Duration) -> bool {
         now < last_failure + self.base_ejection_time
     }
@@ -87,16 +91,16 @@ impl Ejection {
         failures >= self.consecutive_failures
     }
 
-    /// Returns the consecutive-failure count that an endpoint starts with after an ejection, chosen
-    /// so that one more failure ejects it again.
+    /// Returns the count of consecutive failures with which an endpoint returns from an ejection.
+    /// The count is one below the threshold, so that a single further failure ejects the endpoint
+    /// again.
     pub const fn probation(&self) -> u32 {
         self.consecutive_failures.saturating_sub(1)
     }
 
     /// Returns permission to eject one more of a backend's `endpoints`, or `None` if too many are
-    /// already ejected. When the maximum number is ejected, permission may still be given in
-    /// exchange for restoring the longest-ejected endpoint, because that endpoint may have
-    /// recovered.
+    /// already ejected. At the ejection limit, the permission may require restoring the endpoint
+    /// that has been ejected longest, because that endpoint may have recovered.
     pub fn room<'a, T>(
         &self,
         endpoints: &'a [T],
@@ -118,7 +122,8 @@ impl Ejection {
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Room<'a, T> {
-    /// The ejected endpoint that must be restored to stay within the ejection limit.
+    /// The ejected endpoint that must return to load balancing, so that the new ejection does not
+    /// exceed the limit on ejected endpoints.
     pub restore: Option<&'a T>,
 }
 

@@ -12,8 +12,9 @@ use std::time::Duration;
 
 use super::SLOWER;
 
-/// The time after which a latency measurement has about a third of its weight. This is long enough
-/// to remember a slow endpoint between two requests, and short enough to notice its recovery soon.
+/// How long a latency measurement influences an endpoint's moving average. After this time, the
+/// measurement has about a third of its original weight. This is long enough to remember a slow
+/// endpoint between two requests, and short enough to notice its recovery soon.
 const DECAY: Duration = Duration::from_secs(5);
 
 /// Measured latencies below this value are rounded up to it before they enter an endpoint's
@@ -30,8 +31,9 @@ pub struct PeakEwma {
 }
 
 impl PeakEwma {
-    /// Records a successful response whose headers arrived at time `at`, after `waited`. The
-    /// response is ignored if a later one was already recorded.
+    /// Updates the endpoint's average latency with a successful response. The response's headers
+    /// arrived at time `at`, with a latency of `waited`. The response is ignored if a later one was
+    /// already recorded.
     #[inline]
     #[must_use]
     pub fn with(self, waited: Duration, at: Duration) -> Self {
@@ -77,9 +79,10 @@ impl PeakEwma {
         }
     }
 
-    /// Returns this endpoint's latency in seconds, moved towards the latency of `other` if this
-    /// measurement is the older one. The greater the age gap, the further it moves, so that a
-    /// once-slow endpoint is eventually tried again.
+    /// Returns this endpoint's latency in seconds, adjusted for the age of its measurement. The
+    /// older the measurement is compared with that of the endpoint `other`, the closer the result
+    /// is to the latency of `other`. This ensures that a once-slow endpoint is eventually tried
+    /// again.
     fn aged_beside(self, other: Self) -> f64 {
         let weight = weight(other.at.saturating_sub(self.at));
         self.seconds * weight + other.seconds * (1.0 - weight)

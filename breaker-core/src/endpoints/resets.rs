@@ -11,8 +11,9 @@ use std::time::Duration;
 /// matches nginx's `fail_timeout`.
 pub const AVOIDED_FOR: Duration = Duration::from_secs(10);
 
-/// An endpoint's broken connections are forgotten after it has sent enough responses. Each broken
-/// connection requires `ANSWERS_PER_RESET` responses, up to a total of `MAX_ANSWERS_OWED`.
+/// The number of responses that an endpoint must send before its broken connections stop counting
+/// against it. Each broken connection requires `ANSWERS_PER_RESET` responses, up to a total of
+/// `MAX_ANSWERS_OWED`.
 const ANSWERS_PER_RESET: u8 = 6;
 const MAX_ANSWERS_OWED: u8 = 18;
 
@@ -26,7 +27,8 @@ const LASTING: Duration = Duration::from_secs(1);
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Resets {
     answers_due: u8,
-    /// The time at which the first of the tracked connections broke.
+    /// The time at which the first of the endpoint's recently broken connections broke. It shows
+    /// for how long connections have kept breaking.
     since: Duration,
 }
 
@@ -54,8 +56,8 @@ impl Resets {
     }
 }
 
-/// Returns whether connections have kept breaking at every one of a backend's usable `endpoints`
-/// for more than a moment.
+/// Returns whether connections have kept breaking for more than a moment at all of a backend's
+/// usable `endpoints`. If so, agents prefer another region.
 pub fn keep_breaking(mut endpoints: impl Iterator<Item = Resets>, now: Duration) -> bool {
     let first = endpoints.try_fold(now, |first, resets| Some(first.min(resets.first()?)));
     first.is_some_and(|first| now - first >= LASTING)

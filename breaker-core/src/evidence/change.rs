@@ -7,8 +7,8 @@ use std::time::Duration;
 use super::{Rule, Score};
 use crate::window::slot_start;
 
-/// The failure rate during a suspected fault is compared with that of the traffic just before. The
-/// earlier traffic must span at least `SHORT_SPAN` and contain at least `SHORT_VOLUME` requests. A
+/// The minimum duration (`SHORT_SPAN`) and request count (`SHORT_VOLUME`) of the traffic sample
+/// before a suspected fault. The sample shows whether the failure rate has really changed. A
 /// smaller sample could consist of a dying backend's last responses, and make it seem that the
 /// backend had always failed some requests.
 const SHORT_SPAN: Duration = Duration::from_millis(500);
@@ -99,8 +99,8 @@ fn shortly_before(found: &Score, sums: &[(u64, (u64, u64))]) -> u64 {
     requests.saturating_sub(found.requests)
 }
 
-/// Returns the log-likelihood ratio, in nats, of the observed failure rate against the hypothetical
-/// rate `theirs`.
+/// Returns how strongly `bad` failures out of `requests` contradict the assumed failure rate
+/// `theirs`. The result is a log-likelihood ratio in nats.
 fn nats_against((requests, bad): (u64, u64), theirs: f64) -> f64 {
     let share = |part: u64, rate: f64| match part {
         0 => 0.0,

@@ -10,10 +10,10 @@ use crate::{
     window::{SLOT, slot_start},
 };
 
-/// With at least this many overload responses, the breaker may open before all agents have reported
-/// their successes. It is enough that one in [`HEARD_SHARE`] of the agents without failures has
-/// reported. A backend that accepts half of its requests then has only a 0.3 % chance of looking
-/// dead in that sample.
+/// The number of overload responses that lets the breaker open before all agents have reported
+/// their successes. Reports from one in [`HEARD_SHARE`] of the agents without failures are then
+/// enough. A backend that accepts half of its requests has only a 0.3 % chance of looking dead in
+/// such a sample.
 const PARTLY_HEARD_VOLUME: u64 = 20;
 
 /// How far back to search for the first failed or rejected request of a fault. At low traffic, the
@@ -24,8 +24,8 @@ const LATE: Duration = Duration::from_millis(1500);
 /// simultaneous.
 const APART: u64 = 2;
 
-/// A backend can still count as down if successes appear for up to this many extra time slots after
-/// its first overload response. This allows for successes that are reported late.
+/// The maximum number of extra time slots allowed for successes that agents report late. A backend
+/// can still count as down if successes appear in these slots after its first overload response.
 ///
 /// Each extra slot requires one more overload response to open the breaker. For a backend that
 /// accepts half of its requests, the extra slot doubles the risk of opening wrongly, and the extra
@@ -42,9 +42,9 @@ const STRAY: u64 = 16;
 /// for the rest of each second.
 const ROW: u64 = 2;
 
-/// Define when a backend's overload responses count as one consecutive series. At most `ROW_SERVED`
-/// requests may be served between two of the responses, and in each of their time slots more than
-/// one in `ROW_SHARE` requests must be rejected.
+/// The limits within which a backend's overload responses count as one consecutive series. At most
+/// `ROW_SERVED` requests may be served between two overload responses. Each time slot of the series
+/// must also have more than one in `ROW_SHARE` of its requests rejected.
 const ROW_SERVED: u64 = 4;
 const ROW_SHARE: u64 = 5;
 
@@ -52,9 +52,9 @@ const ROW_SHARE: u64 = 5;
 /// that rejects 90 % (down).
 const LATE_VOLUME: u64 = 50;
 
-/// Counts a backend's outcomes since its current failures began, ignoring isolated earlier ones
-/// (see [`STRAY`]). The counts show whether the backend is down, or still serves some requests and
-/// should only be throttled.
+/// Counts a backend's request outcomes from the start of its current failures. The counts show
+/// whether the backend is down, or still serves some requests and should only be throttled.
+/// Isolated earlier failures are ignored (see [`STRAY`]).
 #[derive(Default)]
 pub(super) struct Late {
     forgives: bool,
@@ -75,8 +75,9 @@ impl Late {
         }
     }
 
-    /// Adds one time slot. Slots must be added newest first. `(requests, bad)` are the totals of
-    /// all newer slots, and `(here, bad_here)` are this slot's counts.
+    /// Adds one time slot's request outcomes to the counts that show whether the backend is down.
+    /// Slots must be added newest first. `(here, bad_here)` are this slot's numbers of all requests
+    /// and of failed requests, and `(requests, bad)` are the totals of all newer slots.
     pub(super) fn add(
         &mut self,
         index: u64,

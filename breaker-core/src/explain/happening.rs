@@ -19,8 +19,9 @@ pub fn happening(name: &str, happening: &Happening, now: Timestamp) -> String {
             evidence,
             next,
         } => {
-            // Traffic is ramping up if a further change is scheduled (`next`), because the end of
-            // the ramp is the only scheduled change of a closed breaker.
+            // Work out whether traffic is ramping up after the breaker closed. A scheduled state
+            // change (`next`) shows this, because the only change ever scheduled for a closed
+            // breaker is the end of the ramp.
             let ramps = next.is_some() && *reason != Some(TripReason::Override);
             let what = format!(
                 "{name} {} {}",

@@ -9,11 +9,12 @@ use crate::{
     text::whole,
 };
 
-/// The description of a failover plan mentions the share of requests that a region admits only if
-/// the share is below this value. Higher shares would be shown as 100 %.
+/// The share of admitted requests at which a region is treated as admitting everything. A failover
+/// plan's description mentions only lower shares, because higher ones would be shown as 100 %.
 const FULL: f64 = 0.995;
 
-/// Describes one change to a service's failover plan, drains or drill.
+/// Describes an event in a service's traffic routing: a change to its failover plan, its drained
+/// regions or its failure drill.
 pub fn steered(service: &str, happening: &Steered) -> String {
     match happening {
         Steered::PlanChanged { plan: new, .. } => plan(service, new),
@@ -69,8 +70,9 @@ pub fn plan(service: &str, plan: &Plan) -> String {
     format!("{service}: {}", parts.join("; "))
 }
 
-/// Describes a plan in which all traffic goes to its preferred region. If some regions are drained
-/// or limited (`reduced`), the regions in use are named.
+/// Describes a failover plan in which all traffic goes to its preferred region. `reduced` is true
+/// if some regions are drained or admit only part of their requests. The text then also names the
+/// regions in use.
 fn at_home(plan: &Plan, reduced: bool) -> String {
     let demand = whole(plan.demand());
     if demand == "0" {
@@ -129,8 +131,8 @@ pub fn region(plan: &Plan, revision: u64, region: &RegionName) -> Option<String>
     (!parts.is_empty()).then(|| format!("by plan r.{revision}, {region} {text}"))
 }
 
-/// Returns one sentence for each region that cannot serve all of the traffic that prefers it,
-/// saying where the rest goes.
+/// Returns sentences that tell operators where a failover plan moves traffic. There is one sentence
+/// for each region that cannot serve all of the traffic that prefers it.
 fn moves(plan: &Plan) -> Vec<String> {
     let sentence = |(name, home): (&RegionName, Home<'_>)| {
         let sent = home.to.into_iter().filter(|(_, rate)| *rate >= 0.5);
@@ -150,8 +152,9 @@ fn moves(plan: &Plan) -> Vec<String> {
     homes(plan).into_iter().filter_map(sentence).collect()
 }
 
-/// The traffic that has one region as its first choice, in requests per second: the total, the part
-/// that is rejected, and the parts sent to each other region.
+/// How a failover plan distributes the traffic whose first choice is one particular region. Holds
+/// the total, the part that is rejected, and the part sent to each other region, all in requests
+/// per second.
 #[derive(Default)]
 struct Home<'a> {
     demand: f64,
@@ -160,7 +163,8 @@ struct Home<'a> {
 }
 
 impl Home<'_> {
-    /// Returns the requests per second that are sent to other regions or shed.
+    /// Returns the requests per second that their preferred region does not serve, because they are
+    /// sent to other regions or rejected.
     fn left(&self) -> f64 {
         self.shed + self.to.values().sum::<f64>()
     }
@@ -180,7 +184,8 @@ fn homes(plan: &Plan) -> BTreeMap<&RegionName, Home<'_>> {
     homes
 }
 
-/// Describes the result of a drill. `why` is the reason it ended, and may be empty.
+/// Describes the result of a drill, which is a failover rehearsal with an injected fault. `why` is
+/// the reason that the drill ended, and may be empty.
 pub fn drill(drill: &Drill, why: &str) -> String {
     let report = &drill.report;
     let how = match drill.state {

@@ -14,9 +14,9 @@
 /// to 1.
 const ROUNDING: f64 = 1e-9;
 
-/// The failover plan for one group of POPs, in a form that is quick to apply. Each request has a
-/// position from 0 to 1, most important first, and each region gets one range (band) of those
-/// positions.
+/// The failover plan for one group of points of presence, in a form that is quick to apply to a
+/// request. Each request has a position from 0 to 1, with the most important requests first. Each
+/// region gets one range (band) of those positions.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Bands(Box<[Band]>);
 
@@ -64,9 +64,9 @@ impl Bands {
         Self(regions.into_iter().map(band).collect())
     }
 
-    /// Returns the distribution to use once the control plane has stopped confirming the plan. All
-    /// requests go to the region at index `home` first. Each other region takes rejected requests,
-    /// up to its last planned share plus its spare capacity.
+    /// Returns the traffic distribution for a failover plan that the control plane no longer
+    /// confirms. All requests go to the region at index `home` first. Each other region takes
+    /// requests that `home` rejects, up to its last planned share plus its spare capacity.
     pub fn stale(&self, home: usize) -> Self {
         let part = |(at, band): (usize, &Band)| match at == home {
             true => (1.0, 0.0),
@@ -90,7 +90,8 @@ impl Bands {
         if shed > ROUNDING { shed } else { 0.0 }
     }
 
-    /// Returns the index of the region that gets all traffic, if there is one.
+    /// Returns the index of the region to which the failover plan sends all traffic, or `None` if
+    /// no single region gets it all.
     #[inline]
     pub fn whole(&self) -> Option<usize> {
         let whole = |band: &Band| band.from <= 0.0 && band.to.is_infinite() && band.share > 0.0;
@@ -117,8 +118,8 @@ impl Bands {
     /// that reject nothing are eligible.
     pub fn alternate(&self, placed: Placed, refused: impl Fn(usize) -> f64) -> Option<usize> {
         let mass = |at: usize| self.0[at].share * refused(at);
-        // Allocate spare capacity in order of region preference: requests rejected by earlier
-        // regions come before this one.
+        // Rank this request among all rejected requests, to decide which of them get the spare
+        // capacity. Requests rejected by more preferred regions rank first.
         let before: f64 = (0..placed.region).map(mass).sum();
         let rank = before + placed.within * mass(placed.region);
         let mut to = 0.0;

@@ -10,10 +10,10 @@ use crate::ids::RegionName;
 /// regions, or starts to shed that much.
 const OUTWARD: f64 = 0.03;
 
-/// The minimum share of the demand that must fail back, or stop being shed, to justify a new plan.
-/// This is lower than the threshold for moving traffic away (`OUTWARD`). Plans still do not
-/// oscillate, because failback is rate-limited and small drops in demand take effect only after a
-/// delay.
+/// The minimum share of the demand that must return to preferred regions, or stop being shed, to
+/// justify a new failover plan. This is lower than the threshold for moving traffic away
+/// (`OUTWARD`). Plans still do not oscillate, because traffic returns at a limited rate and small
+/// drops in demand take effect only after a delay.
 const INWARD: f64 = 0.01;
 
 /// A new failover plan is committed if a region's spare capacity falls by at least this share of
@@ -44,7 +44,8 @@ pub enum Change {
     None,
     /// Only the regions' spare capacity or the total demand differs, so no traffic moves.
     Headroom,
-    /// Traffic moves, or the priority mix changes. Committing the new plan can wait briefly.
+    /// The new failover plan moves traffic or changes the mix of request priorities. The change is
+    /// not urgent, so committing the plan can wait briefly.
     Gradual,
     /// The new plan must be committed immediately, because a region has stopped admitting requests,
     /// a region would be overloaded, or some agents have no plan yet.
@@ -52,7 +53,8 @@ pub enum Change {
 }
 
 impl Plan {
-    /// Returns whether `next` differs enough from this active plan to be committed.
+    /// Returns whether the new failover plan `next` differs enough from this active plan to be
+    /// committed and sent to all agents.
     pub fn differs(&self, next: &Self, target_utilization: f64) -> bool {
         self.change(next, target_utilization) > Change::None
     }
@@ -104,8 +106,9 @@ impl Plan {
             })
     }
 
-    /// Returns whether the change to `next` should be reported as an event. Individual steps of a
-    /// ramp or failback are not reported, nor are adjustments to changing demand.
+    /// Returns whether the change from this failover plan to `next` should be reported as an event.
+    /// Single steps of a gradual return of traffic are not reported, nor are adjustments to
+    /// changing demand.
     pub(crate) fn deserves_event(&self, next: &Self) -> bool {
         let outward = |(order, origin): (_, &OriginPlan)| {
             let current = self.origins.get(order);
@@ -142,8 +145,8 @@ impl Plan {
         regions.filter_map(|(name, new)| Some((self.regions.get(name)?, new)))
     }
 
-    /// Returns whether keeping this plan's shares would overload a region, given the newer demand
-    /// in `next`.
+    /// Returns whether keeping this failover plan would overload a region, given the more recent
+    /// demand in the plan `next`.
     fn overfills(&self, next: &Self, target_utilization: f64) -> bool {
         let mut loads: BTreeMap<&RegionName, f64> = BTreeMap::new();
         let mut homes: BTreeMap<&RegionName, f64> = BTreeMap::new();
@@ -192,7 +195,8 @@ impl OriginPlan {
         pairs.any(|(old, new)| old - new >= LESS_ROOM || new - old >= MORE_ROOM)
     }
 
-    /// Returns whether `next` starts to use an additional region, or starts to shed requests.
+    /// Returns whether the failover plan `next` uses a region that this plan does not, or starts to
+    /// shed requests.
     fn goes_further(&self, next: &Self) -> bool {
         let mut pairs = self.reach().zip(next.reach());
         pairs.any(|(old, new)| old > 1.0 - OUTWARD && new <= 1.0 - OUTWARD)

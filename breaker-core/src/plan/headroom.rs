@@ -14,11 +14,11 @@ use super::{
 };
 use crate::ids::RegionName;
 
-/// Returns, for each group of points of presence and each of its regions, the additional share of
-/// the group's demand that the region could accept.
+/// Returns the spare capacity that each group of points of presence may use in each of its regions.
+/// Each value is a share of the group's demand.
 ///
-/// A region's spare capacity is divided in proportion to the demand that is not already going
-/// there, so no capacity is set aside for traffic that the region already serves.
+/// A region's spare capacity is divided among the groups in proportion to their demand that goes
+/// elsewhere. No capacity is therefore set aside for traffic that the region already serves.
 pub(super) fn headrooms(water: &Waterfall<'_>) -> Vec<Vec<f64>> {
     let mut could_come: BTreeMap<&RegionName, f64> = BTreeMap::new();
     for flow in &water.flows {
@@ -43,10 +43,10 @@ pub(super) fn headrooms(water: &Waterfall<'_>) -> Vec<Vec<f64>> {
 }
 
 impl Plan {
-    /// Within each group of points of presence (POPs), gives all spare failover capacity to the
-    /// POPs that cannot reach their preferred region. The group's other POPs are served normally
-    /// and need no spare capacity. `cut_off` holds the share of each group's demand that comes from
-    /// the affected POPs.
+    /// Gives spare failover capacity only to the points of presence (POPs) that cannot reach their
+    /// preferred region. This is done within each group of POPs, because the group's other POPs are
+    /// served normally and need no spare capacity. `cut_off` holds the share of each group's demand
+    /// that comes from the affected POPs.
     pub(crate) fn give_room_to(&mut self, cut_off: &BTreeMap<RegionOrder, f64>) {
         for (order, part) in cut_off {
             let Some(origin) = self.origins.get_mut(order).filter(|_| *part > 0.0) else {
@@ -60,7 +60,8 @@ impl Plan {
     }
 }
 
-/// Returns the additional share of a POP group's demand that a region's breaker would admit.
+/// Returns how much more traffic a region's breaker would admit from one group of points of
+/// presence, as a share of the group's demand.
 fn further(outlet: &Outlet) -> f64 {
     (outlet.most - outlet.share).max(0.0)
 }

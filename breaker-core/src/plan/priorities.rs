@@ -19,9 +19,9 @@ use crate::{
     shed::Priority::{self, Critical, High, Low, Normal},
 };
 
-/// The pairs of priorities in which requests of the first may displace requests of the second from
-/// a full region. They are processed in this order, so the most important requests get capacity
-/// first and the least important lose it first.
+/// Lists which request priorities may displace which others from a full region. In each pair, the
+/// first priority displaces the second. The pairs are processed in this order, so that the most
+/// important requests get capacity first and the least important lose it first.
 const PAIRS: [(Priority, Priority); 6] = [
     (Critical, Low),
     (Critical, Normal),
@@ -71,9 +71,10 @@ impl<'a> Waterfall<'a> {
         }
     }
 
-    /// Returns the exchanges that make room for unserved requests of priority `lacks`, by
-    /// displacing requests of priority `yields` or lower. `ring` selects which region each group of
-    /// POPs tries: 0 for its first choice, 1 for its second, and so on.
+    /// Returns the exchanges that make room in full regions for unserved requests of priority
+    /// `lacks`. Each exchange displaces requests of priority `yields` or lower. `ring` selects
+    /// which region each group of points of presence tries: 0 for its first choice, 1 for its
+    /// second, and so on.
     fn swaps(&self, lacks: Priority, yields: Priority, ring: usize) -> Vec<Swap<'a>> {
         let of_region = |name: &&'a RegionName| {
             let region = *name;
@@ -126,19 +127,21 @@ impl Flow<'_> {
         self.order().get(ring) == Some(region)
     }
 
-    /// Returns the requests per second whose priority is higher than `priority`.
+    /// Returns the rate of requests that are more important than `priority`, in requests per
+    /// second. Covers one group of points of presence.
     fn begin(&self, priority: Priority) -> f64 {
         self.mix.position(priority, 0.0) * self.demand
     }
 
-    /// Returns the requests per second whose priority is `priority` or higher.
+    /// Returns the rate of requests that are at least as important as `priority`, in requests per
+    /// second. Covers one group of points of presence.
     fn end(&self, priority: Priority) -> f64 {
         self.mix.position(priority, 1.0) * self.demand
     }
 
-    /// Returns the requests per second that this group of points of presence sends to `region`,
-    /// leaving out the group's most important traffic. `first` is the amount of most important
-    /// traffic to leave out, in requests per second.
+    /// Returns how much less important traffic this group of points of presence sends to `region`,
+    /// in requests per second. The group's most important `first` requests per second are not
+    /// counted.
     fn behind(&self, first: f64, region: &RegionName) -> f64 {
         let mut reach = 0.0;
         for (name, outlet) in self.order().iter().zip(&self.outlets) {
@@ -150,8 +153,9 @@ impl Flow<'_> {
         0.0
     }
 
-    /// Returns the unserved requests per second, of this priority or higher, that may go to the
-    /// region at index `ring` in the order of preference.
+    /// Returns how much unserved important traffic could move to one region, in requests per
+    /// second. Only requests of `priority` or higher count. `ring` is the region's index in the
+    /// order of preference.
     fn lacks(&self, priority: Priority, ring: usize) -> f64 {
         let lacks = self.end(priority) - (self.demand - self.left);
         // Treat a tiny amount of unserved traffic as zero, because it can only be a floating-point

@@ -43,8 +43,8 @@ impl Steering {
         }
     }
 
-    /// Returns the part of the failover plan for agents that prefer `regions` in exactly this
-    /// order, or `None` if there is no such part.
+    /// Returns the part of the failover plan that applies to agents whose order of preferred
+    /// regions is exactly `regions`. Returns `None` if the plan does not cover that order.
     pub fn origin_plan(&self, regions: &[&str]) -> Option<&OriginPlan> {
         let mut origins = self.plan.iter().flat_map(|plan| &plan.origins);
         let found = origins.find(|(order, plan)| {

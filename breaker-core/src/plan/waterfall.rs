@@ -18,8 +18,8 @@ use crate::{
 /// The constraints that earlier failover plans place on a new one.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Bounds<'a> {
-    /// An earlier failover plan. The new plan reuses its demand and its mix of request priorities,
-    /// unless these have changed significantly.
+    /// An earlier failover plan whose demand and mix of request priorities the new plan reuses, so
+    /// that plans do not follow noise. Values that have changed significantly are not reused.
     pub(crate) held: Option<&'a Plan>,
     /// The earlier failover plan that is the starting point for moving traffic gradually back to
     /// its preferred regions. If `None`, traffic moves back immediately.
@@ -32,7 +32,8 @@ pub(crate) struct Bounds<'a> {
     pub(crate) within: Option<&'a BTreeMap<RegionOrder, Vec<bool>>>,
 }
 
-/// A computed failover plan, and whether a gradual failback will need a further plan.
+/// A computed failover plan, with a flag that says whether more traffic will return to its
+/// preferred regions in a later plan.
 pub(crate) struct Planned {
     pub(crate) plan: Plan,
     /// Whether the gradual failback is incomplete, so that more traffic will return in a later
@@ -88,8 +89,9 @@ pub(super) struct Outlet {
     /// The largest share of the POP group's demand that the region's breaker admits, regardless of
     /// the region's capacity.
     pub(super) most: f64,
-    /// Caps how much traffic may return during a gradual failback. The cap applies to this POP
-    /// group's combined load on this region and all more preferred ones, in requests per second.
+    /// A cap on load, in requests per second, that keeps the return of traffic gradual after a
+    /// failover. The cap covers the traffic from one group of points of presence to this region and
+    /// all more preferred regions together.
     reach: f64,
 }
 
@@ -119,8 +121,9 @@ impl<'a> Waterfall<'a> {
         }
     }
 
-    /// Distributes the remaining demand over the regions. If `slowly` is true, the failback limit
-    /// applies. Returns whether that limit kept any traffic from returning.
+    /// Distributes the still unassigned demand over the regions. If `slowly` is true, traffic may
+    /// return to its preferred region only at the gradual failback rate. Returns whether that rate
+    /// limit kept any traffic from returning.
     pub(super) fn pour(&mut self, slowly: bool) -> bool {
         let mut held_back = false;
         for ring in 0..self.rings() {
@@ -213,14 +216,16 @@ impl Basin {
         }
     }
 
-    /// Returns the region's spare capacity for traffic that has it at index `ring` in its order of
-    /// preference.
+    /// Returns the region's spare capacity in requests per second. The result depends on `ring`,
+    /// the region's rank in the traffic's order of preference. First-choice traffic (`ring` 0) may
+    /// fill the region further than failover traffic.
     pub(super) fn room(&self, ring: usize) -> f64 {
         self.room_beside(self.load, ring)
     }
 
-    /// Returns the spare capacity that the region would have at the given `load`, for traffic that
-    /// has it at index `ring` in its order of preference.
+    /// Returns the spare capacity that the region would have at the given `load`, in requests per
+    /// second. `ring` is the region's rank in the traffic's order of preference. First-choice
+    /// traffic (`ring` 0) may fill the region further than failover traffic.
     pub(super) fn room_beside(&self, load: f64, ring: usize) -> f64 {
         let limit = match ring {
             0 => self.home_limit,
@@ -273,8 +278,8 @@ impl<'a> Flow<'a> {
         }
     }
 
-    /// Returns the additional requests per second that this group of POPs would send to the region
-    /// at index `ring` in its order of preference.
+    /// Returns how many more requests per second this group of points of presence would send to one
+    /// region. `ring` is the region's index in the group's order of preference.
     pub(super) fn want(&self, ring: usize, slowly: bool) -> f64 {
         let Some(outlet) = self.outlets.get(ring) else {
             return 0.0;

@@ -13,21 +13,21 @@ use crate::{
     waits::Waits,
 };
 
-/// The assumed client timeout is this many seconds plus three times the backend's baseline latency,
-/// until clients are seen to give up. A plain proxy waits about as long.
+/// The base of the client timeout that is assumed until clients are seen to give up, in seconds.
+/// Three times the backend's baseline latency is added. A plain proxy waits about as long.
 const DEFAULT_PATIENCE: f64 = 60.0;
 
-/// A safety margin is subtracted from the client timeout to get the longest allowed queue wait. The
-/// margin is `RESERVE_SHARE` of the timeout, but at most `MAX_RESERVE_SECONDS`.
+/// The safety margin between the longest allowed queueing time and the client timeout. The margin
+/// is `RESERVE_SHARE` of the timeout, but at most `MAX_RESERVE_SECONDS`.
 const RESERVE_SHARE: f64 = 0.2;
 const MAX_RESERVE_SECONDS: f64 = 2.0;
 
-/// A backend is considered to have a long queue only if even its fastest responses take more than
-/// this multiple of its baseline mean latency.
+/// The slowdown that indicates a long queue, as a multiple of the backend's normal mean latency.
+/// Even the backend's fastest responses must be slower than this.
 const QUEUED: f64 = 1.2;
 
-/// LOW priority requests may queue for only this share of the time that other requests may, so they
-/// are shed first.
+/// The queueing time allowed for LOW priority requests, as a share of the time allowed for other
+/// requests. The shorter time causes LOW requests to be shed first.
 const LOW_WAITS: f64 = 0.75;
 
 /// The minimum time, in seconds, that a request must save to be worth sending to another region.
@@ -52,8 +52,9 @@ const MIN_IN_FLIGHT: f64 = 2.0;
 const MIN_SHARE_WHILE_ALL_WAIT: f64 = 0.9;
 const MIN_SHARE: f64 = 0.3;
 
-/// A backend that is not responding still gets `TRICKLE_RATE` requests per second, or
-/// `TRICKLE_SHARE` of its baseline rate if that is less.
+/// The small request rate that is still sent to a backend that is not responding, to notice its
+/// recovery. The rate is `TRICKLE_RATE` requests per second, or `TRICKLE_SHARE` of the backend's
+/// baseline rate if that is less.
 const TRICKLE_RATE: f64 = 1.0;
 const TRICKLE_SHARE: f64 = 0.4;
 
@@ -68,7 +69,7 @@ pub struct Limiter {
     /// The backend's estimated capacity: the requests per second that it served while most clients
     /// still waited for its responses.
     capacity: f64,
-    /// The backend is not limited while its latency stays below this many seconds. The value is
+    /// The latency, in seconds, below which the backend's traffic is not limited. The value is
     /// raised when reducing the backend's load has failed to make it faster.
     tolerated: f64,
     /// When the share of clients that give up rose above one half, or `None` if the share is not
@@ -86,7 +87,8 @@ enum State {
     Free,
     Limited {
         since: Timestamp,
-        /// The requests per second that the backend served when the limit began.
+        /// The requests per second that the backend served when limiting began. Used to detect a
+        /// limit that only lowers throughput.
         served: f64,
         /// The last time that the backend's responses showed a queue.
         queued_at: Timestamp,
@@ -110,7 +112,8 @@ pub struct Terms {
 
 impl Limiter {
     /// Returns the share of the backend's demand to admit so that its queue stays short, up to 1.
-    /// The caller must pass `waits` to `monitor` just before this call.
+    /// The caller must record the latest request measurements (`waits`) in `monitor` just before
+    /// this call.
     pub fn share(
         &mut self,
         monitor: &mut QueueMonitor,
@@ -123,8 +126,9 @@ impl Limiter {
         let limit = longest_wait(&queue, patience, terms.latency_target);
         self.follow(&queue, now);
         let limit = limit.max(self.tolerated);
-        // Compute `late`, the queueing time at which most requests would be answered too late for
-        // their clients. At `limit`, only some requests would be.
+        // Compute `late`, the queueing time at which most responses would arrive after their
+        // clients have given up. At the allowed queueing time (`limit`), only some responses would
+        // arrive too late.
         let late = match (terms.latency_target, terms.mix.shares()[Priority::Low]) {
             (None, 0.0) => limit.max(patience_of(&queue, patience) - queue.usual),
             _ => limit,
@@ -137,8 +141,9 @@ impl Limiter {
         if is_late && answers_queued {
             self.overloaded_at = Some(now);
         }
-        // Do not rule out a queue while this backend may be receiving another region's failover
-        // traffic, which has the same effect as a traffic spike.
+        // Decide whether the backend is slow without having a queue. Never conclude this while it
+        // may be receiving another region's failover traffic, because such traffic can hide a queue
+        // just as a traffic spike can.
         let has_no_queue = queue.is_slow_without_queue() && !terms.elsewhere.sends_callers;
         self.state = match self.state {
             _ if has_no_queue && terms.latency_target.is_none() => State::Free,
@@ -185,8 +190,9 @@ impl Limiter {
         let in_time = match self.state {
             State::Free => 1.0,
             State::Limited { .. } => by_priority(&queue, limit, terms.mix).max(least),
-            // Send very few requests while the backend works through abandoned ones. More would add
-            // to its backlog, and fewer would delay noticing that it has caught up.
+            // Send very few requests while the backend works through requests that clients have
+            // abandoned. More requests would add to its backlog, and fewer would delay noticing
+            // that it has caught up.
             State::Draining { abandoned } => {
                 let least = TRICKLE_RATE.min(TRICKLE_SHARE * queue.usual_rate);
                 least.max(self.capacity / (MIN_IN_FLIGHT + abandoned).sqrt()) / queue.wanted
@@ -232,8 +238,8 @@ impl Limiter {
             .is_some_and(|at| now.since(at) < FULL_FOR)
     }
 
-    /// Returns whether the backend has gone silent: at its estimated capacity, it should have
-    /// returned several responses since its last one.
+    /// Returns whether the backend has stopped responding. This is so if the time since its last
+    /// response is long enough for several responses at its estimated capacity.
     fn is_silent(&self, monitor: &QueueMonitor) -> bool {
         monitor.silent_for() * self.capacity > 2.0 * MIN_IN_FLIGHT && !monitor.is_recovering()
     }
@@ -274,9 +280,10 @@ impl Limiter {
         let is_queued = queue.delay > limit / 2.0;
         let shows =
             |from: Timestamp| now.since(from).as_secs_f64() > queue.latency.max(limit) + 1.0;
-        // Lift the limit if it has lowered throughput without removing the delay. Require recent
-        // responses, because a silent backend may simply have been sent too little. Include
-        // abandoned requests in the throughput, because the backend works on those too.
+        // Lift the rate limit if it has lowered the backend's throughput without removing the
+        // delay. Require recent responses, because a silent backend may simply have been sent too
+        // few requests. Count abandoned requests as throughput, because the backend works on those
+        // too.
         if is_queued && queue.is_answering && shows(since) && queue.outflow() < 0.6 * served {
             self.tolerated = 1.5 * queue.latency;
             return State::Free;
@@ -303,16 +310,16 @@ fn longest_wait(queue: &QueueState, patience: Option<f64>, target: Option<Durati
     // Keep a safety margin below the client timeout, because some requests take longer than the
     // mean.
     let reserve = (RESERVE_SHARE * patience).min(MAX_RESERVE_SECONDS) + 1.5 * queue.usual;
-    // Keep the allowed wait above the baseline latency, because allowing only about the baseline
-    // would leave the backend's workers idle.
+    // Keep the allowed queueing time above the backend's baseline latency, because a time close to
+    // the baseline would leave the backend's workers idle.
     let least = (1.5 * queue.usual).min(patience.midpoint(queue.usual));
     let longest = (patience - reserve).max(patience / 2.0).max(least);
     target.map_or(longest, |target| longest.min(target.as_secs_f64()))
 }
 
-/// Returns the minimum share of the demand that this backend keeps, however long its queue appears.
-/// The predicted wait may be wrong, so the minimum stays near the backend's throughput and falls
-/// only as clients actually give up.
+/// Returns the minimum share of the demand to send to this backend, however long its queue appears.
+/// The predicted queueing time may be wrong, so the minimum stays near the backend's throughput and
+/// falls only as clients actually give up.
 fn kept_busy(queue: &QueueState, target: Option<Duration>) -> f64 {
     queue.share_to_serve(match target {
         Some(_) => MIN_SHARE,
@@ -320,12 +327,13 @@ fn kept_busy(queue: &QueueState, target: Option<Duration>) -> f64 {
     })
 }
 
-/// Returns the requests per second to admit so that the wait in the backend's queue approaches
-/// `limit` seconds.
+/// Returns the requests per second to admit so that the time spent in the backend's queue
+/// approaches `limit` seconds.
 fn rate_for(queue: &QueueState, limit: f64) -> f64 {
     let room = (queue.outflow() * limit).max(MIN_IN_FLIGHT) - queue.ahead();
-    // Outside a traffic spike, count abandoned requests as part of the throughput. They are left
-    // over from an earlier fault, so each one that leaves makes room for a new request.
+    // Count abandoned requests as part of the backend's throughput, except during a traffic spike.
+    // Such requests are left over from an earlier fault, so each one that leaves the queue makes
+    // room for a new request.
     let steady = match queue.is_in_demand {
         true => queue.served,
         false => queue.outflow(),
@@ -333,8 +341,8 @@ fn rate_for(queue: &QueueState, limit: f64) -> f64 {
     steady + room / (limit / 2.0).max(1.0)
 }
 
-/// Returns the share of the demand that brings the queueing time to `limit` seconds. The result
-/// exceeds 1 if there is spare capacity.
+/// Returns the share of the demand to admit so that requests queue at the backend for `limit`
+/// seconds. The result exceeds 1 if there is spare capacity.
 fn share_for(queue: &QueueState, limit: f64) -> f64 {
     rate_for(queue, limit) / queue.wanted
 }
@@ -346,15 +354,15 @@ fn by_priority(queue: &QueueState, limit: f64, mix: Mix) -> f64 {
 }
 
 impl QueueState {
-    /// Returns the longest wait, in seconds, that does not justify moving a request to another
-    /// region.
+    /// Returns the longest queueing time, in seconds, that is acceptable at this backend. A longer
+    /// time justifies moving requests to another region.
     pub(super) fn short_wait(&self) -> f64 {
         2.0 * self.usual + WORTH_MOVING
     }
 
-    /// Returns the requests per second, including its normal traffic, that the backend can take
-    /// without a long wait. Only a queue reveals this rate, so the result is infinite unless the
-    /// backend was full recently.
+    /// Returns the total requests per second that the backend can take without building a long
+    /// queue. The total includes its normal traffic. Only a queue reveals this rate, so the result
+    /// is infinite unless the backend was at capacity recently.
     pub fn room(&self) -> f64 {
         let served = match (self.is_full, self.was_full) {
             (true, _) => self.served,

@@ -2,15 +2,17 @@
 
 use crate::waits::{Ages, BUCKETS, middle};
 
-/// Rates are averaged over about the last `SAMPLE_REQUESTS` requests, and latencies over half that
-/// number. At high traffic, both are averaged over at least `SAMPLE_SECONDS` instead.
+/// The sample sizes for a backend's moving averages. Rates are averaged over about the last
+/// `SAMPLE_REQUESTS` requests, and latencies over half that number. At high traffic, each average
+/// spans at least `SAMPLE_SECONDS` instead.
 pub(super) const SAMPLE_REQUESTS: f64 = 16.0;
 pub(super) const SAMPLE_SECONDS: f64 = 0.5;
 
 /// The longest period over which a rate is averaged, in seconds.
 pub(super) const LONGEST_SAMPLE: f64 = 10.0;
 
-/// A mean in which older values weigh less.
+/// A moving average in which older values have less weight. Used for a backend's latencies and
+/// request rates.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(super) struct Mean {
     pub(super) sum: f64,

@@ -13,24 +13,25 @@ use crate::{
     waits::{Ages, BUCKETS, Waits, middle},
 };
 
-/// The quantile of recent latencies that represents a backend's fast responses.
+/// The quantile of recent latencies that is taken as the latency of a backend's fast responses. A
+/// queue delays even the fast responses.
 const QUICK: f32 = 0.2;
 
-/// A backend's extra latency always counts as abnormal once it exceeds this share of the gap
-/// between its baseline latency and the client timeout. For example, with a baseline of 2 s and a
-/// timeout of 4 s, the gap is 2 s, so 0.6 s extra is abnormal.
+/// The share of a backend's latency margin that may be used before its latency always counts as
+/// abnormal. The margin is the client timeout minus the baseline latency. For example, a baseline
+/// of 2 s and a timeout of 4 s give a margin of 2 s, so 0.6 s of extra latency is abnormal.
 const SPARE: f64 = 0.3;
 
 /// How slowly a backend's baseline rate and latency adapt. After this many seconds, the baseline
 /// has moved about two thirds of the way to a new value.
 const USUAL_AFTER: f64 = 120.0;
 
-/// The reduced weight (instead of 1) with which measurements enter a backend's baseline while the
-/// backend has a queue, so that an overload is not quickly learned as normal.
+/// The weight of a measurement in a backend's baseline while the backend has a queue. The weight is
+/// far below the normal 1, so that an overload is not quickly learned as normal.
 const WHILE_FULL: f64 = 0.05;
 
-/// Up to this many requests in flight above a backend's normal number are put down to random
-/// variation, and not to a queue.
+/// The number of extra requests in flight that random variation can explain. Only a larger excess
+/// over the backend's normal number suggests a queue.
 const BY_CHANCE: f64 = 5.0;
 
 /// A failover region counts as busy, so that other failover regions should take some of its
@@ -44,9 +45,9 @@ const LOADED_LEAVING_SHARE: f64 = 0.1;
 /// A queue is attributed to a traffic spike if it appears within this time after the spike.
 const CROWDED_FOR: Duration = Duration::from_secs(2);
 
-/// A waiting request counts as overtaken if a clearly newer request has been served: one whose age
-/// is below this share of the waiting request's age. The share is below 1 to allow for imprecise
-/// timing.
+/// The age ratio for deciding that a served request has overtaken one that is still waiting. The
+/// served request's age must be below this share of the waiting request's age. The share is below 1
+/// to allow for imprecise timing.
 const YOUNGER: f64 = 0.9;
 
 /// A rise in demand counts as a real traffic spike only while less than this share of clients gives
@@ -63,16 +64,18 @@ pub struct QueueMonitor {
     leaving: Mean,
     lost: Mean,
     overtaken: Mean,
-    /// The send time of the newest request that got a response.
+    /// The time at which the newest answered request was sent. Older requests that are still
+    /// waiting have been overtaken, and so are probably not in a queue.
     newest_answered: Timestamp,
     /// A decaying histogram of the latencies of recent responses.
     latest: [f32; BUCKETS],
-    /// The remaining weight of the artificial zero-latency response that [`restart`](Self::restart)
-    /// adds to the `latest` histogram. It is tracked so that the artificial latency is not learned
-    /// as the baseline.
+    /// The weight that one artificial response still has in the `latest` latency histogram.
+    /// [`restart`](Self::restart) adds that response with zero latency. The weight is tracked so
+    /// that the artificial latency is not learned as the baseline.
     assumed_answer: f32,
     patience: Patience,
-    /// The longest time that recent failed requests took, in seconds.
+    /// The longest time that a recent request took to fail, in seconds. A request that is pending
+    /// for much longer shows that the backend is accepting work.
     fails_within: Option<f64>,
     /// The last time that the backend served a request or had none pending. The backend's silence
     /// is measured from this time.
@@ -84,8 +87,8 @@ pub struct QueueMonitor {
     usual_stay: Mean,
     /// The mean time that a request stays in flight in another region, in seconds.
     expected_stay: f64,
-    /// The requests per second that the backend is assumed to serve at least, just after its queue
-    /// has drained. The assumption lasts until `recovered_at`.
+    /// The minimum throughput assumed for the backend just after its queue has drained, in requests
+    /// per second. The assumption lasts until `recovered_at`.
     assumed_capacity: f64,
     recovered_at: Timestamp,
     used_at: Timestamp,
@@ -158,8 +161,8 @@ impl QueueMonitor {
         self.state.was_full || is_slower || self.state.leaving > LOADED_LEAVING_SHARE
     }
 
-    /// Returns how many seconds the backend had gone without responding while requests were
-    /// pending, as of the last sample.
+    /// Returns for how many seconds the backend has sent no response although requests were
+    /// pending. The time is measured up to the latest sample.
     pub(super) fn silent_for(&self) -> f64 {
         self.at.since(self.served_at).as_secs_f64()
     }
@@ -169,14 +172,14 @@ impl QueueMonitor {
     pub fn observe(&mut self, waits: &Waits, now: Timestamp) -> QueueState {
         let passed = now.since(self.at).as_secs_f64();
         self.at = now;
-        // Ignore clients that give up before the baseline latency, because they say nothing about
-        // the backend.
+        // Ignore clients that gave up sooner than the backend normally responds, because they say
+        // nothing about the backend.
         let mut gave_up = waits.left.longer_than(self.usual_latency.get());
         let (answered, left) = (waits.answered.total() as f64, gave_up.total() as f64);
         self.wanted
             .add_rate(waits.wanted as f64, passed, SAMPLE_SECONDS);
-        // Average the response rate over a longer period if the queue is long, because such a queue
-        // changes slowly and estimating its wait needs a precise rate.
+        // Average the response rate over a longer period if the backend's queue is long. A long
+        // queue changes slowly, and estimating the queueing time needs a precise rate.
         let span = SAMPLE_SECONDS.max(self.state.delay / 2.0);
         if answered > 0.0 && self.has_stalled() {
             self.served = Mean::of_rate(self.state.usual_rate);
@@ -184,9 +187,9 @@ impl QueueMonitor {
         self.served.add_rate(answered, passed, span);
         let latest = (SAMPLE_REQUESTS / 2.0).max(SAMPLE_SECONDS * self.served.get());
         let failed = waits.failed.total() as f64;
-        // Count failed requests only if no other request is still waiting, because they then show
-        // that the backend's queue is gone. While requests are waiting, failures say nothing about
-        // the queue.
+        // Count failed requests as completed only if no other request is still waiting. Failures
+        // then show that the backend's queue is gone. While requests are waiting, failures say
+        // nothing about the queue.
         let errors = match waits.waiting.longer_than(NOISE).is_empty() {
             true => failed,
             false => 0.0,
@@ -230,8 +233,9 @@ impl QueueMonitor {
         gave_up.longer_than(age / YOUNGER).total() as f64
     }
 
-    /// Returns whether the backend has been silent for so long that its measured response rate says
-    /// nothing about its speed once it resumes.
+    /// Returns whether the backend has stalled, meaning that it has sent no response for a long
+    /// time. Its measured response rate then says nothing about how fast it will be when it
+    /// resumes.
     fn has_stalled(&self) -> bool {
         let (queue, silent) = (&self.state, self.silent_for());
         queue.is_slow()
@@ -247,17 +251,18 @@ impl QueueMonitor {
         let patience = self.patience.seconds(&waits.waiting);
         let excess = match (quick, self.usual_quick) {
             (Some(quick), Some(usual_quick)) => {
-                // Latency normally counts as abnormal once it has doubled. Use a lower threshold if
-                // the client timeout is so short that clients would give up before then.
+                // Lower the threshold for abnormal latency if the client timeout is short. The
+                // normal threshold is twice the baseline latency, but clients with a short timeout
+                // would give up before that.
                 let spare =
                     patience.map_or(f64::INFINITY, |all| SPARE * (all - usual_quick) - NOISE);
                 (quick - usual_quick - spare.min(usual_quick).max(0.0)).max(silent - 3.0 * usual)
             }
             _ => 0.0,
         };
-        // Also count the backend as slow if most clients give up. Latency alone can miss this case:
-        // no measured wait exceeds the client timeout, which may be barely above the baseline
-        // latency.
+        // Also count the backend as slow if most clients give up. Latency alone can miss this case,
+        // because measured latencies never exceed the client timeout, which may be barely above the
+        // baseline latency.
         let in_vain = patience.filter(|all| *all < LONG_POLL && self.leaving.get() > NEARLY_ALL);
         let excess = in_vain.map_or(excess, |wait| excess.max(wait.min(confirmed) - usual));
         let is_used = waits.in_flight > 0 || self.wanted.sum >= 1.0;
@@ -377,8 +382,8 @@ impl QueueMonitor {
         found.map(middle)
     }
 
-    /// Returns whether the queue drained so recently that most new requests have not had a response
-    /// yet.
+    /// Returns whether the backend's queue drained so recently that most requests sent afterwards
+    /// have not had a response yet.
     pub(super) fn is_recovering(&self) -> bool {
         self.at < self.recovered_at
     }

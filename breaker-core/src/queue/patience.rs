@@ -19,9 +19,8 @@ pub(super) const REMEMBERED: f64 = 600.0;
 /// estimate.
 const DOUBT: f32 = 1.25;
 
-/// The client timeout is estimated as the wait after which only this share of requests is still
-/// waiting. The share is below a half because clients with short timeouts retry, and so are
-/// overrepresented.
+/// The share of clients that are still waiting at the estimated client timeout. The share is below
+/// a half because clients with short timeouts retry, and so are overrepresented.
 const STAYING: f32 = 1.0 / 3.0;
 
 /// Histograms of completed requests by how long they waited, used to estimate the client timeout.
@@ -55,8 +54,8 @@ impl Patience {
         add(&mut self.left, left);
     }
 
-    /// Returns the seconds after which two thirds of clients give up, or `None` if that has not
-    /// been observed.
+    /// Returns the estimated client timeout: the seconds after which two thirds of clients have
+    /// given up. Returns `None` if too few clients have been seen to give up.
     pub(super) fn seconds(&self, waiting: &Ages) -> Option<f64> {
         let mut reached = self.ended;
         add(&mut reached, waiting);

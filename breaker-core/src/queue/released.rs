@@ -49,18 +49,18 @@ pub enum Slowness {
     Load(f64),
 }
 
-/// The period over which a backend's response and rejection rates are measured.
+/// The period over which a backend's rates of responses and of throttled requests are measured.
 pub const SPAN: Duration = Duration::from_secs(1);
 
-/// How long a slow backend is observed before the cause is determined.
+/// How long a slow backend is observed before deciding whether overload causes its slowness.
 const WATCHED: Duration = Duration::from_millis(1000);
 
 /// A backend is considered to have a queue if its requests in flight exceed this multiple of the
 /// normal number.
 const UNUSUAL: f64 = 1.7;
 
-/// Up to this many extra requests in flight are put down to random variation, and are subtracted
-/// from the estimated queue length.
+/// The number of extra requests in flight that random variation can explain. It is subtracted from
+/// the estimated length of a backend's queue.
 const FEW: f64 = 5.0;
 
 /// Caps the estimated queue length at this multiple of what recent latencies suggest. Latencies
@@ -83,7 +83,8 @@ const CAREFUL: f64 = 0.97;
 /// can take more.
 const MORE: f64 = 0.02;
 
-/// If reducing the load has not helped within this time, load is not the cause of the slowness.
+/// The time allowed for a load reduction to shorten a slow backend's queue. If the queue is still
+/// long after this time, load is not the cause of the slowness.
 const HELPS_WITHIN: Duration = Duration::from_secs(4);
 
 /// If reducing a slow backend's load did not make it faster, the load is not reduced again for this
@@ -178,8 +179,8 @@ impl Queue {
             }
             State::Itself { until } if now < until => (self.state, Slowness::Itself),
             State::Itself { .. } if waits <= 0.0 => (State::Usual, Slowness::None),
-            // The queue is growing again, so observe the backend once more while admitting all
-            // requests.
+            // The backend's queue is growing again, so check once more whether overload is the
+            // cause. All requests are admitted during the check.
             State::Itself { .. } if self.is_left_waiting(flow) => {
                 (State::Watched { since: now }, Slowness::Itself)
             }
@@ -235,7 +236,7 @@ impl Queue {
         flow.answered > 0.0 && first > least && second > least
     }
 
-    /// Returns the growth in requests in flight over the last second.
+    /// Returns by how many requests the number in flight to the backend grew over the last second.
     fn grew(&self) -> f64 {
         let first = self.seen.front().map_or(0.0, |(_, waiting)| *waiting);
         let last = self.seen.back().map_or(0.0, |(_, waiting)| *waiting);

@@ -28,8 +28,8 @@ const STANDS_FOR: Duration = Duration::from_millis(1400);
 #[derive(Debug, Clone, Copy)]
 enum Symptom {
     Unrouted,
-    /// The request failed or was rejected. The two are combined because during an outage some
-    /// agents see failures while others reject.
+    /// The request failed, or the agent rejected it. Failures and rejections are counted together
+    /// because, in the same outage, some agents see failures while others already reject requests.
     NotServed,
     /// The request failed, was rejected, or got a 4xx response.
     Errors,
@@ -98,9 +98,10 @@ pub struct ServiceEvidence {
     pub before: Counts,
     /// The outcomes at the agents that do not have the new fleet file.
     pub others: Counts,
-    /// For each kind of problem, the highest share of affected requests in any POP where the
-    /// problem also grew at agents without the new fleet file. Such growth indicates an unrelated
-    /// outage, so the new file is blamed only for clearly higher shares.
+    /// The severity of any outage that is unrelated to the rollout, with one entry per kind of
+    /// problem. A problem counts as unrelated in a POP if it also grew at agents without the new
+    /// fleet file. Each entry is the highest share of affected requests in any such POP. The new
+    /// file is blamed only for clearly higher shares.
     pub outage: [f64; 4],
 }
 

@@ -12,8 +12,9 @@ use crate::{
 /// buckets per doubling of latency, from 128 µs to over a minute.
 pub const LATENCY_BUCKETS: usize = 42;
 
-/// The decay time constants, in seconds, of the pre-rollout counts (`BEFORE`) and of the most
-/// recent counts (`RECENT`).
+/// How far back, in seconds, the request counts for evaluating a rollout reach. `BEFORE` applies to
+/// the counts from before the rollout, and `RECENT` to the most recent counts. Each is the time
+/// constant of an exponential decay.
 const BEFORE: f64 = 60.0;
 const RECENT: f64 = 2.0;
 
@@ -102,7 +103,8 @@ impl Totals {
 pub struct Counts {
     /// The total number of requests.
     pub requests: f64,
-    /// The number of requests that got a 4xx or a similar gRPC error. See [`Answer`].
+    /// The number of requests that got a 4xx response, or a gRPC status that indicates a client
+    /// error. See [`Answer`].
     pub client_errors: f64,
     /// The number of requests that got a 5xx or no response. See [`Answer`].
     pub failed: f64,
@@ -111,8 +113,8 @@ pub struct Counts {
     pub refused: f64,
     /// The number of requests that matched no route. See [`Answer`].
     pub unrouted: f64,
-    /// The number of requests that took at least three times the baseline latency at their agent,
-    /// including those still pending after that time.
+    /// The number of slow requests. A request is slow once it has taken at least three times the
+    /// baseline latency at its agent, even if it is still pending.
     pub slow: f64,
 }
 
@@ -177,8 +179,9 @@ pub struct Meter {
     usual: Vec<f64>,
     read: Totals,
     read_at: Timestamp,
-    /// The number of requests that had started by an earlier time, and that time. If fewer requests
-    /// have completed since, the rest are slow requests that are still pending.
+    /// A checkpoint for detecting slow requests that are still pending. It holds the total number
+    /// of requests started, and the time at which that total was read. If fewer requests than that
+    /// have completed by now, the remainder have been pending since the checkpoint.
     mark: (u64, Timestamp),
     /// Lower bounds on the number of slow requests still pending: now (`overdue`), and when the
     /// stage began (`overdue_before`).

@@ -1,9 +1,11 @@
-//! Chooses the agents for each stage of a rollout. The chosen agents get enough affected traffic to
-//! reveal a problem, but have few clients that it could harm.
+//! Chooses the agents for each stage of a rollout. A chosen agent must handle enough requests
+//! affected by the change to reveal a problem. It should also have few clients, so that a problem
+//! does little harm.
 
 use std::collections::BTreeMap;
 
-/// The first rollout stage includes one in `ONE_IN` agents, up to `MOST_AGENTS`.
+/// The size of the first rollout stage: one agent out of every `ONE_IN`, but at most `MOST_AGENTS`
+/// agents.
 const ONE_IN: usize = 20;
 const MOST_AGENTS: usize = 10;
 
@@ -62,10 +64,9 @@ impl Stages {
     }
 }
 
-/// Returns the candidates that are suitable for a rollout stage, least busy first. A candidate is
-/// suitable if the change affects at least half as many of its requests as of the median
-/// candidate's, so that a problem would show. If no requests are affected, all candidates are
-/// suitable.
+/// Returns the candidates that are suitable for a rollout stage, least busy first. A candidate
+/// needs enough requests affected by the change for a problem to show: at least half as many as the
+/// median candidate has. If no requests are affected, all candidates are suitable.
 fn fitting(all: &[Candidate]) -> Vec<&Candidate> {
     let mut affected = Vec::from_iter(
         all.iter()

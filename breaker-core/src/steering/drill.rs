@@ -33,8 +33,8 @@ impl Drill {
         let region = self.backend.region();
         let planned = plan.and_then(|plan| plan.regions.get(region));
         if report.before.is_empty() {
-            // Use the first observation as the request rates before the drill. It covers the
-            // preceding second, nearly all of which was before the drill started.
+            // Take the baseline request rates from the drill's first measurement. That measurement
+            // covers the preceding second, nearly all of which was before the drill started.
             report.before.clone_from(&seen.rates);
         }
         if seen.open || planned.is_some_and(|figures| figures.admission <= 0.0) {
@@ -72,8 +72,8 @@ impl Drill {
     }
 }
 
-/// Evaluates a running drill. Returns the updated drill to commit if it ended or its report changed
-/// significantly.
+/// Evaluates a running failure drill. Returns the updated drill if it has ended or its report has
+/// changed enough to be worth storing, and `None` if nothing needs to be stored.
 pub(super) fn judge(
     drill: &Drill,
     seen: &DrillObservation,

@@ -9,12 +9,13 @@ use crate::{
     plan::{self, Bounds, Change, OriginPlan, Plan, PlanInput, RegionOrder, work_out},
 };
 
-/// A region that gets at most this share of a POP group's demand counts as unused by that group.
+/// A region counts as unused by a group of POPs if it gets at most this share of the group's
+/// demand. In mode `manual`, sending traffic to an unused region needs an operator's approval.
 const UNUSED: f64 = 1e-6;
 
-/// The tiny share of its traffic that a group of POPs keeps sending to a full region while its
-/// requests are being shed. The region then still counts as in use, so the group can later send
-/// more there without an operator's approval.
+/// The tiny share of traffic that keeps a full region counted as in use. A group of POPs keeps
+/// sending this share there while the group's requests are being shed. The group can then send more
+/// to the region later without an operator's approval.
 const FOOTHOLD: f64 = 2.0 * UNUSED;
 
 /// An operator is asked to approve an additional region only if it would get at least this share of
@@ -172,9 +173,9 @@ fn needs_more(wanted: &Plan, used: &Within) -> bool {
     })
 }
 
-/// Scales back a newly approved failover plan to the first step of a gradual failback, so that only
-/// the share `part` of the demand moves at first. If the traffic's current region no longer admits
-/// requests, all of the traffic moves at once.
+/// Makes a newly approved failback start gradually, by adjusting `plan` so that only the share
+/// `part` of the demand moves at first. If the traffic's current region no longer admits requests,
+/// all of the traffic moves at once.
 fn begin(plan: &mut Plan, current: &Plan, part: f64) {
     let regions = &plan.regions;
     for (order, origin) in &mut plan.origins {

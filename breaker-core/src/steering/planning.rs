@@ -70,7 +70,8 @@ impl Stepping<'_> {
         self.wake_at(due);
     }
 
-    /// Activates `plan` if it differs enough from the current plan.
+    /// Makes `plan` the active failover plan, unless it differs too little from the current plan. A
+    /// change that is not urgent waits until the current plan has reached a minimum age.
     pub(super) fn offer(&mut self, plan: Plan) {
         let Some(current) = &self.next.plan else {
             if !plan.origins.is_empty() {

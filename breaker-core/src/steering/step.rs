@@ -13,9 +13,9 @@ use crate::{ids::RegionName, plan, shed::ByPriority, time::Timestamp};
 /// be aborted within a second.
 const DRILL_LOOK: Duration = Duration::from_millis(100);
 
-/// For this long after a drill ends, traffic may return to the drilled region all at once instead
-/// of gradually. The period is long enough for another replica to close the breaker if the one that
-/// ended the drill has died.
+/// For this long after a failure drill ends, traffic may return to the drill's target region all at
+/// once instead of gradually. The period leaves time for another replica to close the breaker, in
+/// case the replica that ended the drill has died.
 const AFTER_DRILL: Duration = Duration::from_secs(10);
 
 /// A region's stored capacity is raised only once the newly learned capacity exceeds it by this
@@ -74,7 +74,7 @@ impl Steering {
     }
 }
 
-/// The working state while one input is applied to a service's steering state.
+/// The working state while one input is applied to a service's failover plan, drains and drill.
 pub(super) struct Stepping<'a> {
     pub(super) next: Steering,
     pub(super) settings: &'a SteeringSettings,

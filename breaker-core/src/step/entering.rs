@@ -21,8 +21,9 @@ impl Stepping<'_> {
         opening: Opening,
     ) {
         let before = self.next.circuit(pop).map_or(0, Circuit::trips);
-        // If no other region can serve, a failed trial request does not lengthen the time that the
-        // breaker stays open, because trials then cost nothing.
+        // A failed trial request normally keeps the breaker open for longer the next time. Skip
+        // that increase if no other region can serve, because a trial then costs nothing: the
+        // request would have been rejected anyway.
         let again = self.policy.is_alone && reason == TripReason::TrialFailed;
         let trips = before.saturating_sub(u32::from(again));
         let mut until = self.now + opening.duration(self.policy, trips);

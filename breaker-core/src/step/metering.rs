@@ -1,4 +1,5 @@
-//! Updates a breaker's throttle and its mix of request priorities.
+//! Updates a backend's throttle, and the stored share of its requests that each priority has. These
+//! shares determine which requests the throttle rejects.
 
 use super::Stepping;
 use crate::{

@@ -1,4 +1,4 @@
-//! Sets, clears and expires operators' overrides of a breaker.
+//! Sets, clears and expires the manual overrides that operators place on a breaker.
 
 use super::{Stepping, entering::half_open};
 use crate::{

@@ -1,5 +1,6 @@
-//! Resets the breaker of a backend that is known to be healthy or new: after a drill, after agents have returned
-//! to it by themselves, or when its endpoints are replaced.
+//! Resets the breaker of a backend that is known to be healthy or new. This happens after a failure
+//! drill, after agents have resumed using the backend by themselves, or when the backend's
+//! endpoints are replaced.
 
 use std::time::Duration;
 

@@ -13,14 +13,14 @@ use crate::{
     vantage::Verdict,
 };
 
-/// The minimum pause in a recovery ramp after new failures have reduced its admitted share. The
-/// pause is normally a tenth of the ramp's duration, and ensures that any further reduction is
-/// based on new outcomes.
+/// The minimum time for which a backend's recovery ramp pauses after failures have cut its admitted
+/// share of traffic. The pause ensures that any further cut is based on new request outcomes. It
+/// normally lasts a tenth of the ramp's duration.
 const MIN_HOLD: Duration = Duration::from_secs(1);
 
-/// A closed breaker's trip count is cleared once requests have succeeded for as long as the breaker
-/// was open. That time of success is stored in this many increments. The number is small because
-/// each increment is sent to every agent.
+/// The number of steps in which a closed breaker records how long its requests have been
+/// succeeding. Once that time equals the last open period, the breaker's trip count is cleared. The
+/// number is small because each step is sent to every agent.
 const SERVED_PARTS: u32 = 8;
 
 /// The minimum interval between stored updates of how long requests have succeeded since a breaker
@@ -39,8 +39,8 @@ impl Stepping<'_> {
         let learned = self.policy.slow_call_duration.is_none();
         let shut = self.next.fleet.state() != StateName::Closed;
         if self.next.slow && shut && self.policy.is_alone && learned {
-            // Close a breaker that opened for slowness once no other region can serve, because a
-            // slow backend is better than none.
+            // If the breaker opened because of slow calls and no other region can serve any more,
+            // close it. A slow backend is better than no backend.
             self.close_within(None, Duration::ZERO);
             return;
         }
@@ -138,9 +138,9 @@ impl Stepping<'_> {
         }
     }
 
-    /// Returns whether the breaker state kept for one POP can be removed, because the backend has
-    /// fully recovered there. The state is kept for the policy's `window` after closing, because
-    /// its closing time keeps old failures from counting as evidence again.
+    /// Returns whether a POP's own breaker state can be removed because the backend has fully
+    /// recovered for that POP. After the POP's breaker closes, the state is kept for the policy's
+    /// `window`, so that failures from before the closing do not count as evidence again.
     fn healthy(&self, pop: &PopId) -> bool {
         match self.next.pops.get(pop) {
             Some(Circuit::Closed {
@@ -162,8 +162,8 @@ impl Stepping<'_> {
             Some(Circuit::Open { until, .. }) if now < *until && !self.is_long_open(pop) => {}
             Some(Circuit::HalfOpen { leases, .. }) if !leases.is_empty() => {}
             Some(Circuit::Open { .. } | Circuit::HalfOpen { .. }) if shadow => {
-                // In SHADOW mode all traffic is forwarded, so its outcomes take the place of trial
-                // requests.
+                // In SHADOW mode, requests are forwarded even while the breaker is open. Use their
+                // outcomes instead of trial requests to decide whether the breaker closes.
                 if bad_lately(verdict, self.policy) {
                     let evidence = &verdict.evidence;
                     self.reopen(pop, evidence.rule, Some(evidence), opening);
@@ -252,14 +252,15 @@ impl Stepping<'_> {
     }
 }
 
-/// Returns the increment in which a closed breaker counts up how long its requests have succeeded.
-/// The increment is a fraction of `last_open`, the length of the breaker's last open period.
+/// Returns the step size in which a closed breaker records how long its requests have been
+/// succeeding. Once that time reaches `last_open`, the length of the last open period, the trip
+/// count is cleared. The step is a fraction of `last_open`.
 pub(crate) fn served_part(last_open: Duration) -> Duration {
     (last_open / SERVED_PARTS).max(MIN_SERVED_PART)
 }
 
-/// Returns whether the rate of failed or slow requests in the last second is still at or above the
-/// threshold.
+/// Returns whether the last second's rate of failed or slow requests is still at or above the
+/// threshold for opening the breaker.
 fn bad_lately(verdict: &Verdict, policy: &BreakerPolicy) -> bool {
     Rule::new(verdict.evidence.rule, policy, Baseline::default()).is_some_and(|rule| {
         let (requests, bad) = (verdict.recent.requests, rule.bad_of(verdict.recent));

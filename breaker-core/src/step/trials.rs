@@ -71,11 +71,11 @@ impl Stepping<'_> {
     }
 
     /// Counts a successful health check as a successful trial request, at most once per `interval`.
-    /// The first may count as soon as the circuit is HALF_OPEN, the second after one interval, and
-    /// so on.
+    /// The first check may count as soon as the breaker is HALF_OPEN, the second after one
+    /// interval, and so on.
     ///
-    /// A check that several replicas report therefore counts only once, and many checking agents
-    /// close the breaker no faster than one.
+    /// A check that several replicas report therefore counts only once. The breaker also closes no
+    /// faster when many agents run health checks than when one agent does.
     pub(super) fn probe_as_trial(
         &mut self,
         pop: Option<PopId>,

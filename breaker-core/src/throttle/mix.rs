@@ -1,10 +1,12 @@
-//! Decides when a backend's mix of request priorities has changed enough to be committed.
+//! Decides when the shares of a backend's requests by priority have changed enough for the new
+//! shares to be stored.
 
 use super::LONGEST;
 use crate::shed::{ByPriority, Mix};
 
-/// The minimum change in a priority's share of requests that is worth committing. `MIX_STEP_CALM`
-/// applies normally, and `MIX_STEP_SHEDDING` while requests are being shed.
+/// A priority's share of a backend's requests is stored again only if it has changed by at least
+/// this much. `MIX_STEP_CALM` applies normally, and `MIX_STEP_SHEDDING` while requests are being
+/// shed.
 const MIX_STEP_CALM: f64 = 0.05;
 const MIX_STEP_SHEDDING: f64 = 0.02;
 

@@ -11,9 +11,9 @@ use crate::{
     window::{Counts, Window},
 };
 
-/// A backend is throttled only if at least this share of requests gets overload responses even
-/// without the worst agent or POP. One agent's broken network path then cannot throttle all other
-/// agents.
+/// A backend is throttled only if at least this share of its requests gets overload responses. The
+/// agent or POP with the most overload responses is not counted, so that one broken network path
+/// cannot throttle all other agents.
 const CONFIRMED: f64 = 0.02;
 
 /// The period within which other agents must also see overload responses for an overload to count
@@ -34,9 +34,9 @@ pub(super) fn trusted(pop: &PopView, suspects: &[Suspect], from: Timestamp) -> C
     counts
 }
 
-/// Returns whether a backend's overload is confirmed, meaning that overload responses remain after
-/// the worst agent or POP is excluded. No confirmation is needed if one agent has been the
-/// backend's only user for a while.
+/// Returns whether more than one agent or POP sees that a backend is overloaded. The check ignores
+/// the worst agent or POP, and looks for overload responses among the others. No such confirmation
+/// is needed if one agent has been the backend's only user for a while.
 pub(super) fn confirmed(
     view: &FleetView,
     metered: &Window,

@@ -22,9 +22,9 @@ use crate::{
 /// failures is enough to open such a backend's breaker.
 pub(crate) const QUIET: f64 = 10.0;
 
-/// A margin added to a backend's earlier failure rate when computing how likely consecutive
-/// failures are to occur by chance. A backend that has never failed is thus assumed to fail 5 % of
-/// requests.
+/// The failure rate that is assumed for a backend that has never failed. For other backends, it is
+/// added to their earlier failure rate. The result is used to compute how likely a series of
+/// consecutive failures is to occur by chance.
 const CHANCE: f64 = 0.05;
 
 /// How improbable a series of consecutive failures must be to open a breaker, as a negative natural
@@ -43,9 +43,9 @@ const CONFIRMING: u64 = 2;
 /// series may be just a burst, or may lack successes that agents have not reported yet.
 const LASTS: Duration = Duration::from_millis(500);
 
-/// A series of consecutive failures counts as fully reported if it falls short of the number of
-/// requests expected in that time by at most this many. A larger shortfall could hide successes
-/// that agents have not reported yet.
+/// The number of requests that may be missing from a series of consecutive failures for it to count
+/// as fully reported. The series is compared with the number of requests expected in the same time.
+/// A larger shortfall could hide successes that agents have not reported yet.
 const MISSING: f64 = 2.0;
 
 /// Facts about a backend, other than its outcomes, that affect how many consecutive failures open
@@ -53,8 +53,8 @@ const MISSING: f64 = 2.0;
 pub(crate) struct Prior<'a> {
     /// The requests per second destined for the backend.
     pub(crate) demand: f64,
-    /// Whether the breaker tripped recently, has closed again, and is not ramping up traffic. Such
-    /// a breaker reopens after fewer failures.
+    /// Whether the breaker has closed after a recent trip and is not ramping up traffic. Such a
+    /// breaker reopens after fewer failures.
     pub(crate) is_on_probation: bool,
     pub(crate) is_region_down: &'a dyn Fn() -> bool,
 }
@@ -65,8 +65,8 @@ pub(crate) struct Prior<'a> {
 pub(crate) struct Run {
     pub(crate) bad: u64,
     pub(crate) onset: Timestamp,
-    /// The number of requests before the series (`earlier`), and how many of those failed or were
-    /// slow (`earlier_bad`).
+    /// The number of requests before the series of consecutive failures began (`earlier`), and how
+    /// many of those failed or were slow (`earlier_bad`).
     earlier: u64,
     earlier_bad: u64,
 }

@@ -13,11 +13,12 @@ use crate::{
 /// The maximum time until a request is reported to the control plane, including network delay.
 pub(super) const REPORTED_WITHIN: Duration = Duration::from_millis(1200);
 
-/// The period over which a POP's request rate is measured.
+/// The period over which a POP's request rate is measured, to estimate how many requests the POP
+/// has not reported yet.
 const MEASURED: Duration = Duration::from_secs(1);
 
-/// The highest failure rate that is required to open a breaker once estimated, not yet reported
-/// successes are included. The estimate is too rough to check a higher configured threshold.
+/// A cap on the failure-rate threshold for opening a breaker, used when unreported successes are
+/// estimated. The estimate is too rough to check against a higher configured threshold.
 const MOST_NEEDED: f64 = 0.5;
 
 /// A correction added to the recorded time of a fault's first failure. That time can be up to
@@ -46,11 +47,12 @@ pub(super) fn may_outweigh(rule: &Rule, score: &Score, pops: &[&PopView], now: T
         || rule.nats(requests, score.bad) < CONVICT_SCORE
 }
 
-/// Returns when the failures in `score` began. The recorded start was rounded down, so it is moved
-/// later by up to [`ROUNDING`] if several POPs have traffic and the failures are new.
+/// Estimates when the failures in `score` began. The recorded start time was rounded down, so this
+/// moves it later by up to [`ROUNDING`]. The correction applies only if several POPs have traffic
+/// and the failures are new.
 ///
-/// The start is not corrected for a backend that was already failing some requests, because it may
-/// just be a time slot that looks bad by chance.
+/// If the backend was already failing some requests, the recorded start may just be a time slot
+/// that looks bad by chance, so it is not corrected.
 fn began(rule: &Rule, score: &Score, pops: &[&PopView], end: Timestamp) -> Timestamp {
     let bad = |pop: &&PopView| rule.bad_of(rule.total(&pop.total, score.onset - MEASURED));
     let before = pops.iter().map(bad).sum::<u64>().saturating_sub(score.bad);

@@ -12,9 +12,9 @@ use crate::{
     window::Window,
 };
 
-/// The maximum number of agents per POP that are examined to find the agent that contributes most
-/// to the evidence of failure. Examining an agent means scoring the whole POP again without it, so
-/// only the agents with the worst results are examined.
+/// The maximum number of agents per POP that are examined when searching for the POP's worst agent.
+/// Each examination evaluates the whole POP again without that agent, so only the agents with the
+/// worst results are examined.
 const COMPARED: usize = 16;
 
 /// One agent's outcomes, kept separately so that they can be subtracted from a POP's total.
@@ -47,8 +47,8 @@ pub struct PopView {
     /// counts may be incomplete. Set by [`PopView::heard`].
     pub heard: Timestamp,
     /// The time up to which at least a quarter of the POP's failure-free agents have reported their
-    /// outcomes, which is enough to show whether the backend still serves requests. Set by
-    /// [`PopView::partly_heard`].
+    /// outcomes. That many reports are enough to show whether the backend still serves requests.
+    /// Set by [`PopView::partly_heard`].
     pub partly_heard: Timestamp,
     /// The number of connected agents, with or without traffic, or 0 if unknown.
     pub connected: u32,
@@ -74,9 +74,9 @@ impl PopView {
         Self::of_total(pop, total, agents.len(), &agents, policy, baseline, since)
     }
 
-    /// Builds a POP's outcome summary like [`Self::of_agents`], from the precomputed `total` of all
-    /// `count` agents with traffic. `agents` needs to list only the agents with failed or slow
-    /// requests, or the sole agent if `count` is 1.
+    /// Builds a POP's outcome summary like [`Self::of_agents`], but from a precomputed `total`.
+    /// `count` is the number of agents with traffic. `agents` needs to list only the agents with
+    /// failed or slow requests, or the sole agent if `count` is 1.
     pub fn of_total(
         pop: PopId,
         total: Window,
@@ -123,9 +123,10 @@ impl PopView {
         view
     }
 
-    /// Records up to when the POP's outcomes are complete, given the `times` at which its agents
-    /// with traffic last reported. The slowest fifth of the agents is ignored, so that one hung
-    /// agent does not delay the verdict. Without this call, all outcomes count as complete.
+    /// Records the time up to which the POP's request outcomes are complete. `times` holds the last
+    /// report time of each agent with traffic. The slowest fifth of the agents is ignored, so that
+    /// one hung agent does not delay the breaker's decision. Without this call, all outcomes count
+    /// as complete.
     #[must_use]
     pub fn heard(mut self, mut times: Vec<Timestamp>) -> Self {
         let late = times.len() / 5;
@@ -162,7 +163,8 @@ impl PopView {
         self.failures += other.failures;
     }
 
-    /// Returns whether only one of the POP's several connected agents has traffic.
+    /// Returns whether the POP has several connected agents, but only one of them sends requests to
+    /// the backend.
     pub(super) const fn has_lone_witness(&self) -> bool {
         self.agents == 1 && self.connected > 1
     }

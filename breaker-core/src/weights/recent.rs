@@ -16,17 +16,18 @@ const DOWN_FOR: Duration = Duration::from_secs(1);
 const SAMPLE_SIZE: u64 = 5;
 const SAMPLE_TIME: Duration = Duration::from_secs(1);
 
-/// The share of a sample's requests that a backend must serve to count as healthy.
+/// A backend counts as healthy if it served at least this share of the requests since its health
+/// was last evaluated.
 const WELL: f64 = 0.9;
 
-/// A backend counts as full if its latency exceeds `FULL_FACTOR` times the baseline plus
-/// `FULL_EXTRA_SECONDS`.
+/// A backend counts as full, meaning that requests queue there, if its latency exceeds
+/// `FULL_FACTOR` times its baseline latency plus `FULL_EXTRA_SECONDS`.
 const FULL_FACTOR: f64 = 2.0;
 const FULL_EXTRA_SECONDS: f64 = 0.05;
 
-/// How quickly a backend's baseline latency follows new measurements. It closes the fraction
-/// `USUAL_FALLS_BY` of the gap to a faster sample, but only `USUAL_RISES_BY` of the gap to a slower
-/// one.
+/// The weights of a new sample in the moving average that gives a backend's baseline latency.
+/// `USUAL_FALLS_BY` applies to a sample that is faster than the baseline, and `USUAL_RISES_BY` to a
+/// slower one. The baseline therefore falls quickly and rises slowly.
 const USUAL_FALLS_BY: f64 = 0.5;
 const USUAL_RISES_BY: f64 = 0.01;
 
@@ -46,7 +47,7 @@ pub struct Ends {
     pub served: u64,
     /// The number of requests that failed or got an overload response.
     pub failed: u64,
-    /// The number of requests whose clients disconnected first.
+    /// The number of requests whose clients disconnected before a response arrived.
     pub gone: u64,
     /// The total time that all requests spent in flight.
     pub waited: Duration,
@@ -60,14 +61,15 @@ impl Ends {
     }
 }
 
-/// A backend's recent outcomes.
+/// A backend's recent request outcomes at Envoy and HAProxy. They show whether the backend is down,
+/// is queueing requests, or is so slow that most clients give up.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Recent {
     /// The number of failures since the last served request, with the times of the first and the
     /// last.
     failures: (u64, Timestamp, Timestamp),
-    /// Whether a trial request has stayed pending instead of failing immediately, at any time after
-    /// the last served request. If so, the backend does not count as completely down.
+    /// Whether a trial request has stayed pending, instead of failing immediately, since the
+    /// backend last served a request. If so, the backend does not count as completely down.
     keeps_waiting: bool,
     /// The outcomes that have not been evaluated yet, and the time of the first one.
     sample: (Ends, Timestamp),
@@ -133,8 +135,8 @@ impl Recent {
         }
     }
 
-    /// Returns whether requests have recently queued at the backend, so that it cannot replace
-    /// another region for long.
+    /// Returns whether requests have recently queued at the backend. Such a backend cannot take
+    /// over another region's traffic for long.
     pub fn is_full(&self, now: Timestamp) -> bool {
         self.full.is_some_and(|at| now.since(at) < REMEMBERED_FOR)
     }

@@ -1,16 +1,17 @@
-//! Determines how far back outcomes count as evidence. Outcomes expire when later requests replace
-//! them, not by time alone, so that low-traffic backends still have enough evidence.
+//! Determines how far back request outcomes count as evidence for opening a breaker. Outcomes
+//! expire when later requests replace them, not by time alone, so that low-traffic backends still
+//! have enough evidence.
 
 use std::time::Duration;
 
 use super::{Window, slot_start};
 use crate::time::Timestamp;
 
-/// The number of most recent requests that count as evidence even if they are older than the
-/// policy's `window`.
+/// This many of a backend's most recent requests count as evidence for its breaker, even if they
+/// are older than the policy's `window`. A low-traffic backend then still has enough evidence.
 const LATEST: u64 = 40;
 
-/// The maximum age of any outcome that counts as evidence.
+/// The maximum age of a request outcome that still counts as evidence for opening a breaker.
 pub const LONGEST_REACH: Duration = Duration::from_hours(1);
 
 /// Returns how far back a backend's `outcomes` count as evidence for its breaker. The result is

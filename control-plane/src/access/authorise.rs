@@ -272,9 +272,10 @@ impl Access {
                 "an Envoy on another machine needs TLS and a join token: see rampctl envoy bootstrap --help".to_owned(),
             ),
             Proof::Plain => Err(
-                "plain text is accepted only on 127.0.0.1 of the control plane's machine. To log \
-                 in, run rampctl login --control-plane https://HOST:PORT. To connect an agent, \
-                 start it with the command that rampctl join create prints"
+                "plain text is accepted only on 127.0.0.1 of the control plane's machine; other \
+                 connections need TLS. To log in, run rampctl login --control-plane \
+                 https://HOST:PORT. To connect an agent, start it with the command that rampctl \
+                 join create prints"
                     .to_owned(),
             ),
             Proof::Nothing => Err(match need {

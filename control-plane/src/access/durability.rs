@@ -17,9 +17,9 @@ const EVERY: Duration = Duration::from_mins(1);
 const BACKUP_LEVEL: usize = 6;
 
 const WARNING: &str = "revocations will be lost if the store and the control planes restart, until an agent \
-     restores them from its backup: the --pki directory is not writable, and the store is not a \
-     Redis with `appendonly yes`. If Redis cannot use that setting, keep the agents' --state-dir \
-     on a persistent disk";
+     restores them from its backup. They cannot be saved because the --pki directory is not \
+     writable, and the store is not a Redis with `appendonly yes`. If Redis cannot use that \
+     setting, keep the agents' --state-dir on a persistent disk";
 
 /// Checks periodically whether the list of revoked credentials would survive a restart, and logs a
 /// warning if not. Runs until the process shuts down.

@@ -35,8 +35,9 @@ pub(crate) fn note(
 ) -> Result<(), Status> {
     if record.join_tokens.len() >= MAX_TOKENS {
         return Err(Status::resource_exhausted(format!(
-            "the limit of {MAX_TOKENS} unexpired tokens has been reached: use shorter lifetimes, \
-             or run rampctl token create --pki"
+            "the limit of {MAX_TOKENS} unexpired tokens has been reached: use shorter lifetimes \
+             so that tokens expire sooner, or run rampctl token create --pki, which is not \
+             subject to this limit"
         )));
     }
     let mut makers = BTreeMap::new();

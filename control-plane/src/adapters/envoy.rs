@@ -68,8 +68,8 @@ type PairKey = (String, Option<IpAddr>);
 /// The state that one Envoy's load report stream and runtime stream share.
 #[derive(Debug, Default)]
 struct Pair {
-    /// The remote address of the first of the Envoy's two streams to open. It is used to prefer
-    /// pairing streams that share a connection.
+    /// The remote address of whichever Envoy stream opened first (load reports or runtime). When
+    /// the second stream opens, it is preferably paired with a stream from this same address.
     connection: Option<SocketAddr>,
     /// Whether the Envoy's load report stream and its runtime stream are open, indexed by [`Role`].
     is_open: [AtomicBool; 2],
@@ -222,7 +222,9 @@ where
 
 fn send(outbound: &mpsc::Sender<Outbound>, message: &impl prost::Message) -> Result<(), Status> {
     let sent = outbound.try_send(Ok(message.encode_to_vec().into()));
-    sent.map_err(|_| Status::unavailable("the Envoy is not reading its stream"))
+    sent.map_err(|_| {
+        Status::unavailable("the Envoy is not reading the messages sent on its stream")
+    })
 }
 
 /// Envoy's runtime discovery service or its load reporting service, in the form that tonic can

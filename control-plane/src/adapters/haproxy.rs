@@ -48,8 +48,8 @@ const HAPROXYS_LIMIT: usize = 2000;
 /// Further lines are dropped, so only a sample of that HAProxy's requests is counted.
 const LINES_A_SECOND: u32 = 50_000;
 
-/// For each HAProxy, the maximum number of server names that are remembered because they match no
-/// backend. `rampctl agents` lists these names.
+/// The maximum number of unknown server names (names that match no backend) that are remembered for
+/// each HAProxy. `rampctl agents` lists these names.
 const UNMAPPED_KEPT: usize = 100;
 
 /// The intervals at which an HAProxy's log lines are aggregated into a report. `HOT_REPORT_EVERY`
@@ -62,8 +62,8 @@ const CALM_REPORT_EVERY: Duration = Duration::from_millis(200);
 /// of the HAProxys that are registered with other replicas.
 const SWEEP_EVERY: Duration = Duration::from_secs(1);
 
-/// After an HAProxy sends an agent check (a status query) for a backend, it is assumed to route
-/// requests to that backend for this long.
+/// How long an HAProxy is assumed to route requests to a backend after its last agent check (a
+/// status query) for that backend.
 const ASKED_FOR: Duration = Duration::from_secs(15);
 
 /// How long a replica keeps each of these:
@@ -123,7 +123,7 @@ struct State {
     /// The known HAProxys, keyed by IP address and then by the name that they send.
     all: BTreeMap<IpAddr, BTreeMap<String, HaProxy>>,
     count: usize,
-    /// The HAProxys that are registered as agents on other replicas.
+    /// The HAProxys that are registered as agents with other replicas of the control plane.
     elsewhere: BTreeSet<AgentId>,
     /// When a warning about a rejected HAProxy log line or agent check was last logged. Used to
     /// limit the rate of these warnings.
@@ -365,7 +365,7 @@ impl HaProxy {
             (self.refused, self.reported) =
                 (self.proxy.is_none().then(Instant::now), Instant::now());
             if self.proxy.is_none() {
-                tracing::warn!(agent = %self.who.agent, %from, "another agent has the same ID: ignoring this HAProxy's log");
+                tracing::warn!(agent = %self.who.agent, %from, "ignoring this HAProxy's log, because another agent has the same ID");
             }
         }
         if let Some(proxy) = &self.proxy {
@@ -485,8 +485,8 @@ impl HaProxy {
                 self.redispatched
                     .filter(|at| at.elapsed() < REMEMBERED_FOR)
                     .map(|_| {
-                        "this HAProxy redispatches requests, and its log does not name the \
-                         servers at which they first failed"
+                        "this HAProxy redispatches failed requests to other servers, but its log \
+                         does not name the servers at which they first failed"
                             .to_owned()
                     }),
                 (!self.unmapped.is_empty())

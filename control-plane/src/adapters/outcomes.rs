@@ -15,7 +15,8 @@ pub(super) struct Outcomes {
     pub(super) failed: u64,
     /// The number of 503 and 429 responses, if the proxy distinguishes them from other responses.
     pub(super) overloads: u64,
-    /// The failures by kind, if the proxy reports the kind.
+    /// The number of failed requests for each kind of failure. Only filled in if the proxy reports
+    /// why its requests failed.
     pub(super) kinds: FailureCounts,
     /// The number of requests whose client disconnected before the response.
     pub(super) client_gone: u64,
@@ -41,7 +42,7 @@ pub(super) struct AtEndpoint {
     pub(super) failed: u64,
 }
 
-/// The period of time that a report covers.
+/// The period of time during which a proxy collected the request counts in one report.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Span {
     pub(super) length: Duration,

@@ -26,25 +26,27 @@ use crate::{
     plane::{Plane, TrialAnswer},
 };
 
-/// How long an Envoy or HAProxy has to stop using a backend whose weight was set to zero. A proxy
-/// that still sends requests to the backend after this time is reported as ignoring the weights.
+/// The time allowed for an Envoy or HAProxy to stop using a backend whose weight was set to zero. A
+/// proxy that still sends requests to the backend after this time is reported as ignoring the
+/// weights.
 const OBEYS_WITHIN: Duration = Duration::from_secs(5);
 
-/// The thresholds for concluding that a trial request (which tests whether a backend has recovered)
-/// is waiting for the backend rather than failing fast.
+/// The thresholds for detecting that a trial request is waiting for the backend rather than failing
+/// fast. A trial request tests whether a backend has recovered. It counts as waiting if both of
+/// these hold:
 ///
-/// * The trial request must still be unfinished after `TRIAL_WAITS_AFTER`.
-/// * It must have been sent. If no report shows this, it is assumed once the proxy should have
+/// * It is still unfinished after `TRIAL_WAITS_AFTER`.
+/// * It has been sent. Even if no report shows this, it counts as sent once the proxy should have
 ///   received `TRIAL_WAITS_REQUESTS` requests at its current request rate.
 const TRIAL_WAITS_AFTER: Duration = Duration::from_secs(1);
 const TRIAL_WAITS_REQUESTS: f64 = 4.0;
 
-/// The request rate, in requests per second, from which a proxy counts as busy. At this rate, a few
-/// seconds without any request cannot be chance.
+/// A proxy counts as busy if it receives at least this many requests per second. At this rate, a
+/// gap of a few seconds without any request cannot be due to chance.
 const BUSY: f64 = 3.0;
 
-/// If a proxy's heavy traffic to a backend suddenly stops, operators are warned for as long as the
-/// time since the last request is within this range.
+/// The period during which operators are warned that a proxy's heavy traffic to a backend has
+/// suddenly stopped. Both ends of the range are measured from the last request.
 const STOPPED: std::ops::Range<Duration> = Duration::from_secs(10)..Duration::from_mins(10);
 
 /// An Envoy or HAProxy that is registered as an agent. Dropping this value removes the agent from
@@ -52,9 +54,9 @@ const STOPPED: std::ops::Range<Duration> = Duration::from_secs(10)..Duration::fr
 pub(super) struct Proxy {
     pub(super) plane: Arc<Plane>,
     pub(super) session: Arc<Session>,
-    /// The channel on which this agent is granted trial leases (permissions to send a trial
-    /// request). Its messages are discarded, because the proxy reads the same leases from the
-    /// decision table.
+    /// The channel on which this agent is granted trial leases, which permit a request that tests
+    /// whether a backend has recovered. Its messages are discarded, because the same leases are
+    /// read from the control plane's table of decisions.
     grants: mpsc::Receiver<Grant>,
     ingest: Ingest,
     /// The backends whose routing weight the control plane can set at this proxy.
@@ -65,9 +67,9 @@ pub(super) struct Proxy {
     /// The routing weights and trial leases (permissions to send a trial request) that currently
     /// apply to this proxy, by service. Services that no decision affects have no entry.
     pub(super) steered: BTreeMap<ServiceName, Steering>,
-    /// The configuration revision and the decision table's sequence number from which the weights
-    /// in `steered` were computed. Only later changes need processing. `None` forces all weights to
-    /// be recomputed.
+    /// The configuration revision and the sequence number of the decisions from which the routing
+    /// weights in `steered` were computed. They are kept so that only later changes need
+    /// processing. `None` forces all weights to be recomputed.
     read: Option<(u64, u64)>,
     notes: Vec<String>,
 }
@@ -91,14 +93,15 @@ struct BackendUse {
     /// breaker of a recovered backend.
     stragglers: u64,
     trial: Option<Trial>,
-    /// When the backend's weight became zero, or `None` while it has a weight.
+    /// When the backend's routing weight at this proxy became zero, or `None` while the weight is
+    /// above zero.
     unweighted_since: Option<Timestamp>,
     /// Whether the proxy kept sending requests to the backend despite a zero weight.
     is_disobeyed: bool,
-    /// The fractional remainders of two estimated request counts, which are carried over to the
-    /// next report because reports hold whole numbers. The first count is of requests moved to
-    /// another region. The second is of requests that would have been moved or rejected without
-    /// SHADOW mode.
+    /// Fractions of a request that are carried over to the next report, because reports hold only
+    /// whole numbers. The first is left over from the estimate of requests moved to another region.
+    /// The second is left over from the estimate of requests that SHADOW (observe-only) mode kept
+    /// from being moved or rejected.
     carried: [f64; 2],
 }
 
@@ -202,8 +205,9 @@ impl Proxy {
         self.backends.get(name).map_or(0, |used| used.in_flight)
     }
 
-    /// Returns whether a request that started at `began` was sent before its backend was last taken
-    /// out of rotation.
+    /// Returns whether a request that started at `began` was sent before the backend `name` was
+    /// last taken out of rotation. The failure of such an old request must not reopen the breaker
+    /// of a recovered backend.
     pub(super) fn is_straggler(&self, name: &BackendName, began: Timestamp) -> bool {
         self.backends
             .get(name)
@@ -220,9 +224,9 @@ impl Proxy {
         trials.any(|trial| trial.sent.is_none() && !trial.is_over)
     }
 
-    /// Recomputes this proxy's routing weights. This covers the services whose decisions have
-    /// changed, and those already affected by a decision, because their weights can change as time
-    /// passes.
+    /// Recomputes this proxy's routing weights for each service whose decisions have changed.
+    /// Services that are already affected by a decision are recomputed too, because their weights
+    /// can change as time passes.
     pub(super) fn refresh(&mut self, fleet: &Fleet) {
         while self.grants.try_recv().is_ok() {}
         let since = self
@@ -336,8 +340,8 @@ impl Proxy {
 
 impl Drop for Proxy {
     fn drop(&mut self) {
-        // Remove the agent as lost rather than as deliberately stopped, because Envoy and HAProxy
-        // never announce that they are disconnecting.
+        // Remove the proxy from the list of agents, and record that its connection was lost rather
+        // than closed on purpose. Envoy and HAProxy never announce that they are disconnecting.
         crate::agents::stream::forget(&self.plane, &self.session, false);
         let who = &self.session.who;
         tracing::info!(agent = %who.agent, pop = %who.pop, "an agent disconnected");
@@ -401,8 +405,9 @@ impl Trial {
     fn end(&mut self, plane: &Plane, backend: &BackendName, outcome: TrialOutcome) {
         if !self.is_over {
             let (backend, lease) = (backend.clone(), self.lease.clone());
-            // Pass the trial request's result on for evaluation. If the mailbox is full, the result
-            // is dropped, and the permission for this trial (the lease) simply expires.
+            // Queue the trial request's result for the task that evaluates the backend's breaker.
+            // If the queue is full, the result is dropped, and the permission for this trial (the
+            // lease) simply expires.
             plane.mailbox.trial(TrialAnswer {
                 backend,
                 lease,

@@ -2,8 +2,9 @@
 
 use tokio::time::Instant;
 
-/// The burst size, in seconds' worth of messages. Bursts occur after this process has stalled, for
-/// example.
+/// The largest burst of messages that the rate limit allows, in seconds' worth of messages at the
+/// permitted rate. A burst occurs, for example, when messages have piled up while this process was
+/// stalled.
 const BURST: f64 = 5.0;
 
 #[derive(Debug)]
@@ -23,7 +24,8 @@ impl RateLimit {
         }
     }
 
-    /// Takes a token if one is available, and returns whether the message is allowed.
+    /// Returns whether the rate limit allows one more message from the sender. If so, the message
+    /// is counted against the limit.
     pub(super) fn allows(&mut self) -> bool {
         let now = Instant::now();
         let earned = (now - std::mem::replace(&mut self.at, now)).as_secs_f64() * self.per_second;

@@ -1,4 +1,5 @@
-//! Computes one service's weights for one proxy from the active decisions.
+//! Computes the routing weights of one service's regions for one Envoy or HAProxy, from the control
+//! plane's active decisions.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -17,15 +18,16 @@ use crate::{config::Fleet, plane::Plane};
 /// drop stale decisions.
 const STALE_AFTER: Duration = Duration::from_secs(30);
 
-/// How long a proxy has to send a trial request, which tests whether a backend has recovered. After
-/// this time, the proxy's permission to send that request (the lease) is given back.
+/// The time allowed for a proxy to send a trial request, which tests whether a backend has
+/// recovered. After this time, the proxy loses its permission to send that request (the lease).
 pub(super) const OFFERED_FOR: Duration = Duration::from_secs(4);
 
 /// The maximum number of different sets of routing weights that `rampctl explain` lists. POPs that
 /// have the same weights are listed together as one set.
 const POPS_EXPLAINED: usize = 3;
 
-/// The decisions about one service, as they apply to one proxy.
+/// The routing weights and trial request permissions that one Envoy or HAProxy gets for one
+/// service.
 #[derive(Debug, Clone)]
 pub(super) struct Steering {
     /// The service's backends, in the order in which the proxy's POP prefers their regions.
@@ -48,7 +50,7 @@ pub(super) struct Lease {
     pub(super) granted: Timestamp,
 }
 
-/// The proxy for which weights are computed.
+/// The Envoy or HAProxy for which routing weights are being computed.
 pub(super) struct Asker<'a> {
     pub(super) kind: Kind,
     pub(super) agent: Option<&'a AgentId>,
@@ -107,8 +109,9 @@ impl Steering {
         let (mut weights, shadowed) = match regions.iter().any(|region| region.limits.shadow) {
             false => (Weights::of(&planned, &regions, now), None),
             true => {
-                // In SHADOW mode, automatic decisions are only reported. So compute the weights to
-                // apply from operators' overrides and drains alone.
+                // Compute the weights to apply from operators' manual overrides and drains alone,
+                // because SHADOW (observe-only) mode reports automatic decisions without applying
+                // them.
                 let by_hand = Weights::of(
                     &Strategy::InOrder(steering.undrained(&names, now).into()),
                     &regions,

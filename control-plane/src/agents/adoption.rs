@@ -366,7 +366,7 @@ fn lasting(over: &Override, now: Timestamp) -> Option<Override> {
         actor: or(&over.actor, "unknown operator"),
         reason: or(
             &over.reason,
-            "restored from agents that did not store the reason",
+            "restored from agents; the original reason is unknown",
         ),
         ..over.clone()
     })

@@ -129,8 +129,8 @@ fn backends(plane: &Plane, all: &mut Families) {
     let patience = backends
         .iter()
         .filter_map(|(labels, name, ..)| Some((labels.clone(), plane.board.queue(name).patience?)));
-    let help = "Estimated client timeout: the wait after which two thirds of clients have disconnected. \
-         Absent if no clients were seen to give up.";
+    let help = "Estimated client timeout: the time after which two thirds of waiting clients have \
+         disconnected. Absent if no clients were seen to give up.";
     all.gauge("rampmeter_control_backend_patience_seconds", help)
         .by(&BACKEND, patience);
     let limits = backends.iter().filter_map(|(labels, name, ..)| {

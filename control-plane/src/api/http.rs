@@ -155,7 +155,7 @@ fn ready(plane: &Plane) -> Response<Full<Bytes>> {
     let store = if *plane.store_up.borrow() {
         "ok"
     } else {
-        "unavailable: the last decisions stay active"
+        "unavailable, so the last decisions stay active"
     };
     let code = if configured && settled {
         StatusCode::OK

@@ -29,7 +29,8 @@ pub(super) fn sign(access: &Access, backup: &mut v1::Backup) {
     {
         Some(Ok(signed)) => (backup.signature, backup.certificate) = signed,
         Some(Err(error)) => {
-            tracing::error!(%error, "cannot sign agents' backups, so they cannot be used to restore decisions");
+            tracing::error!(%error, "cannot sign the backups that agents keep, so those backups cannot be used to \
+                 restore decisions");
         }
         None => {}
     }

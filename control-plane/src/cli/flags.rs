@@ -141,7 +141,8 @@ impl Flags {
                 })?;
         if pki.is_some() && !self.newer.require_tls {
             tracing::info!(
-                "plain text from 127.0.0.1 is trusted: behind a proxy or a sidecar, add --require-tls"
+                "calls in plain text from 127.0.0.1 are trusted: add --require-tls if a proxy or \
+                 a sidecar forwards calls to this control plane"
             );
         }
         access.providers = providers;

@@ -60,7 +60,7 @@ pub async fn set_candidate(
             source: source.to_owned(),
         };
         let summary = format!(
-            "a candidate was set alongside revision {} {}: {}",
+            "a candidate configuration was set alongside revision {} {}: {}",
             live.revision,
             by(plane, source, &caller),
             in_words(&changes)

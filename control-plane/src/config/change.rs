@@ -97,7 +97,8 @@ impl Change {
                     .next()
                     .map(|other| format!("the files belong to {other}")),
                 None => Some(
-                    "the files must contain owner and services, and must not contain pops"
+                    "the files must contain the keys `owner` and `services`, and must not \
+                     contain `pops`"
                         .to_owned(),
                 ),
             };

@@ -282,10 +282,10 @@ impl WatchedFile {
                 let is_news = !kept.is_empty() && self.kept.1.names().ne(kept.names());
                 if is_news {
                     let text = format!(
-                        "{} removes {kept}, which clients still use. The rest of the file was \
-                         applied, and the removal is postponed until the service has no \
-                         traffic or its regions are drained, or immediately with `rampctl apply \
-                         --break-glass`",
+                        "{} would remove {kept}, which clients still use. The rest of the file \
+                         was applied, and the removal is postponed until the service has no \
+                         traffic or its regions are drained. To remove the service now, run \
+                         `rampctl apply --break-glass`",
                         self.file.source()
                     );
                     tracing::error!(revision, "{text}");
@@ -378,8 +378,8 @@ impl WatchedFile {
         }
         if *revision == fleet.revision && !kept.is_empty() {
             return Some(format!(
-                "removes {kept}, but the removal is postponed because clients still use it: drain \
-                 it first, or run `rampctl apply --break-glass`"
+                "removes {kept}, but the removal is postponed because clients still use it: \
+                 drain it first, or run `rampctl apply --break-glass`"
             ));
         }
         if fleet.digests.first() == Some(&self.file.digest) || self.means(fleet).await {

@@ -125,26 +125,29 @@ impl Fork {
             Some(Ok(merged)) => {
                 let lost = (!merged.conflicts.is_empty()).then(|| {
                     let keys = named(merged.conflicts.into_iter());
-                    format!("both sides changed {keys}, and the later side's version was kept")
+                    format!(
+                        "both copies of the configuration changed {keys}, and the later copy's \
+                         version was kept"
+                    )
                 });
                 (merged.text, lost)
             }
             failed => {
                 let why = match failed {
-                    None => "their common revision could not be read from the store",
+                    None => "the two copies' common revision could not be read from the store",
                     Some(Err(MergeError::Forbidden)) => {
-                        "together they exceed an owner's permissions"
+                        "the merged changes exceed an owner's permissions"
                     }
-                    Some(_) => "together they are not a valid file",
+                    Some(_) => "the merged changes are not a valid file",
                 };
-                let lost = format!("only the later side's file was kept, because {why}");
+                let lost = format!("only the later copy of the file was kept, because {why}");
                 (self.later.yaml.clone(), Some(lost))
             }
         };
         let loss = lost.as_ref().map(|lost| {
             format!(
                 "check {changes} and reapply whatever is missing: the configuration was changed on two \
-                 sides of a partition or a data loss; {lost}"
+                 sides of a partition or a data loss, which left two different copies; {lost}"
             )
         });
         let summary = match lost {

@@ -114,7 +114,8 @@ fn old_replicas(plane: &Plane, feature: &str) -> Option<String> {
     };
     (!old.is_empty()).then(|| {
         format!(
-            "older control planes let agents ignore {ignored}: upgrade {}",
+            "some control planes are too old to support {ignored}, so their agents may ignore \
+             it: upgrade {}",
             some(&old)
         )
     })

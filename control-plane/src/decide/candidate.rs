@@ -27,11 +27,13 @@ use crate::{
     store::ReplicaView,
 };
 
-/// The maximum number of episodes (periods in which the candidate's breaker would have been open)
-/// kept for each backend. Older ones only count towards the totals.
+/// The maximum number of episodes that are kept for each backend. An episode is a period in which
+/// the breaker would have been open under the candidate (proposed) configuration. Older episodes
+/// only count towards the totals.
 const EPISODES: usize = 20;
 
-/// The simulated breakers of the candidate configuration.
+/// The simulated breakers that show how a candidate (proposed) configuration would behave on live
+/// traffic.
 #[derive(Debug, Default)]
 pub struct Candidates(Mutex<State>);
 
@@ -43,7 +45,8 @@ struct State {
     backends: BTreeMap<BackendName, Beside>,
 }
 
-/// A period during which the candidate's breaker would have been open.
+/// A period during which a backend's breaker would have been open if the candidate (proposed)
+/// configuration had been active.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Episode {
     /// When the breaker would have opened.
@@ -65,8 +68,8 @@ pub struct Episode {
 pub struct Beside {
     breaker: Breaker,
     controller: Controller,
-    /// The state of the request queue at the backend, copied from the controller of the live
-    /// breaker.
+    /// The estimated state of the request queue at the backend. The simulation copies this estimate
+    /// from the controller of the backend's real breaker.
     queue: QueueState,
     looked: Timestamp,
     /// The most recent periods during which the simulated breaker was open, oldest first.
@@ -87,7 +90,7 @@ pub struct Samples<'a> {
     /// The spare capacity, in requests per second, that the service's other regions have for taking
     /// over this backend's traffic.
     pub room: f64,
-    /// A uniform random number in [0, 1), for jitter.
+    /// A uniform random number in [0, 1) that adds jitter to the simulated breaker's timing.
     pub jitter: f64,
 }
 
@@ -149,17 +152,17 @@ impl Candidates {
     }
 }
 
-/// Returns when the candidate configuration was set, and the candidate's breaker policy for a
-/// backend. Returns `None` if there is nothing to simulate, because that policy equals the live
-/// policy or disables the breaker.
+/// Returns the time at which the candidate (proposed) configuration was set, and its breaker policy
+/// for the backend `name`. Returns `None` if there is nothing to simulate, because that policy
+/// equals the live policy or disables the breaker.
 pub fn policies(fleet: &Fleet, name: &BackendName) -> Option<(Timestamp, BreakerPolicy)> {
     let differs = fleet.candidate.as_ref()?.config.policy(name) != fleet.config.policy(name);
     differs.then(|| in_shadow(fleet, name))?
 }
 
-/// Returns when the candidate configuration was set, and the candidate's breaker policy for a
-/// backend. Unlike [`policies`], this also returns a policy that equals the live policy, provided
-/// that the breaker's tuning settings differ.
+/// Returns the time at which the candidate (proposed) configuration was set, and its breaker policy
+/// for the backend `name`. Unlike [`policies`], this also returns the policy if the candidate
+/// differs from the live configuration only in the breaker's tuning settings.
 pub(crate) fn judged_by(fleet: &InForce, name: &BackendName) -> Option<(Timestamp, BreakerPolicy)> {
     fleet
         .candidate_differs(name)
@@ -212,8 +215,9 @@ impl Beside {
     }
 
     /// Advances the simulated breaker by one evaluation, and counts the requests that it would have
-    /// rejected since the last evaluation. `policy` is in SHADOW mode, which rejects nothing, so
-    /// normal traffic stands in for trial requests.
+    /// rejected since the last evaluation. `policy` is in SHADOW (observe-only) mode, so the
+    /// backend keeps getting normal traffic. That traffic replaces the trial requests that would
+    /// test for recovery.
     pub fn look(&mut self, samples: &Samples<'_>, policy: &BreakerPolicy, now: Timestamp) {
         let figures = samples.figures;
         let demand = figures.demand_milli as f64 / 1000.0;
@@ -224,8 +228,8 @@ impl Beside {
             open.moved = open.moved.max(demand.min(samples.room));
         }
         let open = self.breaker.fleet.state() != StateName::Closed;
-        // Keep the candidate's breaker open while the live breaker admits no requests. Without
-        // requests there are no failures, which must not be mistaken for a recovery.
+        // Keep the simulated breaker open while the real breaker admits no requests. A backend
+        // without requests has no failures, and the simulation would mistake that for a recovery.
         if open && !samples.flowing {
             return;
         }
@@ -274,8 +278,8 @@ impl Beside {
         self.episodes.iter()
     }
 
-    /// Returns how often the breaker would have opened, and how many requests it would have
-    /// rejected.
+    /// Returns two totals for the simulated breaker: how often it would have opened, and how many
+    /// requests it would have rejected.
     pub fn total(&self) -> (usize, f64) {
         let kept: f64 = self.episodes.iter().map(|e| e.rejected).sum();
         let (count, rejected) = self.forgotten;

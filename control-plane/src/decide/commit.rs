@@ -53,7 +53,7 @@ pub struct KnownService {
 /// The result of an attempt to commit a decision.
 #[derive(Debug)]
 pub enum Attempt<S = Step> {
-    /// There was nothing to commit.
+    /// The decision changed no state, so nothing was written to the store.
     Unchanged(S),
     /// The change was committed and published.
     Done(S),
@@ -82,9 +82,9 @@ impl BackendRecord {
                 self.last_transition = record.last_transition;
             }
             None => {
-                // The store has no record for this backend. Treat its breaker as closed since time
-                // zero, so that no request statistics are ignored for predating the last state
-                // change.
+                // The store has no record for this backend, so treat its breaker as closed from
+                // time zero. A later time would hide request statistics, because those from before
+                // a breaker's last state change are ignored.
                 self.breaker = Breaker::new(self.epoch, Timestamp::default());
                 self.last_transition = Bytes::new();
             }
@@ -93,8 +93,8 @@ impl BackendRecord {
 
     /// Publishes the backend's breaker state to agents and to the API.
     pub fn publish(&self, plane: &Plane, policy: &BreakerPolicy) {
-        // Update the API's cache (the board) first. Publishing to the table wakes the API's watch
-        // streams, which then read that cache.
+        // Update the API's cache (`board`) before publishing the breaker state. Publishing wakes
+        // the API's watch streams, which must find the new state in that cache.
         plane
             .board
             .show_breaker(&self.name, &self.breaker, &self.last_transition);

@@ -60,17 +60,18 @@ pub const HOT: Duration = controller::HOT;
 /// from an agent can trigger an earlier evaluation.
 pub const IDLE: Duration = Duration::from_secs(10);
 
-/// With thousands of backends, those without traffic are synced less often. Their sync interval is
-/// then `IDLE_FOR_EACH` times the number of configured backends, capped at [`LONGEST_IDLE`].
+/// These values lengthen the interval at which backends without traffic are synced with the store
+/// when there are thousands of backends. The interval is `IDLE_FOR_EACH` times the number of
+/// configured backends, capped at [`LONGEST_IDLE`].
 const IDLE_FOR_EACH: Duration = Duration::from_millis(3);
 const LONGEST_IDLE: Duration = Duration::from_mins(1);
 
 /// The minimum time between two evaluations of one backend, however many agents report.
 pub const SPACING: Duration = controller::SPACING;
 
-/// The minimum time since a service's last evaluation before the service is evaluated again
-/// together with one of its backends. Without this limit, every report about a failing backend
-/// would also trigger an evaluation of its service.
+/// The minimum time between a service's evaluations when they are triggered by evaluations of its
+/// backends. Without this limit, every report about a failing backend would also trigger an
+/// evaluation of its service.
 const ALONG: Duration = Duration::from_millis(50);
 
 /// The retry delay after a failed call to the store.
@@ -97,10 +98,11 @@ pub struct Coordinator {
     /// How often backends and services without traffic are currently evaluated: every [`IDLE`], or
     /// less often if there are many backends.
     idle: Duration,
-    /// The newest store epoch that this replica has logged, so that each is logged only once. The
-    /// store starts a new epoch when it loses data.
+    /// The newest store epoch that this replica has logged a warning about, kept so that the
+    /// warning is not repeated. The epoch is a number that increases whenever the store loses data.
     epoch: u64,
-    /// The backends whose stored records were written by a newer version and cannot be read.
+    /// The backends whose stored records this replica cannot read, because a newer version of the
+    /// control plane wrote them.
     unread: BTreeSet<BackendName>,
 }
 
@@ -157,8 +159,8 @@ impl Coordinator {
     }
 
     fn trial_ended(&mut self, answer: TrialAnswer, now: Instant) {
-        // Ignore trial results for backends that are not configured, because an agent can send any
-        // backend name.
+        // Ignore the result of a trial request if its backend is not configured. This check is
+        // needed because an agent can send any backend name.
         let fleet = self.plane.fleet();
         if fleet.is_none_or(|fleet| fleet.config.backend(&answer.backend).is_none()) {
             return;
@@ -177,8 +179,8 @@ impl Coordinator {
             Hint::Service(name) => self.due_services.urge(name, now),
             Hint::Events => {}
             Hint::Config => {
-                // Ignore a failed sync of the configuration, because the configuration watcher
-                // tries again.
+                // Reload the configuration from the store. An error is ignored, because the
+                // configuration watcher tries again.
                 let _ = crate::config::refresh(&self.plane).await;
             }
             Hint::Everything => {
@@ -332,9 +334,9 @@ impl Coordinator {
         request
     }
 
-    /// Logs a warning, once per replica, when the store has started a new epoch (a new history
-    /// after losing data). A new epoch is detected by comparing a backend's epoch with the one seen
-    /// before, so the first epoch seen for a backend is never logged.
+    /// Logs a warning, once per replica, when the store has lost data and started a new history.
+    /// This is detected by an increase in the epoch number of a backend's record. The first epoch
+    /// seen for a backend is never logged, because there is no earlier one to compare it with.
     async fn notice_epoch(&mut self, reply: &SyncReply) {
         let mut newest = 0;
         for state in &reply.backends {
@@ -351,7 +353,7 @@ impl Coordinator {
         self.epoch = newest;
         tracing::warn!(
             epoch = newest,
-            "the store lost or changed its history, so a new epoch began"
+            "the store lost or changed its history, so a new history (epoch) began"
         );
         if self.plane.peers.is_first(&self.plane.name) {
             let news = vec![events::of_epoch(&self.plane, newest)];

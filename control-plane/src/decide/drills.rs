@@ -21,8 +21,8 @@ use crate::{
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// How long it takes for all agents' reports about a given moment to arrive before a failover drill
-/// starts, when agents report only once per second.
+/// The time to allow for agents' reports to arrive when measuring the traffic before a failover
+/// drill. At that stage, agents report only once per second.
 const CALM_DELAY: Duration = Duration::from_secs(2);
 
 /// A margin for late reports during a failover drill. All agents' reports about a given moment are
@@ -32,8 +32,8 @@ const HOT_DELAY: Duration = Duration::from_millis(150);
 /// The minimum number of requests needed to compute a p99 latency.
 const SLOWEST_OF: u64 = 20;
 
-/// How long after a failover drill ends the control plane may still reset the breaker that the
-/// drill opened. Later, the breaker will have recovered by itself.
+/// The time limit for resetting a breaker that a failover drill opened, measured from the end of
+/// the drill. After this time, the breaker will have recovered by itself.
 const UNDONE_WITHIN: Duration = Duration::from_secs(10);
 
 /// How long after a failover drill ends the breaker can still be reopened by the failures of

@@ -194,8 +194,8 @@ pub fn unhealthy(
     merge(findings.filter(|finding| configured.contains(finding.endpoint)))
 }
 
-/// Returns the endpoints whose host name resolves to several addresses, of which only some fail
-/// their health check. Each endpoint is mapped to its error message.
+/// Returns the endpoints that fail their health check at some, but not all, of their IP addresses.
+/// Each endpoint is mapped to its error message.
 pub(crate) fn partly_failing(figures: &ReplicaView) -> BTreeMap<&str, &str> {
     let views = figures.endpoints.iter();
     let views = views.filter(|view| {

@@ -16,13 +16,14 @@ use crate::{
     store::SyncRequest,
 };
 
-/// How long a starting replica waits for agents to hand back earlier decisions before it treats an
-/// empty store as new.
+/// How long a starting replica waits for agents to connect before it treats an empty store as new.
+/// If the store has lost its data instead, the agents have copies of earlier decisions that can be
+/// restored.
 const WAIT_FOR_FIRST: Duration = Duration::from_secs(1);
 
-/// How long a starting replica waits for more agents after the first one has connected, before it
-/// settles on a fleet identity. The first agent alone is not trusted, because it may belong to
-/// another fleet.
+/// How long a starting replica waits for more agents after the first has connected, before it
+/// decides which fleet it belongs to. The first agent alone is not trusted, because it may belong
+/// to another fleet.
 const WAIT_FOR_OTHERS: Duration = Duration::from_millis(500);
 
 /// The interval between attempts to read the store.
@@ -45,16 +46,17 @@ pub async fn run(plane: &Plane) {
         if let Some(identity) = &identity {
             adoption::adopt(plane, identity).await;
         }
-        // If agents have handed back the decisions that they hold, but the fleet identity is still
-        // unknown, publish nothing yet and wait for more agents to connect.
+        // Publish nothing yet if agents have sent their copies of earlier decisions, but this
+        // replica does not yet know which fleet it belongs to. Wait for more agents to connect
+        // instead.
         let waiting = identity.is_none() && !plane.held.gathering.votes().is_empty();
         let settled = *plane.settled.borrow();
         if (!settled || identity.is_some()) && !waiting && publish(plane, waited).await {
             plane.settled.send_replace(true);
             if let Some(identity) = identity {
                 plane.identity.send_replace(Some(identity.clone()));
-                // Restore the decisions that agents have handed back once more, because further
-                // agents may have connected since the earlier call to `adopt`.
+                // Restore earlier decisions from the agents' copies a second time, because more
+                // agents may have connected after the first call to `adopt`.
                 adoption::adopt(plane, &identity).await;
                 return;
             }

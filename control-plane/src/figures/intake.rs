@@ -361,7 +361,8 @@ fn demand(wire: &v1::BackendReport, cut: &mut Noted) -> Demand {
     if (wanted, rejected) != (wire.demand, said) {
         cut.note(|| {
             format!(
-                "{}: demand {} and rejections {said} were capped at {COUNT_LIMIT}",
+                "{}: the reported counts of requests ({}) and rejections ({said}) were capped at \
+                 {COUNT_LIMIT}",
                 wire.backend, wire.demand
             )
         });

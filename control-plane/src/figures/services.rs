@@ -436,7 +436,12 @@ fn demand(wire: &v1::ServiceReport, budget: &mut u64, cut: &mut Noted) -> ByPrio
     };
     let (total, left) = (said.total(), *budget as f64);
     let kept = if total > left {
-        cut.note(|| format!("{}: demand {total} was capped at {left}", wire.service));
+        cut.note(|| {
+            format!(
+                "{}: the reported demand of {total} requests was capped at {left}",
+                wire.service
+            )
+        });
         scaled(said, left / total)
     } else {
         said

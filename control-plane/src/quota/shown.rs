@@ -199,7 +199,8 @@ pub(crate) fn add_metrics(plane: &Plane, all: &mut Families) {
     let gauges: [(&str, &str, Value); 4] = [
         (
             "wanted",
-            "Requests per second subject to a quota that this replica's agents received.",
+            "Requests per second that arrived at this replica's agents and are subject to the \
+             service's quota.",
             |q| sum(q.own.values()).wanted,
         ),
         (
@@ -209,12 +210,14 @@ pub(crate) fn add_metrics(plane: &Plane, all: &mut Families) {
         ),
         (
             "granted",
-            "Requests per second granted to this replica's agents.",
+            "Part of the service's quota that is granted to this replica's agents, in requests \
+             per second.",
             |q| q.granted,
         ),
         (
             "reserved",
-            "Requests per second of the quota that are reserved for agents that have gone silent.",
+            "Part of the service's quota that is reserved for agents that have stopped \
+             reporting, in requests per second.",
             |q| q.reserved,
         ),
     ];

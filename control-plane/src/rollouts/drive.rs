@@ -191,7 +191,7 @@ impl Driver {
             ),
             () if self.since.elapsed() > ARRIVES_WITHIN => (
                 RolloutState::Superseded,
-                "by a restart in which its fleet file was lost".to_owned(),
+                "by a restart that lost the rollout's fleet file".to_owned(),
             ),
             () => return,
         };

@@ -103,7 +103,7 @@ impl Scope {
         );
         let all = [
             ("too little traffic", quiet),
-            ("other agents also saw an outage", troubled),
+            ("agents outside the rollout also saw an outage", troubled),
             ("new service with no baseline to compare", new),
         ];
         all.into_iter()

@@ -26,7 +26,8 @@ impl Outbox {
         self.filled.notify_one();
     }
 
-    /// Returns whether the agent has been notified that this replica grants concurrency limits.
+    /// Returns whether the agent has been told that this replica manages concurrency limits and
+    /// sends each agent its share.
     pub(super) fn grants_limits(&self) -> bool {
         self.grants_limits.load(Relaxed)
     }

@@ -24,15 +24,16 @@ const FADES: Duration = Duration::from_secs(3);
 const COUNTED: usize = 4096;
 const KEPT: usize = 64;
 
-/// These two values cap the number of requests that are counted from one report. The cap is the
-/// agent's plausible request rate times `BELIEVED_SECONDS`, plus `BELIEVED_EXTRA_REQUESTS`. For
-/// example, an agent with 100 requests/s is capped at 350 requests.
+/// These two values keep one agent's report from inflating the clients' request counts. The number
+/// of requests counted from a report is capped at the agent's plausible request rate times
+/// `BELIEVED_SECONDS`, plus `BELIEVED_EXTRA_REQUESTS`. For example, an agent with 100 requests/s is
+/// capped at 350 requests.
 const BELIEVED_SECONDS: f64 = 3.0;
 const BELIEVED_EXTRA_REQUESTS: f64 = 50.0;
 
-/// If part of an agent's reported demand is discarded as implausible, the failover plan does not
-/// allow for that part. Once the discarded fraction reaches this threshold, the agent is told how
-/// much demand the plan leaves out, so that it can compensate.
+/// The threshold for telling an agent that the failover plan leaves out part of its demand, so that
+/// the agent can compensate. The plan leaves out any reported demand that is implausibly high. The
+/// threshold is a fraction of the agent's reported demand.
 const NOTICED: f64 = 0.02;
 
 type Origin = (ServiceName, RegionOrder);
@@ -43,8 +44,8 @@ pub(super) struct Callers(BTreeMap<Origin, OfOrigin>);
 #[derive(Debug, Default)]
 struct OfOrigin {
     own: Counts,
-    /// The number of requests in `own` that the failover plan does not allow for, because the
-    /// demand that agents reported was implausibly high and was partly discarded.
+    /// The number of requests in `own` that the failover plan leaves out of its calculation. They
+    /// are left out because agents reported an implausibly high demand.
     unplanned: f64,
     faded: Timestamp,
     /// The clients that send a large share of the requests, counted over all replicas at the last
@@ -53,7 +54,8 @@ struct OfOrigin {
     unplanned_share: f64,
 }
 
-/// Request counts per priority, in total and for each client (keyed by priority and hash).
+/// The request counts from which a service's busiest clients are found. Holds a total for each
+/// priority, and a count for each client, keyed by priority and by the client's hash.
 #[derive(Debug, Clone, Default)]
 struct Counts {
     all: [f64; Priority::ALL.len()],

@@ -33,8 +33,8 @@ const IDLE: Duration = Duration::from_secs(1);
 /// exchange is requested.
 const HURRIED: Duration = Duration::from_millis(20);
 
-/// The time per agent by which the `QUICK` interval between usage exchanges is lengthened, because
-/// every exchange has to visit all agents.
+/// The extra time, per agent, that is added to the `QUICK` interval between exchanges of usage
+/// data. The interval grows because every exchange has to process all agents.
 pub(super) const FOR_EACH_AGENT: Duration = Duration::from_micros(50);
 
 /// Exchanges usage data with other replicas and updates each agent's share of the fleet-wide

@@ -32,8 +32,8 @@ use crate::{
     store::ReplicaId,
 };
 
-/// How long another replica's data about a concurrency limit is still used after the data last
-/// changed. A live replica's request rates change with every update, so unchanged data is stale.
+/// The time after which another replica's unchanged data about a concurrency limit is ignored as
+/// stale. A running replica's data changes with every update, because it includes request rates.
 const REGISTER_COUNTS_FOR: Duration = Duration::from_millis(2500);
 
 #[derive(Debug, Default)]
@@ -45,7 +45,8 @@ struct State {
     /// For each backend, the demand and concurrency-limit state that each other replica has shared,
     /// with the time at which that data last changed.
     others: BTreeMap<BackendName, BTreeMap<ReplicaId, (v1::LimitRegister, Timestamp)>>,
-    /// The agents that have not yet been notified that this replica grants concurrency limits.
+    /// The agents that have not yet been told that this replica manages concurrency limits and
+    /// sends each agent its share.
     new: BTreeSet<breaker_core::AgentId>,
 }
 
@@ -108,9 +109,9 @@ impl Limits {
         Some(explain::limit(&limit) + &heavy.unwrap_or_default())
     }
 
-    /// Returns whether a backend needs a throttle, which admits a fixed fraction of requests,
-    /// instead of a concurrency limit. That is the case if the backend may be used by agents that
-    /// cannot enforce such a limit (older versions, Envoy and HAProxy).
+    /// Returns whether a backend needs a throttle instead of a concurrency limit. A throttle admits
+    /// a fixed fraction of requests. It is needed if the backend may be used by agents that cannot
+    /// enforce a concurrency limit (older versions, Envoy and HAProxy).
     pub(crate) fn needs_share(&self, name: &BackendName, now: Timestamp) -> bool {
         lock(&self.0)
             .pools
@@ -184,9 +185,9 @@ impl Limits {
                 plane.usage.hurry();
             }
         }
-        // Tell newly connected agents that this replica manages concurrency limits. This comes
-        // after their first shares of the limits are queued, because agents stop using their local
-        // limits once they are told.
+        // Tell newly connected agents that this replica manages concurrency limits. Their first
+        // shares of the limits must be queued before this message, because the message makes agents
+        // stop using their local limits.
         for session in std::mem::take(&mut state.new)
             .iter()
             .filter_map(|agent| plane.agents.get(agent))

@@ -169,7 +169,8 @@ impl OfBackend {
             agents += f64::from(replica.agents);
             answers += replica.answers_rps;
         }
-        // A backend that reports no load counts as having a load of zero.
+        // Average the backend's self-reported load over all agents. If no agent has received a load
+        // value, the load counts as zero.
         self.load = sum / f64::max(agents, 1.0);
         self.limiter.follow(self.load / self.full_at, answers, now);
     }

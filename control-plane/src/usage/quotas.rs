@@ -1,6 +1,6 @@
 //! Passes the request counts for quotas between replicas. Rates would be enough to divide a quota,
-//! but the token bucket must count every request exactly once. Counts are therefore sent in
-//! numbered batches, and each snapshot repeats the last few batches in case a reader has missed
+//! but the quota's token bucket must count every request exactly once. Counts are therefore sent in
+//! numbered batches. Each update repeats the last few batches in case another replica has missed
 //! one.
 
 use std::{
@@ -22,11 +22,12 @@ const BATCHES: usize = 8;
 /// replica shares to about 100 KiB. The keys that are closest to exhausting their quota are kept.
 const KEYS: usize = 200;
 
-/// The maximum number of request counts from other replicas that are buffered until the loop that
-/// divides the quotas collects them.
+/// The maximum number of request counts from other replicas that are buffered. The counts stay in
+/// the buffer until the task that divides quotas among agents collects them.
 const WAITING: usize = 20_000;
 
-/// The number of requests received and admitted under one quota key.
+/// The number of requests received, and the number admitted, for one quota key (the value by which
+/// a quota groups requests).
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(crate) struct QuotaCounts {
     pub(crate) wanted: f64,
@@ -107,8 +108,9 @@ impl Quotas {
             let newest = register.quotas.iter().map(|entry| entry.batch).max();
             let newest = newest.unwrap_or(read);
             self.read.insert(replica.clone(), newest);
-            // If the batch number went down, the replica has restarted under its old name and
-            // numbers its batches from 1 again, so read all of them.
+            // Read all of the other replica's batches of request counts if its batch number went
+            // down. That replica has then restarted under its old name, and numbers its batches
+            // from 1 again.
             let read = if newest < read { 0 } else { read };
             for entry in register.quotas.iter().filter(|entry| entry.batch > read) {
                 let (wanted, admitted) = (entry.wanted, entry.admitted);

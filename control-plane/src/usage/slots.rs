@@ -22,8 +22,9 @@ use rampmeter_api::{store::SlotsRegister, v1};
 use super::Others;
 use crate::{agents::Session, store::ReplicaId};
 
-/// The interval at which leftover concurrency slots move on to other agents when demand exceeds the
-/// limit. For example, 10 slots for 3 busy agents leave one over, which the agents hold in turn.
+/// How long an agent keeps a leftover concurrency slot before the slot passes to another agent.
+/// This applies when demand exceeds the limit. For example, 10 slots for 3 busy agents leave one
+/// over, which the agents hold in turn.
 const TURN: Duration = Duration::from_millis(500);
 
 /// The inputs for one round of dividing the backends' concurrency limits among replicas and agents.
@@ -50,8 +51,8 @@ struct Pool {
     /// The agents among which this replica divides its part of the concurrency limit, keyed by
     /// session number.
     holders: BTreeMap<u64, Holder>,
-    /// The number of concurrent requests that is set aside for agents that have lost their
-    /// connection to the control plane, because those agents may still be sending.
+    /// The part of the concurrency limit that is set aside for agents that have lost their
+    /// connection to the control plane. Those agents may still be sending requests to the backend.
     reserved: u32,
     /// Three parts of the concurrency limit: `part` is this replica's fair share, `claimed` is what
     /// this replica has claimed in the store, and `usable` is the part of that claim that no other
@@ -134,9 +135,9 @@ impl Slots {
         limits.iter().map(claim).collect()
     }
 
-    /// Gives up the unused part of each concurrency limit as this replica shuts down and its agents
-    /// lose their shares. Returns the claims that remain, which cover the requests that may still
-    /// be in flight. Those claims expire together with the replica's usage data in the store.
+    /// Releases the unused part of this replica's share of each concurrency limit during shutdown.
+    /// Returns the shares that the replica still claims, which cover requests that may be in
+    /// flight. Those claims expire together with the replica's usage data in the store.
     pub(super) fn release(&mut self) -> Vec<SlotsRegister> {
         let pools = std::mem::take(&mut self.0).into_iter();
         let claims = pools.map(|(name, pool)| {
@@ -151,10 +152,10 @@ impl Slots {
         claims.collect()
     }
 
-    /// Grants concurrency slots to agents, up to the number that this replica has claimed. `others`
-    /// holds the other replicas' claims, or is `None` if the claims could not be read. Without
-    /// them, this replica keeps its previous slots until the failure has lasted long enough to
-    /// count as a partition.
+    /// Grants concurrency slots to agents, up to the number that this replica has claimed in the
+    /// store. `others` holds the other replicas' claims, or is `None` if they could not be read. In
+    /// that case, this replica keeps its previous slots until the failure has lasted long enough to
+    /// count as a network partition.
     pub(super) fn grant(&mut self, round: &Round<'_>, others: Option<&Others>) {
         for (name, pool) in &mut self.0 {
             match others {
@@ -190,9 +191,9 @@ impl Pool {
         slots::alone(self.limit, round.agents_known.max(own))
     }
 
-    /// Returns the number of slots that this replica's agents get if the limit is divided equally
-    /// among all agents in the fleet. Each agent gets at least one slot, but the total never
-    /// exceeds the limit.
+    /// Returns how many concurrent requests this replica's agents may have in total if the
+    /// backend's limit is divided equally among all agents in the fleet. Each agent gets at least
+    /// one request, but the total never exceeds the limit.
     fn equal_parts(&self, round: &Round<'_>) -> u32 {
         let own = sum(round.obeying().map(|_| 1));
         let parts = self.limit.saturating_mul(own) / round.agents_known.max(1);

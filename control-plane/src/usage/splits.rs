@@ -13,8 +13,9 @@ use rampmeter_api::{store::SplitRegister, v1};
 use super::Others;
 use crate::{splits::SplitName, store::ReplicaId};
 
-/// The active traffic splits. Each has the time at which it was last resumed after a rollback, and
-/// the request outcomes that this replica's agents have seen after that time.
+/// The active traffic splits, each of which sends part of a service's requests to another service.
+/// Each split maps to the time at which it was last resumed after a rollback, and to the request
+/// outcomes that this replica's agents have seen after that time.
 #[derive(Debug, Default)]
 pub(super) struct Splits(BTreeMap<SplitName, (Timestamp, Option<Seen>)>);
 

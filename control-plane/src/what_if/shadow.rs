@@ -183,8 +183,8 @@ pub(crate) fn report(plane: &Plane, fleet: &Fleet, span: Duration) -> v1::GetSha
     report.summary = match report.services.is_empty() {
         true => "no service is in SHADOW mode".to_owned(),
         false => format!(
-            "ENFORCE would have saved {} requests and rejected {}, of which {} were in fact \
-             served successfully",
+            "ENFORCE mode would have saved {} requests from failing and rejected {}; {} of the \
+             rejected requests were in fact served successfully",
             total(|one| one.saved),
             total(|one| one.refused),
             total(|one| one.harmed)

@@ -15,8 +15,8 @@ use breaker_core::{Timestamp, endpoints::resets};
 
 use crate::admit::counts::diversion::DiversionReason;
 
-/// The reasons to avoid a backend. If several apply, a diverted request is counted under the first
-/// one in this list.
+/// The reasons for which requests try other regions before a backend. If several reasons apply, a
+/// diverted request is counted under the first one in this list.
 pub const AVOID_REASONS: [DiversionReason; 4] = [
     DiversionReason::Unhealthy,
     DiversionReason::RetryAfter,
@@ -30,8 +30,8 @@ pub const AVOID_REASONS: [DiversionReason; 4] = [
 const REFUSALS: u32 = 3;
 
 /// How long a backend must keep rejecting requests before this agent prefers other regions. The
-/// delay lets the control plane react first when traffic is high. The control plane sees the
-/// overload only while the backend still gets requests to reject.
+/// delay lets the control plane react first when traffic is high. Diverting requests sooner would
+/// hide the overload, because the control plane detects it from the rejections.
 const REFUSED_FOR: Duration = Duration::from_secs(1);
 
 /// The current reasons why requests should try other regions before one backend. Requests read this
@@ -54,7 +54,8 @@ pub struct Avoid {
     /// The time at which the backend's current run of consecutive rejections began, in milliseconds
     /// on the agent's clock.
     refused_ms: AtomicU64,
-    /// Whether broken connections count as a reason to avoid the backend.
+    /// Whether requests should try other regions first when connections to this backend keep
+    /// breaking.
     resets_count: AtomicBool,
     /// Whether health checks find every endpoint unhealthy.
     unhealthy: AtomicBool,
@@ -97,7 +98,8 @@ impl Avoid {
             && self.extend(&self.resets_until_ms, now, resets::AVOIDED_FOR)
     }
 
-    /// Sets whether broken connections count as a reason to avoid the backend.
+    /// Sets whether requests should try other regions first when connections to this backend keep
+    /// breaking.
     pub(crate) fn set_resets_count(&self, count: bool) {
         // Check before storing, because an unnecessary write would slow down other cores.
         if self.resets_count.load(Relaxed) != count {
@@ -105,13 +107,15 @@ impl Avoid {
         }
     }
 
-    /// Stops avoiding the backend because of its slowness. This is called when no other region
-    /// could take its requests, or when the slowness is caused by a traffic spike.
+    /// Stops sending requests to other regions first because this backend is slow. This is called
+    /// when no other region could take the requests, or when the slowness is caused by a traffic
+    /// spike.
     pub(crate) fn end_slow(&self, now: Timestamp) {
         self.end(&self.slow_until_ms, now);
     }
 
-    /// Stops avoiding the backend for broken connections, because it accepts connections again.
+    /// Stops diverting requests away from a backend whose connections kept breaking. This is called
+    /// when the backend accepts connections again.
     pub(crate) fn end_resets(&self, now: Timestamp) {
         self.end(&self.resets_until_ms, now);
     }
@@ -144,7 +148,8 @@ impl Avoid {
         self.unhealthy.swap(unhealthy, Relaxed) != unhealthy
     }
 
-    /// Sets whether the backend is under high load.
+    /// Sets whether the backend is under high load, which affects requests that would fail over to
+    /// it from other regions.
     pub fn set_loaded(&self, is_loaded: bool) {
         // Check before storing, because an unnecessary write would slow down other cores.
         if self.is_loaded() != is_loaded {
@@ -152,7 +157,8 @@ impl Avoid {
         }
     }
 
-    /// Returns whether the backend is under high load.
+    /// Returns whether the backend is under high load, which affects requests that would fail over
+    /// to it from other regions.
     pub(crate) fn is_loaded(&self) -> bool {
         self.is_loaded.load(Relaxed)
     }
@@ -174,7 +180,8 @@ impl Avoid {
         Some(Timestamp::from_millis(deadline_ms.load(Relaxed)))
     }
 
-    /// Returns whether the backend is currently avoided for `reason`.
+    /// Returns whether requests currently try other regions before this backend for the given
+    /// `reason`.
     pub fn holds(&self, reason: DiversionReason, now: Timestamp) -> bool {
         match reason {
             DiversionReason::Unhealthy => self.unhealthy.load(Relaxed),
@@ -182,7 +189,7 @@ impl Avoid {
         }
     }
 
-    /// Returns all reasons for which the backend is currently avoided.
+    /// Returns all reasons for which requests currently try other regions before this backend.
     pub fn reasons(&self, now: Timestamp) -> impl Iterator<Item = DiversionReason> {
         let reasons = AVOID_REASONS.into_iter();
         reasons.filter(move |reason| self.holds(*reason, now))

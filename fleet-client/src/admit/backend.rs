@@ -67,7 +67,8 @@ pub struct Backend {
     pub shared: Arc<SharedState>,
     /// The per-core state, indexed by core.
     pub shards: Box<[Arc<Shard>]>,
-    /// A flag that every request to this backend sets, so that the reporter can skip idle backends.
+    /// A flag that every request to this backend sets, so that the task that reports to the control
+    /// plane can skip idle backends.
     pub(crate) mark: Mark,
 }
 
@@ -133,7 +134,8 @@ impl Backend {
         }
     }
 
-    /// Returns whether the backend admits requests and is not avoided by this agent.
+    /// Returns whether the backend admits requests, and this agent has no reason to try other
+    /// regions first.
     pub fn serves(&self, now: Timestamp) -> bool {
         self.availability(now).can_serve()
     }
@@ -152,8 +154,9 @@ impl Backend {
         self.shared.stance.load().is_shut()
     }
 
-    /// Checks whether a response is an overload rejection by the backend. While the backend keeps
-    /// rejecting requests with a Retry-After, requests try other regions first.
+    /// Records whether the backend served a request or rejected it because of overload, judging by
+    /// the response. While the backend keeps rejecting requests with a Retry-After header, requests
+    /// try other regions first.
     #[inline]
     pub fn note_answer(
         &self,
@@ -198,9 +201,9 @@ struct Apart<T>(T);
 pub struct SharedState {
     pub name: BackendName,
     pub(crate) index: BackendIndex,
-    /// A salt for the hash that selects which users' requests this backend rejects when it admits
-    /// only part of the traffic. The salt keeps that selection independent of the users that the
-    /// failover plan sheds.
+    /// A salt for the hash that selects the users to reject when this backend admits only part of
+    /// its traffic. The failover plan also rejects users by hash, and the salt keeps the two
+    /// selections independent.
     pub(crate) salt: ShedKey,
     pub stance: ArcSwap<AdmissionRule>,
     /// The current reasons, such as slowness, why requests should try other regions before this
@@ -208,7 +211,7 @@ pub struct SharedState {
     pub avoid: Avoid,
     /// The backend's endpoints and their addresses.
     pub addresses: Addresses,
-    /// Extra state that the proxy which uses this library keeps for the backend.
+    /// Extra state for the backend that belongs to the proxy which uses this library.
     pub attachment: Attachment,
     /// The number of requests in flight. All cores share this counter, because the limit applies to
     /// the whole agent.
@@ -222,7 +225,8 @@ pub struct SharedState {
     /// The number of requests that found no free concurrency slot, and could not free one by
     /// disconnecting a stalled client on the same core.
     pub missed: AtomicU32,
-    /// The number of requests awaiting response headers, and the learned concurrency limit on them.
+    /// Counts the requests that are awaiting response headers, and holds the learned (adaptive)
+    /// concurrency limit on that count.
     pub(crate) places: Arc<Places>,
     /// The requests waiting for a concurrency slot, under either a configured or a learned limit.
     pub queue: Queue,
@@ -316,9 +320,9 @@ pub struct Shard {
     /// Counts the requests that were meant for this backend but were diverted or rejected.
     pub(crate) diversions: DiversionCounters,
     pub waits: WaitCounts,
-    /// Generates a number in `[0, 1)` for each request that has no shed key (a value that
-    /// identifies the user). The number replaces the key's hash in deciding which requests are
-    /// rejected when load is shed.
+    /// Generates a number in `[0, 1)` that decides whether an anonymous request is rejected when
+    /// load is shed. Other requests use the hash of their shed key (a value that identifies the
+    /// user) instead.
     pub(crate) places: ByPriority,
     /// The baseline latency of each kind of request. The lock is practically uncontended, because
     /// only this core uses it until the background task clears the data of a removed backend.
@@ -373,7 +377,8 @@ impl Shard {
         self.usuals.try_lock().ok()?.so_far(kind)
     }
 
-    /// Compares a served request's latency with the baseline, and updates the baseline.
+    /// Compares a served request's latency (`took`) with the normal latency for its kind, to detect
+    /// a slow call. Also updates that normal latency (the baseline).
     pub(crate) fn judge(
         &self,
         kind: &RequestClass,

@@ -14,8 +14,8 @@ use tokio::{
 
 use crate::{admit::backend::SharedState, dice::uniform};
 
-/// After a region is drained, no connection is closed for this fraction of `timeouts.drain`, so
-/// that short streams can finish normally.
+/// The grace period after a region is drained, as a fraction of `timeouts.drain`. No connection is
+/// closed during this period, so that short streams can finish normally.
 const GRACE: f64 = 1.0 / 3.0;
 
 /// How long a connection must be open before it starts watching for a drain of its region. Watching
@@ -31,8 +31,8 @@ pub struct Departure {
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 struct State {
     drained_since: Option<Instant>,
-    /// The time within which connections are closed after a drain starts. Zero means that they stay
-    /// open.
+    /// The time allowed for closing all connections after their region is drained (taken out of
+    /// service). Zero means that the connections stay open.
     within: Duration,
 }
 
@@ -66,8 +66,8 @@ impl Departure {
     }
 }
 
-/// Waits until a connection to this backend, opened at the time of the call, must be closed because
-/// of a drain.
+/// Waits until a long-lived connection must be closed because its backend's region is being
+/// drained. The connection is assumed to have opened at the time of this call.
 pub async fn due(shared: Arc<SharedState>) {
     sleep(LONG).await;
     let part = GRACE + (1.0 - GRACE) * uniform();

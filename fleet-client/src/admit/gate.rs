@@ -36,16 +36,16 @@ use crate::{
     extension::{Extension, ExtensionSlot},
 };
 
-/// A trial lease is permission to send one test request to a recovering backend. For this long
-/// before a lease expires, even a request with a very short deadline may claim it.
+/// The final period of a trial lease, in which even a request with a very short deadline may claim
+/// the lease. A trial lease is permission to send one test request to a recovering backend.
 ///
-/// Such requests make poor trials, so other requests get the first chance. If a request with a
-/// short deadline succeeds, the trial counts as a success. If the request misses its deadline, the
-/// lease is returned without counting a failure.
+/// Requests with short deadlines make poor trials, so other requests get the first chance. If such
+/// a request succeeds, the trial counts as a success. If it misses its deadline, the lease is
+/// returned without counting a failure.
 const LEFT_OVER: Duration = Duration::from_millis(100);
 
-/// Decides, for the requests of one core, whether each is admitted and to which region. Clones are
-/// cheap and share the core's counters.
+/// The admission gate of one CPU core, which decides whether each request is admitted and to which
+/// region. Clones are cheap and share the core's counters.
 #[derive(Debug, Clone)]
 pub struct CoreGate {
     core: usize,

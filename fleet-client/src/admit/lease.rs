@@ -26,7 +26,7 @@ pub struct Lease {
     state: AtomicU8,
 }
 
-/// The value of `Lease::state` while the lease is unclaimed.
+/// The state of a lease (permission to send one trial request) that no request has claimed yet.
 const FREE: u8 = 0;
 /// The value of `Lease::state` while the trial request is in flight.
 const CLAIMED: u8 = 1;
@@ -45,8 +45,8 @@ impl Lease {
     ///
     /// The lease can be claimed only while at least `total` remains, so that the trial ends before
     /// the next lease is granted. For example, a lease of 11 s with a `total` of 10 s can be
-    /// claimed during its first second. If the service has `idempotent` requests, only those may
-    /// claim it during the first half of that period.
+    /// claimed during its first second. If the service has `idempotent` requests, the first half of
+    /// the time for claiming is reserved for them.
     pub fn new(
         id: String,
         now: Timestamp,
@@ -112,7 +112,8 @@ impl Lease {
         self.state.store(state, Release);
     }
 
-    /// Returns the trial's outcome, or `None` if the trial has not finished.
+    /// Returns the outcome of the trial request that tests the backend's recovery, or `None` if
+    /// that request has not finished.
     pub fn outcome(&self) -> Option<TrialOutcome> {
         match self.state.load(Acquire) {
             SUCCEEDED | SLOW => Some(TrialOutcome::Succeeded),

@@ -40,7 +40,7 @@ pub use self::PendingOutcome as Owed;
 ///
 /// The contents are boxed, because a request's future moves the permit several times.
 #[derive(Debug)]
-#[must_use = "dropping a permit immediately records that the client disconnected"]
+#[must_use = "keep the permit until the request ends: dropping it records a client disconnect"]
 pub struct Permit(pub(crate) Box<Admitted>);
 
 /// The state of one admitted request, which a [`Permit`] keeps in a box so that the permit is cheap
@@ -55,7 +55,7 @@ pub struct Admitted {
     /// How long the request waited in the backend's admission queue before it was admitted.
     pub(crate) queued: Duration,
     pub shard: Arc<Shard>,
-    /// The service's counters, which record the outcome that the client sees.
+    /// The request counters of the service, which record the outcome that the client sees.
     pub(crate) served: Arc<ServiceShard>,
     pub(crate) started: Instant,
     /// The time of admission (`started`) on the agent's clock.
@@ -68,10 +68,11 @@ pub struct Admitted {
     pub connecting: Duration,
     /// Whether response headers arrived, as opposed to a timeout or an error.
     pub(crate) has_header: bool,
-    /// Whether the wait for response headers has been short, long or overdue.
+    /// How long the request has waited for response headers: briefly, long, or so long that it
+    /// counts as a slow call.
     pub(crate) waited: cell::Cell<Waited>,
-    /// Whether the agent's process was suspended during the request, which makes the measured
-    /// latency meaningless.
+    /// Whether the agent's process was suspended during the request. If so, the measured latency is
+    /// meaningless.
     pub(crate) untimed: bool,
     /// The delay that a drill (a deliberately simulated fault) added to this request. The delay
     /// counts as part of the backend's latency.
@@ -84,7 +85,8 @@ pub struct Admitted {
     pub(crate) shuts: u32,
     /// The simulated fault that a running failure drill injects into this request, if any.
     pub(crate) fault: Option<Fault>,
-    /// The backend that the request was diverted from, if any, and the reason.
+    /// If the request was sent to another region than intended, the backend that it was meant for
+    /// and the reason for the move.
     pub moved_from: Option<MovedFrom>,
     pub(crate) failed_at: FailedAt,
     pub(crate) finished: bool,
@@ -118,12 +120,14 @@ impl Permit {
         self.shard.shared.index
     }
 
-    /// Returns the version of the control plane's decision under which the request was admitted.
+    /// Returns the version number of the control plane's decision about the backend, as of the time
+    /// at which the request was admitted.
     pub fn version(&self) -> Version {
         self.version
     }
 
-    /// Returns whether this is a trial request to a HALF_OPEN backend.
+    /// Returns whether this request is a trial, which tests whether a backend with a HALF_OPEN
+    /// breaker has recovered.
     pub fn is_trial(&self) -> bool {
         self.trial.is_some()
     }
@@ -307,8 +311,9 @@ impl Permit {
     /// they are served, fail or are abandoned by the client.
     fn count_wait(&self, class: OutcomeClass) {
         if matches!(class, OutcomeClass::Failure(_) | OutcomeClass::Overload) {
-            // Measure the time from the start of the first attempt, including retries, because that
-            // is how long a trial request would take to fail.
+            // Record how long the request took to fail, because a request that tests the backend's
+            // recovery would take equally long. The time is measured from the first attempt, and
+            // includes retries.
             self.shard.waits.failed(clock::elapsed(self.started));
         }
         let waited = || self.latency.unwrap_or_else(|| clock::elapsed(self.started));

@@ -44,8 +44,8 @@ const IDLE: Duration = Duration::from_secs(60);
 /// which a request holds for some tens of nanoseconds.
 const SHARDS: usize = 16;
 
-/// The key hash that stands for the token bucket that clients share. No client gets a bucket of its
-/// own under this key.
+/// The reserved key hash of the token bucket that all clients share. A client whose key hashes to
+/// this value gets no bucket of its own.
 const COMMON: u64 = 0;
 
 /// The Retry-After for a request that is rejected because this agent's allowed rate is zero.
@@ -56,9 +56,9 @@ const NEVER: Duration = Duration::from_secs(60);
 /// outdated rate.
 const PART_LASTS: Duration = Duration::from_secs(2);
 
-/// How long the agent keeps using an expired rate grant from the control plane, provided that the
-/// grant was for the quota's full rate. The delay lets the agent notice an unresponsive control
-/// plane and connect to another replica.
+/// The grace period during which the agent keeps using an expired request rate from the control
+/// plane. It applies only if the agent was granted the quota's full rate. The period lets the agent
+/// notice an unresponsive control plane and connect to another replica.
 const GRACE: Duration = Duration::from_secs(10);
 
 /// The number of extra requests added to a token bucket's burst size when this agent has only a
@@ -66,8 +66,8 @@ const GRACE: Duration = Duration::from_secs(10);
 /// unevenly at low rates.
 const SPARE: f64 = 2.0;
 
-/// The share of the quota's burst that a client must use between two reports before it counts as
-/// busy, which makes the agent report sooner. The client must also have sent at least
+/// The threshold for reporting quota usage to the control plane early, as a share of the quota's
+/// burst size. One client must use this share between two reports, and must also have sent at least
 /// `BUSY_REQUESTS` requests.
 const BUSY_SHARE: f64 = 0.05;
 const BUSY_REQUESTS: f64 = 2.0;
@@ -79,16 +79,17 @@ type Nanos = u64;
 #[derive(Debug)]
 pub struct Quota {
     settings: fleet_config::Quota,
-    /// Whether a client has sent enough requests since the last report that the next report should
-    /// be sent early. The threshold is at least one second's worth of this agent's equal share of
-    /// the quota.
+    /// Whether the next quota usage report should go to the control plane early, because one client
+    /// has sent many requests. The threshold is at least the number of requests that the quota
+    /// allows per second, divided by the number of agents.
     is_busy: AtomicBool,
     /// The token bucket that all clients share. With per-client quotas, only the clients that have
     /// no bucket of their own use it.
     common: Bucket,
     shards: Box<[Mutex<HashMap<u64, Bucket>>]>,
-    /// The rate, in requests/s, that this agent admits when it has no valid rate grant from the
-    /// control plane. It starts as the configured rate, and each grant updates it.
+    /// The fallback rate limit, in requests/s, for when the control plane has not granted this
+    /// agent a rate or the grant has expired. It starts as the configured rate, and each grant
+    /// updates it.
     alone: Number,
 }
 
@@ -133,8 +134,8 @@ impl Number {
 /// limited time.
 #[derive(Debug, Clone, Copy)]
 pub struct Grant {
-    /// The hash of the client's quota key, as reported by the agent, or 0 if the grant applies to
-    /// all clients.
+    /// Identifies the client to which this share of the quota applies, by the key hash that the
+    /// agent reported. A value of 0 means all clients.
     pub key_hash: u64,
     /// The rate at which the control plane allows this agent to admit requests, in requests/s.
     pub rate: f64,
@@ -219,8 +220,9 @@ impl Quota {
         Ok(())
     }
 
-    /// Returns the request rate that the control plane has granted for `bucket`, or `None` if no
-    /// grant is valid. The bucket's own grant takes precedence over the grant for all clients.
+    /// Returns the request rate that the control plane has granted for the token bucket `bucket`,
+    /// or `None` if no grant is valid. A grant for the bucket's own client takes precedence over
+    /// the grant for all clients.
     fn granted(&self, bucket: &Bucket, now: Nanos) -> Option<f64> {
         let at = |time| bucket.rate(time).or(self.common.rate(time));
         let lately = || at(now.saturating_sub(GRACE.as_nanos() as Nanos));
@@ -309,12 +311,11 @@ impl Bucket {
         self.lent_until.store(grant.until, Relaxed);
     }
 
-    /// Changes the bucket's refill rate, and keeps its remaining tokens.
+    /// Changes the token bucket's refill rate, and normally keeps its remaining tokens.
     ///
-    /// The exception is a drop from the quota's full rate to a share of it. With a share of 10 %,
-    /// for example, only 10 % of the tokens are kept. That number is rounded up or down at random,
-    /// because in a large fleet it is less than one token, and would otherwise always round to
-    /// zero.
+    /// If the rate drops from the quota's full rate to a share of it, only that share of the tokens
+    /// is kept. The number of kept tokens is rounded up or down at random, because in a large fleet
+    /// it is below one and would otherwise always round to zero.
     fn change_rate(&self, rate: f64, quota: &fleet_config::Quota, now: Nanos) {
         let before = f64::from_bits(self.fills_at.0.swap(rate.to_bits(), Relaxed));
         let before = if before > 0.0 { before } else { quota.rate };
@@ -366,7 +367,8 @@ fn size(rate: f64, quota: &fleet_config::Quota) -> f64 {
     burst.min(burst * rate / quota.rate + SPARE)
 }
 
-/// Locks a shard, ignoring poisoning, because a panic cannot leave a table of atomics inconsistent.
+/// Locks one shard of the table of token buckets. Poisoning is ignored, because a panic cannot
+/// leave a table of atomics inconsistent.
 fn lock<T>(shard: &Mutex<T>) -> MutexGuard<'_, T> {
     shard.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,6 +1,8 @@
-//! Extracts from a request what admission control needs: its priority, its kind, the key that
-//! decides its place in the load-shedding order (shed key), and the key that identifies its client
-//! for quotas (quota key).
+//! Extracts the properties of a request that admission control needs:
+//!
+//! * Its priority and its kind.
+//! * Its shed key, which decides how early the request is rejected when load is shed.
+//! * Its quota key, which identifies the client for quotas.
 
 use breaker_core::{Priority, shed::ShedKey};
 use fleet_config::{PriorityRule, Quota, RequestKey, model::Service};
@@ -8,8 +10,9 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 
 use crate::admit::{latency::request_class::RequestClass, service::RequestInfo};
 
-/// One route's rules for finding a request's priority, the key that decides its place in the
-/// load-shedding order, and the key that identifies its client for quotas.
+/// One route's rules for classifying requests. They determine a request's priority, the key that
+/// decides how early it is rejected when load is shed, and the key that identifies its client for
+/// quotas.
 #[derive(Debug)]
 pub struct Ranking {
     route: Option<Priority>,

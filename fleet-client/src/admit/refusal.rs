@@ -16,8 +16,8 @@ pub struct Refusal {
     /// How long the client should wait before retrying. The value includes jitter and is at least 1
     /// s.
     pub retry_after: Duration,
-    /// The version of the control plane's decision that caused the rejection, or zero if the agent
-    /// rejected the request on its own.
+    /// The version number of the control plane's decision that caused the rejection, or zero if the
+    /// agent itself decided to reject the request.
     pub version: Version,
     /// The backend that the request was not admitted to.
     pub backend: BackendName,
@@ -30,7 +30,7 @@ pub struct Shed {
     /// How long the client should wait before retrying. The value includes jitter and is at least 1
     /// s.
     pub retry_after: Duration,
-    /// The version of the failover plan.
+    /// The version of the failover plan that left no capacity for the request.
     pub version: Version,
     /// The service that the request was meant for.
     pub service: ServiceName,

@@ -21,9 +21,10 @@ pub struct RegionRouting {
     /// The version of the control plane's decision from which this routing was computed, or zero if
     /// no decision has arrived.
     pub version: Version,
-    /// Each priority's share of the service's requests. With a failover plan, the shares cover only
-    /// the agents that prefer the regions in the same order as this agent. Without a plan, they
-    /// cover all agents.
+    /// The fraction of the service's requests that has each priority, which determines the
+    /// priorities that are shed. Without a failover plan, the fractions cover the traffic of all
+    /// agents. With a plan, they cover only the agents that prefer the regions in the same order as
+    /// this agent.
     pub mix: Mix,
     /// The failure drill that currently makes this agent inject faults into the service's requests,
     /// if any.
@@ -42,20 +43,21 @@ pub struct Injection {
     pub fault: Fault,
     /// The share of the backend's requests into which the drill injects its fault, from 0 to 1.
     pub share: f64,
-    /// When the drill expires.
+    /// When the failure drill expires and the agent stops injecting its fault.
     pub until: Timestamp,
 }
 
 /// The inputs from which a service's routing is computed.
 #[derive(Debug)]
 pub struct Directions<'a> {
-    /// The control plane's failover plan, drains and drill for the service, or `None` if none were
-    /// ever received.
+    /// The control plane's routing decision for the service, or `None` if none was ever received.
+    /// It holds the failover plan, the regions taken out of service (drains) and any
+    /// fault-injection drill.
     pub steering: Option<&'a Steering>,
     /// Whether the control plane has confirmed its routing decision (`steering`) recently enough
     /// for the decision to count as up to date.
     pub fresh: bool,
-    /// This agent's POP.
+    /// The point of presence (POP) in which this agent runs.
     pub pop: &'a PopId,
     /// The service's backends, in this POP's order of preference.
     pub regions: &'a [Arc<Backend>],
@@ -75,9 +77,9 @@ impl RegionRouting {
         }
     }
 
-    /// Computes how a service's requests are routed among its regions, from the control plane's
-    /// failover plan, drains and drill. If the control plane has sent none, the regions are tried
-    /// in order of preference.
+    /// Computes how a service's requests are routed among its regions. The inputs are the control
+    /// plane's failover plan, drained regions and fault-injection drill. If the control plane has
+    /// sent no routing decision, the regions are tried in order of preference.
     pub fn of(directions: &Directions<'_>) -> Self {
         let Some(steering) = directions.steering else {
             return Self::in_order(directions.regions.len());

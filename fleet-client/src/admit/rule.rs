@@ -12,15 +12,16 @@ use rampmeter_api::convert::decision::Decision;
 
 use crate::admit::{lease::Lease, refusal::RefusalReason};
 
-/// The admission rule for one backend. The whole value is replaced when an input changes.
+/// The rule that decides which requests are admitted to one backend. The whole rule is replaced
+/// when a breaker or another of its inputs changes.
 #[derive(Debug, Clone, PartialEq)]
 pub struct AdmissionRule {
     /// Whether the backend admits all requests, a share of them, or only trial requests.
     pub rule: Rule,
     /// The version of the control plane's decision from which this admission rule was computed.
     pub version: Version,
-    /// The share of each priority in the demand, which determines the priorities that are shed when
-    /// only some requests are admitted.
+    /// The fraction of incoming requests that has each priority. These fractions determine which
+    /// priorities are rejected when only some requests are admitted.
     pub mix: Mix,
     /// Whether SHADOW mode is on, in which requests that the rule would reject are counted but
     /// still forwarded.
@@ -40,7 +41,8 @@ pub enum Rule {
     Refuse {
         /// The rejection reason for every request that is not admitted as a trial request.
         reason: RefusalReason,
-        /// The approximate time at which the next trial request may be sent.
+        /// The approximate time at which the next trial request may test whether the backend has
+        /// recovered.
         until: Timestamp,
         /// The time over which traffic is gradually restored after a trial request succeeds.
         ramp: Duration,
@@ -65,12 +67,13 @@ pub(crate) enum Answer<'a> {
 /// The inputs from which an [`AdmissionRule`] is computed.
 #[derive(Debug)]
 pub struct Inputs<'a> {
-    /// The control plane's decision for the backend, or `None` if none was ever received.
+    /// The control plane's latest decision on the backend's breaker state and throttle, or `None`
+    /// if no decision was ever received.
     pub decision: Option<&'a Decision>,
     /// Whether the control plane has confirmed `decision` recently enough for the decision to count
     /// as up to date.
     pub fresh: bool,
-    /// This agent's POP.
+    /// The point of presence (POP) in which this agent runs.
     pub pop: &'a PopId,
     /// The backend's breaker policy.
     pub policy: &'a BreakerPolicy,
@@ -160,8 +163,9 @@ impl AdmissionRule {
         matches!(self.rule, Rule::Refuse { .. }) && !self.shadow
     }
 
-    /// Evaluates the rule for one request. `planned` means that an up-to-date failover plan sends
-    /// the request to this backend.
+    /// Returns whether this rule admits a request, rejects it, admits only a share of requests, or
+    /// admits only trial requests. `planned` means that an up-to-date failover plan sends the
+    /// request to this backend.
     pub(crate) fn answer(&self, now: Timestamp, planned: bool) -> Answer<'_> {
         match &self.rule {
             Rule::Pass => Answer::Pass,
@@ -258,8 +262,9 @@ impl AdmissionRule {
 }
 
 impl Inputs<'_> {
-    /// Returns the leases that requests can still claim to be admitted as recovery trials. `reason`
-    /// selects whether they come from the control plane or from the local breaker.
+    /// Returns the unclaimed leases, each of which permits one trial request to test whether the
+    /// backend has recovered. `reason` selects whether the leases come from the control plane or
+    /// from the agent's local breaker.
     fn free_leases(&self, reason: RefusalReason) -> Vec<Arc<Lease>> {
         let leases = match (reason, self.local, self.local_lease) {
             (RefusalReason::Open | RefusalReason::HalfOpen, ..) => self.leases,

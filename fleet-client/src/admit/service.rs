@@ -38,8 +38,9 @@ pub struct Service {
     /// The service's backends, in the order that this agent's POP prefers them.
     pub regions: Box<[Arc<Backend>]>,
     pub way: ArcSwap<RegionRouting>,
-    /// A salt for the hash that selects which users the failover plan sheds. It keeps that
-    /// selection independent of the users that each backend's throttle sheds.
+    /// A salt for the hash that selects which users are rejected when the failover plan lacks
+    /// capacity. The salt keeps that selection independent of the users that each backend's
+    /// throttle rejects.
     pub(crate) salt: ShedKey,
     /// The service's quota. Its state survives configuration changes that leave the quota settings
     /// the same.
@@ -53,8 +54,8 @@ pub struct Service {
 }
 
 impl Service {
-    /// Creates a service whose regions are tried in order until a failover plan arrives. `before`
-    /// is the service's state under the previous configuration.
+    /// Creates the state of a service. Its regions are tried in order of preference until a
+    /// failover plan arrives. `before` is the service's state under the previous configuration.
     pub(crate) fn new(
         name: ServiceName,
         regions: Box<[Arc<Backend>]>,

@@ -12,8 +12,9 @@ use crate::dice::unit;
 /// spread more evenly than those of any other number (Knuth, TAOCP 3, 6.4, theorem S).
 const GOLDEN: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// An evenly spread sequence of numbers in `[0, 1)`. For example, of any 100 consecutive numbers,
-/// 30 are below 0.3, give or take two or three. Only one core advances the sequence.
+/// Generates evenly spread numbers in `[0, 1)`, which are used to select an accurate share of
+/// requests. For example, of any 100 consecutive numbers, 30 are below 0.3, give or take two or
+/// three. Only one core advances the sequence.
 #[derive(Debug)]
 pub struct Places(AtomicU64);
 

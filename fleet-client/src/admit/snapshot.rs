@@ -30,13 +30,14 @@ pub struct Snapshot {
     pub revision: u64,
     fleet: Arc<Fleet>,
     /// The per-route counters of responses to clients. While this agent tests a new fleet file in a
-    /// rollout, the counters still use the routes of the file that the rest of the fleet runs.
+    /// rollout, responses are still counted by the routes of the old file, which the other agents
+    /// run.
     pub(crate) answers: Arc<Answers>,
-    /// The fleet file in the form used by the released API, or `None` if no file has been loaded
-    /// yet.
+    /// The fleet file as a `FleetConfig`, the type that earlier releases expose in their API. It is
+    /// `None` if no file has been loaded yet.
     pub config: Option<Arc<FleetConfig>>,
-    /// The fleet file's settings that cannot be stored in `config`, because its released type has
-    /// no fields for them.
+    /// The fleet file's settings that `FleetConfig` has no fields for. They are stored separately
+    /// because `FleetConfig` is part of the released API.
     pub options: FleetOptions,
     /// Proxy-specific state, such as TLS settings, that the proxy stores with this version of the
     /// configuration.
@@ -106,8 +107,8 @@ impl Snapshot {
         &self.answers
     }
 
-    /// Returns whether this configuration is a new fleet file that a rollout is testing at this
-    /// agent, rather than the file that the rest of the fleet runs.
+    /// Returns whether this agent is testing a new fleet file as part of a rollout. Returns `false`
+    /// if it runs the same file as the rest of the fleet.
     pub fn is_staged(&self) -> bool {
         self.config.is_some() && !Arc::ptr_eq(&self.fleet, &self.answers.fleet)
     }

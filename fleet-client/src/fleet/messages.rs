@@ -51,8 +51,8 @@ impl Control {
         match before.as_str() {
             "" => tracing::info!(
                 fleet,
-                "dropping stored decisions that do not name their fleet; using this fleet's \
-                 decisions instead"
+                "dropping saved decisions because they do not say which fleet they came from; \
+                 using the current fleet's decisions instead"
             ),
             before => tracing::warn!(
                 fleet,

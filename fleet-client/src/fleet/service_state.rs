@@ -188,8 +188,8 @@ impl ServiceState {
     fn log(&self, before: &RegionRouting, routing: &RegionRouting) {
         let service = &self.service.name;
         if matches!(routing.course, Strategy::Stale { .. }) && before.course != routing.course {
-            tracing::warn!(%service, "the fleet's plan is stale; trying regions in their configured order, within the \
-                 last plan's shares");
+            tracing::warn!(%service, "the control plane's failover plan is stale; trying regions in their configured \
+                 order, each up to its share of traffic in that plan");
         } else if before.course != routing.course {
             tracing::debug!(%service, course = ?routing.course, "routing");
         }

@@ -422,7 +422,8 @@ impl Dialer {
             }
             End::Move(_) => tracing::warn!(
                 address,
-                "this replica cannot reach its store; moving to one that can"
+                "the connected control plane replica cannot reach its store; moving to one that \
+                 can"
             ),
             End::Spread(_) => tracing::info!(
                 address,

@@ -75,8 +75,8 @@ pub(crate) fn check(fleet: &Fleet, places: &BTreeMap<ServiceName, Vec<At<'_>>>) 
         }
         if compared == MAX_COMPARED {
             return open.at.warn(format_args!(
-                "this and later routes were not checked for bypassing another route's access: \
-                 only {MAX_COMPARED} pairs of routes are compared"
+                "this route and later ones were not checked for bypassing another route's access \
+                 rules: the check stops after {MAX_COMPARED} pairs of routes"
             ));
         }
     }
@@ -102,7 +102,8 @@ fn check_conditions(routes: &[Placed<'_>]) {
         if let Some((name, other)) = unverified.find_map(|name| set_at.get_key_value(name)) {
             route.at.warn(format_args!(
                 "matches the header {name}, which the access of {} sets but this route's access \
-                 does not: give this route the same access, so that the value is always verified",
+                 does not, so a client could forge the value: give this route the same access, \
+                 so that the value is always verified",
                 other.place()
             ));
         }

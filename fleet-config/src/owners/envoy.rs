@@ -109,7 +109,8 @@ impl Change<'_> {
                 new.find_map(|one| of_others.get_key_value(&one))
             {
                 all.push(format!(
-                    "services.{name} shares {address} with {}, whose Envoy clusters may be mapped by that address",
+                    "services.{name} shares {address} with {}, whose Envoy clusters could then \
+                     no longer be identified by that address",
                     whose(other_name, other)
                 ));
             }

@@ -50,8 +50,8 @@ pub(super) fn add_metrics(control: &Control, all: &mut Families) {
             .map(|(name, one)| (of_backend(name), one))
     });
     let listed = each().filter_map(|(labels, one)| Some((labels, one.list.as_ref()?.len())));
-    let help = "Number of endpoints discovered from Kubernetes or SRV records. Absent while the \
-         endpoints in the fleet file are used.";
+    let help = "Number of endpoints discovered from Kubernetes or SRV records. The metric is absent \
+         while the agent uses the endpoints listed in the fleet file.";
     all.gauge("rampmeter_agent_discovered_endpoints", help)
         .by(&BACKEND, listed);
     let stale = |one: &Discovery| {
@@ -73,8 +73,8 @@ pub(super) fn add_metrics(control: &Control, all: &mut Families) {
     };
     all.gauge(
         "rampmeter_agent_split_rolled_back",
-        "1 if the traffic split is rolled back, so that this agent sends no requests to its \
-         target.",
+        "1 if the traffic split is rolled back, which means that this agent sends no requests to \
+         the split's target service.",
     )
     .by(
         &VERSIONS,

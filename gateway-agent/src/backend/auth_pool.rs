@@ -47,8 +47,8 @@ type Lookup = Shared<LocalBoxFuture<'static, Result<Vec<SocketAddr>, AskError>>>
 #[derive(Debug, Clone, thiserror::Error)]
 pub(crate) enum AskError {
     #[error(
-        "the auth service is using all the connections that upstream.max_connections and the \
-         open file limit allow it"
+        "cannot open another connection to the auth service: upstream.max_connections or the \
+         open file limit is reached"
     )]
     Limit,
     #[error("{0}")]

@@ -44,7 +44,9 @@ pub(crate) enum Broken {
     Deadline,
     /// The response was aborted because its client had stopped reading, and another request needed
     /// its concurrency slot or connection.
-    #[error("the client stalled and was evicted")]
+    #[error(
+        "the client stopped reading, so its response was aborted to make room for another request"
+    )]
     Evicted,
     /// Polling the body panicked, which indicates a bug in the agent.
     #[error("streaming the response body panicked")]

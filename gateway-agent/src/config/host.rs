@@ -251,7 +251,8 @@ pub(crate) async fn watch(
         let reloaded = tokio::task::spawn_blocking(move || (file.reload(), file)).await;
         let Ok((outcome, same)) = reloaded else {
             tracing::error!(
-                "reloading the host file panicked; further changes to it will be ignored"
+                "the task that reloads the host file panicked; further changes to the file will \
+                 be ignored"
             );
             return;
         };

@@ -61,7 +61,7 @@ impl AddressHealth {
             if addresses.set_failing(target, !health.is_healthy()) {
                 match health.is_healthy() {
                     true => {
-                        tracing::info!(%endpoint, address, "an endpoint address passes health checks again");
+                        tracing::info!(%endpoint, address, "an endpoint address is passing health checks again");
                     }
                     false => {
                         tracing::warn!(%endpoint, address, why, "an endpoint address is failing health checks");

@@ -47,7 +47,7 @@ pub enum Malformed {
     #[error("the PROXY protocol header does not describe a TCP connection over IPv4 or IPv6")]
     Unknown,
     /// An extension continues past the end of the header.
-    #[error("an extension continues past the end of the PROXY protocol header")]
+    #[error("an extension field runs past the end of the PROXY protocol header")]
     Extension,
 }
 

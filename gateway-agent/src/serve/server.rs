@@ -159,7 +159,10 @@ fn run_core(
             core.drain_end.begin();
         }
         if timeout(last, all_closed.recv()).await.is_err() {
-            tracing::warn!("the drain timed out; closing the remaining connections");
+            tracing::warn!(
+                "timed out waiting for requests to finish during shutdown; closing the remaining \
+                 connections"
+            );
         }
         sweeper.abort();
         upkeep.inspect(|upkeep| upkeep.abort());

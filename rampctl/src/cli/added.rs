@@ -157,7 +157,7 @@ impl AddedFlags {
                 .arg(flag(
                     "only-movable",
                     "RAMPMETER_CTL_ONLY_MOVABLE",
-                    "Skip services that have no other region to move to",
+                    "Skip services that have no other region to send their traffic to",
                 ))
                 .mut_arg("expires_in", unless("dry-run", "1s"))
                 .mut_arg("reason", unless("dry-run", "-"))

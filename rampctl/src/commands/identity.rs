@@ -257,8 +257,8 @@ pub(super) fn replace_authority(io: &mut Io<'_>, step: &Step) -> Result<(), Fail
             rotation::switch,
             "The new CA is now used for signing. Copy the directory to every control plane; \
              agents renew their certificates within a minute. Issue new tokens to people and \
-             scripts, because the last step invalidates the old ones. Then run `rampctl \
-             authority finish` with the same directory.",
+             scripts, because finishing the rotation invalidates the old tokens. Then run \
+             `rampctl authority finish` with the same directory.",
         ),
         Step::Finish { pki } => (
             pki,

@@ -163,7 +163,7 @@ fn find(file: &Fleet, request: &Request, asked: &Route) -> Result<Found, Failure
     let entry = router.route(&routed, &merged);
     let entry = entry.ok_or_else(|| {
         Failure::NotFound(
-            "no route matches this request, so gateways would respond with 404".to_owned(),
+            "no route matches this request, so agents would respond with 404".to_owned(),
         )
     })?;
     let sent = if entry.route.normalize_path {
@@ -178,7 +178,11 @@ fn find(file: &Fleet, request: &Request, asked: &Route) -> Result<Found, Failure
         answer: if routed.is_preflight() && entry.service.cors_answers.is_some() {
             Some("204: the agent responds to the CORS preflight".to_owned())
         } else if router.evades_guard(&routed, &merged, sent) {
-            Some("400: some servers read this path as that of a route with other access".to_owned())
+            Some(
+                "400: some servers would read this path as that of a route with different access \
+                 rules"
+                    .to_owned(),
+            )
         } else {
             own_answer(entry, request, &path, asked)
         },
@@ -256,7 +260,9 @@ fn own_answer(
         .filter(|(access, client)| !access.admits(Some(*client)));
     to_https
         .and_then(redirect)
-        .or(refused.map(|(_, client)| format!("403: access does not admit {client}")))
+        .or(refused.map(|(_, client)| {
+            format!("403: the route's filters.access does not admit the client {client}")
+        }))
         .or(route.redirect.as_ref().and_then(redirect))
         .or(route
             .respond

@@ -131,8 +131,12 @@ fn unreadable_files(fleet: &Fleet) -> Vec<String> {
     let keys = keys
         .into_iter()
         .filter_map(|path| Keys::new(KeySource::File(path)).problem());
-    let warning =
-        |why| format!("{HERE}, {why}; an agent that lacks it answers 503 where it is needed");
+    let warning = |why| {
+        format!(
+            "{HERE}, {why}; an agent that lacks this file responds with 503 to requests that \
+             need it"
+        )
+    };
     values.chain(keys).map(warning).collect()
 }
 

@@ -365,7 +365,7 @@ async fn a_file_that_cannot_be_read_never_reaches_the_server() {
     assert!(
         large
             .message()
-            .ends_with("the input exceeds the 4 MiB limit for a fleet file")
+            .ends_with("the configuration is larger than the limit of 4 MiB")
     );
     assert!(fake.asked.lock().expect("unpoisoned").applied.is_empty());
 }

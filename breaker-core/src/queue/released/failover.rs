@@ -8,8 +8,9 @@ use std::time::Duration;
 use crate::queue::{OVERTAKES, QueueMonitor, patience::REMEMBERED};
 use crate::waits::{Ages, Waits};
 
-/// A response from the failover region counts as fast if it takes at most `OF_HOME` times the
-/// preferred region's latency, plus `FOR_DISTANCE` seconds for the longer network path.
+/// The extra latency that is tolerated from a failover region before its requests in flight are
+/// limited. A response counts as fast if it takes at most `OF_HOME` times the preferred region's
+/// latency, plus `FOR_DISTANCE` seconds for the longer network path.
 const OF_HOME: f64 = 1.3;
 const FOR_DISTANCE: f64 = 0.4;
 
@@ -29,7 +30,8 @@ const IN_A_ROW: f64 = 3.0;
 /// negative, requests are paused until it has risen again.
 const LEAST: f64 = -2.0;
 
-/// Limits the requests that one agent fails over to one backend.
+/// Limits how many failover requests one agent has in flight to a backend, so that they do not
+/// queue there.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct FailoverLimit {
     /// The maximum number of requests in flight, or `None` for no limit.
@@ -39,8 +41,8 @@ pub struct FailoverLimit {
     /// The number of pending requests that were already counted as slow, so that the next sample
     /// does not count them again.
     counted: f64,
-    /// The number of requests pending for so long that they may be long polls. These do not count
-    /// against the limit.
+    /// The number of requests that have been pending for so long that they may be long polls. They
+    /// do not count against the limit on requests in flight.
     overtaken: u64,
     /// A running count that rises with each slow request and falls with each fast response.
     /// Limiting starts when it reaches `IN_A_ROW`.
@@ -50,11 +52,13 @@ pub struct FailoverLimit {
     /// The latencies of consecutive slow responses received while at most one request was allowed
     /// in flight. Several such responses show that the backend is slow regardless of its load.
     slow_alone: Ages,
-    /// The longest time that a request has waited in the agent's queue, decaying over time.
+    /// The longest time that a request has waited in the agent's queue, which shows how long
+    /// clients are willing to wait. The value decays over time.
     held_for: Duration,
 }
 
-/// The outcomes of requests since the last sample.
+/// The numbers of fast, slow and abandoned requests since the limit on requests in flight was last
+/// updated.
 #[derive(Clone, Copy)]
 struct Sample {
     quick: f64,

@@ -32,8 +32,8 @@ const COUNT_LIMIT: u64 = 10_000_000;
 /// `rampctl envoy bootstrap`. This cluster is skipped when reading load reports.
 const OWN_CLUSTER: &str = "rampmeter";
 
-/// An index from cluster names and endpoint addresses to the backends of one configuration. A
-/// `None` value marks a key that matches several backends.
+/// Finds the backend that an Envoy cluster name or endpoint address belongs to, for one
+/// configuration. A `None` value marks a name or address that matches several backends.
 #[derive(Debug, Default)]
 pub(crate) struct ClusterIndex {
     names: HashMap<String, Option<BackendName>>,
@@ -144,9 +144,10 @@ impl Cluster {
         }
     }
 
-    /// Updates which backend this cluster maps to, after a load report showed an endpoint of
-    /// `backend` at Envoy's highest priority level. An unmapped cluster is assigned to `backend`. A
-    /// cluster that was assigned to a different backend by address becomes `Mixed`.
+    /// Updates this Envoy cluster's mapping after a load report showed that it has an endpoint of
+    /// `backend`. The endpoint must be at Envoy's highest priority level. An unmapped cluster is
+    /// assigned to `backend`. A cluster that was assigned to a different backend by address becomes
+    /// `Mixed`.
     fn saw(&mut self, backend: Option<&BackendName>) {
         *self = match (&*self, backend) {
             (Self::Unmapped, Some(name)) => Self::Addressed(name.clone()),
@@ -156,7 +157,8 @@ impl Cluster {
     }
 }
 
-/// One backend's request counts in one report: issued, successful, failed and in progress.
+/// One backend's request counts in one Envoy load report: issued, successful, failed and in
+/// progress.
 #[derive(Debug, Default)]
 struct Counts([u64; 4]);
 

@@ -1,5 +1,5 @@
-//! Converts weights to Envoy runtime keys. Only three kinds of key are ever sent: cluster weights,
-//! maintenance mode and `max_requests`.
+//! Converts the control plane's routing weights to Envoy runtime keys. Only three kinds of key are
+//! ever sent: cluster weights, maintenance mode and `max_requests`.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -11,9 +11,9 @@ use crate::adapters::proxy::Proxy;
 /// should get no traffic may therefore still get one request in 100 million.
 const WHOLE: f64 = 1e8;
 
-/// How long Envoy keeps a runtime layer (the settings sent by the control plane) that is not
-/// refreshed. `TTL_REFUSING` applies to a layer that makes Envoy reject requests, and `TTL_MOVING`
-/// to a layer that only sets routing weights.
+/// The times after which Envoy discards the control plane's settings (the runtime layer) unless
+/// they are sent again. `TTL_REFUSING` applies if the settings make Envoy reject requests, and
+/// `TTL_MOVING` if they only set routing weights.
 const TTL_REFUSING: Duration = Duration::from_secs(3);
 const TTL_MOVING: Duration = Duration::from_secs(30);
 
@@ -60,7 +60,8 @@ impl Layer {
         layer
     }
 
-    /// Returns the layer's time to live, or `None` for an empty layer, which need not expire.
+    /// Returns how long Envoy should keep these runtime settings unless they are sent again.
+    /// Returns `None` if there are no settings, because nothing then needs to expire.
     pub(super) fn ttl(&self) -> Option<Duration> {
         (!self.keys.is_empty()).then_some(if self.refuses {
             TTL_REFUSING

@@ -38,9 +38,8 @@ use crate::{
 /// reported after half this interval.
 const REPORT_EVERY: Duration = Duration::from_millis(100);
 
-/// `IDLE_EVERY` is the interval between the load reports of an Envoy without traffic. The report
-/// interval also grows with the number of Envoys connected to the replica, up to a maximum of
-/// [`LONGEST`].
+/// `IDLE_EVERY` is the interval between the load reports of an Envoy without traffic. [`LONGEST`]
+/// caps the report interval, which grows as more Envoys connect to the replica.
 const IDLE_EVERY: Duration = Duration::from_secs(1);
 const LONGEST: Duration = Duration::from_secs(2);
 
@@ -62,15 +61,17 @@ const REPORTS_A_REQUEST: f64 = 4.0;
 /// after an interruption, is ignored because it does not show when its requests failed.
 const EVIDENCE_WITHIN: Duration = Duration::from_secs(3);
 
-/// The maximum interval at which an Envoy's weights are recomputed while a decision affects them.
-/// Some decisions, such as ramping traffic back up, change the weights as time passes.
+/// The longest time between two computations of an Envoy's routing weights while a control plane
+/// decision affects them. The weights are recomputed regularly because some decisions, such as
+/// ramping traffic back up, change them over time.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 
 /// The maximum number of warnings that `rampctl agents` shows for one Envoy about services that get
 /// no routing weights.
 const PROBLEMS_NAMED: usize = 5;
 
-/// How long to wait for an Envoy's runtime stream before reporting it as missing.
+/// The time allowed for an Envoy to open its runtime stream, over which it receives routing
+/// weights. After this time, the stream is reported as missing.
 const PAIRED_WITHIN: Duration = Duration::from_secs(3);
 
 pub(crate) fn serve(
@@ -223,8 +224,9 @@ impl Envoy {
             // connection.
             let begun =
                 (outcomes.ended() + outcomes.in_flight).saturating_sub(self.proxy.in_flight(name));
-            // Attribute issued requests that neither ended nor are in flight to disconnected
-            // clients, because Envoy reports no outcome for a request whose client disconnected.
+            // Estimate how many requests lost their client, because Envoy reports no outcome for a
+            // request whose client disconnected. These are the requests that were sent, but have
+            // neither ended nor are still in flight.
             outcomes.client_gone = outcomes.sent.saturating_sub(begun);
             outcomes.sent = outcomes.sent.max(begun);
         }
@@ -263,8 +265,8 @@ impl Envoy {
             .take(PROBLEMS_NAMED)
             .map(|(backend, names)| {
                 format!(
-                    "{} gets no weights, because {backend} has several clusters ({}): set their \
-                 proportions in envoy_weights",
+                    "{} gets no routing weights, because {backend} has several Envoy clusters \
+                     ({}): set the clusters' proportions in envoy_weights",
                     backend.service(),
                     some(names.iter())
                 )

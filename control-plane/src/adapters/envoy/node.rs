@@ -98,8 +98,8 @@ pub(super) fn proof(caller: &Caller, who: &Identity) -> Option<Known> {
 }
 
 /// Converts an Envoy's node ID to a valid agent name. To distinguish Envoys with the same ID, pass
-/// a text that is unique to this Envoy as `twin`. A hash that includes this text is then appended
-/// to the name.
+/// a string that is unique to this Envoy as `twin`. A hash that includes `twin` is then appended to
+/// the name.
 fn name(id: &str, twin: Option<&str>) -> Option<AgentId> {
     let allowed = |c: char| {
         if c.is_ascii_alphanumeric() || "._-".contains(c) {

@@ -12,8 +12,9 @@ use super::lines::percent;
 /// gives every server of the backend time to receive that weight.
 const RESTORED_FOR: Duration = Duration::from_secs(15);
 
-/// The backends whose weight the control plane has changed at one HAProxy. Each maps to the time at
-/// which its full weight began to be restored, or to `None` until then.
+/// The backends whose weight the control plane has changed at one HAProxy. Each backend maps to the
+/// time at which the control plane began to restore its full weight, or to `None` while the weight
+/// is still reduced.
 #[derive(Debug, Default)]
 pub(super) struct Changed(BTreeMap<BackendName, Option<Instant>>);
 

@@ -89,7 +89,8 @@ impl<'a> LogLine<'a> {
     fn of_words(text: &'a str) -> Option<Self> {
         let mut words = text.split_ascii_whitespace().peekable();
         let server = words.next().filter(|server| server.contains('/'))?;
-        // HAProxy logs -1 for a missing value.
+        // Define a parser for the log line's next numeric field. A negative number is read as
+        // missing, because HAProxy logs -1 for a missing value.
         let mut number = || {
             words
                 .next()?
@@ -258,8 +259,8 @@ impl<'a> Question<'a> {
             (None, false) if weight.is_some_and(|weight| weight.is_out) => {
                 "down #Rampmeter\n".to_owned()
             }
-            // If the region gets no traffic, send a weight of 100% rather than 0%, so that HAProxy
-            // can still use a backup server there.
+            // Report the server as up, with its weight. If its region should get no traffic, send
+            // 100% rather than 0%, so that HAProxy can still use a backup server in that region.
             (percent, false) if is_changed => format!("up {}%\n", percent.unwrap_or(100)),
             (_, false) => "up\n".to_owned(),
         }

@@ -16,12 +16,11 @@ use tokio::time::Instant;
 const RECENT: Duration = Duration::from_secs(5);
 const USUAL: Duration = Duration::from_mins(5);
 
-/// The minimum ratio of a server's recent response rate to its baseline rate at which the server
-/// still counts as healthy.
+/// The fraction of its baseline response rate that a server must keep up to count as healthy.
 const KEPT_SHARE: f64 = 0.7;
 
-/// The maximum number of servers whose response rate is tracked for one HAProxy. At any further
-/// server, every timeout counts as the server's failure.
+/// The maximum number of servers whose response rate is tracked for one HAProxy. A timeout at a
+/// server that is not tracked always counts as that server's failure.
 const SERVERS_LIMIT: usize = 4096;
 
 /// The response rates of one HAProxy's servers, keyed by the hash of the server's name.
@@ -81,7 +80,7 @@ impl Paces {
         })
     }
 
-    /// Removes servers that have not responded for a long time.
+    /// Stops tracking the response rate of servers that have not responded for a long time.
     pub(super) fn sweep(&mut self, now: Instant) {
         self.0.retain(|_, pace| now - pace.latest < USUAL);
     }

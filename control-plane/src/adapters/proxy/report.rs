@@ -30,7 +30,8 @@ struct Reports {
 }
 
 impl Proxy {
-    /// Submits the proxy's counts for the period `span` as an agent report.
+    /// Converts the proxy's request counts for the period `span` to an agent report, and submits
+    /// the report to the control plane.
     pub(in crate::adapters) fn report(
         &mut self,
         fleet: &Fleet,
@@ -38,8 +39,9 @@ impl Proxy {
         span: Span,
     ) {
         let now = self.plane.clock.now();
-        // Also report recently used backends that had no requests. Otherwise the control plane
-        // would assume that their last few seconds of traffic have yet to be reported.
+        // Include recently used backends in the report even if they had no requests in this period.
+        // Without an entry, the control plane would assume that a backend's last few seconds of
+        // traffic have yet to be reported.
         let lately = self
             .backends
             .iter()
@@ -76,8 +78,8 @@ impl Proxy {
         }
     }
 
-    /// Adds one service's counts to `reports`, and returns the total number of requests for the
-    /// service.
+    /// Adds the proxy's request counts for one service to `reports`, and returns the total number
+    /// of requests for the service.
     fn add_service(
         &mut self,
         fleet: &Fleet,
@@ -201,9 +203,10 @@ impl Proxy {
     }
 }
 
-/// Estimates how many of the `routed` requests that a region received would have been moved or
-/// rejected if the weight `would` had been applied. `total` is the service's number of requests
-/// over all regions. Used for reporting in SHADOW mode.
+/// Estimates how many requests a region would not have received if the routing weight `would` had
+/// been applied. SHADOW (observe-only) mode reports these requests as ones that would have been
+/// moved or rejected. `routed` is the number of requests that the region did receive, and `total`
+/// is the service's number over all regions.
 fn held_back(would: &Weight, routed: u64, total: u64) -> f64 {
     (routed as f64 - would.share * (1.0 - would.refused) * total as f64).max(0.0)
 }
@@ -216,7 +219,8 @@ fn whole(carried: &mut f64, more: f64) -> u64 {
     sum as u64
 }
 
-/// Counts all requests as NORMAL priority, because Envoy and HAProxy do not report priorities.
+/// Converts a request count to counts per priority. All requests get NORMAL priority, because Envoy
+/// and HAProxy do not report priorities.
 fn normal(requests: u64) -> v1::ByPriority {
     let mut all = ByPriority::default();
     all[Priority::Normal] = requests as f64;

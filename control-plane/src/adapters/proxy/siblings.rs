@@ -7,9 +7,9 @@ use rampmeter_api::v1;
 
 use crate::{adapters::outcomes::AtEndpoint, figures::SPAN};
 
-/// The two endpoints of a backend that succeeded most recently and have not failed afterwards, each
-/// with the time of its success. They are evidence that another endpoint's failures do not affect
-/// the whole backend.
+/// Up to two healthy endpoints of a backend, kept as evidence that another endpoint's failures do
+/// not affect the whole backend. They are the endpoints that succeeded most recently and have not
+/// failed afterwards. Each is stored with the time of its success.
 #[derive(Debug, Default)]
 pub(super) struct Siblings(Vec<(ShedKey, Timestamp)>);
 

@@ -290,7 +290,7 @@ fn news<Wire: prost::Message + Default, Decision>(
         false => plane.held.known.without(revision, held),
     };
     let unread = |error: &dyn fmt::Display| {
-        tracing::warn!(agent = %identity.agent, %error, "cannot decode a decision that an agent brought");
+        tracing::warn!(agent = %identity.agent, %error, "cannot decode a saved decision that an agent sent when it connected");
     };
     let (mut news, mut known) = (Vec::new(), Vec::new());
     for bytes in held {

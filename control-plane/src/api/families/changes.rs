@@ -34,7 +34,7 @@ pub(super) fn add(plane: &Plane, all: &mut Families) {
     .by(&["rollout", "owner", "why"], taken_back);
     all.gauge(
         "rampmeter_control_unrouted_per_second",
-        "Requests per second that match no route, over all gateways.",
+        "Requests per second that match no route, summed over all gateways.",
     )
     .set(traffic::unrouted(plane).requests_per_second);
     let file = plane.in_force().map(|live| live.file).unwrap_or_default();

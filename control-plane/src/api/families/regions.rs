@@ -59,8 +59,9 @@ pub(super) fn add(plane: &Plane, all: &mut Families) {
         ]
         .map(|(word, answer)| (labels.and(word), total.survival() == answer))
     });
-    let help = "Whether all requests would still be served if the region were lost, at current demand \
-         or at the last day's peak: 1 for the answer that applies.";
+    let help = "Whether all requests would still be served if the region were lost. The series whose \
+         answer label applies is 1. The demand label selects current demand or the last day's \
+         peak.";
     all.gauge("rampmeter_control_region_loss_survived", help)
         .by(&["region", "demand", "answer"], answers);
     let help = "Requests per second that would not be served if the region were lost.";

@@ -16,7 +16,8 @@ pub(super) fn add(plane: &Plane, all: &mut Families) {
         ),
         (
             "plan_revision",
-            "Revision of the service's plan, drains and drill, or 0 before the first plan.",
+            "Revision of the service's failover plan, drains and drill, or 0 before the first \
+             plan.",
             |seen| seen.steering.version.revision as f64,
         ),
         (

@@ -351,8 +351,8 @@ fn event_filter(
             .map(|name| (Some(name), None))
             .map_err(|e| status::invalid("backend", e.to_string())),
         (_, _) => {
-            let message = "must be empty if a backend is given, because events are filtered by only one of \
-                 them";
+            let message = "must be empty if a backend is given, because events can be filtered by service \
+                 or by backend, but by only one of them";
             Err(status::invalid("service", message))
         }
     }

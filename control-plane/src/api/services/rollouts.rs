@@ -69,7 +69,7 @@ impl Rollouts {
         })?;
         if let Some(only) = only.filter(|only| !rollouts::belongs_to(&rollout, &only.0)) {
             return Err(only.refusal(format_args!(
-                "rollout {} is not limited to those services",
+                "rollout {} also affects other services",
                 rollout.id
             )));
         }

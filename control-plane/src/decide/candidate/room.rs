@@ -1,5 +1,5 @@
-//! Estimates the spare capacity that other regions have for a backend whose breaker the candidate
-//! configuration would open.
+//! Estimates how much of a backend's traffic other regions could take over. This is used to
+//! simulate the backend's breaker opening under a candidate (proposed) configuration.
 
 use breaker_core::{BackendName, Timestamp};
 
@@ -39,9 +39,9 @@ pub fn room(plane: &Plane, fleet: &Fleet, name: &BackendName, now: Timestamp) ->
     rooms.sum()
 }
 
-/// Returns one region's spare capacity in requests per second. `fills` is the highest rate that
-/// failover may fill the region to, `admission` is the share of requests that its breaker admits,
-/// and `load` is its own traffic.
+/// Returns one region's spare capacity in requests per second. `fills` is the highest total request
+/// rate that the region may reach through failover. `admission` is the share of requests that its
+/// breaker admits, and `load` is its own traffic.
 fn room_in(fills: Option<f64>, admission: f64, load: f64) -> f64 {
     match fills {
         _ if admission <= 0.0 => 0.0,

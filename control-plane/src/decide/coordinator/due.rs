@@ -57,9 +57,9 @@ impl<Name> Default for Due<Name> {
 }
 
 impl<Name: Ord + Clone> Due<Name> {
-    /// Sets the minimum interval between evaluations to [`SHARE`] times `took`, the duration of the
-    /// last evaluations, but to at least [`SPACING`]. Slow evaluations then still leave time for
-    /// other work.
+    /// Adapts the minimum interval between evaluations, so that slow evaluations still leave time
+    /// for other work. `took` is the duration of the last evaluations. The interval becomes
+    /// [`SHARE`] times `took`, but at least [`SPACING`].
     pub(super) fn space(&mut self, took: Duration) {
         self.spacing = (took * SHARE).clamp(SPACING, HOT);
     }

@@ -121,9 +121,10 @@ impl Coordinator {
         })
     }
 
-    /// Returns whether this replica is the one that sets a backend's throttle. A replica qualifies
-    /// if its agents' demand for the backend is at least half that of the busiest replica. Of those
-    /// that qualify, the one whose name sorts first is chosen.
+    /// Returns whether this replica is responsible for setting a backend's throttle (the fraction
+    /// of requests admitted). A replica qualifies if its agents' demand for the backend is at least
+    /// half that of the busiest replica. Of the qualifying replicas, the one whose name sorts first
+    /// is chosen.
     fn meters(&self, state: &BackendState) -> bool {
         let own = self.memory.get(&state.name).and_then(|m| m.view.as_ref());
         let own = (&self.plane.name, own.map_or(0, |view| view.demand_milli));

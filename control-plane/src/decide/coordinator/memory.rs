@@ -11,8 +11,8 @@ use fleet_config::Endpoint;
 use super::health::EndpointHealth;
 use crate::{config::Fleet, store::ReplicaView};
 
-/// How long an agent must go without unconfirmed failures (failures that no other agent sees)
-/// before new ones cause another event about that agent.
+/// The quiet period that prevents repeated events about an agent whose failures no other agent
+/// sees. The agent must go this long without such failures before another event is recorded.
 const SUSPECT_AGAIN: Duration = Duration::from_secs(60);
 
 /// How long to wait for other agents, including those in distant POPs, to confirm an agent's
@@ -63,9 +63,9 @@ impl BackendMemory {
 /// again at every evaluation.
 #[derive(Debug, Default)]
 pub(super) struct RecentEvents {
-    /// The agents that report failures which no other agent confirms. Each has two times: when the
-    /// failures were first seen (`None` once an event has been recorded), and when they were last
-    /// seen.
+    /// The agents that report failures which no other agent confirms. Each agent has two
+    /// timestamps. The first is when the failures were first seen, or `None` once an event has been
+    /// recorded. The second is when the failures were last seen.
     suspects: BTreeMap<AgentId, (Option<Timestamp>, Timestamp)>,
     shadowed: Option<Timestamp>,
 }

@@ -129,8 +129,9 @@ impl Coordinator {
         self.memory.get(name).map(|m| m.queue).unwrap_or_default()
     }
 
-    /// Returns how far a backend can take requests, judging by its breaker, drain and health checks
-    /// at its last evaluation. A backend that has not been evaluated yet counts as healthy.
+    /// Returns a backend's availability: the share of requests that its breaker admits, and whether
+    /// it is drained or unhealthy. The result is based on the backend's last evaluation. A backend
+    /// that has not been evaluated yet counts as healthy.
     fn availability(&self, fleet: &Fleet, name: &BackendName) -> Availability {
         let (board, now) = (&self.plane.board, self.plane.clock.now());
         let judged = board.get(name).map(|seen| {
@@ -146,7 +147,8 @@ impl Coordinator {
             .unhealthy(is_all_unhealthy(fleet, name, health, None))
     }
 
-    /// Returns the rate, in requests per second, up to which failover may fill a region.
+    /// Returns the highest total request rate, per second, that a region may reach by taking over
+    /// other regions' traffic. The result is infinite if the region's capacity is unknown.
     fn room(&self, service: Option<&Service>, backend: &Backend) -> f64 {
         let failover = service.and_then(|service| service.failover);
         let utilization = failover.unwrap_or_default().target_utilization;

@@ -31,8 +31,8 @@ use regions::Regions;
 /// steady. After a larger change, the service is evaluated more often.
 const STEADY: f64 = 0.2;
 
-/// POPs count as having failed over if the plan sends less than this share of their requests to
-/// their first-choice region.
+/// The threshold for detecting that traffic has failed over. A group of POPs has failed over if the
+/// failover plan sends less than this share of its requests to its first-choice region.
 const HOME: f64 = 0.99;
 
 /// The coordinator's state for one service between evaluations.
@@ -126,9 +126,9 @@ impl Coordinator {
         name: &ServiceName,
         fleet: &Fleet,
     ) -> Result<Duration, StoreError> {
-        // Compute no failover plan until agents have had time to reconnect at start-up. If the
-        // store has lost its data, the agents may hand back drains that the first plan must
-        // respect.
+        // Compute no failover plan until agents have had time to reconnect at start-up. Agents keep
+        // copies of operators' region drains and may restore them if the store has lost its data.
+        // The first plan must respect those drains.
         if !*self.plane.settled.borrow() {
             return Ok(HOT);
         }
@@ -191,8 +191,8 @@ impl Coordinator {
         let steering = &held.known.steering;
         let rehearsed = steering.running_drill().is_some();
         if rehearsed {
-            // Evaluate the backends frequently during a drill, so that its abort conditions are
-            // checked in time.
+            // Evaluate the service's backends frequently during a failover drill (a simulated
+            // outage), so that the drill's abort conditions are checked in time.
             let next = Instant::now() + HOT;
             for backend in service.backends.values() {
                 self.due.at(backend.name.clone(), next);

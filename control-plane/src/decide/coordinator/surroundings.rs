@@ -26,8 +26,8 @@ pub(super) struct Population {
 }
 
 impl Population {
-    /// Returns the share, from 0 to 1, of a group of agents that are in a POP for which `which`
-    /// returns true. The group consists of the agents in all POPs for which `of` returns true.
+    /// Returns the fraction of agents that are in the POPs selected by `which`. Only agents in the
+    /// POPs selected by `of` are considered.
     pub(super) fn share(&self, of: impl Fn(&PopId) -> bool, which: impl Fn(&PopId) -> bool) -> f64 {
         let all = self.pops.iter().filter(|(pop, _)| of(pop));
         let (part, all) = all.fold((0, 0), |(part, all), (pop, agents)| {
@@ -59,7 +59,8 @@ pub(super) struct BackendSurroundings<'a> {
     pub(super) fleet: &'a Fleet,
     pub(super) name: &'a BackendName,
     pub(super) health: Option<&'a EndpointHealth>,
-    /// Whether this replica is the one that sets the backend's throttle.
+    /// Whether this replica is responsible for setting the backend's throttle, which is the
+    /// fraction of requests that agents admit.
     pub(super) meters: bool,
     pub(super) has_new_endpoints: bool,
 }

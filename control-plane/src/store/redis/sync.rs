@@ -203,8 +203,9 @@ impl RedisStore {
                     let is_later = reason.is_of_later_version();
                     let reason = match is_later {
                         true => format!(
-                            "{reason}; the record may come from a later version, so decisions \
-                             about it are left to replicas of that version"
+                            "{reason}; the record may come from a later version of the control \
+                             plane, so this replica leaves decisions about the record to \
+                             replicas of that version"
                         ),
                         false => reason.to_string(),
                     };

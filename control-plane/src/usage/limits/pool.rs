@@ -18,9 +18,10 @@ use rampmeter_api::v1;
 
 use crate::{agents::Session, plane::Plane, store::ReplicaId};
 
-/// For this long after a replica starts tracking a backend, the replica sets the backend's
-/// concurrency limit to the sum of the limits that connecting agents already have. This saves a new
-/// replica from learning the limit again.
+/// The initial period in which a replica takes over a backend's concurrency limit from its agents,
+/// instead of learning the limit again. The period begins when the replica starts tracking the
+/// backend. During it, the limit is set to the sum of the limits that connecting agents already
+/// have.
 const YOUNG: Duration = Duration::from_secs(5);
 
 /// How long an agent's longest response time is remembered. Within this period, only a longer
@@ -34,8 +35,8 @@ const USES_FOR: Duration = Duration::from_secs(30);
 /// more than this fraction.
 const CHANGED: f64 = 0.05;
 
-/// The mean number of requests in flight from which a backend's demand is shared with other
-/// replicas, even though no concurrency limit is active.
+/// The threshold for sharing a backend's demand with other replicas while no concurrency limit is
+/// active. The demand is shared if the mean number of requests in flight is at least this value.
 const SHARED_FROM: f64 = 1.0;
 
 /// The maximum number of characters of a request path that are shown to operators.
@@ -47,13 +48,13 @@ pub(super) struct Pool {
     /// The agents that use the backend, keyed by session number.
     users: BTreeMap<u64, User>,
     /// The share of the concurrency limit that was last sent to each agent, keyed by session
-    /// number. Each entry also holds whether the share replaces the agent's throttle, and when it
-    /// was sent.
+    /// number. Each entry holds the share, whether it replaces the agent's throttle (which admits a
+    /// fixed fraction of requests), and the time at which it was sent.
     granted: BTreeMap<u64, (Grant, bool, Timestamp)>,
     demand: Demand,
     pub(super) limit: Option<Limit>,
-    /// The request path that takes the largest share of the backend's time, and that share, as
-    /// reported by the last agent that had a queue.
+    /// The request path that uses the most backend time, and the fraction of the time that it uses.
+    /// Both come from the most recent agent to report that requests were queueing.
     pub(super) heavy: Option<(String, f32)>,
     /// The last time that the backend was used by an agent that cannot enforce a concurrency limit.
     pub(super) unlimited_at: Option<Timestamp>,
@@ -68,9 +69,10 @@ pub(super) struct Pool {
 #[derive(Debug, Default)]
 struct User {
     meter: Meter,
-    /// The offset that converts the agent's numbers for measurement intervals (steps) to this
-    /// replica's numbers. The offset is rarely changed, because the agent names a step when a
-    /// request starts and again when the request ends, and both must map to the same step here.
+    /// The offset between the agent's and this replica's numbering of measurement intervals
+    /// (steps). The agent reports a request's step when the request starts and again when it ends.
+    /// The offset is rarely changed, because both reports must map to the same step at this
+    /// replica.
     offset: u64,
     reported: Timestamp,
     is_hot: bool,

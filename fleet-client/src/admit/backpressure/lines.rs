@@ -1,6 +1,9 @@
-//! Orders queued requests: first by [sub-queue](Line), which depends on a request's priority and on
-//! how much backend time it demands, then oldest first. When not all requests can be served in
-//! time, the newest goes first instead, because its client has the most time left.
+//! Decides the order in which queued requests are served.
+//!
+//! Requests are ordered first by [sub-queue](Line), which depends on a request's priority and on
+//! how much backend time it demands. Within a sub-queue, the oldest request goes first. If not all
+//! requests can be served in time, the newest goes first instead, because its client has the most
+//! time left.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -103,8 +106,9 @@ impl Lines {
         })
     }
 
-    /// Returns whether a queued request is among the random fraction that may be forwarded. This
-    /// selection is used when the agent's share of the concurrency limit is less than one request.
+    /// Returns whether a queued request has been randomly selected for forwarding to the backend.
+    /// Random selection is used when the agent's share of the concurrency limit is less than one
+    /// request.
     pub(super) fn is_drawn(&self, entry: &Entry) -> bool {
         self.grant
             .is_some_and(|grant| entry.luck < grant.chance[entry.key.0.priority as usize])
@@ -127,7 +131,7 @@ impl Lines {
     }
 
     /// Wakes the next queued request, and returns whether there was one. If `by_lot` is set, only
-    /// requests that won the random draw (see `is_drawn`) are considered.
+    /// requests that were randomly selected for forwarding (see `is_drawn`) are considered.
     pub(super) fn wake_next(&mut self, by_lot: bool) -> bool {
         let next = self.next(by_lot).and_then(|key| self.take(key));
         next.inspect(|entry| entry.wake.notify_one()).is_some()
@@ -169,8 +173,11 @@ impl Lines {
         last.map(|key| self.refuse(key)).is_some()
     }
 
-    /// Rejects each queued request that has waited at least the time `longest` and is in a
-    /// sub-queue that the backend lacks the capacity to serve in full.
+    /// Rejects queued requests that the backend is unlikely to serve. A request is rejected if both
+    /// of these hold:
+    ///
+    /// * It has waited for at least the duration `longest`.
+    /// * The backend lacks the capacity to serve all requests in its sub-queue.
     pub(super) fn refuse_excess(&mut self, longest: Duration, now: Timestamp) {
         let is_excess =
             |entry: &&Arc<Entry>| now.since(entry.arrived) >= longest && !self.fits(entry.key.0);

@@ -27,27 +27,29 @@ use crate::{
     clock,
 };
 
-/// The number of entries in each core's ring buffer of request counters, one entry per time step. A
-/// response is counted in the ring only if it arrives within half this many steps. The other half
-/// gives the background task time to read an entry before the entry is reused.
+/// The number of entries in each core's ring buffer of request counters. Each entry counts the
+/// requests sent in one short interval (time step). A response is counted in the ring only if it
+/// arrives within `RING / 2` steps, which leaves the background task time to read an entry before
+/// the entry is reused.
 const RING: u64 = 32;
 
-/// The amount to add to a ring entry to count one sent request. Each entry packs three numbers into
-/// a `u64`: requests sent (top 16 bits), responses received (next 16 bits), and the sum of those
-/// responses' speeds in thousandths (low 32 bits).
+/// The amount that is added to a packed `u64` counter to count one sent request. The counter holds
+/// three numbers: requests sent (top 16 bits), responses received (next 16 bits), and the sum of
+/// those responses' speeds in thousandths (low 32 bits).
 const SENT: u64 = 1 << 48;
 const ANSWERED: u64 = 1 << 32;
 
-/// The maximum number of request results that a core buffers in its channel for the background
-/// task.
+/// The maximum number of finished requests whose outcomes a core buffers until the background task
+/// reads them. Further outcomes are dropped.
 const MOST_ENDINGS: u32 = 1 << 16;
 
-/// The time constant, in milliseconds, with which a backend's count of recent rejections decays
-/// exponentially. That count is added to the requests in flight when standby regions are compared,
-/// so that a region that rejects requests looks busy.
+/// How slowly a backend's past rejections are forgotten, as the time constant of an exponential
+/// decay in milliseconds. When standby regions are compared by load, recent rejections count as
+/// requests in flight, so that a region that rejects requests looks busy.
 const REFUSAL_FADES: f64 = 30_000.0;
 
-/// The value below which the decayed count of rejections is treated as zero.
+/// The cutoff for a backend's count of recent rejections, which decays over time. A count below
+/// this value is treated as zero.
 const LEAST_REFUSALS: f64 = 0.1;
 
 /// Counts this agent's requests in flight to one backend, and holds the agent's share of the
@@ -60,11 +62,12 @@ pub(crate) struct Places {
     /// set. The throttle is ignored when it only restates this concurrency limit, because applying
     /// both would limit traffic twice.
     pub(crate) replaces_throttle: AtomicBool,
-    /// The time at which the decaying count of the backend's recent 503 and 429 responses will
-    /// reach zero, in milliseconds on the agent's clock. The current count is computed from this
-    /// time.
+    /// Stores the count of the backend's recent 503 and 429 responses, which decays over time. The
+    /// stored value is the time at which the count will reach zero, in milliseconds on the agent's
+    /// clock. The current count is computed from that time.
     refusals_end: AtomicU64,
-    /// The per-core counters. Each is allocated on its core's first request.
+    /// The counters of requests in flight, one set per CPU core. Each set is allocated on its
+    /// core's first request.
     cores: Box<[OnceLock<Box<Counts>>]>,
 }
 
@@ -72,8 +75,8 @@ pub(crate) struct Places {
 struct Counts {
     in_flight: [AtomicU32; Priority::ALL.len()],
     ring: [AtomicU64; RING as usize],
-    /// A channel that passes the results of slow or unserved requests to the background task, which
-    /// is the only one to lock the receiver.
+    /// A channel that passes the outcomes of slow or unserved requests to the background task. Only
+    /// that task locks the receiver, `received`.
     endings: mpsc::Sender<(Timestamp, Duration, Ending)>,
     received: Mutex<mpsc::Receiver<(Timestamp, Duration, Ending)>>,
     unread: AtomicU32,
@@ -123,8 +126,9 @@ impl Places {
             .store(now.as_millis() + left as u64, Relaxed);
     }
 
-    /// Returns the exponentially decayed count of recent rejections. Without this count, a backend
-    /// that rejects requests immediately would look idle.
+    /// Returns how many requests the backend has recently rejected, with older rejections counting
+    /// exponentially less. Without this count, a backend that rejects requests immediately would
+    /// look idle.
     pub(crate) fn refusals(&self, now: Timestamp) -> f64 {
         match self
             .refusals_end
@@ -136,8 +140,8 @@ impl Places {
         }
     }
 
-    /// Returns the number of free concurrency slots. A limit of 0 is treated as one slot, which
-    /// only a random fraction of the queued requests may use.
+    /// Returns how many more requests fit under the backend's learned concurrency limit. A limit of
+    /// 0 is treated as one slot, which only a random fraction of the queued requests may use.
     pub(crate) fn free(&self) -> u32 {
         self.limit().map_or(u32::MAX, |limit| {
             limit.max(1).saturating_sub(self.in_flight())
@@ -162,8 +166,9 @@ impl Places {
     pub(crate) fn take_steps(&self, now: Timestamp) -> BTreeMap<u64, Step> {
         let mut steps = BTreeMap::<u64, Step>::new();
         for core in self.cores.iter().filter_map(OnceLock::get) {
-            // Read all entries of this core's ring buffer, starting one time step after `now`,
-            // because the core's clock may be that far ahead.
+            // Read the request counts from every entry of this core's ring buffer, newest first.
+            // Start one interval (time step) after `now`, because the core's clock may be that far
+            // ahead.
             for at in (0..RING).filter_map(|age| (step_of(now) + 1).checked_sub(age)) {
                 // Read the counter before resetting it, because most counters are zero and a write
                 // would slow down the core that owns them.
@@ -190,9 +195,8 @@ impl Places {
             .map(|step| step.answered + step.lost + step.ignored)
             .sum();
         if ended > 0.0 {
-            // The exact times at which these requests finished are unknown. They all fall within
-            // the one time step that has passed after the previous call, so use the middle of that
-            // step.
+            // Record how many requests have finished. Their exact finish times are unknown, but lie
+            // within the last `STEP_MS` milliseconds, so date them to the middle of that interval.
             steps
                 .entry(step_of(now - Duration::from_millis(STEP_MS / 2)))
                 .or_default()
@@ -237,8 +241,8 @@ impl Shard {
     }
 
     /// Releases a request's concurrency slot, and records its latency `took`. `is_recent` means
-    /// that the request had no large body to upload, so its send time `sent` is known to be no more
-    /// than `took` ago.
+    /// that the request was sent (at `sent`) no more than `took` ago. That is known only for
+    /// requests without a large body to upload.
     pub(crate) fn leave_place(
         &self,
         priority: Priority,
@@ -273,7 +277,8 @@ pub struct KeptPlace {
 }
 
 impl KeptPlace {
-    /// Records that the backend served the abandoned request, and releases the slot.
+    /// Records that the backend served a request whose client had already disconnected, and
+    /// releases the request's concurrency slot.
     pub fn served(mut self) {
         self.ending = Ending::Wasted;
     }

@@ -19,8 +19,8 @@ use fleet_config::{Limits, Service, model};
 use super::lines::Lines;
 use crate::admit::backend::{Backend, SharedState};
 
-/// The maximum time that a request may wait in the queue during a burst or a backend stall. The
-/// backend's baseline latency is added to it.
+/// The maximum time that a request may wait in the queue during a burst or a backend stall. Each
+/// request may wait for the backend's normal latency on top of this time.
 pub(super) const LONGEST_WAIT: Duration = Duration::from_secs(10);
 
 /// The maximum time that a request may wait in the queue during a sustained overload. The value is
@@ -28,10 +28,11 @@ pub(super) const LONGEST_WAIT: Duration = Duration::from_secs(10);
 /// task enforces the limit with some delay.
 const SHORT_WAIT: Duration = Duration::from_millis(850);
 
-/// How long the queue serves the newest request first after a client has given up.
+/// How long the queue stays in last-in, first-out order after a client has given up waiting for its
+/// queued request.
 const NEWEST_FIRST_FOR: Duration = Duration::from_secs(10);
 
-/// The requests that wait for one backend.
+/// The queue of requests that are waiting for a free concurrency slot at one backend.
 #[derive(Debug, Default)]
 pub struct Queue {
     pub(super) settings: ArcSwap<Settings>,
@@ -48,10 +49,10 @@ pub struct Queue {
     /// in another region's queue, so the other regions' queues must be checked when this backend
     /// has room again.
     is_wanted: AtomicBool,
-    /// The number of requests that were rejected or abandoned after waiting, since the background
-    /// task last reset this counter.
+    /// The number of queued requests that were rejected, or whose client gave up waiting. The
+    /// background task resets this counter.
     pub(crate) unserved: AtomicU32,
-    /// When a client last gave up waiting, in milliseconds on the agent's clock.
+    /// When a client last gave up waiting in this queue, in milliseconds on the agent's clock.
     left_ms: AtomicU64,
     /// When the backend's breaker last opened, in milliseconds on the agent's clock.
     opened_ms: AtomicU64,
@@ -61,8 +62,8 @@ pub struct Queue {
 pub(super) struct Settings {
     pub(super) total: Duration,
     pub(super) limits: Limits,
-    /// The queue size, if the fleet file sets it explicitly. Explicit queue settings also apply
-    /// under the learned concurrency limit.
+    /// The maximum number of queued requests, if the fleet file sets it explicitly. An explicit
+    /// value also applies to requests that wait because of the learned concurrency limit.
     pub(super) max_queue: Option<u32>,
     pub(super) timeout: Option<Duration>,
     pub(super) latency_target: Option<Duration>,
@@ -122,8 +123,8 @@ impl Queue {
         }
     }
 
-    /// Returns the path whose requests demand most of the backend's time, and its share of that
-    /// time.
+    /// Returns the URL path whose requests demand more than half of the backend's time, and that
+    /// path's share of the time. Returns `None` if there is no such path or the queue is empty.
     pub(crate) fn heavy_path(&self) -> Option<(String, f32)> {
         (!self.is_idle()).then(|| self.lock().weights.heavy_path())?
     }
@@ -135,7 +136,7 @@ impl Queue {
         }
     }
 
-    /// Records that a client gave up after waiting.
+    /// Records that a client gave up while its request was waiting in this queue.
     pub(crate) fn caller_left(&self, now: Timestamp) {
         self.unserved.fetch_add(1, Relaxed);
         self.left_ms.store(now.as_millis(), Relaxed);
@@ -200,8 +201,9 @@ impl SharedState {
             .is_some_and(|limit| self.stall.held() > 0 || self.places.in_flight() >= limit)
     }
 
-    /// Wakes as many queued requests as this backend has free slots for. If its own queue is empty,
-    /// wakes one request that is queued for another region.
+    /// Wakes as many queued requests as this backend has free concurrency slots for. If this
+    /// backend's queue is empty, wakes one request from another region's queue, so that the request
+    /// can use this backend instead.
     #[inline]
     pub(crate) fn offer_room(&self) {
         if !self.queue.is_idle() || self.queue.is_wanted.load(Relaxed) {

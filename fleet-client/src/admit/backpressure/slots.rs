@@ -1,4 +1,5 @@
-//! Holds this agent's share of a backend's `limits.fleet_concurrency`.
+//! Holds this agent's share of a backend's fleet-wide limit on concurrent requests
+//! (`limits.fleet_concurrency`).
 
 use std::sync::atomic::{
     AtomicBool, AtomicU32,
@@ -10,8 +11,8 @@ pub(crate) struct FleetSlots {
     /// The number of concurrency slots granted to this agent, or `u32::MAX` if there is no
     /// fleet-wide limit.
     granted: AtomicU32,
-    /// Whether the concurrency limit has blocked a request after the last report to the control
-    /// plane.
+    /// Whether the concurrency limit has blocked any request that has not yet been reported to the
+    /// control plane.
     were_short: AtomicBool,
 }
 

@@ -36,7 +36,8 @@ use crate::{
 /// The maximum total size of the requests in one queue, in bytes.
 const MOST_BYTES: usize = 64 << 20;
 
-/// The approximate number of body bytes that are buffered while a request is queued.
+/// The approximate number of body bytes that a queued request holds in memory. They count towards
+/// the queue's size limit.
 const BUFFERED: u64 = 64 << 10;
 
 /// A request that may have to wait in a queue.
@@ -62,8 +63,8 @@ impl<'a> Waiter<'a> {
         }
     }
 
-    /// Adds the request's path and its approximate size in memory, which counts towards the queue's
-    /// size limit. `body` is the length of the body, if known.
+    /// Returns this `Waiter` with the request's path and approximate size in memory filled in. The
+    /// size counts towards the queue's size limit. `body` is the length of the body, if known.
     #[must_use]
     pub fn with_request(self, head: &'a Parts, body: Option<u64>) -> Self {
         let fields = head
@@ -98,13 +99,12 @@ struct Queued<'a> {
 }
 
 impl CoreGate {
-    /// Queues a request that was denied with [`Denied::Full`], and waits for a permit. If a wait
-    /// under a configured concurrency limit times out, a stalled client may be evicted to free a
-    /// slot.
+    /// Queues a request that was denied with [`Denied::Full`], and waits until a backend admits it.
+    /// If the request times out waiting under a configured concurrency limit, another client that
+    /// has stalled may be disconnected to free a slot.
     ///
     /// # Errors
-    /// Fails if the queue is full, the wait times out, or the request was denied for another
-    /// reason.
+    /// Fails if the queue is full, the wait times out, or `denied` is not `Denied::Full`.
     pub async fn wait_in_queue(
         &self,
         waiter: Waiter<'_>,
@@ -133,8 +133,8 @@ impl CoreGate {
         }
         if let Some(backend) = service.region(&full.backend) {
             let shard = &backend.shards[self.core()];
-            // Rejections by a breaker are skipped here, because they were counted when the request
-            // arrived.
+            // Count the rejection by its reason only if a throttle, a limit or a queue timeout
+            // caused it. Rejections by a breaker were already counted when the request arrived.
             if matches!(
                 full.reason,
                 RefusalReason::Throttle | RefusalReason::Limit | RefusalReason::QueueTimeout
@@ -239,9 +239,9 @@ impl<'a> Queued<'a> {
         lines.add(&entry);
         let latency = Duration::from_secs_f64(lines.grant.map_or(0.0, |grant| grant.latency));
         drop(lines);
-        // Compute how much of a time budget the request may spend in the queue: all of it except
-        // the backend's latency, which is needed for the response. Always allow at least a tenth of
-        // the budget, because priorities take effect only in the queue.
+        // Compute how long the request may wait in the queue if it must be answered within `time`.
+        // The backend's latency is subtracted, to leave time for the response. At least a tenth of
+        // `time` is always allowed, because priorities take effect only in the queue.
         let spare = |time: Duration| time.saturating_sub(latency).max(time / 10);
         let longest = match for_slot {
             true => settings.limits.queue_timeout,
@@ -278,8 +278,8 @@ impl<'a> Queued<'a> {
         }
     }
 
-    /// Waits until the request is admitted or rejected. [`Denied::Full`] means that the request
-    /// should queue for another region instead.
+    /// Waits in the queue until the request is admitted or rejected. A result of [`Denied::Full`]
+    /// means that the request should move to another region's queue.
     async fn wait(
         &self,
         full: &Refusal,

@@ -5,34 +5,37 @@ use breaker_core::Priority;
 
 use crate::admit::{latency::request_class::without_identifiers, service::RequestInfo};
 
-/// The number of counters into which clients are hashed to track their use of the backend's time.
-/// Kinds of request get the same number of counters.
+/// The size of the hash table that tracks how much of the backend's time each client uses. A second
+/// table of the same size tracks kinds of request.
 const COUNTERS: usize = 256;
 
-/// The number of requests after which all counts are halved, so that old traffic fades out.
+/// The number of requests after which the recorded use of backend time by each client and kind of
+/// request is halved, so that old traffic fades out.
 const HALVED_AFTER: u32 = 128;
 
 /// The number of imaginary requests that are added to the total when a client's share of the load
 /// is computed. Without them, the first few clients would each seem to cause a large share.
 const DOUBT: f32 = 8.0;
 
-/// The shares of the backend's time above which a client's queued requests are served later. Each
-/// threshold that the client exceeds adds one to the weight of its requests, and requests with a
-/// higher weight wait longer. A kind of request that exceeds the last threshold also adds one.
+/// The thresholds at which a client counts as a heavy user, as shares of the backend's time. Each
+/// threshold that a client exceeds adds one to the weight of its queued requests, and requests with
+/// a higher weight are served later. A kind of request also gains one weight if it exceeds the last
+/// threshold.
 const HEAVY: [f32; 2] = [0.125, 0.5];
 
-/// The queue weight that is added for a long-running request. Requests with a higher weight are
-/// served later, and this weight exceeds all others together, so a long-running request queues
-/// behind all others of the same priority.
+/// The penalty (weight) that puts a long-running request behind all other queued requests of the
+/// same priority. Requests with a higher weight are served later, and this weight exceeds the sum
+/// of all other weights.
 const LONG: usize = HEAVY.len() + 2;
 
-/// A kind of request counts as long-running if its latency exceeds `TIMES_BASE * base + 1 s`, where
-/// `base` is the backend's base latency. For a base of 100 ms, the threshold is 1.4 s.
+/// The latency multiple that identifies long-running kinds of request, which are served last in the
+/// queue. A kind is long-running if its latency exceeds `TIMES_BASE * base + 1 s`, where `base` is
+/// the backend's baseline latency. For a `base` of 100 ms, the threshold is 1.4 s.
 const TIMES_BASE: f32 = 4.0;
 
-/// A sub-queue for requests of the same priority and weight, where the weight grows with the
-/// backend time that a request's client or kind demands. Sub-queues that sort lower are served
-/// first.
+/// Identifies a sub-queue, which holds the requests of one priority and one weight. A request's
+/// weight is higher if its client or its kind of request demands more of the backend's time.
+/// Sub-queues that sort lower are served first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Line {
     pub(super) priority: Priority,
@@ -52,8 +55,8 @@ impl Line {
     }
 }
 
-/// The backend time, in seconds, that recent requests have demanded, by client, kind of request and
-/// sub-queue.
+/// Tracks how many seconds of backend time recent requests have demanded, so that the heaviest
+/// users can be served last. Totals are kept per client, per kind of request and per sub-queue.
 #[derive(Debug)]
 pub(super) struct Weights {
     callers: [f32; COUNTERS],
@@ -61,8 +64,8 @@ pub(super) struct Weights {
     lines: [[f32; 2 * LONG]; Priority::ALL.len()],
     all: f32,
     requests: u32,
-    /// The counter index and URL path of the most recent kind of request that took more than half
-    /// of the backend's time.
+    /// The kind of request that was last seen to demand more than half of the backend's time, if
+    /// any. It is stored as the index of its counter and its URL path.
     heavy: Option<(usize, String)>,
 }
 
@@ -130,16 +133,16 @@ impl Weights {
         }
     }
 
-    /// Returns whether sub-queue `line` can be served in full if the backend can serve only `share`
-    /// of the demand at that priority. Sub-queues with a lower weight are served first, so their
-    /// demand is counted too.
+    /// Returns whether the backend has capacity for all requests of the sub-queue `line`. `share`
+    /// is the fraction of the demand at that priority that the backend can serve. Sub-queues with a
+    /// lower weight are served first, so their demand is counted too.
     pub(super) fn fits(&self, line: Line, share: f64) -> bool {
         let lines = &self.lines[line.priority as usize];
         lines[..=line.weight].iter().sum::<f32>() <= share as f32 * lines.iter().sum::<f32>()
     }
 
-    /// Returns the path that demands most of the backend's time, and its share. Returns `None` if
-    /// no path dominates, or if there is only one path.
+    /// Returns the URL path whose requests demand more than half of the backend's time, and that
+    /// path's share of the time. Returns `None` if no path dominates, or if there is only one path.
     pub(super) fn heavy_path(&self) -> Option<(String, f32)> {
         let (kind, path) = self.heavy.as_ref()?;
         let share = self.kinds[*kind] / self.all;

@@ -34,7 +34,8 @@ struct Counts {
     answers: [AtomicU64; 5],
     latencies: [AtomicU64; LATENCY_BUCKETS],
     has_sample: AtomicBool,
-    /// A sample request for this route. Requests use `try_lock`, so they never block on the mutex.
+    /// A recent request that serves as an example of this route's traffic. Requests store it with
+    /// `try_lock`, so they never block on the mutex.
     sample: Mutex<Option<RequestSample>>,
 }
 
@@ -114,8 +115,8 @@ impl Answers {
         each.reduce(|sum, one| sum.with(&one, u64::wrapping_add))
     }
 
-    /// Takes the route's sample request, which is one of the first requests that arrived after the
-    /// previous call. The next request for the route then becomes the new sample.
+    /// Removes and returns the route's sample request, an example of the route's traffic. The next
+    /// request for the route then becomes the new sample.
     pub(crate) fn take_sample(&self, route: Option<usize>) -> Option<RequestSample> {
         self.of(route)
             .iter()
@@ -167,8 +168,9 @@ fn sample_of([host, method, path]: [String; 3]) -> RequestSample {
     sample
 }
 
-/// Masks path segments that look like identifiers, tokens or email addresses. Their shape is
-/// preserved, so that regular expressions in routes still match.
+/// Hides personal data in a URL path by masking segments that look like identifiers, tokens or
+/// email addresses. Digits become `1` and letters become `a` or `A`, so that regular expressions in
+/// routes still match.
 fn masked(path: &str) -> String {
     let segments = path.split('/').map(|segment| {
         let digits = segment.bytes().filter(u8::is_ascii_digit).count();

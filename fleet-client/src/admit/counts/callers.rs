@@ -1,6 +1,6 @@
-//! Finds the shed keys (typically users) that send the most requests on one core, and stores the
-//! list of the busiest keys in the whole fleet. Keys are counted only while the service is shedding
-//! load.
+//! Finds the users that send the most requests while a service is shedding load. A user is
+//! identified by the request's load-shedding key (shed key). Each core counts its own requests, and
+//! stores the list of the busiest keys in the whole fleet.
 
 use std::sync::{
     Arc, Mutex, PoisonError,
@@ -18,8 +18,8 @@ const COUNTED: usize = 64;
 #[derive(Debug, Default)]
 pub(crate) struct Callers {
     is_counting: AtomicBool,
-    /// The request counts. Requests use `try_lock`: if the lock is busy, the request goes uncounted
-    /// instead of blocking.
+    /// The number of requests from each of the busiest users. Requests use `try_lock`: if the lock
+    /// is busy, the request goes uncounted instead of blocking.
     counts: Mutex<CallerCounts>,
     pub(crate) heavy: ArcSwapOption<HeavyCallers>,
 }
@@ -54,7 +54,7 @@ impl Callers {
             .then(|| self.heavy.load_full())?
     }
 
-    /// Takes the counts collected since the last call.
+    /// Returns and resets the request counts of the busiest users.
     pub(crate) fn take(&self) -> CallerCounts {
         std::mem::take(&mut self.counts.lock().unwrap_or_else(PoisonError::into_inner))
     }

@@ -6,7 +6,7 @@ use std::sync::{
     atomic::{AtomicU64, Ordering::Relaxed},
 };
 
-/// The number of backends whose bits share one `u64`.
+/// The number of backends per `u64` word in the bit set of recently used backends.
 const TOGETHER: usize = 64;
 
 /// The set of backends that have recently had requests, stored as one bit per backend and indexed
@@ -22,7 +22,8 @@ pub struct Mark {
 }
 
 impl DirtySet {
-    /// Returns a handle to the bit of backend number `at`, growing the set if necessary.
+    /// Returns a handle with which requests flag backend number `at` as recently used. Grows the
+    /// bit set if necessary.
     pub(crate) fn mark(&mut self, at: usize) -> Mark {
         if self.0.len() <= at / TOGETHER {
             self.0.resize_with(at / TOGETHER + 1, Arc::default);

@@ -16,38 +16,45 @@ use crate::admit::{
     refusal::RefusalReason,
 };
 
-/// Why a request was diverted from a backend.
+/// Why a request was diverted from its intended backend, that is, sent to another region or
+/// rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum DiversionReason {
-    /// The backend keeps rejecting requests with a Retry-After.
+    /// The request was diverted because the backend keeps rejecting requests with a Retry-After
+    /// header.
     RetryAfter,
-    /// The backend is much slower than its baseline latency at this agent.
+    /// The request was diverted because this agent finds the backend much slower than normal.
     Slow,
-    /// Health checks find every endpoint unhealthy.
+    /// The request was diverted because all of the backend's endpoints fail their health checks.
     Unhealthy,
-    /// The request's URL fails at this backend, while other URLs succeed.
+    /// The request was diverted because its URL fails at this backend, while other URLs succeed.
     FailingUrl,
-    /// The local breaker is OPEN or HALF_OPEN.
+    /// The request was diverted because this agent's own breaker for the backend is OPEN or
+    /// HALF_OPEN.
     LocalOpen,
-    /// The local breaker has just closed and is still ramping traffic up.
+    /// The request was diverted because this agent's own breaker has just closed, and admits only
+    /// part of the traffic so far.
     LocalRamp,
-    /// No concurrency slot, queue space or connection is available.
+    /// The request was diverted because no concurrency slot, queue space or connection was
+    /// available for the backend.
     Limit,
     /// The backend rejected this request, which was then retried in another region.
     AfterRefusal,
     /// The request failed at this backend, and was then retried in another region.
     AfterFailure,
-    /// The control plane's decision about this backend rejects the request, although the failover
-    /// plan still sends the request there. This happens in two cases:
+    /// The request was diverted because the control plane restricts this backend, although the
+    /// failover plan still sends the request there. This happens in two cases:
     ///
-    /// * The decision is a POP's breaker or a throttle.
-    /// * The decision is of any other kind, and the updated plan is late or awaiting approval.
+    /// * The restriction is a throttle, or a breaker for a single point of presence (POP).
+    /// * The restriction is of any other kind, and the updated plan is late or awaiting approval.
     Decision,
-    /// Connections to all of the backend's endpoints keep breaking.
+    /// The request was diverted because connections to all of the backend's endpoints keep
+    /// breaking.
     Resets,
-    /// The backend is a standby (not this POP's first choice) that is under high load or at its
-    /// learned concurrency limit, and another region has more spare capacity.
+    /// The request was diverted from a busy standby region to a region with more spare capacity. A
+    /// standby is any region except this POP's first choice. It is busy if it is under high load or
+    /// at its learned concurrency limit.
     Loaded,
 }
 
@@ -114,7 +121,8 @@ pub struct MovedFrom {
     pub reason: DiversionReason,
 }
 
-/// The number of diverted requests for one backend and reason.
+/// How many requests were diverted from one backend for one reason, split into those sent to
+/// another region and those rejected.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Diverted {
@@ -149,7 +157,8 @@ impl DiversionCounts {
         *self == Self::default()
     }
 
-    /// Returns the increase in each count since an `earlier` snapshot.
+    /// Returns how many requests were diverted, per reason, after the counts in `earlier` were
+    /// read.
     pub(crate) fn since(mut self, earlier: &Self) -> Self {
         for (now, before) in self.0.iter_mut().zip(earlier.0) {
             now.moved = now.moved.saturating_sub(before.moved);
@@ -182,8 +191,9 @@ impl DiversionCounters {
 }
 
 impl Shard {
-    /// Counts a request that was diverted from this backend to the one that issued `permit`, and
-    /// records the diversion in the permit.
+    /// Counts a request that was meant for this backend but was sent to another region. `permit` is
+    /// the request's permit for that other region, and is updated to record the move and its
+    /// `reason`.
     #[cold]
     pub fn count_moved(&self, reason: DiversionReason, permit: &mut Permit) {
         self.diversions.of(reason).moved.fetch_add(1, Relaxed);

@@ -7,14 +7,16 @@ use std::sync::{
     atomic::{AtomicU64, Ordering::Relaxed},
 };
 
-/// The size of the counter table, which must exceed the number of (reason, detail) pairs in the
-/// code.
+/// The number of entries in the table that counts the agent's own error responses. Each (reason,
+/// detail) pair needs one entry, so this number must exceed the number of pairs in the code.
 const PLACES: usize = 128;
 
-/// An error's reason, and a detail that names the cause if the reason has several.
+/// The labels under which an error response is counted: first the reason, then a detail that tells
+/// several causes of that reason apart.
 pub type What = (&'static str, &'static str);
 
-/// Error counts since the agent started, by reason and detail.
+/// Counts the error responses that the agent has generated itself since it started, by reason and
+/// detail.
 #[derive(Debug)]
 pub struct Errors(Box<[(OnceLock<What>, AtomicU64)]>);
 
@@ -36,7 +38,8 @@ impl Errors {
         }
     }
 
-    /// Returns each (reason, detail) pair that has occurred, with its count.
+    /// Returns how many error responses the agent has generated for each (reason, detail) pair that
+    /// has occurred.
     pub fn read(&self) -> impl Iterator<Item = (What, u64)> {
         let places = self.0.iter();
         places.map_while(|(what, count)| Some((*what.get()?, count.load(Relaxed))))

@@ -18,7 +18,8 @@ use breaker_core::{
 
 use crate::admit::{counts::dirty_set::Mark, refusal::RefusalReason};
 
-/// The counters kept for each backend or, where noted, for each service.
+/// Identifies one of the request counters that are kept for each backend or, where noted, for each
+/// service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(usize)]
 pub enum Tally {
@@ -64,7 +65,8 @@ pub enum Tally {
     /// Requests that were sent before the breaker last opened, and finished afterwards. Their
     /// outcomes say nothing about the backend's current health.
     Straggler,
-    /// Slow requests with any outcome, counted when they finish.
+    /// Counts the requests that took much longer than normal, whatever their outcome. Each is
+    /// counted when it finishes.
     Slow,
     /// Slow requests that were counted while still in flight, because their response was overdue.
     Overdue,
@@ -77,9 +79,11 @@ pub enum Tally {
     /// The number of served requests whose baseline latency is known, which are the requests summed
     /// in `TookUs` and `UsualUs`.
     Timed,
-    /// Requests that have started waiting for response headers.
+    /// Counts the requests that have started waiting for response headers. Subtracting `Waited`
+    /// gives the number that are still waiting.
     Waits,
-    /// Requests that have stopped waiting for response headers.
+    /// Counts the requests that have stopped waiting for response headers. Subtracting this from
+    /// `Waits` gives the number that are still waiting.
     Waited,
     /// Requests that the agent rejected because the fleet's or the POP's breaker is open.
     RefusedOpen,
@@ -106,12 +110,12 @@ pub enum Tally {
     Failed,
     /// A service's requests that the agent rejected for any reason other than a quota.
     Refused,
-    /// The subset of `Refused` requests for which the failover plan had no region with spare
-    /// capacity.
+    /// Counts the requests that were rejected because the failover plan had no region with spare
+    /// capacity. They are also counted in `Refused`.
     Shed,
     /// A service's requests that were deliberately failed or delayed as part of a failover drill.
     Drilled,
-    /// Retries of failed requests that were sent to this backend.
+    /// Counts the retries that were sent to this backend after an earlier attempt had failed.
     Retry,
     /// Failed requests not retried because the retry budget was used up.
     RetryBudget,
@@ -226,7 +230,7 @@ impl Tally {
     }
 }
 
-/// A snapshot of all counters, or the difference between two snapshots.
+/// The values of all request counters at one moment, or the difference between two such readings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Counters([u64; TALLIES]);
 
@@ -272,14 +276,14 @@ impl Counters {
         self.0.iter().all(|count| *count == 0)
     }
 
-    /// Adds each counter of another snapshot to this one.
+    /// Adds each request count in `other` to the matching count in `self`.
     pub fn add(&mut self, other: &Self) {
         for (mine, theirs) in self.0.iter_mut().zip(other.0) {
             *mine = mine.wrapping_add(theirs);
         }
     }
 
-    /// Returns the increase in each counter since an `earlier` snapshot.
+    /// Returns how much each request counter has increased from the `earlier` reading to this one.
     pub fn since(&self, earlier: &Self) -> Self {
         let mut delta = *self;
         for (now, before) in delta.0.iter_mut().zip(earlier.0) {
@@ -361,7 +365,8 @@ pub struct Recorder {
     /// The latency histogram. It is allocated on the first request, because many backends get none.
     latency: OnceLock<Box<[AtomicU64; histogram::BUCKETS]>>,
     latency_sum_us: AtomicU64,
-    /// The largest Retry-After seen since the reporter last read this value, in milliseconds.
+    /// The largest Retry-After that the backend has sent, in milliseconds. The value is reset
+    /// whenever it is read for a report to the control plane.
     max_retry_after_ms: AtomicU32,
 }
 

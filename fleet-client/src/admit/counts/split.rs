@@ -12,13 +12,15 @@ use std::{
 
 use breaker_core::{ids::ServiceName, shed::ShedKey, split::USER_GROUPS};
 
-/// The state of each traffic split, keyed by service and target.
+/// The state of all traffic splits, each of which sends part of a service's requests to a target
+/// service, such as a canary. The key is the original service and the target.
 pub type SplitStates = BTreeMap<(ServiceName, ServiceName), Arc<SplitState>>;
 
 #[derive(Debug, Clone, Copy)]
 #[non_exhaustive]
 pub enum Version {
-    /// The service that the route names, which gets the requests that are not split off.
+    /// The original service of a traffic split. It is named by the route, and gets all requests
+    /// that the split does not send to its target.
     Own,
     Target,
 }
@@ -39,8 +41,9 @@ pub(crate) type SplitCounts = [[u64; 3]; 2];
 /// [`UserGroup`] and then by [`Count`].
 pub(crate) type GroupCounts = [[u64; 3]; USER_GROUPS + 1];
 
-/// One of the [`USER_GROUPS`] that users are hashed into, or an extra group for requests without a
-/// known user.
+/// The group that a user belongs to, so that failures at a traffic split's target can be counted
+/// per group of users. Users are hashed into [`USER_GROUPS`] groups, and an extra group holds the
+/// requests without a known user.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct UserGroup(u32);
@@ -48,7 +51,8 @@ pub struct UserGroup(u32);
 impl UserGroup {
     const UNKNOWN: Self = Self(USER_GROUPS as u32);
 
-    /// Returns a user's group, which is the same at every agent.
+    /// Returns the group that `user` is hashed into for counting a traffic split's failures. Every
+    /// agent computes the same group.
     pub fn of(user: Option<ShedKey>) -> Self {
         user.map_or(Self::UNKNOWN, |user| {
             Self((user.place(ShedKey::of(b"group"), 0) * USER_GROUPS as f64) as u32)
@@ -59,9 +63,9 @@ impl UserGroup {
 #[derive(Debug)]
 pub struct SplitState {
     rolled_back: AtomicBool,
-    /// A bit mask with one bit per [`UserGroup`]. A group's bit is set when one of its requests
-    /// fails at the split's target service. All bits are cleared when the target responds
-    /// successfully or the split is resumed.
+    /// The groups of users whose requests are failing at the split's target service, with one bit
+    /// per [`UserGroup`]. All bits are cleared when the target responds successfully or the split
+    /// is resumed.
     failing: AtomicU32,
     cores: Box<[OfCore]>,
 }
@@ -88,7 +92,8 @@ impl SplitState {
         self.rolled_back.load(Relaxed)
     }
 
-    /// Sets whether the split is rolled back, and returns whether the value changed.
+    /// Sets whether the traffic split is rolled back, which stops it from sending requests to its
+    /// target service. Returns whether the value changed.
     pub(crate) fn set_rolled_back(&self, rolled_back: bool) -> bool {
         let has_changed = self.rolled_back.swap(rolled_back, Relaxed) != rolled_back;
         if has_changed {

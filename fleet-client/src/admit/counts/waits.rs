@@ -14,13 +14,13 @@ use breaker_core::{
     waits::{self, Ages, BUCKETS, Waits},
 };
 
-/// The width of a time step, in milliseconds. Waiting requests are grouped by the step in which
-/// they started.
+/// The resolution, in milliseconds, at which the start times of waiting requests are recorded.
+/// Requests that start within the same interval (time step) share one counter.
 const STEP_MS: u64 = 64;
 
-/// The number of time steps in the ring buffer of waiting requests. Together they cover 65 s, the
-/// default timeout. The index wraps around after that, so a request that has waited longer is
-/// mistaken for a recent one.
+/// The size of the ring buffer that counts waiting requests by their start time, with one entry per
+/// `STEP_MS`. The entries cover 65 s, the default timeout. The index wraps around after that, so a
+/// request that has waited longer is mistaken for a recent one.
 const STEPS: u64 = 1024;
 
 /// One core's wait-time histograms for a backend. They are allocated on the first request, because
@@ -69,7 +69,8 @@ impl WaitCounts {
         waiting.fetch_add(1, Relaxed);
     }
 
-    /// Records that the request admitted at the given time has stopped waiting.
+    /// Records that a request has stopped waiting for response headers. `admitted` is the time at
+    /// which the request was admitted.
     pub(crate) fn end(&self, admitted: Timestamp) {
         let waiting = self.counts().waiting_since(admitted.as_millis());
         waiting.fetch_sub(1, Relaxed);
@@ -95,8 +96,10 @@ impl WaitCounts {
         self.counts().deadlines[waits::bucket(left)].fetch_add(1, Relaxed);
     }
 
-    /// Adds two things to `into`: the wait times of the requests that finished after the previous
-    /// call, and the ages of the requests that are still waiting (up to `into.in_flight` of them).
+    /// Moves this core's statistics on waiting for responses into `into`. They consist of:
+    ///
+    /// * The wait times of the requests that have finished and were not taken before.
+    /// * The ages of the requests that are still waiting, up to `into.in_flight` of them.
     pub(crate) fn take(&self, into: &mut Waits, now: Timestamp) {
         let Some(counts) = self.0.get() else { return };
         // Check before swapping: most buckets are zero, and a write would slow down the core that

@@ -34,9 +34,9 @@ pub(in crate::admit) struct Admission<'a> {
     /// The backend in whose queue the request has waited, if any. At that backend, the request
     /// takes precedence over new arrivals, and is not counted as demand a second time.
     pub(in crate::admit) waited_for: Option<BackendIndex>,
-    /// Whether the queued request may be sent once a slot is free. If this agent's share of the
-    /// concurrency limit is less than one request, this is true only for a randomly drawn fraction
-    /// of requests.
+    /// Whether the queued request may take a free concurrency slot. If this agent's share of the
+    /// concurrency limit is less than one request, only a randomly drawn fraction of requests may
+    /// do so.
     pub(in crate::admit) is_drawn: bool,
     /// The time remaining until the client's deadline, if known.
     pub(in crate::admit) time_left: Option<Duration>,
@@ -47,9 +47,9 @@ pub(in crate::admit) struct Admission<'a> {
 #[derive(Clone, Copy)]
 pub(in crate::admit) struct Refused {
     pub(in crate::admit) reason: RefusalReason,
-    /// If the backend rejects only a share of requests, this is the request's relative position
-    /// within the rejected share, in `[0, 1)`. The position is used to choose an alternative
-    /// region. `None` means that the backend rejects all requests.
+    /// A number in `[0, 1)` that is used to choose an alternative region for the rejected request.
+    /// It is the request's relative position within the share of traffic that the backend rejects.
+    /// `None` means that the backend rejects all requests.
     pub(in crate::admit) among: Option<f64>,
     retry_after: Duration,
     version: Version,
@@ -183,8 +183,9 @@ impl Admission<'_> {
         if shard.shared.addresses.is_empty() {
             return false;
         }
-        // If queueing is enabled, a request must wait in the queue first. Only then may it take a
-        // concurrency slot by disconnecting a stalled client.
+        // Decide whether this request may disconnect a stalled client to take over that client's
+        // concurrency slot. If queueing is enabled, the request must have waited in the queue
+        // first.
         let waited = self.has_waited(shard);
         let may_evict = || waited || !shard.shared.queue.is_on();
         shard.enter(waited)
@@ -229,8 +230,9 @@ impl Admission<'_> {
         self.routing.mix.position(self.info.priority, place)
     }
 
-    /// Returns the request's position, from 0 to 1, among the requests for this backend. If the
-    /// backend admits a share of 0.7, for example, requests with a position below 0.7 are admitted.
+    /// Returns the number from 0 to 1 that decides whether this backend admits the request while
+    /// shedding load. If the backend admits a share of 0.7, for example, requests with a number
+    /// below 0.7 are admitted.
     pub(in crate::admit) fn rank(&self, shard: &Shard, rule: &AdmissionRule) -> f64 {
         let place = self.place(shard.shared.salt, &shard.places);
         rule.mix.position(self.info.priority, place)

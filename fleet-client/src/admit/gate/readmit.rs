@@ -17,8 +17,9 @@ use crate::{
 };
 
 impl CoreGate {
-    /// Admits a retry to a region other than `failed` and those in `refused`. The request is not
-    /// counted in the service's demand or charged to its quota a second time.
+    /// Admits the retry of a failed request to another region, skipping `failed` and the regions in
+    /// `refused`. The request is not counted in the service's demand or charged to its quota a
+    /// second time.
     pub fn readmit(
         &self,
         service: &Service,
@@ -49,8 +50,9 @@ impl CoreGate {
         }
     }
 
-    /// Returns a rejection for an admitted request that is still waiting, if an operator has forced
-    /// its backend's breaker open in the meantime.
+    /// Checks whether an operator has forced the backend's breaker open after this request was
+    /// admitted. If so, returns the rejection for the request, which is still waiting for the
+    /// backend.
     pub fn forced_open(&self, service: &Service, permit: &Permit) -> Option<Refusal> {
         let (rule, now) = (permit.shard.shared.stance.load(), self.now());
         let Answer::Refuse(reason @ RefusalReason::Override) = rule.answer(now, false) else {

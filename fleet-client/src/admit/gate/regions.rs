@@ -83,7 +83,8 @@ impl Admission<'_> {
         denied
     }
 
-    /// Returns whether other regions should be tried before the region at index `at`.
+    /// Returns whether the region at index `at` has known problems, in which case other regions are
+    /// tried first.
     pub(in crate::admit) fn avoids(&self, at: usize) -> bool {
         self.regions[at].shards[self.gate.core()].is_avoided(self.info, self.now)
     }
@@ -152,8 +153,9 @@ impl Admission<'_> {
         self.ask_placed(bands, placed, true)
     }
 
-    /// Routes a request when the failover plan is out of date. The request goes to the region
-    /// `home` if possible. Other regions get no more traffic than the last plan allowed them.
+    /// Routes a request when the failover plan (`bands`) is out of date. The request goes to the
+    /// region at index `home` if possible. Other regions get no more traffic than the outdated plan
+    /// allowed them.
     pub(in crate::admit) fn stale(
         &self,
         home: usize,
@@ -190,9 +192,9 @@ impl Admission<'_> {
         match other.map(|at| self.ask(&self.regions[at], planned)) {
             Some(Ok(permit)) => Ok(self.moved(backend, Some(refused), permit)),
             Some(Err(_)) => Err(self.refuse(backend, refused)),
-            // Before rejecting the request, offer it as a trial request to the less preferred
-            // regions. A half-open region among them gets no other traffic, so its breaker could
-            // otherwise never close.
+            // Before rejecting the request, offer it to the less preferred regions as a trial that
+            // tests their recovery. A region with a half-open breaker gets no other traffic, so
+            // without such trials its breaker could never close.
             None => {
                 let trial = self.claim_trial_among(&self.regions[placed.region + 1..]);
                 let trial = trial.map(|trial| self.moved(backend, Some(refused), trial));

@@ -20,17 +20,18 @@ use crate::admit::latency::request_class::RequestClass;
 /// histories take up to 85 KiB, allocated on demand.
 const MAX_KINDS: usize = PLACES * SETS;
 
-/// The number of entries of the latency table in which a given request kind can be stored, as in a
-/// set-associative cache. The number is small because a lookup scans all of those entries.
+/// The number of entries per set in the table of learned latencies, which works like a
+/// set-associative cache. Each kind of request hashes to one set. Sets are small because a lookup
+/// scans the whole set.
 const PLACES: usize = 4;
 const SETS: usize = 32;
 
 /// The number of responses needed before a request kind has a baseline latency.
 const KNOWN_FROM: f32 = 20.0;
 
-/// The length of the periods in which latencies are collected before they are merged into the
-/// baseline. A period in which a slowdown begins may still count as normal and be merged, so
-/// periods are kept short to limit the distortion.
+/// The length of one period of latency measurements. After each period, its latencies are merged
+/// into the backend's normal (baseline) latency. Periods are short because the first period of a
+/// slowdown may still be merged, which distorts the baseline.
 const PERIOD: Duration = Duration::from_secs(10);
 
 /// The factor by which the counts in the baseline latency histogram decay after each measurement
@@ -52,15 +53,15 @@ const UNUSED: Duration = Duration::from_secs(600);
 /// as slow. Smaller delays can be caused by a busy host or a lost packet.
 const LEAST_MORE_US: u32 = 20_000;
 
-/// The ratio of the 95th to the 5th latency percentile above which latencies count as varying
-/// widely. Latency is then assumed to depend on the request rather than on the backend's health. In
-/// this ratio, the 5th percentile counts as at least [`QUICK_US`].
+/// The threshold for treating latencies as varying widely, as the ratio of the 95th to the 5th
+/// percentile. Above this ratio, latency is assumed to depend on the request rather than on the
+/// backend's health. The 5th percentile is raised to at least [`QUICK_US`] first.
 const FAR_APART: u32 = 40;
 const QUICK_US: u32 = 10_000;
 
-/// The multiple of the baseline latency above which a call counts as slow, if the service has
-/// disabled slow-call detection. Slow calls must still be recognised then, to keep slowdowns out of
-/// the baseline.
+/// The fallback threshold for a slow call, as a multiple of the baseline latency. It applies if the
+/// service has disabled slow-call detection, because slowdowns must still be recognised to keep
+/// them out of the baseline.
 const DEFAULT_FACTOR: f32 = 3.0;
 
 /// The number of histogram buckets per doubling of the latency, which keeps the error within 10 %.
@@ -96,16 +97,18 @@ struct Learned {
     /// The recent latencies that have not been merged into the baseline yet. While the backend is
     /// slow, this histogram covers the whole slowdown.
     lately: Times,
-    /// The number of responses in the current period. `slow` counts the slow ones among them.
+    /// The number of responses in the current period of latency measurements. `slow` is how many of
+    /// them were much slower than normal.
     answers: f32,
     slow: f32,
     began: Timestamp,
-    /// When the current slowdown began, if there is one.
+    /// When this kind of request became much slower than its normal latency, or `None` if it is not
+    /// slow at present.
     slow_since: Option<Timestamp>,
     used: Timestamp,
-    /// The hash of the latest call's URL, if that call was slow. This field is used only in
-    /// histories that combine all URLs with the same parent path, to tell one slow URL from a
-    /// general slowdown.
+    /// The hash of the latest call's URL, if that call was slow. Comparing it with the next slow
+    /// call's URL tells one slow URL from a general slowdown. Only the latency histories that are
+    /// shared by all URLs under a parent path use this field.
     slow_kind: Option<u64>,
 }
 
@@ -220,15 +223,16 @@ fn micros(time: Duration) -> u32 {
 }
 
 impl Usual {
-    /// Returns a time within which most calls complete: the larger of the median and the mean, plus
-    /// the width of one histogram bucket.
+    /// Returns an estimate of the time that the backend needs for most calls of this kind. The
+    /// estimate is the larger of the reference latency (normally the median) and the mean, plus 25
+    /// % for the width of a histogram bucket.
     pub(crate) fn needed(&self) -> Duration {
         let usual = Duration::from_micros(self.measure_us.max(self.mean_us).into());
         usual + usual / PER_OCTAVE
     }
 
-    /// Returns the latency, in microseconds, from which a call counts as slow, given the threshold
-    /// `factor` relative to the baseline.
+    /// Returns the latency, in microseconds, at which a call starts to count as slow. `factor` is
+    /// the multiple of the normal latency that a slow call must reach.
     pub(crate) fn slow_from_us(&self, factor: f32) -> u32 {
         let times = (self.measure_us as f32 * factor) as u32;
         let least = self.measure_us.saturating_add(LEAST_MORE_US);

@@ -15,16 +15,17 @@ use crate::{
 /// backend, because browsers and impatient clients often cancel requests within this time.
 pub const NOTICED: Duration = Duration::from_secs(1);
 
-/// The wait after which a client's disconnect no longer counts against the backend. A client that
-/// waited longer was probably on a long poll or an idle stream, because the agent's own timeouts
-/// would have caught a real failure by then.
+/// The longest wait for a response after which a client's disconnect still counts against the
+/// backend. A client that waited longer was probably on a long poll or an idle stream, because the
+/// agent's own timeouts would have caught a real failure by then.
 const LEAVES_BEFORE: Duration = Duration::from_secs(10);
 
 /// The minimum interval, in milliseconds, between updates of a backend's last-response timestamp.
 /// All cores read that timestamp, so writing it on every response would slow them down.
 pub(in crate::admit) const ANSWERED_MS: u64 = 100;
 
-/// The counts that one overdue request adds to the breaker's statistics.
+/// What a request adds to the breaker's statistics when its response becomes overdue. Only the
+/// `overdue` count rises, because the request has not finished yet.
 const OVERDUE: Seen = Seen {
     counts: Counts {
         requests: 0,

@@ -123,7 +123,7 @@ impl Segment {
         let Self { length, digits, .. } = *self;
         match digits >= DIGITS_OF_IDENTIFIER || (digits > 0 && digits == length) {
             true => SPREAD,
-            // Add one, so that an empty segment also has a non-zero hash.
+            // Add one to the hash, so that an empty path segment also has a non-zero hash.
             false => self.hash.wrapping_add(1),
         }
     }

@@ -23,7 +23,8 @@ pub struct Stall {
 }
 
 impl Stall {
-    /// Sets how long after its last response the backend counts as dead.
+    /// Sets how long the backend may go without responding before it counts as dead rather than
+    /// briefly stalled.
     pub(crate) fn configure(&self, longest: Duration) {
         self.longest_ms.store(longest.as_millis() as u64, Relaxed);
     }

@@ -16,15 +16,16 @@ const MAX_ACCUSED: usize = 16;
 /// separately to failing clients.
 const MAX_REPORTED: usize = 4;
 
-/// How long a URL or client that has failed only once is sure to stay in the table of tracked
-/// failures. After this time, another failing URL or client may replace it.
+/// The minimum time for which a URL or client is tracked after a single failed request. After this
+/// time, another failing URL or client may take its place in the table.
 const REPLACEABLE_AFTER: Duration = Duration::from_secs(1);
 
 /// The minimum number of requests to other URLs that must have finished before one URL can be
 /// singled out as the only failing one.
 const LEAST_OTHERS: u64 = 5;
-/// A URL counts as the only failing one if at most 1 in `WELL` requests to the other URLs failed or
-/// were slow.
+/// The failure ratio (1 in `WELL`) up to which a backend's other URLs count as healthy. One URL is
+/// singled out as failing only if at most this ratio of the requests to other URLs failed or were
+/// slow.
 const WELL: u64 = 10;
 
 /// The property by which failing requests are grouped.
@@ -44,7 +45,8 @@ pub struct Accused {
     /// The hash that identifies the failing URL or client.
     pub hash: u64,
     /// The outcomes of this URL's or client's requests, counted from its first failed or slow
-    /// request. Outcomes older than the breaker's evidence window are dropped.
+    /// request. Outcomes are dropped once they are older than the period that the breaker
+    /// evaluates.
     pub outcomes: Window,
     /// The share of the backend's requests, from 0 to 1, that belonged to this URL or client before
     /// its requests started failing.
@@ -58,10 +60,10 @@ pub struct Accused {
     /// other requests. Counting starts at the first failed or slow request, and restarts when the
     /// URL is diverted to another region.
     own: Seen,
-    /// The outcomes of requests from all other URLs or clients, over the period in which this URL
-    /// or client was failing. Outcomes after its last failure go into `others_later` instead, so
-    /// that a recovery of the whole backend does not make this entry look like the only one that
-    /// failed.
+    /// The outcomes of all requests except those of this URL or client, for comparison with its
+    /// own. They cover only the time up to its last failure. Later outcomes go into `others_later`,
+    /// so that a recovery of the whole backend does not make this URL or client look like the only
+    /// one that failed.
     others: Seen,
     others_later: Seen,
 }
@@ -173,8 +175,9 @@ impl Blame {
         named.collect()
     }
 
-    /// Returns the URLs and clients with the most failed or slow requests, among those that have
-    /// unreported outcomes. Those outcomes are then marked as reported.
+    /// Returns the worst-failing URLs and clients for a report to the control plane, and marks
+    /// their outcomes as reported. They are ranked by their number of failed or slow requests.
+    /// Those without unreported outcomes are skipped.
     pub fn take_worst(&mut self) -> Vec<breaker_core::Accused> {
         let mut worst: Vec<&mut Accused> = self.accused.iter_mut().collect();
         worst.sort_by_key(|accused| std::cmp::Reverse(accused.weight()));

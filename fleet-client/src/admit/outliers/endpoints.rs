@@ -11,9 +11,8 @@ use breaker_core::{Accused, Counts, FailureKind, OutcomeClass, Timestamp, Window
 
 use crate::{addresses::TargetAddress, admit::permit::Permit, clock};
 
-/// The maximum number of failures whose endpoint is buffered until the background task next reads
-/// the buffer. The limit is large enough for all of one endpoint's requests in flight to fail at
-/// once.
+/// The capacity of the buffer that tells the background task at which endpoint each request failed.
+/// The buffer is large enough for all of one endpoint's requests in flight to fail at once.
 const MAX_NAMED: usize = 16_384;
 
 /// The maximum number of a backend's endpoints whose failures are counted at a time. The endpoints
@@ -48,9 +47,9 @@ impl Permit {
         };
         let own = FailedAt::Endpoint(endpoint.salt());
         // Blame a single endpoint only if the backend has another endpoint that works. After a
-        // connection reset, an ejected endpoint also counts as working if it passes its health
-        // checks. This exception is needed because all requests in flight break at once, before any
-        // request could show that the other endpoint works.
+        // connection reset, an endpoint that was taken out of rotation also counts as working if it
+        // passes its health checks. The reason is that all requests in flight break at once, before
+        // any of them could show that another endpoint works.
         let has_sibling = || {
             self.shard.shared.addresses.has_sibling(
                 endpoint,

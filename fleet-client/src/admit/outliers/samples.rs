@@ -67,7 +67,8 @@ impl Notes {
         }
     }
 
-    /// Takes all recorded outcomes by swapping them with the `empty` buffer.
+    /// Takes all buffered request outcomes by swapping buffers. The caller passes an empty vector
+    /// as `empty`, and finds the outcomes in it afterwards.
     pub(crate) fn swap(&self, empty: &mut Vec<Note>) {
         std::mem::swap(
             &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner),
@@ -140,8 +141,9 @@ struct MovedUrl {
     /// The hash of a URL whose requests are diverted to another region, or 0 if this table entry is
     /// free.
     url: AtomicU64,
-    /// The time at which one request for this diverted URL may test whether the URL still fails at
-    /// this backend, in milliseconds on the agent's clock.
+    /// The time of the next test request, which checks whether this URL still fails at this
+    /// backend. Until then, the URL's requests go to another region. The value is in milliseconds
+    /// on the agent's clock.
     until_ms: AtomicU64,
     /// The interval, in milliseconds, between test requests that check whether this diverted URL
     /// still fails at this backend.
@@ -165,8 +167,8 @@ impl Moved {
         let until = moved.until_ms.load(Acquire);
         if now.as_millis() >= until {
             let next = now.as_millis() + moved.pause_ms.load(Relaxed);
-            // A failed exchange can be ignored, because it means that another core has just sent a
-            // test request and restarted the timer.
+            // Ignore a failed compare-exchange, because it means that another core has just sent a
+            // test request for this URL and scheduled the next test.
             let _ = moved
                 .until_ms
                 .compare_exchange(until, next, AcqRel, Relaxed);

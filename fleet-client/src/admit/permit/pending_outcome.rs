@@ -9,10 +9,12 @@ use breaker_core::outcome::OutcomeClass;
 
 use crate::{admit::permit::Permit, clock};
 
-/// A failed attempt that may be retried. Dropping it means that there is no retry, so the failure
-/// is counted both against the backend and as an error that the client received.
+/// A failed attempt that has not been counted yet, because the request may be retried. Dropping
+/// this value means that there is no retry. The failure is then counted both against the backend
+/// and as an error that the client received.
 #[derive(Debug)]
-#[must_use = "dropping this immediately records that the client saw the failure"]
+#[must_use = "keep this value while a retry is possible: dropping it records that the client saw the \
+     failure"]
 pub struct PendingOutcome {
     attempt: Option<(Permit, OutcomeClass)>,
     /// Whether the request is still waiting to try the backend again. If this is `true`, dropping
@@ -37,8 +39,8 @@ impl PendingOutcome {
         }
     }
 
-    /// Sets whether the request is still waiting for the backend, and therefore counts towards the
-    /// backend's queue.
+    /// Sets whether the request is waiting to try the backend again after its failed attempt. If
+    /// so, the request is counted among those that are waiting for the backend.
     pub fn set_waiting(&mut self, is_waiting: bool) {
         self.is_waiting = is_waiting;
         if let Some((permit, _)) = self.attempt.as_mut().filter(|_| is_waiting) {

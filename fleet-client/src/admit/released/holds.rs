@@ -42,8 +42,8 @@ impl FailoverRoom {
         self.0.set_limit(limit);
     }
 
-    /// Does nothing, and exists only for compatibility with earlier releases. The request queue now
-    /// detects by itself when clients give up.
+    /// Does nothing, and exists only for compatibility with earlier releases. The request queue
+    /// detects when clients give up, so it no longer has to be told.
     pub fn set_callers_leave_soon(&self, _soon: bool) {}
 }
 

@@ -18,7 +18,11 @@ impl Credentials {
     /// # Errors
     /// Always fails, because the `tls` feature is disabled.
     pub fn open(_: &Path, _: Option<&str>, _: bool) -> Result<Self, String> {
-        Err("join and https:// control planes need the crate's feature `tls`".to_owned())
+        Err(
+            "joining a fleet or connecting to an https:// control plane needs the crate's \
+             feature `tls`"
+                .to_owned(),
+        )
     }
 
     pub fn pop(&self) -> Option<PopId> {

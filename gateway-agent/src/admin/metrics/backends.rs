@@ -128,8 +128,8 @@ fn requests(listed: &Listed<'_>, all: &mut Families) {
     listed.each(all.gauge("rampmeter_agent_queued", help), |w| {
         w.backend.shared.queue.len()
     });
-    let help =
-        "Requests queued at the agent because the backend is at its learned concurrency limit.";
+    let help = "Requests queued because the backend is at the concurrency limit that was learned for it \
+         automatically.";
     listed.each(all.gauge("rampmeter_agent_held", help), |w| {
         w.backend.shared.stall.held()
     });
@@ -141,8 +141,8 @@ fn requests(listed: &Listed<'_>, all: &mut Families) {
 
 fn diversions(control: &Control, listed: &Listed<'_>, all: &mut Families) {
     let now = control.clock.now();
-    let help = "Requests that this agent diverted from this backend to another region, in addition to \
-         the failover plan, by reason.";
+    let help = "Requests that this agent diverted from this backend to another region, by reason. \
+         Excludes requests moved by the failover plan.";
     listed.by(
         all.counter("rampmeter_agent_moved_total", help),
         "reason",
@@ -182,8 +182,8 @@ fn states(control: &Control, listed: &Listed<'_>, all: &mut Families) {
     listed.each(all.gauge("rampmeter_agent_admission", help), |w| {
         w.stance().admission(now)
     });
-    let help = "Share of requests admitted by the fleet's throttle or by the agent's own limit, from 0 \
-         to 1.";
+    let help = "Share of requests that the fleet-wide throttle or the agent's own limit admits to the \
+         backend, from 0 to 1. The value is 1 if there is no throttling.";
     listed.each(all.gauge("rampmeter_agent_throttle", help), |w| {
         w.stance().throttle().unwrap_or(1.0)
     });
@@ -256,7 +256,8 @@ fn latencies(listed: &Listed<'_>, all: &mut Families) {
         all.counter("rampmeter_agent_took_seconds_total", help),
         seconds(Tally::TookUs),
     );
-    let help = "Total baseline latency of the requests counted in took_seconds_total.";
+    let help = "Sum of the usual (baseline) latencies of the requests counted in took_seconds_total, \
+         for comparison with their actual duration.";
     listed.each(
         all.counter("rampmeter_agent_usual_seconds_total", help),
         seconds(Tally::UsualUs),

@@ -84,7 +84,8 @@ fn plans(control: &Control, listed: &Listed<'_>, all: &mut Families) {
     listed.each(all.gauge("rampmeter_agent_plan_stale", help), |s| {
         s.way().plan().is_some_and(|(_, fresh)| !fresh)
     });
-    let help = "Share of requests that the failover plan sheds, from 0 to 1.";
+    let help =
+        "Share of the service's requests that the failover plan rejects to shed load, from 0 to 1.";
     listed.each(all.gauge("rampmeter_agent_plan_shed", help), |s| {
         s.way().plan().map_or(0.0, |(bands, _)| bands.shed())
     });
@@ -99,7 +100,8 @@ fn plans(control: &Control, listed: &Listed<'_>, all: &mut Families) {
         let regions = s.service.regions.iter().zip(bands);
         Vec::from_iter(regions.map(|(backend, band)| (of_backend(&backend.name), band.share)))
     });
-    let help = "Share of requests that the failover plan sends to the region, from 0 to 1.";
+    let help =
+        "Share of the service's requests that the failover plan sends to the region, from 0 to 1.";
     all.gauge("rampmeter_agent_plan_share", help)
         .by(&BACKEND, shares);
 }
@@ -112,7 +114,7 @@ fn quotas(control: &Control, listed: &Listed<'_>, all: &mut Families) {
     listed.some(all.gauge("rampmeter_agent_quota_rate", help), |s| {
         Some(standing(s)?.rate)
     });
-    let help = "Number of clients that the quota rate limits individually.";
+    let help = "Number of clients that have their own rate limit under the service's quota.";
     listed.some(all.gauge("rampmeter_agent_quota_keys", help), |s| {
         Some(standing(s)?.keys)
     });

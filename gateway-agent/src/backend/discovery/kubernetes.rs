@@ -194,7 +194,7 @@ async fn read(response: &mut Response, buffer: &mut Vec<u8>) -> Result<bool, Fin
     buffer.extend_from_slice(part.as_deref().unwrap_or_default());
     match buffer.len() <= MAX_BYTES {
         true => Ok(part.is_some()),
-        false => Err(malformed("it is larger than 16 MiB")),
+        false => Err(malformed("its body is larger than 16 MiB")),
     }
 }
 

@@ -287,8 +287,8 @@ impl Pool {
                     target.set_needed(record.until);
                 }
                 let (backend, endpoint) = (&self.shared.name, &target.endpoint);
-                tracing::info!(%backend, %endpoint, address = ?target.address, "cancelling an endpoint's ejection because the backend's other endpoints do \
-                     no better");
+                tracing::info!(%backend, %endpoint, address = ?target.address, "sending requests to an ejected endpoint again, because the backend's other \
+                     endpoints do no better");
             }
             helps
         });

@@ -68,8 +68,8 @@ pub(in crate::commands) async fn whole_region(
     match all > 0 && passed == all {
         true => Ok(()),
         false => Err(Failure::NotPassed(format!(
-            "the drill did not pass: of {all} services with enough requests to judge, {passed} \
-             passed"
+            "the drill did not pass: {all} services had enough requests to be judged, and \
+             {passed} of them passed"
         ))),
     }
 }

@@ -105,7 +105,8 @@ fn in_words(
             text += "; slow calls are not evaluated, because the live configuration does not count them";
         }
         counted if counted != slow => {
-            text += "; slow calls are counted by the live configuration's threshold";
+            text += "; slow calls are counted with the live configuration's threshold, not the \
+                 candidate's";
         }
         _ => {}
     }
@@ -129,7 +130,7 @@ fn outcome(beside: &Beside, now: Timestamp) -> String {
         (1, None) => format!("would be open since {}, {figures}", clock(last.opened, now)),
         (1, Some(_)) => format!("would have opened {}, {figures}", times(last, now)),
         (_, None) => format!(
-            "would have opened {count} times and be open since {}, {figures}",
+            "would have opened {count} times and would still be open (since {}), {figures}",
             clock(last.opened, now)
         ),
         (_, Some(_)) => format!(

@@ -60,7 +60,7 @@ pub(super) async fn explain(
             "no agent is connected, so there is no data about the backend's requests"
                 .clone_into(&mut evidence.summary);
         } else if is_troubled || is_refusing(plane, name) {
-            "no request has failed in the window".clone_into(&mut evidence.summary);
+            "no recent request has failed".clone_into(&mut evidence.summary);
         }
     }
     let last = seen
@@ -415,8 +415,9 @@ fn next(
                     now.until(last_resort).as_secs_f64()
                 ),
                 (None, Some(_)) => format!(
-                    "waiting for an agent with a request to use as a trial, or for health checks \
-                     if there is no traffic; {missing} more successes close the breaker"
+                    "waiting for an agent with a request to use as a trial (health checks count \
+                     as trials if there is no traffic); {missing} more successes close the \
+                     breaker"
                 ),
                 (None, None) => format!(
                     "waiting for an agent with a request to use as a trial; {missing} more \
@@ -434,14 +435,14 @@ fn next(
         Circuit::Closed { ramp: None, .. } => match (&breaker.over, &breaker.throttle) {
             (Some(over), _) => ("the override expires".to_owned(), Some(over.expires)),
             (None, Some(_)) if breaker.slow => (
-                "the throttle admits as many requests as the backend serves in time, until its \
-                 queue is gone; the rest go to regions with spare capacity"
+                "until the backend's queue is gone, the throttle admits only as many requests as \
+                 the backend serves in time; the rest go to regions with spare capacity"
                     .to_owned(),
                 None,
             ),
             (None, Some(_)) => (
-                "the throttle admits 10 % more than the backend accepts, until it accepts all \
-                 requests"
+                "the throttle admits 10 % more requests than the backend accepts, until the \
+                 backend accepts all requests"
                     .to_owned(),
                 None,
             ),

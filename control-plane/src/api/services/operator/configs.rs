@@ -193,8 +193,8 @@ pub(in crate::api) fn apply_status(error: ApplyError) -> Status {
         }
         ApplyError::InUse(_) => {
             let message = format!(
-                "{error}: those requests would get 404. Drain the service's regions first \
-                 (`rampctl drain`), or remove it with --break-glass"
+                "{error}: those clients would get 404. Drain the service's regions first \
+                 (`rampctl drain`), or remove the service anyway with --break-glass"
             );
             status::precondition("SERVICE_IN_USE", message)
         }

@@ -63,10 +63,9 @@ pub(in crate::api) async fn set(
         .iter()
         .filter_map(|s| s.others_ramp(region.as_str(), now));
     let mut warnings: Vec<_> = ramping.collect();
-    warnings.extend(
-        (!left.is_empty())
-            .then(|| format!("not drained, because {region} is their only region: {left}")),
-    );
+    warnings.extend((!left.is_empty()).then(|| {
+        format!("these services were not drained, because {region} is their only region: {left}")
+    }));
     warnings.extend(shedding(
         what_if::loss(plane, &fleet, &region, services.clone(), true).await,
     ));

@@ -130,7 +130,8 @@ fn bounded(field: &str, text: &str) -> Result<String, Status> {
 }
 
 pub(in crate::api) fn expiry(value: Option<&prost_types::Duration>) -> Result<Duration, Status> {
-    let allowed = "use 1 s to 24 h (as JSON: \"600s\"), and repeat the call to extend it";
+    let allowed =
+        "use 1 s to 24 h (as JSON: \"600s\"); to extend the duration, repeat the call later";
     let Some(value) = value else {
         return Err(status::invalid(
             "expires_in",

@@ -36,9 +36,9 @@ impl Regions {
     pub(super) fn read(plane: &Plane, service: &Service) -> Self {
         let now = plane.clock.now();
         let is_empty = |backend: &Backend| plane.usage.capacity(backend) == Some(0.0);
-        // A region without endpoints normally gets no traffic. If no region has endpoints, however,
-        // the failover plan sheds nothing, so that the first endpoint to appear gets requests
-        // immediately.
+        // Check whether all regions have no endpoints. A region without endpoints normally gets no
+        // traffic. If all are empty, however, the failover plan rejects no requests, so that the
+        // first endpoint to appear gets requests immediately.
         let are_all_empty = service.backends.values().all(is_empty);
         let regions = service.backends.iter().map(|(region, backend)| {
             let seen = plane.board.get(&backend.name);
@@ -48,8 +48,9 @@ impl Regions {
                 .map(|limit| limit.rate);
             let capacity = plane.usage.capacity(backend).filter(|_| !is_empty(backend));
             let capacity = capacity.into_iter().chain(by_load).reduce(f64::min);
-            // Ignore the region's capacity if the breaker is in SHADOW (observe-only) mode, so that
-            // the failover plan makes no agent of any kind move or shed traffic.
+            // Ignore the region's capacity in SHADOW (observe-only) mode. With a capacity, the
+            // failover plan could make agents move or reject traffic, which must not happen in this
+            // mode.
             let capacity = capacity.filter(|_| service.breaker.mode != Mode::Shadow);
             let mut read = Region::read(seen, capacity, &service.breaker, now);
             if is_empty(backend) && !are_all_empty {
@@ -78,8 +79,9 @@ impl Regions {
         self.regions.iter().filter_map(version).collect()
     }
 
-    /// Returns the measurements from which capacities are learned: each healthy region that has no
-    /// configured capacity, the requests per second that it served, and the time of measurement.
+    /// Returns the measurements from which regions' capacities are estimated. There is one for each
+    /// healthy region without a configured capacity. It holds the region's name, the requests per
+    /// second that it served, and the time of measurement.
     pub(super) fn served(&self) -> impl Iterator<Item = (&RegionName, f64, Timestamp)> {
         let to_learn = |region: &Region| region.shows_capacity && !region.input.configured;
         let regions = self.regions.iter().filter(move |(_, r)| to_learn(r));
