@@ -24,10 +24,11 @@ pub const AGENTS_PER_POP: usize = 2;
 /// The backend that the demo breaks.
 pub const VICTIM: &str = "payments/us-east";
 
-/// The request rate for the payments service, per second.
-pub const PAYMENTS_RATE: f64 = 240.0;
+/// The request rate for the payments service, per second. The rate is low enough for an unoptimised
+/// build to run the clients, agents and backends together on about half a core.
+pub const PAYMENTS_RATE: f64 = 120.0;
 /// The request rate for the search service, per second.
-pub const SEARCH_RATE: f64 = 60.0;
+pub const SEARCH_RATE: f64 = 30.0;
 
 /// How long a breaker stays open before a trial request. The demo shortens this from the default of
 /// 30 s.
