@@ -1,7 +1,8 @@
-//! Names the commit that the profile `dist` is built from, for `--version`.
+//! Determines the commit that `--version` shows.
 //!
-//! Any build names the one in `RAMPMETER_COMMIT`, such as that of a package without `.git`. Other
-//! builds name none: each commit would build every program anew.
+//! The commit comes from `RAMPMETER_COMMIT` if that is set, for example for a package built without
+//! `.git`. Without the variable, only builds with the `dist` profile show the checked-out commit.
+//! Other builds show no commit, because each new commit would force a rebuild of every program.
 
 use std::{env, path::Path, process::Command};
 
@@ -21,17 +22,21 @@ fn main() {
     println!("cargo:rustc-env=RAMPMETER_VERSION={version}");
 }
 
-/// `PROFILE` says `release` for it too, but it builds in `dist/build/program-HASH/out`.
+/// Returns whether this build uses the `dist` profile. Cargo sets `PROFILE` to `release` for that
+/// profile, so this function instead checks whether `OUT_DIR` ends in
+/// `dist/build/program-HASH/out`.
 fn is_dist() -> bool {
     let out = env::var_os("OUT_DIR").unwrap_or_default();
     let profile = Path::new(&out).ancestors().nth(3);
     profile.is_some_and(|folder| folder.ends_with("dist"))
 }
 
-/// The commit of this repository's checkout, and not that of one around it.
+/// Returns the checked-out commit of this repository, ignoring any enclosing repository.
 fn checked_out() -> Option<String> {
     let log = git(&["rev-parse", "--git-path", "logs/HEAD"])?;
-    // Without the file, cargo would run this each time.
+    // Rerun this build script when git's log of HEAD changes, so that the commit stays current.
+    // Watch the log only if it exists, because a missing file makes cargo rerun the script on every
+    // build.
     if Path::new(&log).exists() {
         println!("cargo:rerun-if-changed={log}");
     }

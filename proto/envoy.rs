@@ -1,4 +1,7 @@
-//! The few fields of Envoy's v3 API that load reports and runtime layers need. Decoding skips all others.
+//! The few fields of Envoy's v3 API that are needed to receive load reports and send runtime
+//! settings. They are defined by hand because the generated crates compile the whole API, and would
+//! decode the 61 KB `node` field of every report. Fields that are not defined here are skipped when
+//! decoding.
 
 #![allow(
     missing_docs,
@@ -9,23 +12,24 @@ use bytes::Bytes;
 use prost::Message;
 use prost_types::{Any, Duration, Struct};
 
-/// The path of the call for load reports.
+/// The gRPC path of Envoy's load reporting service (LRS).
 pub const STREAM_LOAD_STATS: &str =
     "/envoy.service.load_stats.v3.LoadReportingService/StreamLoadStats";
 
-/// The path of the call for runtime layers.
+/// The gRPC path of Envoy's runtime discovery service (RTDS).
 pub const STREAM_RUNTIME: &str = "/envoy.service.runtime.v3.RuntimeDiscoveryService/StreamRuntime";
 
-/// The type of a [`Runtime`].
+/// The protobuf type URL of [`Runtime`].
 pub const RUNTIME_TYPE: &str = "type.googleapis.com/envoy.service.runtime.v3.Runtime";
 
-/// The type of a [`Resource`].
+/// The protobuf type URL of [`Resource`].
 pub const RESOURCE_TYPE: &str = "type.googleapis.com/envoy.service.discovery.v3.Resource";
 
 #[derive(Clone, PartialEq, Message)]
 #[non_exhaustive]
 pub struct LoadStatsRequest {
-    /// A [`Node`], left undecoded: every report repeats its 61 KB.
+    /// An encoded [`Node`]. It is left undecoded to save time, because it is about 61 KB and Envoy
+    /// repeats it in every report.
     #[prost(bytes = "bytes", tag = "1")]
     pub node: Bytes,
     #[prost(message, repeated, tag = "2")]
@@ -149,7 +153,8 @@ pub struct SocketAddress {
 #[derive(Clone, PartialEq, Message)]
 #[non_exhaustive]
 pub struct DiscoveryRequest {
-    /// A [`Node`], left undecoded.
+    /// The Envoy's identity, as an encoded [`Node`]. It is kept as bytes because it is large, and
+    /// is decoded only when needed.
     #[prost(bytes = "bytes", tag = "2")]
     pub node: Bytes,
     #[prost(string, repeated, tag = "3")]
@@ -158,7 +163,8 @@ pub struct DiscoveryRequest {
     pub error_detail: Option<ErrorDetail>,
 }
 
-/// Of a `google.rpc.Status`.
+/// The error with which Envoy rejects an update. This is a `google.rpc.Status`, reduced to its
+/// `message` field.
 #[derive(Clone, PartialEq, Message)]
 #[non_exhaustive]
 pub struct ErrorDetail {

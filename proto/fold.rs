@@ -1,13 +1,16 @@
-//! Folds repeated events, so that an outage of an hour fits on a screen.
+//! Collapses repeated events into single entries, so that an hour-long outage fits on a screen.
 
 use std::collections::HashMap;
 
 use crate::v1::{Event, EventKind, FoldedEvent};
 
-/// An event repeats an earlier one within so many seconds: more than the longest default open period.
+/// The maximum gap, in seconds, between two similar events for the later one to count as a repeat.
+/// The gap is longer than a breaker stays open by default, so that a backend's successive recovery
+/// attempts collapse into one entry.
 const REPEATS_WITHIN: i64 = 360;
 
-/// Folds `events`, which are oldest first. Each result stands where its latest repeat was.
+/// Collapses repeated events into one entry each. `events` must be sorted oldest first. Each entry
+/// appears at the position of its most recent event.
 pub fn fold(events: impl IntoIterator<Item = Event>) -> Vec<FoldedEvent> {
     let mut folded: Vec<Option<FoldedEvent>> = Vec::new();
     let mut places = HashMap::new();
@@ -31,8 +34,9 @@ fn seconds(event: &Event) -> i64 {
     event.event_time.map_or(0, |at| at.seconds)
 }
 
-/// Equal for repeats: they differ only in figures, or in the agent that ran a trial. `None` for what
-/// people did, which is never folded.
+/// Returns the key by which repeated events are recognised. Two events have the same key if they
+/// differ only in their numbers, or in which agent sent a trial request. Returns `None` for
+/// operators' actions, which are never collapsed.
 fn key(event: &Event) -> Option<String> {
     use EventKind as Kind;
     let words = match event.kind() {
@@ -43,7 +47,8 @@ fn key(event: &Event) -> Option<String> {
             format!("{} {} {}", event.from_state, event.to_state, event.subject)
         }
         Kind::RampFinished => event.subject.clone(),
-        // The summary begins with the endpoint.
+        // Tell endpoint health events apart by their endpoint, which is the first word of the
+        // event's summary.
         Kind::EndpointHealthy | Kind::EndpointUnhealthy => {
             event.summary.split(' ').next()?.to_owned()
         }

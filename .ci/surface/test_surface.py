@@ -1,4 +1,4 @@
-"""Each comparison finds real breaks, and lets harmless changes pass."""
+"""Tests that each comparison detects breaking changes and accepts compatible ones."""
 
 import json
 import os
@@ -63,6 +63,24 @@ Examples:
       --reason maintenance
 """
 
+GROUPED_HELP = """Usage: ctl [OPTIONS] <COMMAND>
+
+Inspect:
+  status  Show a summary
+  top     Open a live view [alias: live]
+
+Other:
+  drain   Drain a region
+  help    Print this message
+
+Global options:
+  -o, --output <HOW>
+          Output format
+
+Exit codes:
+  0  success
+"""
+
 PAGE = '# TYPE refused_total counter\nrefused_total{agent="a",reason="open"} 1\n'
 
 
@@ -84,7 +102,7 @@ def documented(agent: str, core: str = "") -> rust.Workspace:
 
 class Comparison(unittest.TestCase):
     def holds(self, text, breaks_of, changes):
-        """Each change replaces a part of the text, and gives these words in a break, or None for no break."""
+        """Applies each (old, new, expected) change to `text`. The report must contain `expected`; None means empty."""
         for old, new, expected in changes:
             with self.subTest(old=old, new=new):
                 self.assertIn(old, text)
@@ -195,6 +213,11 @@ class Comparison(unittest.TestCase):
             ("--output <HOW>", "--format <HOW>  [aliases: --output]", None),
         ]
         self.holds_for(HELP, lambda text: dict(flags.of_help("ctl drain", text)), changes)
+
+    def test_subcommands_are_found_under_any_heading(self):
+        for text in GROUPED_HELP, GROUPED_HELP.replace("Inspect:", "Commands:").replace("\nOther:\n", ""):
+            self.assertEqual(list(flags.subcommands(text)), ["status", "top", "live", "drain"])
+        self.assertEqual(list(flags.subcommands(HELP)), [])
 
     def test_changes_of_metrics(self):
         def surface(page: str) -> Surface:

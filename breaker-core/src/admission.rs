@@ -1,8 +1,9 @@
-//! What a gateway lets through to one backend: the strictest of an operator's override, the
-//! fleet's and the POP's decision, the throttle and the gateway's own breaker.
+//! Computes which requests an agent lets through to one backend. The strictest of these applies: an
+//! operator's override, the fleet-wide breaker, the breaker of the agent's point of presence (POP),
+//! the overload throttle, and the agent's local breaker.
 //!
-//! Agents, the control plane's own view ([`Breaker::admission`](crate::Breaker::admission)) and
-//! the simulators all ask [`Limits::of`], so they cannot disagree about it.
+//! Agents, the control plane ([`Breaker::admission`](crate::Breaker::admission)) and the simulators
+//! all call [`Limits::of`], so they cannot disagree.
 
 mod reason;
 pub mod retry_after;
@@ -16,13 +17,17 @@ use crate::{
     time::Timestamp,
 };
 
-/// Callers are spread over this time while an override refuses them: its end is not known.
+/// The period over which `Retry-After` values are randomly spread when an operator's override
+/// blocks a backend. The period is fixed because the time at which the override will end is not
+/// known.
 const OVERRIDE_WAIT: Duration = Duration::from_secs(10);
 
-/// The next trial is due any moment.
+/// The time given for a blocked backend's next recovery test (trial request) when that test may
+/// happen at any moment. The value is simply a timestamp in the past.
 const AT_ONCE: Timestamp = Timestamp::from_millis(0);
 
-/// The part of the fleet's decision about a backend that concerns one POP.
+/// The part of the control plane's decision about a backend that applies at one point of presence
+/// (POP). It consists of the breaker states and the overload throttle.
 #[derive(Debug, Clone, Copy)]
 pub struct PopDecision<'a> {
     fleet: &'a Circuit,
@@ -33,8 +38,10 @@ pub struct PopDecision<'a> {
 }
 
 impl<'a> PopDecision<'a> {
-    /// A fresh decision. `pop` is the POP's own circuit, if it has one; `throttle` is the share
-    /// that the throttle admits; `ramp_duration` is the length of the ramp after an opening.
+    /// Creates an up-to-date view of the control plane's decision for one point of presence (POP).
+    /// `pop` is the state of the POP's own breaker, if it has one. `throttle` is the share of
+    /// requests that the overload throttle admits. `ramp_duration` is how long traffic ramps up
+    /// after the breaker closes.
     pub const fn new(
         fleet: &'a Circuit,
         pop: Option<&'a Circuit>,
@@ -50,14 +57,16 @@ impl<'a> PopDecision<'a> {
         }
     }
 
-    /// Says whether the control plane confirmed it lately. Of a stale decision only the ramps
-    /// apply, as they end by themselves.
+    /// Sets whether the control plane confirmed this decision recently. An unconfirmed (stale)
+    /// decision is ignored, so that it cannot restrict traffic forever. A gradual increase of
+    /// traffic after a recovery (a ramp) still applies when stale, because it finishes by itself.
     #[must_use]
     pub const fn with_fresh(self, fresh: bool) -> Self {
         Self { fresh, ..self }
     }
 
-    /// The circuit that binds the POP: the stricter of the fleet's and its own.
+    /// Returns the breaker state that applies at this point of presence (POP). This is the
+    /// fleet-wide state or the POP's own state, whichever admits fewer requests.
     pub fn circuit(&self, now: Timestamp) -> &'a Circuit {
         let Some(own) = self.pop else {
             return self.fleet;
@@ -85,7 +94,8 @@ impl<'a> PopDecision<'a> {
     }
 }
 
-/// A gateway's own breaker for a backend.
+/// A view of the breaker that an agent runs by itself for one backend, used to compute which
+/// requests the agent admits.
 #[derive(Debug, Clone, Copy)]
 pub struct LocalCircuit<'a> {
     circuit: &'a Circuit,
@@ -93,7 +103,8 @@ pub struct LocalCircuit<'a> {
 }
 
 impl<'a> LocalCircuit<'a> {
-    /// Its state, and the length of its ramp after an opening.
+    /// Creates a view of an agent's local breaker from its state, `circuit`. `ramp_duration` is the
+    /// period over which traffic is gradually restored after the breaker closes.
     pub const fn new(circuit: &'a Circuit, ramp_duration: Duration) -> Self {
         Self {
             circuit,
@@ -115,27 +126,32 @@ impl<'a> LocalCircuit<'a> {
     }
 }
 
-/// The limits on one gateway's requests to one backend. The default limits nothing.
+/// The restrictions on which requests one agent may forward to one backend. The default value
+/// admits every request.
 #[derive(Debug, Clone, Default, PartialEq)]
 #[non_exhaustive]
 pub struct Limits {
-    /// Set while only trials pass.
+    /// Why and for how long the backend is blocked for everything except trial requests. `None` if
+    /// the backend is not blocked.
     pub shut: Option<Shut>,
-    /// The shares that pass otherwise.
+    /// The shares of requests that are admitted while the backend is not blocked.
     pub shares: Shares,
-    /// SHADOW: requests over these limits are counted and pass.
+    /// Whether the breaker is in SHADOW mode, a dry run in which requests that would be rejected
+    /// are counted but still forwarded.
     pub shadow: bool,
 }
 
-/// Why a backend takes only trials, and for how long.
+/// Describes why and for how long a backend is blocked. A blocked backend gets only trial requests,
+/// which test whether it has recovered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Shut {
-    /// Who refuses.
+    /// The reason reported for requests that are rejected because the backend is blocked.
     pub reason: RefusalReason,
-    /// When the next trial may run, about.
+    /// The approximate time at which the next trial request may be sent to test whether the backend
+    /// has recovered.
     pub until: Timestamp,
-    /// Length of the ramp that follows.
+    /// The period over which traffic is gradually restored once the breaker closes.
     pub ramp: Duration,
 }
 
@@ -148,8 +164,10 @@ impl Shut {
 }
 
 impl Limits {
-    /// The strictest of all inputs. `mode` is the one in force, an override's included.
-    /// `decision` is `None` if none ever came, `local` where there is no local breaker.
+    /// Returns the strictest of the limits set by the breaker's mode, the control plane's decision
+    /// and the agent's local breaker. `mode` is the active mode, including any override. `decision`
+    /// is `None` if the control plane never sent one, and `local` is `None` if there is no local
+    /// breaker.
     pub fn of(
         mode: Mode,
         decision: Option<PopDecision<'_>>,
@@ -175,8 +193,12 @@ impl Limits {
         }
     }
 
-    /// The share of requests that pass at `now`, if it is below 1, and the reason for refusing
-    /// the others. `planned`: a fresh plan sends the requests here.
+    /// Returns the share of requests admitted at `now` and the reason for rejecting the rest.
+    /// Returns `None` if all requests are admitted.
+    ///
+    /// `planned` is true if an up-to-date failover plan routes the requests to this backend. Such a
+    /// plan already restores traffic gradually after a recovery, so the fleet-wide breaker's own
+    /// gradual increase (ramp) is then skipped.
     pub fn binding(&self, now: Timestamp, planned: bool) -> Option<(f64, RefusalReason)> {
         match self.shut {
             _ if self.shadow => None,
@@ -185,27 +207,35 @@ impl Limits {
         }
     }
 
-    /// The share of requests that pass at `now` without a plan, 0 to 1, trials aside.
+    /// Returns the share of requests admitted at `now`, from 0 to 1, ignoring the failover plan and
+    /// trial requests.
     pub fn admission(&self, now: Timestamp) -> f64 {
         self.binding(now, false).map_or(1.0, |(share, _)| share)
     }
 }
 
-/// Admissions, each a share of the demand; the lowest applies.
+/// The limits that let only a share of a backend's requests through: the overload throttle, and the
+/// ramps that gradually restore traffic after a recovery. If several are active, the lowest share
+/// applies.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Shares {
-    /// The fleet's ramp; a fresh plan includes it in its shares.
+    /// The gradual increase of traffic (ramp) after the fleet-wide breaker closes. It is skipped
+    /// for requests routed by an up-to-date failover plan, because the plan already includes this
+    /// increase.
     pub fleet: Option<Ramp>,
-    /// The POP's own ramp; plans do not include it.
+    /// The gradual increase of traffic (ramp) after the breaker for this point of presence (POP)
+    /// closes. It applies even to requests routed by a failover plan, because plans do not include
+    /// this increase.
     pub pop: Option<Ramp>,
-    /// The local breaker's.
+    /// The gradual increase of traffic (ramp) after the agent's local breaker closes.
     pub local: Option<Ramp>,
-    /// The fleet's throttle, 0 to 1.
+    /// The share of requests that the fleet's throttle admits, from 0 to 1.
     pub throttle: Option<f64>,
 }
 
 impl Shares {
-    /// The shares that are below 1 at `now`.
+    /// Collects the limits that reject part of the traffic at `now`: unfinished recovery ramps and
+    /// the overload throttle.
     fn of(
         decision: Option<PopDecision<'_>>,
         local: Option<LocalCircuit<'_>>,
@@ -215,7 +245,8 @@ impl Shares {
             Some(Circuit::Closed { ramp, .. }) => ramp.filter(|ramp| ramp.admission(now) < 1.0),
             Some(Circuit::Open { .. } | Circuit::HalfOpen { .. }) | None => None,
         };
-        // A stale throttle is dropped, or it would last for ever.
+        // Ignore the throttle once the control plane stops confirming its decision, because a stale
+        // throttle would restrict traffic forever.
         let throttle = decision.filter(|d| d.fresh).and_then(|d| d.throttle);
         Self {
             fleet: ramp(decision.map(|decision| decision.fleet)),
@@ -225,8 +256,10 @@ impl Shares {
         }
     }
 
-    /// The lowest share below 1, and its reason. `planned`: a fresh plan sends the requests
-    /// here, and has applied the fleet's ramp.
+    /// Returns the share of requests that the strictest recovery ramp or throttle admits, and the
+    /// reason for rejecting the rest. Returns `None` if all requests are admitted. If `planned` is
+    /// true, the fleet-wide ramp is skipped because the failover plan has already applied that
+    /// ramp.
     #[inline]
     pub fn smallest(&self, now: Timestamp, planned: bool) -> Option<(f64, RefusalReason)> {
         let ramp = |ramp: &Option<Ramp>, reason| ramp.map(|ramp| (ramp.admission(now), reason));
@@ -244,7 +277,8 @@ impl Shares {
         shares.min_by(|(a, _), (b, _)| a.total_cmp(b))
     }
 
-    /// Whether there is no share, so that everything passes.
+    /// Returns whether all requests are admitted, because the backend is neither throttled nor
+    /// having its traffic gradually restored after a recovery.
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }

@@ -1,7 +1,9 @@
-//! When a replica asks its agents for prompt reports, and whom first.
+//! Decides when a control-plane replica asks its agents to report immediately, and which agents it
+//! asks first.
 //!
-//! Failures are reported at once and successes once a second. Where the throttle meters, a decision
-//! needs both, and waiting a second would let a dead backend get two hundred requests.
+//! Agents report failures immediately, but successes only once per second. The control plane needs
+//! the successes to tell an overloaded backend, which it throttles, from a dead one, whose breaker
+//! it opens. Waiting a second for them would let two hundred requests reach a dead backend.
 
 pub mod pace;
 
@@ -9,29 +11,38 @@ use std::{collections::BTreeMap, time::Duration};
 
 use crate::{breaker::StateName, ids::PopId, time::Timestamp};
 
-/// So many refusals within this time are worth asking other agents about.
+/// Agents are asked for immediate reports once a backend returns `REFUSALS` overload responses
+/// within `REFUSING_FOR`.
 const REFUSALS: u32 = 3;
 const REFUSING_FOR: Duration = Duration::from_millis(500);
 
-/// Agents that were asked about a backend report on it more often for longer than this, so they need
-/// not be asked again sooner.
+/// The minimum interval between two calls on agents to report immediately about a backend that may
+/// need throttling. Asking sooner is unnecessary, because agents keep reporting at a faster rate
+/// for a while after being asked.
 const AGAIN_AFTER: Duration = Duration::from_secs(5);
 
-/// But so soon where a decision waits for nothing else. Thousands of answers take nearly as long.
+/// The minimum interval between asking agents for immediate reports when those reports could open a
+/// breaker. Asking sooner would not help, because receiving thousands of reports takes nearly this
+/// long.
 const AGAIN_SOON: Duration = Duration::from_millis(250);
 
-/// So many agents are asked at once.
+/// With up to this many agents, all of them are asked for immediate reports at once. Larger fleets
+/// are asked in two rounds.
 const ASKED_AT_ONCE: usize = 300;
 
-/// Of more, first so many of each POP, and one of so many others: a quarter shows whether a backend
-/// still serves, and thousands of answers would keep the decision waiting.
+/// In a large fleet, only some agents are asked for immediate reports at first: `FIRST_OF_EACH_POP`
+/// agents in each POP, and one in `FIRST_ONE_IN` of the rest. That is enough to show whether a
+/// backend still serves requests, while thousands of reports would delay the decision.
 const FIRST_OF_EACH_POP: usize = 4;
 const FIRST_ONE_IN: usize = 3;
 
-/// When the others are asked, if the backend has not opened: the throttle needs all.
+/// The delay between the first and second rounds of asking agents for immediate reports. The second
+/// round reaches the remaining agents, because throttling needs reports from all of them. It is
+/// skipped if the breaker has opened.
 pub const OTHERS_AFTER: Duration = Duration::from_millis(150);
 
-/// A backend's latest refusals.
+/// Counts a backend's recent overload responses, such as 503 and 429, to decide when to ask agents
+/// for immediate reports.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Refusals {
     since: Timestamp,
@@ -39,7 +50,8 @@ pub struct Refusals {
 }
 
 impl Refusals {
-    /// Adds a report's overloads. Returns whether there are more than a few, which are everyday.
+    /// Counts the overload responses, such as 503 and 429, from one agent's report. Returns true if
+    /// the backend has recently sent so many that agents should be asked to report immediately.
     pub fn add(&mut self, overloads: u32, now: Timestamp) -> bool {
         if overloads == 0 {
             return false;
@@ -52,24 +64,29 @@ impl Refusals {
     }
 }
 
-/// Whom to ask. `Agent` is whatever the driver knows an agent by.
+/// The agents to ask for immediate reports, in up to two rounds. `Agent` is the calling code's
+/// handle for an agent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Turns<Agent> {
-    /// These at once.
+    /// The agents to ask for a report in the first round, which starts immediately.
     pub first: Vec<Agent>,
-    /// Pass this to [`Asking::second_turn`] after [`OTHERS_AFTER`].
+    /// The second round of agents to ask for a report, if one is needed. Pass this value to
+    /// [`Asking::second_turn`] after waiting for [`OTHERS_AFTER`].
     pub second: Option<SecondTurn<Agent>>,
 }
 
-/// The agents that were not asked at once; `None`: all that use the backend by then.
+/// The agents to ask for immediate reports in the second round. `None` means every agent that is
+/// using the backend when that round starts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SecondTurn<Agent>(Option<Vec<Agent>>);
 
-/// When one replica last asked about one backend.
+/// Tracks when a control-plane replica last asked its agents for reports about one backend, so that
+/// it does not ask too often.
 ///
-/// `users` are the replica's agents that lately used the backend, with their POPs. They are listed
-/// only if somebody may be asked, as there may be thousands.
+/// In the methods, `users` lists the replica's agents that recently used the backend, each with its
+/// point of presence (POP). The list is built only when it is time to ask, because there may be
+/// thousands of agents.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Asking {
     for_throttle: Option<Timestamp>,
@@ -77,14 +94,19 @@ pub struct Asking {
 }
 
 impl Asking {
-    /// Whether to call [`for_throttle`](Self::for_throttle) for a backend with [`Refusals`]. If so,
-    /// it counts as done.
+    /// Returns whether enough time has passed to ask agents again for reports about an overloaded
+    /// backend (see [`Refusals`]). If so, restarts the timer, and the caller may select the agents
+    /// to ask with [`for_throttle`](Self::for_throttle).
     pub fn is_due_for_throttle(&mut self, now: Timestamp) -> bool {
         take_if_due(&mut self.for_throttle, AGAIN_AFTER, now)
     }
 
-    /// Asks so that the throttle knows what the backend serves. Of many agents none is asked at once:
-    /// the answers would be too early to show that it is down, and would delay those that do.
+    /// Selects the agents to ask for immediate reports, so that the throttle can measure the
+    /// backend's throughput.
+    ///
+    /// In a large fleet, nobody is asked until the second round. Reports sent right now would be
+    /// too early to show whether the backend is down, and processing them would delay the later
+    /// reports that can show it.
     pub fn for_throttle<Agent>(
         &mut self,
         users: Vec<(Agent, PopId)>,
@@ -99,7 +121,9 @@ impl Asking {
         }
     }
 
-    /// Asks because the controller [wants reports](crate::controller::Decision::wants_reports).
+    /// Selects the agents to ask for immediate reports about a failing backend. Call this when the
+    /// controller [wants reports](crate::controller::Decision::wants_reports) to decide whether to
+    /// open the backend's breaker.
     pub fn for_verdict<Agent>(
         &mut self,
         users: impl FnOnce() -> Vec<(Agent, PopId)>,
@@ -110,7 +134,8 @@ impl Asking {
         Turns { first, second }
     }
 
-    /// Whom to ask now: nobody, unless the fleet's circuit is still CLOSED.
+    /// Returns the agents to ask for immediate reports in the second round. Returns an empty list
+    /// if the fleet-wide breaker is no longer CLOSED, because the reports are then not needed.
     pub fn second_turn<Agent>(
         &mut self,
         turn: SecondTurn<Agent>,
@@ -127,7 +152,8 @@ impl Asking {
         })
     }
 
-    /// Whether it is as good as new, and need not be kept.
+    /// Returns whether this record of when agents were last asked for reports can be discarded.
+    /// That is the case once all minimum intervals before asking again have passed.
     pub fn has_expired(&self, now: Timestamp) -> bool {
         is_due(self.for_throttle, AGAIN_AFTER, now) && is_due(self.at_all, AGAIN_SOON, now)
     }
@@ -156,7 +182,7 @@ fn take_if_due(asked: &mut Option<Timestamp>, again: Duration, now: Timestamp) -
     due
 }
 
-/// Those to ask first, and the others.
+/// Splits the agents into those asked for reports in the first round and those asked in the second.
 fn in_turns<Agent>(users: Vec<(Agent, PopId)>) -> (Vec<Agent>, Vec<Agent>) {
     let are_few = users.len() <= ASKED_AT_ONCE;
     let mut of_pop = BTreeMap::<PopId, usize>::new();
@@ -178,7 +204,7 @@ mod tests {
 
     const START: Timestamp = Timestamp::from_millis(1000);
 
-    /// Every fifth is in the second POP.
+    /// Returns `count` agents, with every fifth one in the second POP.
     fn users(count: usize) -> Vec<(usize, PopId)> {
         let pops = ["fra", "iad"].map(|name| PopId::new(name).expect("a name"));
         let user = |agent: usize| (agent, pops[usize::from(agent.is_multiple_of(5))].clone());

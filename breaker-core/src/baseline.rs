@@ -2,26 +2,30 @@
 
 use crate::{evidence::TripReason, window::Counts};
 
-/// Failure rates while healthy, as decayed counts that add up over replicas.
+/// A backend's failure rates while healthy, stored as decaying counts that can be summed across
+/// replicas.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Baseline {
-    /// Requests learned from.
+    /// The number of requests from which the backend's normal failure rates were learned.
     pub requests: u64,
-    /// Of those, failures.
+    /// The number of requests that failed while the backend was healthy.
     pub failures: u64,
-    /// Of those, overloads.
+    /// The number of requests that got an overload response while the backend was healthy.
     pub overloads: u64,
 }
 
-/// Requests from which on a baseline is trusted: with none of 200 failing, the
-/// true rate is below 1.5 % (the rule of three).
+/// The number of requests needed before a backend's learned normal failure rate is trusted. If none
+/// of 200 requests fails, the true rate is below 1.5 % (the statistical rule of three).
 pub const LEARNED: u64 = 200;
 
-/// Requests at which all counts are halved, so that old ones fade.
+/// The number of requests above which the counts behind a backend's normal failure rates are
+/// halved, so that old data fades.
 const FADING: u64 = 20_000;
 
 impl Baseline {
-    /// Adds counts from a healthy moment: circuit closed, no ramp, no evidence of failure.
+    /// Updates the backend's normal failure rates with the counts in `calm`. The counts must come
+    /// from a healthy period: the breaker was closed, traffic was not ramping up, and there was no
+    /// evidence of failure.
     pub fn learn(&mut self, calm: Counts) {
         self.add(Self {
             requests: calm.requests,
@@ -35,14 +39,16 @@ impl Baseline {
         }
     }
 
-    /// Adds what another replica learned.
+    /// Adds the request and failure counts that another control-plane replica collected while the
+    /// backend was healthy.
     pub fn add(&mut self, other: Self) {
         self.requests = self.requests.saturating_add(other.requests);
         self.failures = self.failures.saturating_add(other.failures);
         self.overloads = self.overloads.saturating_add(other.overloads);
     }
 
-    /// The rate that `rule` tolerates, p0.
+    /// Returns the share of requests that may fail in normal operation, counting failures as `rule`
+    /// does. Evidence of a fault is measured against this rate (p0 in the likelihood ratio).
     pub(crate) fn tolerated(self, rule: TripReason) -> f64 {
         let bad = match rule {
             TripReason::FailureRate => self.failures,
@@ -56,5 +62,6 @@ impl Baseline {
     }
 }
 
-/// Tolerated rate until a baseline is learned.
+/// The share of requests that may fail without indicating a fault, used until the backend's own
+/// normal failure rate has been learned.
 const UNLEARNED: f64 = 0.05;

@@ -1,6 +1,7 @@
-//! The blast-radius limit: when very many backends open within a minute, our own
-//! view is the likelier suspect. Derived from the committed breakers alone, so
-//! every replica comes to the same answer.
+//! The blast-radius limit, which caps how many breakers may open within a minute.
+//!
+//! When very many backends appear to fail at once, faulty telemetry is the more likely cause. The
+//! limit is derived only from the committed breakers, so every replica reaches the same result.
 
 use std::time::Duration;
 
@@ -9,35 +10,39 @@ use crate::{
     time::Timestamp,
 };
 
-/// At most this share of all backends opens within [`SPAN`].
+/// The maximum share of all backends whose breakers may open within [`SPAN`].
 const MAX_OPEN_SHARE: f64 = 0.5;
 
-/// The time over which trips are counted.
+/// The period over which newly opened breakers are counted, to cap how many may open at once.
 const SPAN: Duration = Duration::from_mins(1);
 
-/// A backend still counts for this long after it has closed. Those that failed with it have probably recovered with it,
-/// and have yet to report that.
+/// The time for which a breaker that has just closed still counts towards the cap on open breakers.
+/// Another backend may have failed and recovered at the same time, without its recovery being
+/// reported yet. If the cap were freed at once, that backend's breaker could open needlessly.
 const AFTER_CLOSING: Duration = Duration::from_secs(2);
 
-/// Backends that may always open: half of a small fleet is hardly any, and two regions of one
-/// service do fail together.
+/// The number of breakers that may always open together, even if that exceeds the usual cap of half
+/// of all backends. Without this minimum, a small fleet could not handle two regions of one service
+/// failing together.
 const ALWAYS: usize = 2;
 
-/// Whether one more backend may open for the whole fleet, given the state of all `others`.
+/// Returns whether one more backend's breaker may open fleet-wide without exceeding the cap on
+/// recently opened breakers. `others` are the breakers of all other backends.
 pub fn may_open<'a>(others: impl Iterator<Item = &'a Breaker>, now: Timestamp) -> bool {
     let (all, opened) = count(others, now);
     let share = ((all + 1) as f64 * MAX_OPEN_SHARE) as usize;
     opened < share.max(ALWAYS)
 }
 
-/// Whether the backends of other regions show that the trouble is one region's, to which the limit does not apply:
-/// faulty telemetry would open them, too.
+/// Returns whether a fault is confined to one region, because few of the breakers in other regions
+/// (`elsewhere`) opened recently. Faulty telemetry would affect every region, so a confined fault
+/// is real, and the cap on how many breakers may open does not apply.
 pub fn is_confined<'a>(elsewhere: impl Iterator<Item = &'a Breaker>, now: Timestamp) -> bool {
     let (all, opened) = count(elsewhere, now);
     (opened as f64) < all as f64 * MAX_OPEN_SHARE / 2.0
 }
 
-/// All of them, and those that opened lately.
+/// Returns the total number of breakers and the number that opened recently.
 fn count<'a>(breakers: impl Iterator<Item = &'a Breaker>, now: Timestamp) -> (usize, usize) {
     breakers.fold((0, 0), |(all, opened), one| {
         (
@@ -47,8 +52,9 @@ fn count<'a>(breakers: impl Iterator<Item = &'a Breaker>, now: Timestamp) -> (us
     })
 }
 
-/// Only first trips count. Opening again after a failed trial is the same outage, and a backend
-/// that is dead for long must not keep others from opening.
+/// Returns whether this breaker recently opened at the start of a new outage. Reopening after a
+/// failed trial request does not count, because a long-dead backend would then permanently use up
+/// the cap on how many breakers may open.
 fn opened_lately(circuit: &Circuit, now: Timestamp) -> bool {
     let opened = match circuit {
         Circuit::Open { since, .. } => *since,

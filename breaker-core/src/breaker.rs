@@ -1,4 +1,4 @@
-//! The breaker of one backend: its committed state.
+//! The committed state of one backend's circuit breaker, which replicas store and send to agents.
 
 mod happening;
 
@@ -16,105 +16,123 @@ use crate::{
     time::Timestamp,
 };
 
-/// The order of decisions about one backend: epoch first.
+/// The version of a decision about one backend, used to tell which of two decisions is newer.
+/// Versions are compared by `epoch`, which increases after events such as data loss in the store,
+/// and then by `revision`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Version {
-    /// Rises when the store's history changes.
+    /// A counter that increases when the store's history changes, for example after data loss.
     pub epoch: u64,
-    /// Rises with every committed change.
+    /// A counter that increases with every committed change.
     pub revision: u64,
 }
 
 impl Version {
-    /// Whether whoever knows this version knows the `other`, too. A store that lost its newest
-    /// decisions begins a later epoch, so versions of different epochs say nothing about that.
+    /// Returns whether this version is known to contain every change in `other`. Returns false if
+    /// the two `epoch` counters differ, because a new epoch may mean that the store lost its newest
+    /// decisions.
     pub const fn includes(self, other: Self) -> bool {
         self.epoch == other.epoch && self.revision >= other.revision
     }
 }
 
-/// One backend's breaker, as committed.
+/// The committed state of one backend's circuit breaker.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Breaker {
-    /// Its place in the order of decisions.
+    /// The version of this breaker state, used to tell which of two states is newer.
     pub version: Version,
-    /// The decision of scope FLEET.
+    /// The state of the breaker for the whole fleet: closed, open or half-open.
     pub fleet: Circuit,
-    /// Decisions of scope POP; absent means the fleet's.
+    /// Separate breaker states for individual points of presence (POPs). A POP without an entry
+    /// follows the fleet-wide state.
     pub pops: BTreeMap<PopId, Circuit>,
-    /// An operator's decision.
+    /// The operator's override, if one is set.
     pub over: Option<Override>,
-    /// Set while overload is metered.
+    /// The throttle, set while traffic to an overloaded backend is being limited.
     pub throttle: Option<Throttle>,
-    /// The demand's mix of priorities: decides which requests an admission below 1 refuses.
+    /// How the backend's traffic is split among priorities. This determines which requests are
+    /// rejected when only a share of traffic is admitted.
     pub mix: Mix,
-    /// Agents whose trials failed since it last closed, latest last. Others are asked first, so
-    /// that one agent with a broken path does not keep it open for all.
+    /// The agents whose trial requests failed since the breaker last closed, oldest first. Other
+    /// agents are tried first, so that one agent's broken network path does not keep the breaker
+    /// open for everyone.
     pub failed_trials: Vec<AgentId>,
-    /// Opened or metered because of latency. A slow trial is then no success, and a backend
-    /// that refuses nothing is not taken to have room.
+    /// Whether high latency is the reason why the breaker opened or the backend was throttled. If
+    /// so, a slow response to a trial request (a test for recovery) counts as a failure. Also, the
+    /// absence of overload responses is then not taken as a sign of spare capacity.
     pub slow: bool,
 }
 
-/// One state machine.
+/// The state of a breaker (closed, open or half-open), for either the whole fleet or one point of
+/// presence (POP).
 #[derive(Debug, Clone, PartialEq)]
 pub enum Circuit {
-    /// Requests pass, within the ramp's admission.
+    /// The breaker is closed and requests are forwarded. After a recovery, traffic may still be
+    /// ramping up.
     Closed {
-        /// Since when.
+        /// The time at which the breaker closed.
         since: Timestamp,
-        /// Admission below 1, after a recovery.
+        /// The ramp that gradually restores traffic after a recovery.
         ramp: Option<Ramp>,
-        /// Trips not yet forgotten.
+        /// The number of times in a row that the breaker recently opened. A higher count lengthens
+        /// the next open period.
         trips: u32,
-        /// Length of its last open period. Real traffic must succeed for as long before trips
-        /// are forgotten.
+        /// How long the breaker's last open period lasted. After the breaker closes, requests must
+        /// succeed for an equally long time before `trips`, the count of consecutive openings, is
+        /// reset.
         last_open: Duration,
-        /// For how long real traffic has succeeded since closing.
+        /// How long client requests have succeeded since the breaker closed. Once this is long
+        /// enough, the count of consecutive openings is reset.
         served: Duration,
-        /// Up to when `served` was counted.
+        /// The time at which `served`, the accumulated time of successful traffic, was last
+        /// updated.
         served_at: Timestamp,
     },
-    /// No request passes.
+    /// No requests are forwarded.
     Open {
-        /// Since when.
+        /// The time at which the breaker opened.
         since: Timestamp,
-        /// When the first trial may run.
+        /// The earliest time at which a trial request may be sent to test whether the backend has
+        /// recovered.
         until: Timestamp,
-        /// Trips in a row, this one included.
+        /// The number of times in a row that the breaker has opened, including this time.
         trips: u32,
     },
-    /// Leased trials pass.
+    /// The backend is being tested for recovery. Only trial requests are forwarded, by agents that
+    /// hold a permission (lease) to send one.
     HalfOpen {
-        /// Since when.
+        /// The time at which the breaker became half-open.
         since: Timestamp,
-        /// Trips in a row.
+        /// The number of times in a row that the breaker has opened.
         trips: u32,
-        /// How long it was open before this.
+        /// How long the breaker was open before it became half-open.
         last_open: Duration,
-        /// Trials that succeeded so far.
+        /// The number of trial requests that have succeeded so far.
         successes: u32,
-        /// Outstanding leases.
+        /// The outstanding permissions to send a trial request.
         leases: Vec<TrialLease>,
-        /// Agents that had a lease in this round, oldest first.
+        /// The agents that have been permitted to send a trial request during this half-open
+        /// period, oldest first.
         tried: Vec<AgentId>,
     },
 }
 
-/// Admission that rises linearly: `from` at `from_at`, then by 1 / `duration` a second. Until
-/// `from_at` it stays at `from`.
+/// A linear increase of the share of admitted requests, used to restore traffic gradually after a
+/// recovery. The share stays at `from` until the time `from_at`, then rises at a rate that would
+/// cover 0 to 1 in `duration`.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Ramp {
-    /// Admission at `from_at`, 0 to 1.
+    /// The share of requests admitted at the start of the ramp, from 0 to 1.
     pub from: f64,
-    /// When the rise starts.
+    /// The time at which the admitted share starts to rise.
     pub from_at: Timestamp,
-    /// Time from 0 to 1.
+    /// The time that this gradual increase of traffic would take to go from 0 to 100 % of requests.
+    /// It sets the speed of the increase.
     pub duration: Duration,
 }
 
 impl Ramp {
-    /// Admission at `now`, 0 to 1.
+    /// Returns the share of requests admitted at `now`, from 0 to 1.
     pub fn admission(&self, now: Timestamp) -> f64 {
         if self.duration.is_zero() {
             return 1.0;
@@ -123,55 +141,59 @@ impl Ramp {
         (self.from + rise).clamp(0.0, 1.0)
     }
 
-    /// When admission reaches 1.
+    /// Returns the time at which this gradual increase of traffic ends and all requests are
+    /// admitted.
     pub fn ends(&self) -> Timestamp {
         let left = (1.0 - self.from).clamp(0.0, 1.0);
-        // Rounded up: at the end, admission is 1 and not a hair below.
+        // Round up, so that the admitted share is exactly 1 at the returned time.
         self.from_at + self.duration.mul_f64(left) + Duration::from_millis(1)
     }
 }
 
-/// Permission for one agent to send one trial request.
+/// Permission for one agent to send one trial request, which tests whether a backend has recovered.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TrialLease {
-    /// Unique.
+    /// The unique identifier of this permission to send a trial request.
     pub id: String,
-    /// The agent that may send it.
+    /// The agent that may send the trial request.
     pub agent: AgentId,
-    /// Its POP.
+    /// The point of presence (POP) of the agent that may send the trial request.
     pub pop: PopId,
-    /// When it is lost.
+    /// The time at which this permission expires if the trial request's result has not arrived.
     pub expires: Timestamp,
 }
 
-/// An operator's decision.
+/// An operator's manual override of a breaker's mode.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Override {
-    /// Not `Enforce`.
+    /// The mode that the operator has put the breaker in. Never `Enforce`, which is the mode of
+    /// normal automatic operation.
     pub mode: Mode,
-    /// The operator who set it.
+    /// The operator who set the override.
     pub actor: String,
-    /// The operator's reason.
+    /// The reason that the operator gave.
     pub reason: String,
-    /// When it was made.
+    /// The time at which the override was created.
     pub created: Timestamp,
-    /// When it ends by itself.
+    /// The time at which the override expires.
     pub expires: Timestamp,
 }
 
-/// A circuit's state without its data.
+/// Whether a breaker is closed, open or half-open, without the timestamps and counters that belong
+/// to the state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum StateName {
-    /// Requests pass.
+    /// Requests are forwarded.
     Closed,
-    /// No request passes.
+    /// No requests are forwarded.
     Open,
-    /// Leased trials pass.
+    /// The backend is being tested for recovery. Only trial requests are forwarded, by agents that
+    /// hold a permission (lease) to send one.
     HalfOpen,
 }
 
 impl StateName {
-    /// As operators read and type it.
+    /// Returns the state's name as operators read and type it.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Closed => "CLOSED",
@@ -182,7 +204,7 @@ impl StateName {
 }
 
 impl Breaker {
-    /// A closed breaker that never tripped.
+    /// Creates a closed breaker that has never tripped.
     pub fn new(epoch: u64, now: Timestamp) -> Self {
         Self {
             version: Version { epoch, revision: 0 },
@@ -203,13 +225,14 @@ impl Breaker {
         }
     }
 
-    /// The mode in force: the override's, else the policy's.
+    /// Returns the active mode: the override's mode if one is set, otherwise the policy's.
     pub fn mode(&self, policy: &BreakerPolicy) -> Mode {
         self.over.as_ref().map_or(policy.mode, |over| over.mode)
     }
 
-    /// Evidence counts from this time on: outcomes from before a circuit last closed say
-    /// nothing about it now.
+    /// Returns the earliest time whose request outcomes may count towards opening the breaker. This
+    /// is when the breaker last closed, fleet-wide or for any point of presence. Earlier outcomes
+    /// say nothing about the backend's current health.
     pub fn evidence_since(&self) -> Timestamp {
         self.circuits()
             .filter_map(|(_, circuit)| match circuit {
@@ -220,8 +243,9 @@ impl Breaker {
             .unwrap_or_default()
     }
 
-    /// The state that clients meet at `pop` (`None`: where no POP has its own circuit). SHADOW
-    /// shows the state that would be in force.
+    /// Returns the breaker state that applies to clients at the point of presence `pop`. If `pop`
+    /// is `None`, returns the fleet-wide state. In SHADOW mode (a dry run), returns the state that
+    /// would be enforced.
     pub fn state(&self, policy: &BreakerPolicy, pop: Option<&PopId>) -> StateName {
         match self.mode(policy) {
             Mode::ForcedOpen => StateName::Open,
@@ -233,8 +257,9 @@ impl Breaker {
         }
     }
 
-    /// Share of requests let through at `pop` (`None`: where no POP has its own circuit): the
-    /// lowest of the fleet's, the POP's and the throttle's. Modes may override it.
+    /// Returns the share of requests admitted at the point of presence (POP) `pop`. Pass `None` for
+    /// a POP without a breaker of its own. The strictest of the fleet-wide breaker, the POP's
+    /// breaker and the throttle applies, unless the breaker's mode overrides these limits.
     pub fn admission(&self, policy: &BreakerPolicy, pop: Option<&PopId>, now: Timestamp) -> f64 {
         let own = pop.and_then(|pop| self.pops.get(pop));
         let throttle = self.throttle.map(|throttle| throttle.admission);
@@ -242,7 +267,8 @@ impl Breaker {
         Limits::of(self.mode(policy), Some(decision), None, now).admission(now)
     }
 
-    /// The circuit of a scope; `None` is the fleet's.
+    /// Returns the breaker state kept for the point of presence `pop`, if there is one. If `pop` is
+    /// `None`, returns the fleet-wide state.
     pub fn circuit(&self, pop: Option<&PopId>) -> Option<&Circuit> {
         match pop {
             None => Some(&self.fleet),
@@ -250,7 +276,8 @@ impl Breaker {
         }
     }
 
-    /// Every circuit, the fleet's first.
+    /// Returns the fleet-wide breaker state, followed by the state of each point of presence (POP)
+    /// that has its own.
     pub fn circuits(&self) -> impl Iterator<Item = (Option<&PopId>, &Circuit)> {
         let pops = self.pops.iter().map(|(pop, circuit)| (Some(pop), circuit));
         std::iter::once((None, &self.fleet)).chain(pops)
@@ -267,7 +294,8 @@ impl Breaker {
         std::iter::once(&mut self.fleet).chain(self.pops.values_mut())
     }
 
-    /// The throttle is there because requests wait, not because the backend refuses them.
+    /// Returns whether the backend is throttled because of high latency, as opposed to overload
+    /// responses.
     pub fn is_metered_for_slowness(&self) -> bool {
         let closed = matches!(self.fleet, Circuit::Closed { .. });
         closed && self.slow && self.throttle.is_some()
@@ -293,7 +321,7 @@ impl Breaker {
 }
 
 impl Circuit {
-    /// Its state, without the data.
+    /// Returns whether the breaker is closed, open or half-open.
     pub const fn state(&self) -> StateName {
         match self {
             Self::Closed { .. } => StateName::Closed,
@@ -302,7 +330,8 @@ impl Circuit {
         }
     }
 
-    /// Share of requests it lets through, leased trials aside.
+    /// Returns the share of requests that the breaker admits in this state, from 0 to 1, not
+    /// counting trial requests.
     pub fn admission(&self, now: Timestamp) -> f64 {
         match self {
             Self::Closed { ramp, .. } => ramp.map_or(1.0, |ramp| ramp.admission(now)),
@@ -310,7 +339,7 @@ impl Circuit {
         }
     }
 
-    /// Trips in a row, not yet forgotten.
+    /// Returns how many times in a row the breaker has recently opened.
     pub const fn trips(&self) -> u32 {
         match self {
             Self::Closed { trips, .. }
@@ -319,7 +348,8 @@ impl Circuit {
         }
     }
 
-    /// Leases that were granted and have not ended.
+    /// Returns the outstanding permissions (leases) for agents to send a trial request. The list is
+    /// empty unless the breaker is half-open.
     pub fn leases(&self) -> &[TrialLease] {
         match self {
             Self::HalfOpen { leases, .. } => leases,
@@ -327,8 +357,11 @@ impl Circuit {
         }
     }
 
-    /// When it changes next by time alone: the end of the ramp, of the open
-    /// period, or of the first lease.
+    /// Returns the next time at which this breaker state needs updating:
+    ///
+    /// - If closed, when traffic finishes ramping up.
+    /// - If open, when the open period ends.
+    /// - If half-open, when the first permission to send a trial request expires.
     pub fn changes_at(&self) -> Option<Timestamp> {
         match self {
             Self::Closed { ramp, .. } => ramp.map(|ramp| ramp.ends()),
@@ -337,8 +370,12 @@ impl Circuit {
         }
     }
 
-    /// When to try it early: it was opened for long because other regions could serve, and now
-    /// none can. Not where a limit counts several trials, which may still be out.
+    /// Returns when an open breaker should test for recovery early, because no other region can
+    /// serve the clients. The breaker may have been given a long open period while another region
+    /// was still available.
+    ///
+    /// Returns `None` if the policy allows a fixed number of concurrent trial requests greater than
+    /// one, because earlier trials may still be in flight.
     pub(crate) fn tried_at(&self, policy: &BreakerPolicy) -> Option<Timestamp> {
         match self {
             Self::Open { since, trips, .. }
@@ -351,7 +388,9 @@ impl Circuit {
         }
     }
 
-    /// When healthy time may be counted next.
+    /// Returns the next time to update `served`, which accumulates how long requests have succeeded
+    /// since the breaker closed. Returns `None` unless the breaker is closed after a recent
+    /// opening.
     fn counts_at(&self) -> Option<Timestamp> {
         match self {
             Self::Closed {

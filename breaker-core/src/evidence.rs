@@ -1,5 +1,8 @@
-//! Windowed quickest detection: Page's CUSUM written as a scan over every
-//! possible onset, so that it is a pure function of the window.
+//! Scores the evidence that a backend has begun to fail.
+//!
+//! The method is Page's CUSUM change detection, written as a scan over every possible onset (start
+//! time of the fault). The score is therefore a pure function of the window of outcomes, and every
+//! replica computes the same value.
 
 mod change;
 mod late;
@@ -18,15 +21,20 @@ use crate::{
 
 use late::Late;
 
-/// Score at which evidence convicts, in nats.
+/// The log-likelihood score, in nats, at which the evidence is strong enough to open a breaker.
 pub const CONVICT_SCORE: f64 = 16.0;
 
-/// Share of the score and volume that must remain without the worst witness. To ask for all of
-/// it would cost a fleet of 4 POPs two more failed requests a decision and gain nothing, since
-/// a lone accuser is a suspect already.
+/// The share of the normal thresholds that is needed to confirm a backend's fault. A fault is
+/// confirmed by checking the score and the request count again, without the agent or point of
+/// presence (POP) that has the most failures.
+///
+/// Requiring 100 % would make a fleet of 4 POPs fail two more requests before opening the breaker.
+/// It would add no safety, because failures seen by only one agent are excluded either way.
 const CONFIRM_SHARE: f64 = 2.0 / 3.0;
 
-/// Score that must remain without the worst witness.
+/// The evidence of failure, in nats, that must remain after excluding the agent or point of
+/// presence (POP) with the most failures. This confirms that a fault is not just one broken network
+/// path.
 pub const CONFIRM_SCORE: f64 = CONVICT_SCORE * CONFIRM_SHARE;
 
 /// Why a breaker opened.
@@ -38,90 +46,108 @@ pub enum TripReason {
     OverloadRate,
     /// The rate of slow calls reached its threshold.
     SlowCallRate,
-    /// A trial failed.
+    /// A trial request failed.
     TrialFailed,
-    /// An operator's override.
+    /// An operator forced the breaker open.
     Override,
 }
 
 impl TripReason {
-    /// The rules about rates, in the order in which they are evaluated.
+    /// The reasons that are based on a rate, in the order in which they are evaluated.
     pub const RATES: [Self; 3] = [Self::FailureRate, Self::OverloadRate, Self::SlowCallRate];
 }
 
-/// Strength of one rule's evidence in one window.
+/// The strength of the evidence that a backend is failing, judged by one rate: failures, overload
+/// responses or slow calls.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Score {
-    /// Log-likelihood ratio at the best onset, in nats; 0 without evidence.
+    /// The strength of the evidence that the backend has been failing from the time `onset`. This
+    /// is the log-likelihood ratio of "failing" against "healthy", in nats. 0 means no evidence.
     pub nats: f64,
-    /// The best onset.
+    /// The most likely time at which the fault began.
     pub onset: Timestamp,
-    /// Requests since then.
+    /// The number of requests after the estimated start of the fault.
     pub requests: u64,
-    /// Bad ones by the rule since then.
+    /// The number of failed or slow requests after the estimated start of the fault.
     pub bad: u64,
-    /// Score, rate and volume all reached their thresholds.
+    /// Whether the backend counts as failing, because the evidence score, the failure rate and the
+    /// number of requests have all reached their thresholds.
     pub failing: bool,
 }
 
 impl Score {
-    /// Failing scores are stronger than others; then more nats are.
+    /// Compares two scores by how strongly they indicate a fault. A score marked as `failing` beats
+    /// one that is not. If both are marked alike, the higher log-likelihood ratio wins.
     pub fn cmp_strength(&self, other: &Self) -> Ordering {
         let failing = self.failing.cmp(&other.failing);
         failing.then(self.nats.total_cmp(&other.nats))
     }
 }
 
-/// Score from which on evidence leans towards failing: about one failure and no
-/// success since the onset.
+/// The evidence score, in nats, at which a backend is first suspected of failing. One failed
+/// request with no success after it scores about this much.
 pub const LEAN_SCORE: f64 = 3.0;
 
-/// Requests needed to convict while the throttle meters. A backend that takes every other
-/// request refuses this many in a row by chance in 0.4 % of cases.
+/// The minimum number of requests needed for overload responses to open a breaker while the
+/// throttle is enabled. This keeps a merely overloaded backend from looking dead: one that accepts
+/// half of its requests has only a 0.4 % chance of rejecting this many in a row.
 pub(crate) const METERED_VOLUME: u64 = 8;
 
-/// An agent that has not reported for this long saw no traffic: with traffic, agents report at
-/// least once a second.
+/// An agent that has not reported for this long is assumed to have had no traffic. Agents with
+/// traffic report at least once per second.
 const SILENCE: Duration = Duration::from_secs(1);
 
-/// One rule over a rate, with the weights that policy and baseline give it.
+/// A rule that opens a breaker when the backend's failure, overload or slow-call rate is too high.
+/// Each request adds a weight to the evidence of a fault. The weights are derived from the breaker
+/// policy and the backend's normal rates.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Rule {
-    /// Its name.
+    /// Which rate this rule checks: failures, overload responses or slow calls.
     pub reason: TripReason,
-    /// Tolerated rate, p0.
+    /// The rate of failed or slow requests that is considered normal (p0).
     pub tolerated: f64,
-    /// Intolerable rate, p1, and the share of bad requests needed to convict.
+    /// The rate of failed or slow requests at which the breaker opens (p1).
     pub intolerable: f64,
-    /// Nats for each bad request, positive.
+    /// The amount, in nats, by which each failed or slow request raises the evidence that the
+    /// backend is failing.
     bad: f64,
-    /// Nats for each good one, negative.
+    /// The amount, in nats, that each successful request adds to the evidence that the backend is
+    /// failing. The amount is negative.
     good: f64,
-    /// Requests needed to convict.
+    /// The minimum number of requests needed to open the breaker.
     volume: u64,
-    /// Below `intolerable` the throttle meters: a run of bad requests does not convict while
-    /// others are still served.
+    /// Whether a backend that rejects only some requests is throttled instead of having its breaker
+    /// opened. If so, a series of rejections does not open the breaker as long as other requests
+    /// are being served.
     metered: bool,
-    /// All reports up to this time are in. Where the throttle meters, a run of bad requests
-    /// that began later does not convict: failures are reported at once and successes up to a
-    /// second later.
+    /// The time up to which all agents have reported their request outcomes. With the throttle
+    /// enabled, overload responses that began after this time cannot open the breaker yet. The
+    /// breaker waits because agents report successes up to a second later than failures, so the
+    /// backend may look worse than it is.
     known: Timestamp,
-    /// The same for one of [`HEARD_SHARE`](crate::vantage::HEARD_SHARE) agents.
+    /// The time up to which a sample of the agents has reported its request outcomes. The sample
+    /// contains at least one in [`HEARD_SHARE`](crate::vantage::HEARD_SHARE) agents. If there are
+    /// enough overload responses, the sample is sufficient to open the breaker before all agents
+    /// have reported.
     partly_known: Timestamp,
-    /// Everyday refusals long before the others do not count: see [`Late`]. A single POP has too few
-    /// requests to tell them from those of a backend that is nearly overloaded.
+    /// Whether to ignore isolated overload responses from long before the current fault when
+    /// deciding if the backend is down (see [`Late`]). This is set only when scoring the whole
+    /// fleet, because a single point of presence has too few requests to tell such noise from a
+    /// nearly overloaded backend.
     forgives: bool,
 }
 
 impl Rule {
-    /// `None` if the policy switched the rule off, or `reason` is not one of
-    /// [`TripReason::RATES`].
+    /// Creates the rule for `reason`. Returns `None` if the policy disables the rule, or if
+    /// `reason` is not one of [`TripReason::RATES`].
     pub fn new(reason: TripReason, policy: &BreakerPolicy, baseline: Baseline) -> Option<Self> {
         let intolerable = match reason {
             TripReason::FailureRate => policy.failure_rate_threshold,
             TripReason::OverloadRate => policy.overload_rate_threshold,
             TripReason::SlowCallRate => {
-                // Slow is better than nothing, unless a file says otherwise.
+                // Do not open the breaker for slowness if no other region can serve, because a slow
+                // backend is better than no backend. An explicitly configured `slow_call_duration`
+                // still applies.
                 let learned = policy.slow_call_factor > 0.0 && !policy.is_alone;
                 if policy.slow_call_duration.is_none() && !learned {
                     return None;
@@ -130,8 +156,8 @@ impl Rule {
             }
             TripReason::TrialFailed | TripReason::Override => return None,
         };
-        // A threshold of 100 % would give a success infinite weight, and one
-        // below p0 a negative weight to a failure.
+        // Clamp the rates. A threshold of 100 % would give a success infinite weight, and a
+        // threshold below the normal rate would give a failure negative weight.
         let p1 = intolerable.clamp(0.001, 0.99);
         let p0 = baseline.tolerated(reason).min(p1 / 2.0);
         let metered = reason == TripReason::OverloadRate && policy.overload_throttle;
@@ -154,8 +180,9 @@ impl Rule {
         })
     }
 
-    /// The rule for a view with all reports up to the first time, and a part of them up to the second;
-    /// agents silent for longer than [`SILENCE`] had no traffic.
+    /// Returns a copy of the rule that takes reporting delays into account. All agents have
+    /// reported up to the time `all`, and a sample of them up to the time `part`. Agents silent for
+    /// longer than [`SILENCE`] are assumed to have had no traffic.
     pub(crate) fn known_until(&self, [all, part]: [Timestamp; 2], now: Timestamp) -> Self {
         Self {
             known: all.max(now - SILENCE),
@@ -164,7 +191,8 @@ impl Rule {
         }
     }
 
-    /// The rule for the requests of a whole fleet.
+    /// Returns a copy of the rule that ignores isolated rejections from long before a fault began.
+    /// This is used when scoring the whole fleet's outcomes.
     pub(crate) fn forgiving(&self) -> Self {
         Self {
             forgives: true,
@@ -172,12 +200,13 @@ impl Rule {
         }
     }
 
-    /// Whether the throttle meters what this rule counts.
+    /// Returns whether this rule counts overload responses while throttling is enabled. A backend
+    /// that still serves some requests is then throttled instead of having its breaker opened.
     pub(crate) const fn is_metered(&self) -> bool {
         self.metered
     }
 
-    /// The rules in force, in the order in which they are evaluated.
+    /// Returns the rules that the policy enables, in the order in which they are evaluated.
     pub fn all(policy: &BreakerPolicy, baseline: Baseline) -> Vec<Self> {
         TripReason::RATES
             .into_iter()
@@ -185,7 +214,8 @@ impl Rule {
             .collect()
     }
 
-    /// Bad requests by this rule, never more than requests.
+    /// Returns the number of requests that this rule counts as failed or slow, capped at the total
+    /// number of requests.
     pub fn bad_of(&self, counts: Counts) -> u64 {
         let bad = match self.reason {
             TripReason::OverloadRate => counts.failures.saturating_add(counts.overloads),
@@ -195,7 +225,8 @@ impl Rule {
         bad.min(counts.requests)
     }
 
-    /// Outcomes as this rule counts them.
+    /// Returns the request counts from `seen` that this rule scores. For the slow-call rule, the
+    /// counts include requests that are still in flight and already overdue.
     pub(crate) fn of(&self, seen: Seen) -> Counts {
         match self.reason {
             TripReason::SlowCallRate => seen.as_slow(),
@@ -203,12 +234,13 @@ impl Rule {
         }
     }
 
-    /// Sum over `window` since `since`, as this rule counts.
+    /// Returns the total counts of the request outcomes that `window` recorded after the time
+    /// `since`. For the slow-call rule, the counts include overdue requests.
     pub(crate) fn total(&self, window: &Window, since: Timestamp) -> Counts {
         self.of(window.seen_since(since))
     }
 
-    /// The oldest slot that may have a bad outcome by this rule.
+    /// Returns the oldest time slot that may contain a request this rule counts as failed or slow.
     pub(crate) fn first_bad(&self, window: &Window) -> Option<u64> {
         window.oldest_slot(|seen| match self.reason {
             TripReason::OverloadRate => seen.counts.failures + seen.counts.overloads > 0,
@@ -217,29 +249,37 @@ impl Rule {
         })
     }
 
-    /// Log-likelihood ratio of `bad` of `requests`, in nats.
+    /// Returns the strength of the evidence that a backend is failing, given `bad` failed or slow
+    /// requests out of `requests`. The result is a log-likelihood ratio in nats.
     pub fn nats(&self, requests: u64, bad: u64) -> f64 {
         bad as f64 * self.bad + requests.saturating_sub(bad) as f64 * self.good
     }
 
-    /// Score from which on a POP votes failing: one failure without a success, also where an
-    /// unlearned baseline makes a failure weigh less than [`LEAN_SCORE`].
+    /// Returns the evidence score at which a point of presence (POP) votes that the backend is
+    /// failing. The result is [`LEAN_SCORE`], capped at the score of a single failure, so that one
+    /// failure with no success after it is always enough. The cap takes effect until the backend's
+    /// normal failure rate has been learned.
     pub fn lean(&self) -> f64 {
         self.bad.min(LEAN_SCORE)
     }
 
-    /// Scores the outcomes in `window` since `since`.
+    /// Returns the strength of the evidence that the backend is failing, based on the request
+    /// outcomes in `window` after the time `since`.
     pub fn score(&self, window: &Window, since: Timestamp) -> Score {
         let bar = (CONVICT_SCORE, self.volume);
         self.scan(window, None, since, bar)
     }
 
-    /// Scores the outcomes in `window` since `since`, without `part` of them.
+    /// Returns the evidence of a fault without the request outcomes of one agent or point of
+    /// presence (`part`). Only outcomes in `window` after the time `since` count. The result only
+    /// confirms a fault, so the thresholds are lower than for a full score.
     pub fn score_without(&self, window: &Window, part: &Window, since: Timestamp) -> Score {
         self.confirm(window, Some(part), since)
     }
 
-    /// Scores a `window` that lacks the worst witnesses.
+    /// Returns the evidence of a fault that is visible without the worst agents or points of
+    /// presence. The caller must already have removed their request outcomes from `window`. The
+    /// result only confirms a fault, so the thresholds are lower than for a full score.
     pub(crate) fn confirms(&self, window: &Window, since: Timestamp) -> Score {
         self.confirm(window, None, since)
     }
@@ -249,8 +289,9 @@ impl Rule {
         self.scan(window, without, since, bar)
     }
 
-    /// The scan over every onset: sums are integers, so that equal traffic gives
-    /// equal scores whatever the order it was added in.
+    /// Returns the strongest evidence of a fault, trying every time slot as the fault's start.
+    /// Request counts are summed as integers, so that the score does not depend on the order in
+    /// which outcomes were recorded.
     fn scan(
         &self,
         window: &Window,
@@ -269,7 +310,8 @@ impl Rule {
         let (mut requests, mut bad) = (0_u64, 0_u64);
         let mut late = Late::new(self.forgives);
         for (index, counts) in slots.clone() {
-            // An earlier onset only adds served requests.
+            // Stop looking further back in time, because there are no older failures. An earlier
+            // start of the fault would only add successful requests.
             if index < first_bad && requests >= bar.1 {
                 break;
             }
@@ -298,7 +340,9 @@ impl Rule {
         best
     }
 
-    /// The score of one onset.
+    /// Returns the evidence score under the assumption that the fault began in time slot `index`.
+    /// `bar` holds two thresholds for counting as failing: first the minimum score, then the
+    /// minimum number of requests.
     fn since_onset(&self, index: u64, (requests, bad): (u64, u64), bar: (f64, u64)) -> Score {
         let nats = self.nats(requests, bad);
         Score {
@@ -313,7 +357,8 @@ impl Rule {
     }
 }
 
-/// Scores `window` by one rule. Zero for a rule that is switched off.
+/// Returns how strongly the request outcomes in `window` indicate a fault under one rule, such as
+/// the failure rate. Returns a zero score if the policy disables the rule.
 pub fn score(
     window: &Window,
     rule: TripReason,
@@ -325,41 +370,47 @@ pub fn score(
         .unwrap_or_default()
 }
 
-/// Why a backend was, or was not, convicted.
+/// The evidence that explains why a backend is, or is not, considered to be failing.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Evidence {
-    /// The rule with the strongest evidence.
+    /// The rule (failure rate, overload rate or slow-call rate) that gives the strongest evidence
+    /// of a fault.
     pub rule: TripReason,
-    /// Score without the worst POP; with one active POP, without its worst agent. `failing` if
-    /// it confirms.
+    /// The evidence of a fault according to all points of presence (POPs) except the one with the
+    /// most failures. If only one POP has traffic, its agent with the most failures is excluded
+    /// instead. The score's `failing` flag shows whether the included outcomes confirm the fault.
     pub score: Score,
-    /// Score over all agents, suspects included.
+    /// The evidence of a fault from all agents together, including agents whose failures no other
+    /// agent confirms.
     pub overall: Score,
-    /// Tolerated rate, p0.
+    /// The rate of failed or slow requests that is considered normal (p0).
     pub tolerated: f64,
-    /// Intolerable rate, p1.
+    /// The rate of failed or slow requests at which the breaker opens (p1).
     pub intolerable: f64,
-    /// POPs with traffic in the window.
+    /// The number of points of presence (POPs) that recently sent requests to the backend.
     pub pops_active: u32,
-    /// POPs that vote failing.
+    /// The number of POPs that vote that the backend is failing.
     pub pops_failing: u32,
-    /// Votes needed for the fleet; 0 where an unbroken run of bad requests has convicted it.
+    /// The number of POPs that must see failures to open the breaker fleet-wide. 0 if the breaker
+    /// opened on a series of consecutive failures, which needs no quorum.
     pub pops_needed: u32,
-    /// Per POP, most suspicious first.
+    /// The evidence from each POP, strongest first.
     pub pops: Vec<PopEvidence>,
-    /// Lone failing agents.
+    /// The agents that see failures which no other agent confirms.
     pub suspects: Vec<Suspect>,
-    /// Share of known agents that report, 0 to 1.
+    /// The share of the known agents that are reporting request outcomes to the control plane, from
+    /// 0 to 1.
     pub coverage: f64,
-    /// The one URL, caller or endpoint that causes the failures.
+    /// The single URL, client or endpoint that causes the failures, if there is one.
     pub blamed: Option<Blamed>,
-    /// How requests failed over the last ten seconds.
+    /// The failures of the last ten seconds, by kind.
     pub failures: FailureCounts,
 }
 
 impl Evidence {
-    /// Nats that [`Evidence::score`] needs. Less where a witness was left out, because
-    /// [`Evidence::overall`] must convict as well.
+    /// Returns the threshold, in nats, that [`Evidence::score`] must reach to open the breaker. The
+    /// threshold is lower if that score excludes the worst agent or point of presence. Such a score
+    /// only confirms [`Evidence::overall`], which must reach the full threshold.
     pub fn score_needed(&self) -> f64 {
         match &self.pops[..] {
             [only] if only.left_out.is_none() => CONVICT_SCORE,
@@ -368,30 +419,34 @@ impl Evidence {
     }
 }
 
-/// One POP's share of the evidence.
+/// The evidence about a backend from one POP.
 #[derive(Debug, Clone, PartialEq)]
 pub struct PopEvidence {
-    /// The POP.
+    /// The POP that reported the evidence.
     pub pop: PopId,
-    /// After leaving out its worst agent, if it is not the only one.
+    /// The evidence of a fault at this point of presence (POP), excluding the agent with the most
+    /// failures. If only one agent has traffic, no agent is excluded.
     pub score: Score,
-    /// Agents with traffic.
+    /// The number of agents in the POP that have traffic.
     pub agents: u32,
-    /// It votes that the backend fails.
+    /// Whether the POP votes that the backend is failing.
     pub votes_failing: bool,
-    /// Convicted by itself.
+    /// Whether the evidence from this point of presence (POP) is strong enough to open a breaker
+    /// for this POP alone.
     pub failing: bool,
-    /// The agent that was left out.
+    /// The agent with the worst results, which is excluded from `score` so that one broken network
+    /// path cannot open the breaker.
     pub left_out: Option<AgentId>,
 }
 
-/// An agent whose evidence no other agent confirms.
+/// An agent that sees a backend fail although no other agent does, which suggests a problem with
+/// that agent's network path.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Suspect {
-    /// The agent.
+    /// The agent that sees the unconfirmed failures.
     pub agent: AgentId,
-    /// Its POP.
+    /// The POP that the agent belongs to.
     pub pop: PopId,
-    /// Its own evidence.
+    /// How strongly this agent's own request outcomes indicate that the backend is failing.
     pub score: Score,
 }

@@ -1,17 +1,17 @@
-//! Whether a region can serve, and how well a backend is: one definition for the control plane and
+//! Defines whether a region can serve and how healthy a backend is, for both the control plane and
 //! the agents.
 //!
-//! A backend is opened readily only while another region can serve. If two parts of the fleet
-//! answered that differently, one of them would refuse requests that have nowhere else to go.
+//! A breaker opens readily only while another region can serve. If two parts of the fleet disagreed
+//! about that, one of them would reject requests that have nowhere else to go.
 //!
-//! | question | answer |
+//! | question | see |
 //! |---|---|
 //! | Can a region serve? | [`Availability::of`], [`Availability::can_serve`] |
-//! | Can it take another one's callers, and has it room? | [`Standby::room`] |
-//! | How much may the plan send there? | [`Availability::for_plan`] |
-//! | Does what it serves show its capacity? | [`Availability::shows_capacity`] |
-//! | Does it need frequent looks? | [`Breaker::is_unrestricted`], [`Evidence::is_calm`] |
-//! | Are its failure rates the normal ones? | [`Breaker::is_at_rest`], [`Evidence::is_clean`] |
+//! | How much of another region's traffic can it take? | [`Standby::room`] |
+//! | How much may the failover plan send there? | [`Availability::for_plan`] |
+//! | Can its capacity be learned from its throughput? | [`Availability::shows_capacity`] |
+//! | Does it need frequent evaluation? | [`Breaker::is_unrestricted`], [`Evidence::is_calm`] |
+//! | Are its failure rates normal? | [`Breaker::is_at_rest`], [`Evidence::is_clean`] |
 
 use std::borrow::Cow;
 
@@ -24,10 +24,12 @@ use crate::{
     time::Timestamp,
 };
 
-/// Score from which on a backend is in trouble, in nats: half of what convicts.
+/// The score, in nats, at which a backend counts as showing signs of failure. This is half of the
+/// score that opens its breaker.
 pub(crate) const TROUBLE_SCORE: f64 = CONVICT_SCORE / 2.0;
 
-/// Everything that can keep one region of a service from serving.
+/// The conditions that determine whether one region of a service can serve requests, such as its
+/// breaker, drains and health checks.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Availability {
     admission: f64,
@@ -35,12 +37,14 @@ pub struct Availability {
     unhealthy: bool,
     failing: bool,
     full: bool,
-    /// A throttle or an override is in force.
+    /// Whether the region's traffic is restricted or forced by an overload throttle or an
+    /// operator's override. Its throughput then says nothing about its capacity.
     managed: bool,
 }
 
 impl Availability {
-    /// A region that admits this share of requests, 0 to 1, and of which nothing else is known.
+    /// Creates the availability of a region that admits the given share of requests, from 0 to 1,
+    /// and has no other known problem.
     pub const fn admitting(admission: f64) -> Self {
         Self {
             admission,
@@ -52,8 +56,8 @@ impl Availability {
         }
     }
 
-    /// A region as callers meet it. Failures that one URL or caller causes do not count, as
-    /// everybody else is served.
+    /// Returns a region's availability as clients experience it. Failures caused by a single URL or
+    /// client are ignored, because everyone else is served.
     pub fn of(
         breaker: &Breaker,
         evidence: Option<&Evidence>,
@@ -67,9 +71,13 @@ impl Availability {
         }
     }
 
-    /// A region as the plan counts it, which differs in two ways. The throttle is left out: its
-    /// share is relative to what the backend is sent, so a plan would follow itself. And the worst
-    /// witness is left out, so that one broken path moves nobody else's traffic.
+    /// Returns a region's availability for failover planning. This differs from the availability
+    /// that clients experience in two ways:
+    ///
+    /// * The throttle is ignored. It depends on how much traffic the plan sends, so using it would
+    ///   create a feedback loop.
+    /// * The outcomes of the agent or POP with the most failures are ignored, so that one broken
+    ///   network path does not move everyone's traffic.
     pub fn for_plan(
         breaker: &Breaker,
         evidence: Option<&Evidence>,
@@ -89,86 +97,94 @@ impl Availability {
         }
     }
 
-    /// Sets whether an operator has drained it: see [`Steering::is_drained`].
+    /// Sets whether an operator has drained the region, meaning that it should get no traffic (see
+    /// [`Steering::is_drained`]).
     #[must_use]
     pub const fn drained(self, drained: bool) -> Self {
         Self { drained, ..self }
     }
 
-    /// Sets whether health checks find every endpoint unhealthy, or an agent avoids it for
-    /// another reason of its own.
+    /// Marks the region as unhealthy, so that it does not count as able to serve. Pass true if
+    /// health checks find every endpoint unhealthy, or if the agent avoids the region for a reason
+    /// of its own.
     #[must_use]
     pub const fn unhealthy(self, unhealthy: bool) -> Self {
         Self { unhealthy, ..self }
     }
 
-    /// Sets whether an agent's own evidence shows trouble.
+    /// Sets whether an agent's own requests to the region show signs of failure. A failing region
+    /// does not count as able to serve.
     #[must_use]
     pub const fn failing(self, failing: bool) -> Self {
         Self { failing, ..self }
     }
 
-    /// Sets whether more callers would wait there, or fare no better than where they are: see
-    /// [`QueueState::can_replace`](crate::queue::QueueState::can_replace).
+    /// Sets whether the region is too busy or too slow to take failover traffic from another
+    /// region. [`QueueState::can_replace`](crate::queue::QueueState::can_replace) makes that
+    /// decision.
     #[must_use]
     pub const fn full(self, full: bool) -> Self {
         Self { full, ..self }
     }
 
-    /// The share of its capacity that may be used, 0 to 1.
+    /// Returns the share of the region's capacity that may be used, from 0 to 1.
     pub const fn admission(self) -> f64 {
         if self.drained { 0.0 } else { self.admission }
     }
 
-    /// Whether the evidence shows trouble.
+    /// Returns whether recent requests to the region show signs of failure. A failing region does
+    /// not count as able to serve.
     pub const fn is_failing(self) -> bool {
         self.failing
     }
 
-    /// Whether requests that go there are likely to be served.
+    /// Returns whether requests sent to the region are likely to be served.
     pub fn can_serve(self) -> bool {
         self.admission() > 0.0 && !self.unhealthy && !self.failing && !self.full
     }
 
-    /// Whether it serves all that it is sent, so that its rate says something about its capacity.
+    /// Returns whether the region serves everything it is sent, so that its capacity can be learned
+    /// from its throughput.
     pub fn shows_capacity(self) -> bool {
         self.can_serve() && self.admission >= 1.0 && !self.managed
     }
 }
 
-/// Whether a backend is alone: none of the `others`, its service's other regions, can serve.
+/// Returns whether a backend has no failover target, because none of the service's other regions
+/// (`others`) can serve.
 pub fn is_alone(others: impl IntoIterator<Item = Availability>) -> bool {
     !others.into_iter().any(Availability::can_serve)
 }
 
-/// The backend whose callers would move.
+/// The state of the backend from which traffic would fail over.
 #[derive(Debug, Clone, Copy, Default)]
 #[non_exhaustive]
 pub struct Leaving {
-    /// Its queue.
+    /// The state of the backend's queue.
     pub queue: QueueState,
-    /// Slowness is the reason.
+    /// Whether high latency is the reason for the failover.
     pub is_slow: bool,
-    /// They have moved already.
+    /// Whether this backend's traffic has already failed over to another region.
     pub has_moved: bool,
 }
 
-/// Another region of its service.
+/// Another region of the same service, considered as a failover target.
 #[derive(Debug, Clone, Copy)]
 #[non_exhaustive]
 pub struct Standby {
     availability: Availability,
     queue: QueueState,
-    /// It has a throttle.
+    /// Whether the region is being throttled.
     pub is_metered: bool,
-    /// Those callers may use it: their POPs list it, and no operator has yet to approve it.
+    /// Whether traffic may fail over to this region. The clients' points of presence must list the
+    /// region, and the failover must not be waiting for an operator's approval.
     pub is_allowed: bool,
-    /// Requests a second that it may get; infinite if that is not known.
+    /// The requests per second that the region may receive, or infinity if unknown.
     pub capacity: f64,
 }
 
 impl Standby {
-    /// One that is allowed, not metered, and of unknown capacity.
+    /// Creates a failover target that is allowed, is not throttled, and has unknown capacity.
     pub const fn new(availability: Availability, queue: QueueState) -> Self {
         Self {
             availability,
@@ -179,9 +195,12 @@ impl Standby {
         }
     }
 
-    /// Requests a second that it can serve in place of `from`; 0: it cannot.
+    /// Returns the requests per second that this region can take over from `from`, or 0 if it
+    /// cannot take any.
     pub fn room(&self, from: &Leaving) -> f64 {
-        // That is a reason to return soon, but none to stay in a region that fails.
+        // After a failover, check whether more clients give up in this region than in the original
+        // one. If so, the traffic should move back soon. Skip the check before a failover, so that
+        // it cannot keep traffic in a failing region.
         let is_worse = from.has_moved && self.queue.loses_callers_of(&from.queue);
         let is_full =
             self.is_metered || is_worse || !self.queue.can_replace(&from.queue, from.is_slow);
@@ -193,7 +212,9 @@ impl Standby {
 }
 
 impl BreakerPolicy {
-    /// This policy, or [`alone`](Self::alone) for a backend that [`is_alone`].
+    /// Returns the breaker policy that applies now. If no other region can serve (see
+    /// [`is_alone`]), returns the [`alone`](Self::alone) variant, under which the breaker opens
+    /// less readily. Otherwise returns this policy unchanged.
     pub fn in_force(&self, is_alone: bool) -> Cow<'_, Self> {
         match is_alone {
             true => Cow::Owned(self.alone()),
@@ -203,8 +224,10 @@ impl BreakerPolicy {
 }
 
 impl Steering {
-    /// Whether the plan in force sends callers who prefer or use one region to another. In failover mode `manual`
-    /// they may go nowhere else.
+    /// Returns whether the active failover plan lets traffic move from region `from` to region
+    /// `to`. This is so if some group of points of presence prefers or uses `from`, and the plan
+    /// also sends part of that group's traffic to `to`. In failover mode `manual`, no other moves
+    /// are allowed.
     pub fn has_approved(&self, from: &str, to: &str) -> bool {
         self.plan
             .iter()
@@ -221,7 +244,8 @@ impl Steering {
             })
     }
 
-    /// Whether a region is drained now. A drain ends on time, also before its end is committed.
+    /// Returns whether an operator's drain keeps traffic away from `region` at the time `now`. An
+    /// expired drain no longer applies, even if the control plane has not committed its expiry yet.
     pub fn is_drained(&self, region: &str, now: Timestamp) -> bool {
         let drain = self.drains.get(region);
         drain.is_some_and(|drain| now < drain.expires)
@@ -229,41 +253,48 @@ impl Steering {
 }
 
 impl Circuit {
-    /// CLOSED, without a ramp.
+    /// Returns whether the breaker is CLOSED and traffic is not still ramping up after a recovery.
     pub const fn is_steady(&self) -> bool {
         matches!(self, Self::Closed { ramp: None, .. })
     }
 }
 
 impl Breaker {
-    /// Every circuit is CLOSED, without a ramp.
+    /// Returns whether the breaker is CLOSED and not ramping up traffic, both fleet-wide and at
+    /// every point of presence.
     pub fn is_steady(&self) -> bool {
         self.circuits().all(|(_, circuit)| circuit.is_steady())
     }
 
-    /// Steady, and not metered.
+    /// Returns whether all requests are admitted: the breaker is CLOSED everywhere, traffic is not
+    /// ramping up, and there is no throttle.
     pub fn is_unrestricted(&self) -> bool {
         self.is_steady() && self.throttle.is_none()
     }
 
-    /// Unrestricted, and no POP still has a circuit from its last trip.
+    /// Returns whether the breaker admits all requests and no point of presence (POP) still has a
+    /// separate breaker state left from an earlier outage.
     pub fn is_at_rest(&self) -> bool {
         self.is_unrestricted() && self.pops.is_empty()
     }
 }
 
 impl Evidence {
-    /// All agents together see no trouble. Everyday failures are calm.
+    /// Returns whether the outcomes of all agents together show no signs of a fault. Occasional
+    /// failures do not count.
     pub fn is_calm(&self) -> bool {
         self.overall.nats < TROUBLE_SCORE
     }
 
-    /// The same without the worst POP, or the worst agent of the only POP.
+    /// Returns whether the backend shows no signs of a fault when the point of presence (POP) with
+    /// the most failures is ignored. If there is only one POP, the agent with the most failures is
+    /// ignored instead.
     pub fn is_calm_without_worst_witness(&self) -> bool {
         self.score.nats < TROUBLE_SCORE
     }
 
-    /// Stricter than calm: not even one recent failure points to an onset.
+    /// Returns whether the backend shows no sign of a fault at all. Unlike with `is_calm`, a single
+    /// recent failure can make this false.
     pub fn is_clean(&self) -> bool {
         self.overall.nats < LEAN_SCORE
     }

@@ -1,36 +1,47 @@
-//! Sheds heavy callers first.
+//! Sheds the requests of heavy clients (those that send a large share of the demand) first.
 //!
-//! [The shedding order](crate::shed) admits or refuses each caller as a whole. That misses its share by far if
-//! one caller sends much of the demand. So all other callers come first, and the requests of heavy ones follow
-//! one by one, such that a cut leaves each of them the same rate.
+//! [The shedding order](crate::shed) normally admits or rejects all of a client's requests
+//! together. That is too coarse for a heavy client: to shed 10 %, it might reject a client that
+//! sends 50 %. Heavy clients are therefore shed request by request, before any other client of the
+//! same priority. The largest is cut first, so that all heavy clients end up capped at the same
+//! rate.
 
 use crate::shed::{Priority, ShedKey};
 
-/// A caller with this share of its priority's demand is heavy.
+/// A client counts as heavy, and has its requests shed first, once it sends this share of the
+/// requests of one priority.
 const HEAVY: f64 = 0.05;
 
-/// Its count must exceed that share by so many standard deviations.
+/// A client counts as heavy only if its request count exceeds the threshold share (`HEAVY`) by this
+/// many standard deviations, to rule out chance.
 const BY_CHANCE: f64 = 3.0;
 
-/// Whether a caller with so many of `all` recent requests is heavy.
+/// Returns whether a client that sent `requests` out of `all` recent requests counts as heavy. A
+/// heavy client's requests are rejected first when load is shed.
 pub fn is_heavy(requests: f64, all: f64) -> bool {
     let least = HEAVY * all;
     requests >= least + BY_CHANCE * least.max(1.0).sqrt()
 }
 
-/// Upper bound of the share of the demand that a plan does not cover.
+/// The cap on the share of a service's demand that is treated as missing from the failover plan. A
+/// plan that underestimates demand admits too many requests. To compensate, more requests are
+/// rejected from the clients that send the most (see `with_unplanned`).
 const MOST_UNPLANNED: f64 = 0.9;
 
-/// The heavy callers of one origin.
+/// The clients that send a large share of the demand, and whose requests are therefore shed first.
+/// Covers one group of points of presence that have the same order of preferred regions.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct HeavyCallers {
-    /// By priority: the hash of each one's key, and its share of that priority's demand.
+    /// For each priority, the hash of each heavy client's key and its share of that priority's
+    /// demand.
     callers: [Vec<(u64, f64)>; 4],
     unplanned: f64,
 }
 
 impl HeavyCallers {
-    /// Shares are cut so that those of one priority add up to 1 at most.
+    /// Creates the set of heavy clients. Each entry holds a priority, the hash of a client's key,
+    /// and that client's share of the priority's requests. Shares are capped so that they add up to
+    /// at most 1 per priority.
     pub fn new(callers: impl IntoIterator<Item = (Priority, u64, f64)>) -> Self {
         let mut all = Self::default();
         for (priority, hash, share) in callers {
@@ -43,7 +54,9 @@ impl HeavyCallers {
         all
     }
 
-    /// The plan leaves out this share of the demand, so its cut admits too many. Heavy callers make up for that.
+    /// Sets the share of the demand that the failover plan does not account for. Such a plan admits
+    /// too many requests. To compensate, more requests are rejected from heavy clients, which are
+    /// those that send a large share of the demand.
     #[must_use]
     pub fn with_unplanned(self, share: f64) -> Self {
         let unplanned = if share > 0.0 {
@@ -54,8 +67,10 @@ impl HeavyCallers {
         Self { unplanned, ..self }
     }
 
-    /// A request's place within its priority, [0, 1). `usual` is its place without heavy callers; `next`
-    /// spreads the requests of a heavy one evenly over [0, 1).
+    /// Returns a request's position, in [0, 1), among the requests of its priority. Higher
+    /// positions are rejected first when load is shed, and heavy clients' requests are given the
+    /// highest. `usual` is the position that the request would have without heavy clients. `next`
+    /// returns values that spread a heavy client's requests evenly over [0, 1).
     pub fn place(
         &self,
         (priority, key): (Priority, Option<ShedKey>),
@@ -83,7 +98,8 @@ impl HeavyCallers {
 mod tests {
     use super::*;
 
-    /// Of 1,000 requests of each of two heavy callers and of the light ones, those below a cut.
+    /// Returns how many of 1,000 requests are admitted at the share `cut`, for each of two heavy
+    /// clients and for the light clients.
     fn admitted(cut: f64) -> [usize; 3] {
         let keys = [b"a", b"b", b"c"].map(|name| ShedKey::of(name));
         let shares = [(keys[0].bits(), 0.6), (keys[1].bits(), 0.2)];
@@ -105,7 +121,8 @@ mod tests {
 
     #[test]
     fn a_heavy_caller_makes_up_for_demand_that_the_plan_leaves_out() {
-        // 50 fit; 100 are wanted, 70 by one caller; the plan knows of 62.5 and admits 80 %.
+        // The capacity is 50 and the demand is 100, of which one client sends 70. The plan assumes
+        // a demand of 62.5, so it admits 80 %.
         let key = ShedKey::of(b"a");
         let heavy = HeavyCallers::new([(Priority::Normal, key.bits(), 0.7)]).with_unplanned(0.375);
         let evenly = (0..70).map(|n| (f64::from(n) + 0.5) / 70.0);

@@ -1,26 +1,27 @@
-//! Latencies in a log-linear histogram: 32 sub-buckets per octave of
-//! microseconds, so that an error is at most 1.6 %, merged by adding counts.
+//! Bucket arithmetic for a log-linear latency histogram. Each power of two of microseconds has 32
+//! buckets, which keeps the error within 1.6 %. Histograms are merged by adding their counts.
 
-/// Sub-buckets of one octave.
+/// The number of histogram buckets into which each doubling of latency is divided.
 const PER_OCTAVE: u64 = 32;
 
-/// Buckets needed for 1 µs to 2³⁶ µs (19 hours).
+/// The number of buckets in the latency histogram, enough to cover 1 µs to 2³⁶ µs (19 hours).
 pub const BUCKETS: usize = 32 * 32;
 
-/// Bucket of a latency in microseconds. The first two octaves of buckets are
-/// exact; what is longer than the last bucket counts in it.
+/// Returns the index of the histogram bucket for a latency in microseconds. Each of the first 64
+/// buckets holds exactly one value. Latencies beyond the histogram's range fall into the last
+/// bucket.
 pub const fn bucket(micros: u64) -> usize {
     if micros < PER_OCTAVE {
         return micros as usize;
     }
-    // The position of the highest bit is the octave, the five bits below it the
-    // sub-bucket.
+    // The highest set bit selects the power-of-two range of latencies, and the five bits below it
+    // select one of that range's 32 histogram buckets.
     let shift = micros.ilog2() - PER_OCTAVE.ilog2();
     let index = (shift as u64 * PER_OCTAVE + (micros >> shift)) as usize;
     if index < BUCKETS { index } else { BUCKETS - 1 }
 }
 
-/// Middle of a bucket, in microseconds.
+/// Returns the latency at the middle of a histogram bucket's range, in microseconds.
 pub const fn middle(bucket: usize) -> u64 {
     let bucket = if bucket < BUCKETS {
         bucket as u64
@@ -35,9 +36,8 @@ pub const fn middle(bucket: usize) -> u64 {
     first + (1 << shift) / 2
 }
 
-/// Latency below which the share `q` (0 to 1) of the counts lies, in
-/// microseconds; `counts` are (bucket, count) in rising order of buckets. `None`
-/// without counts.
+/// Returns the `q` quantile (0 to 1) of the latencies in microseconds, or `None` if there are no
+/// samples. `counts` yields (bucket, count) pairs in ascending bucket order.
 pub fn quantile(counts: impl Iterator<Item = (usize, u64)> + Clone, q: f64) -> Option<u64> {
     let total: u64 = counts.clone().map(|(_, n)| n).fold(0, u64::saturating_add);
     let rank = ((total as f64 * q.clamp(0.0, 1.0)).ceil() as u64).max(1);

@@ -1,8 +1,10 @@
-//! An agent's own breaker: the fleet's [controller](crate::controller) with this agent's outcomes only.
-//! It acts where the fleet cannot: without a control plane, or when only this agent's path is broken.
+//! An agent's local breaker, which runs the fleet's [controller](crate::controller) on this agent's
+//! outcomes only. It acts where the fleet cannot: without a control plane, or when only this
+//! agent's network path is broken.
 //!
-//! It observes neither load nor demand, so it meters nothing and only trials close it. An agent without
-//! a control plane limits its queues by a [`Limiter`](crate::queue::Limiter) beside it.
+//! The local breaker observes neither load nor demand, so it never throttles and only trial
+//! requests close it. An agent without a control plane limits overload separately, with its own
+//! copy of the [limit algorithm](crate::backpressure).
 
 use std::{sync::Arc, time::Duration};
 
@@ -20,41 +22,49 @@ use crate::{
     window::{Seen, Window, reach},
 };
 
-/// Calls must be slow for this long before other regions are tried first. The fleet has more
-/// evidence and decides sooner.
+/// How long a backend's responses must stay slow before an agent prefers other regions on its own.
+/// The control plane has more evidence and normally decides sooner.
 const SLOW_FOR: Duration = Duration::from_secs(4);
 
-/// Requests that open the only region that can serve, while the fleet keeps it closed.
+/// The minimum number of requests needed to open an agent's local breaker while the control plane
+/// should decide first. This applies when no other region can serve and the control plane is
+/// reachable. The value is higher than normal because the control plane has more evidence.
 const VOLUME_BESIDE_FLEET: u32 = 16;
 
-/// What an agent knows beside its outcomes.
+/// The context that an agent supplies to its local breaker, in addition to request outcomes.
 #[derive(Debug, Clone, Copy)]
 #[non_exhaustive]
 pub struct Situation<'a> {
-    /// The agent.
+    /// The agent that runs the local breaker.
     pub agent: &'a AgentId,
-    /// Its POP.
+    /// The POP that the agent belongs to.
     pub pop: &'a PopId,
-    /// Makes an id that no other lease has.
+    /// A function that returns a unique ID for a new lease, which is a permission to send one trial
+    /// request.
     pub lease_id: fn() -> String,
-    /// Uniform in [0, 1): spreads open periods.
+    /// A uniform random number in [0, 1), used to vary how long the breaker stays open.
     pub jitter: f64,
-    /// The backend's own Retry-After.
+    /// The `Retry-After` delay that the backend itself sent, if any.
     pub retry_after: Option<Duration>,
-    /// The fleet's decisions are fresh, so its throttle handles overload.
+    /// Whether the control plane's decisions are up to date, so that the fleet's throttle handles
+    /// overload.
     pub metered: bool,
-    /// No other region of the service can serve: see [`is_alone`](crate::health::is_alone).
+    /// Whether this backend is the service's only region that can serve, so that failover is
+    /// impossible (see [`is_alone`](crate::health::is_alone)).
     pub alone: bool,
-    /// URLs and callers whose requests fail.
+    /// The URLs and clients whose requests are failing. The breaker stays closed if a single one of
+    /// them causes the failures.
     pub accused: &'a [Accused],
-    /// Which settings the file has.
+    /// Which breaker settings the fleet file sets explicitly. Those settings are never adjusted
+    /// automatically.
     pub tuning: Tuning,
-    /// The backend's queue, by this agent's requests.
+    /// The state of the backend's queue, as measured from this agent's requests.
     pub queue: QueueState,
 }
 
 impl<'a> Situation<'a> {
-    /// An agent without a control plane, and with another region to go to.
+    /// Creates the context for an agent that has no control plane but can fail over to another
+    /// region.
     pub fn new(agent: &'a AgentId, pop: &'a PopId, lease_id: fn() -> String, jitter: f64) -> Self {
         Self {
             agent,
@@ -71,7 +81,8 @@ impl<'a> Situation<'a> {
     }
 }
 
-/// The agent sends its trials itself, whenever a request comes.
+/// Lets an agent's local breaker assign trial requests, which test whether the backend has
+/// recovered. The only candidate is the agent itself, which uses its next request as the trial.
 impl Surroundings for Situation<'_> {
     fn trial_candidates(&self, _now: Timestamp) -> Vec<TrialCandidate> {
         vec![TrialCandidate {
@@ -87,27 +98,32 @@ impl Surroundings for Situation<'_> {
     }
 }
 
-/// The local breaker of one backend.
+/// The breaker that one agent runs by itself for one backend, based only on that agent's own
+/// request outcomes.
 #[derive(Debug, Clone)]
 pub struct LocalBreaker {
     breaker: Breaker,
     controller: Controller,
     window: Window,
     configured: Arc<BreakerPolicy>,
-    /// The policy in force; a different one while no other region can serve.
+    /// The active policy, which differs from the configured one while no other region can serve.
     policy: Arc<BreakerPolicy>,
-    /// No other region could serve at the last evaluation.
+    /// Whether this backend was the service's only region able to serve when the breaker was last
+    /// evaluated.
     was_alone: bool,
-    /// It opened while the control plane was away, which is back and has the backend closed.
+    /// Whether this breaker is probably open for an outdated reason. It opened while the control
+    /// plane was unreachable, and the control plane now reports the backend as healthy.
     outdated: bool,
-    /// When to evaluate again without traffic.
+    /// The time at which the local breaker must next be evaluated, unless new traffic causes an
+    /// earlier evaluation.
     wake_at: Option<Timestamp>,
-    /// Something has changed since the last evaluation.
+    /// Whether the breaker needs to be evaluated again, because new outcomes or settings have
+    /// arrived after the last evaluation.
     dirty: bool,
 }
 
 impl LocalBreaker {
-    /// A closed breaker without evidence.
+    /// Creates a closed breaker with no recorded outcomes.
     pub fn new(policy: Arc<BreakerPolicy>, now: Timestamp) -> Self {
         Self {
             breaker: Breaker::new(0, now),
@@ -122,34 +138,37 @@ impl LocalBreaker {
         }
     }
 
-    /// The state.
+    /// Returns the local breaker's state: closed, open or half-open.
     pub const fn circuit(&self) -> &Circuit {
         &self.breaker.fleet
     }
 
-    /// The lease for the next trial. Those before it are of trials that take long.
+    /// Returns the permission (lease) to send the next trial request, if there is one. Any older
+    /// leases belong to trials that are still in flight.
     pub fn lease(&self) -> Option<&TrialLease> {
         self.circuit().leases().last()
     }
 
-    /// Whether a lease is still out.
+    /// Returns whether the local breaker still has an outstanding lease with the ID `lease`. A
+    /// lease is a permission to send one trial request.
     pub fn holds(&self, lease: &str) -> bool {
         self.circuit().leases().iter().any(|held| held.id == lease)
     }
 
-    /// Nothing is due.
+    /// Returns whether the breaker needs no evaluation, because it has no new outcomes, no
+    /// deadlines and no outstanding trial requests.
     pub fn is_quiet(&self) -> bool {
         !self.dirty && self.wake_at.is_none() && self.lease().is_none()
     }
 
-    /// Applies another policy from now on.
+    /// Replaces the breaker's policy.
     pub fn set_policy(&mut self, policy: Arc<BreakerPolicy>) {
         self.configured = policy.clone();
         self.policy = policy;
         self.dirty = true;
     }
 
-    /// Adds outcomes.
+    /// Records request outcomes observed at `now`.
     pub fn record(&mut self, now: Timestamp, seen: Seen) {
         if seen != Seen::default() {
             self.window.add(now, seen);
@@ -157,7 +176,8 @@ impl LocalBreaker {
         }
     }
 
-    /// Closes it and drops its evidence, as the fleet decides.
+    /// Closes the agent's local breaker and discards its recorded request outcomes. Call this when
+    /// the control plane's decision takes precedence.
     pub fn reset(&mut self, now: Timestamp) {
         let untouched = self.window.is_empty() && self.breaker.version.revision == 0;
         if !untouched {
@@ -165,23 +185,27 @@ impl LocalBreaker {
         }
     }
 
-    /// The control plane is back. The cause of its absence may also have caused failures here,
-    /// so the backend is tried soon and ramped quickly.
+    /// Records that the control plane is reachable again. The network problem that made it
+    /// unreachable may also have caused this backend's failures. An open local breaker therefore
+    /// sends a trial request soon, and restores traffic quickly.
     pub fn rejoined(&mut self) {
         self.outdated = self.circuit().state() != StateName::Closed;
         self.dirty |= self.outdated;
     }
 
-    /// A drain has left no other region that can serve. If it refuses requests because one could, it
-    /// closes and judges anew: a backend that serves a part would fail its trials for minutes.
+    /// Resets the local breaker when an operator drains the other regions and leaves this backend
+    /// as the only one that can serve. The breaker opened under the stricter rules that apply while
+    /// clients have an alternative. If the breaker stayed open, a partly working backend could keep
+    /// failing trial requests, and all clients would be rejected for minutes.
     pub fn left_alone_by_drain(&mut self, now: Timestamp) {
         if !self.was_alone && !self.circuit().is_steady() {
             self.reset(now);
         }
     }
 
-    /// Takes over the fleet's OPEN or HALF_OPEN circuit after losing the control plane, and
-    /// continues it locally.
+    /// Opens the local breaker if the fleet-wide breaker was OPEN or HALF_OPEN when the agent lost
+    /// contact with the control plane. The local breaker then continues to handle the backend's
+    /// outage by itself.
     pub fn take_over(&mut self, fleet: &Circuit, now: Timestamp) {
         self.reset(now);
         let (until, trips) = match fleet {
@@ -198,7 +222,8 @@ impl LocalBreaker {
         self.dirty = true;
     }
 
-    /// Evaluates evidence, deadlines and the `trial` that has ended. Returns what happened.
+    /// Updates the local breaker's state, and returns the resulting events. The update considers
+    /// the recorded request outcomes, any deadlines, and the result of a finished `trial` request.
     pub fn evaluate(
         &mut self,
         situation: &Situation<'_>,
@@ -219,10 +244,12 @@ impl LocalBreaker {
         observed.retry_after = [situation.retry_after, None];
         observed.queue = Some(situation.queue);
         let judged_by = BreakerPolicy {
-            // Without the fleet there is no throttle.
+            // Disable the overload throttle while the control plane is unreachable, because only
+            // the control plane can throttle.
             overload_throttle: self.policy.overload_throttle && situation.metered,
-            // Learned slowness only makes other regions preferred (see `is_slow`), as the agent
-            // itself may be slow.
+            // Do not open a local breaker just because responses are slower than normal, because
+            // the agent itself may be what is slow. Such slowness only makes the agent prefer other
+            // regions (see `is_slow`).
             slow_call_factor: 0.0,
             min_request_volume: self.volume(situation),
             failure_rate_threshold: self.threshold(situation),
@@ -242,14 +269,17 @@ impl LocalBreaker {
         happenings
     }
 
-    /// The age of its oldest evidence.
+    /// Returns how far back in time request outcomes still count towards opening the local breaker.
     pub fn reach(&self, now: Timestamp) -> Duration {
         reach([&self.window].into_iter(), self.policy.window, now)
     }
 
-    /// Whether calls have been much slower than usual for a while.
+    /// Returns whether the backend's responses have been much slower than normal for several
+    /// seconds, so that the agent should prefer other regions.
     pub fn is_slow(&self, now: Timestamp) -> bool {
-        // An avoided region gets no requests that would age its window.
+        // Judge slowness only by recent requests, within the policy's `window` duration. Agents
+        // stop sending requests to a slow region, so its old slow responses would otherwise count
+        // forever.
         let since = self
             .breaker
             .evidence_since()
@@ -265,7 +295,8 @@ impl LocalBreaker {
         score.is_some_and(|score| score.failing && now.since(score.onset) >= SLOW_FOR)
     }
 
-    /// Whether so many requests have failed lately that it should get no other region's callers.
+    /// Returns whether so many requests have failed recently that the backend should not receive
+    /// failover traffic.
     pub fn is_failing(&self, now: Timestamp) -> bool {
         let policy = &self.configured;
         let since = self.breaker.evidence_since().max(now - policy.window);
@@ -273,8 +304,10 @@ impl LocalBreaker {
         rule.is_some_and(|rule| rule.score(&self.window, since).nats >= TROUBLE_SCORE)
     }
 
-    /// Requests that open it. While that would refuse callers, the fleet decides first: it has more
-    /// evidence, and one of many agents has a run of failures by chance.
+    /// Returns the minimum number of requests needed to open the local breaker. The number is
+    /// raised when no other region can serve and the control plane is reachable, so that the
+    /// control plane decides first. The control plane has more evidence, whereas a single agent can
+    /// see consecutive failures by chance.
     fn volume(&self, situation: &Situation<'_>) -> u32 {
         let volume = self.policy.min_request_volume;
         match situation.alone && situation.metered && !situation.tuning.fixed_volume {
@@ -283,8 +316,9 @@ impl LocalBreaker {
         }
     }
 
-    /// The share of failures that opens it. While the fleet decides about the only region that can serve,
-    /// all requests must fail, unless the file sets a share.
+    /// Returns the failure rate at which the local breaker opens. The default threshold is raised
+    /// to 100 % when no other region can serve and the control plane is reachable. A threshold set
+    /// in the fleet file is never changed.
     fn threshold(&self, situation: &Situation<'_>) -> f64 {
         let threshold = self.policy.failure_rate_threshold;
         let is_default = threshold > self.configured.failure_rate_threshold;
@@ -306,7 +340,8 @@ impl LocalBreaker {
         }
     }
 
-    /// The evidence as a fleet of one agent.
+    /// Presents this agent's request outcomes as those of a fleet with one agent. This lets the
+    /// local breaker reuse the fleet-wide breaker logic.
     fn view(&self, situation: &Situation<'_>) -> FleetView {
         let (baseline, since) = (Baseline::default(), self.breaker.evidence_since());
         let mine = std::iter::once((situation.agent, &self.window));

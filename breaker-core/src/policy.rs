@@ -1,26 +1,27 @@
-//! The settings of one backend's breaker. `fleet-config` validates them; nothing checks them
-//! again.
+//! The settings of one backend's breaker. `fleet-config` validates them, and this crate does not
+//! check them again.
 
 use std::time::Duration;
 
-/// How decisions are applied.
+/// The mode that determines whether a breaker's decisions are enforced.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub enum Mode {
-    /// Decide and act.
+    /// Decisions are made and enforced.
     #[default]
     Enforce,
-    /// Decide, record and count, but let everything through.
+    /// The breaker's decisions are made, recorded and counted, but not enforced: all requests are
+    /// let through.
     Shadow,
-    /// An operator holds it open.
+    /// An operator has forced the breaker open.
     ForcedOpen,
-    /// An operator holds it closed.
+    /// An operator has forced the breaker closed.
     ForcedClosed,
-    /// Neither decide nor act.
+    /// The breaker makes no decisions and lets all requests through.
     Disabled,
 }
 
 impl Mode {
-    /// As operators read and type it.
+    /// Returns the mode's name as operators read and type it.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Enforce => "ENFORCE",
@@ -32,82 +33,101 @@ impl Mode {
     }
 }
 
-/// Settings of one backend's breaker. Ranges are those `fleet-config` enforces.
+/// The settings of one backend's breaker. `fleet-config` enforces the documented ranges.
 #[derive(Debug, Clone, PartialEq)]
 pub struct BreakerPolicy {
-    /// From configuration: `Enforce`, `Shadow` or `Disabled`.
+    /// The configured mode: `Enforce`, `Shadow` or `Disabled`.
     pub mode: Mode,
-    /// Intolerable share of failures, (0, 1].
+    /// The failure rate at which the breaker opens, in (0, 1].
     pub failure_rate_threshold: f64,
-    /// Intolerable share of failures and overloads together, (0, 1].
+    /// The combined rate of failures and overload responses at which the breaker opens, in (0, 1].
     pub overload_rate_threshold: f64,
-    /// Meter overload below that threshold: the throttle lets through as much as the backend
-    /// serves.
+    /// Whether to throttle traffic to the rate that an overloaded backend can serve, while the
+    /// overload is still below `overload_rate_threshold`.
     pub overload_throttle: bool,
-    /// Intolerable share of slow calls, (0, 1].
+    /// The rate of slow calls at which the breaker opens, in (0, 1].
     pub slow_call_rate_threshold: f64,
-    /// Calls that take longer are slow; `None`: [`Self::slow_call_factor`] decides.
+    /// The latency above which a call is slow. If `None`, [`Self::slow_call_factor`] applies
+    /// instead.
     pub slow_call_duration: Option<Duration>,
-    /// A call is slow if it takes this many times its usual latency, above 1; 0: off.
+    /// A call counts as slow if it takes longer than the backend's baseline latency times this
+    /// factor. Must be greater than 1, or 0 to disable the check.
     pub slow_call_factor: f64,
-    /// Requests since the onset needed to convict, 1 and up.
+    /// The minimum number of requests needed to open the breaker, counted from the start of the
+    /// fault. At least 1.
     pub min_request_volume: u32,
-    /// How far back evidence counts, 1 s to 60 s.
+    /// How long a request's outcome counts towards the decision to open the breaker, from 1 s to 60
+    /// s.
     pub window: Duration,
-    /// Length of the first open period, 100 ms and up.
+    /// How long the breaker stays open after its first trip, before trial requests are sent. At
+    /// least 100 ms.
     pub open_duration: Duration,
-    /// Longest open period, after doublings.
+    /// The longest time that the breaker stays open before trial requests are sent. The open period
+    /// doubles with each consecutive trip, up to this bound.
     pub max_open_duration: Duration,
-    /// Outstanding trial leases in the whole fleet, 1 and up.
+    /// The maximum number of concurrent trial requests in the whole fleet. At least 1.
     pub half_open_max_trials: u32,
-    /// Successful trials that close, 1 and up.
+    /// The number of successful trial requests needed to close the breaker. At least 1.
     pub half_open_successes: u32,
-    /// Time from closing to full admission; zero for at once.
+    /// The time over which traffic ramps up after the breaker closes. Zero restores all traffic
+    /// immediately.
     pub ramp_duration: Duration,
-    /// Share of the POPs with traffic that must vote failing, (0, 1].
+    /// The share of the POPs with traffic that must see failures to open the breaker fleet-wide, in
+    /// (0, 1].
     pub quorum: f64,
-    /// Share of the known agents that must be reporting, [0, 1].
+    /// The share of the known agents that must be reporting for a fleet-wide decision, from 0 to 1.
     pub min_coverage: f64,
-    /// Lifetime of a trial lease: the route's total timeout + 1 s.
+    /// How long an agent's permission to send a trial request stays valid. The value is the route's
+    /// total timeout plus 1 s.
     pub trial_timeout: Duration,
-    /// Settings that replace these while no other region can serve: see [`Self::alone`].
+    /// The more lenient settings that apply while no other region can serve the backend's requests.
+    /// [`Self::alone`] returns the policy with these settings applied.
     pub when_alone: Alone,
-    /// No other region can serve.
+    /// Whether this is the variant of the policy that applies while no other region can serve.
     pub is_alone: bool,
 }
 
-/// Settings of a breaker beside its [`BreakerPolicy`], and which of the policy's values the file
-/// sets: those are obeyed as written, the others are ours to adapt.
+/// Additional breaker settings beyond the [`BreakerPolicy`]. The flags record which values the
+/// fleet file sets explicitly. Explicit values apply as written, while defaults may be adapted to
+/// the situation.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Tuning {
-    /// Requests that would wait longer for an answer are refused, 1 ms to 1 h; `None`: learned
-    /// from callers.
+    /// The latency that the backend should not exceed, from 1 ms to 1 h. Excess requests are
+    /// rejected to meet this target. If `None`, the target is learned from how long clients wait
+    /// before giving up.
     pub latency_target: Option<Duration>,
-    /// The file sets `open_duration` or `max_open_duration`.
+    /// Whether the fleet file sets `open_duration` or `max_open_duration` explicitly. Explicit
+    /// values are never adjusted automatically.
     pub fixed_open_duration: bool,
-    /// The file sets `half_open_max_trials`.
+    /// Whether the fleet file sets `half_open_max_trials` explicitly. An explicit value is never
+    /// adjusted automatically.
     pub fixed_trials: bool,
-    /// The file sets `half_open_successes`.
+    /// Whether the fleet file sets `half_open_successes` explicitly. An explicit value is never
+    /// adjusted automatically.
     pub fixed_successes: bool,
-    /// The file sets `min_request_volume`.
+    /// Whether the fleet file sets `min_request_volume` explicitly. An explicit value is never
+    /// adjusted automatically.
     pub fixed_volume: bool,
 }
 
-/// Settings for a backend that no other region can replace. Refusing its callers then helps
-/// nobody, unless it is overloaded. Only defaults differ: a setting in the file applies in both
-/// cases.
+/// The breaker settings that apply while no other region can serve. They are more lenient, because
+/// rejecting requests then helps only if the backend is overloaded. They replace only default
+/// values: a value set in the fleet file applies whether or not another region can serve.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Alone {
-    /// As [`BreakerPolicy::failure_rate_threshold`], but high: only a backend that is down
-    /// opens.
+    /// Replaces [`BreakerPolicy::failure_rate_threshold`] while no other region can serve. The
+    /// default is high, so that the breaker opens only if the backend is down.
     pub failure_rate_threshold: f64,
-    /// As [`BreakerPolicy::open_duration`], but short: callers wait for its recovery. A younger
-    /// outage is tried [sooner still](BreakerPolicy::during_outage).
+    /// Replaces [`BreakerPolicy::open_duration`] while no other region can serve. The default is
+    /// short, because clients are waiting for the backend to recover. Early in an outage, trial
+    /// requests are sent [even sooner](BreakerPolicy::during_outage).
     pub open_duration: Duration,
-    /// As [`BreakerPolicy::max_open_duration`].
+    /// The longest time that the breaker stays open while no other region can serve. Replaces
+    /// [`BreakerPolicy::max_open_duration`].
     pub max_open_duration: Duration,
-    /// As [`BreakerPolicy::ramp_duration`].
+    /// The time over which traffic ramps up after the breaker closes, while no other region can
+    /// serve. Replaces [`BreakerPolicy::ramp_duration`].
     pub ramp_duration: Duration,
 }
 
@@ -123,21 +143,22 @@ impl Default for Alone {
 }
 
 impl BreakerPolicy {
-    /// As [`half_open_max_trials`](Self::half_open_max_trials): a trial that takes long holds up no
-    /// other.
+    /// The value of [`half_open_max_trials`](Self::half_open_max_trials) that allows any number of
+    /// concurrent trials, so that a slow trial does not block the next one.
     pub const SIDE_BY_SIDE: u32 = u32::MAX;
 
-    /// Whether a trial may start while others are out, whatever their number.
+    /// Returns whether any number of trial requests may be in flight at once.
     pub const fn tries_side_by_side(&self) -> bool {
         self.half_open_max_trials == Self::SIDE_BY_SIDE
     }
 
-    /// Whether the failure rate's threshold is the same without another region, as when a file sets it.
+    /// Returns whether the failure rate threshold stays the same when no other region can serve.
+    /// This is the case if the fleet file sets the threshold explicitly.
     pub fn has_fixed_failure_rate(&self) -> bool {
         self.failure_rate_threshold == self.when_alone.failure_rate_threshold
     }
 
-    /// The policy while no other region can serve.
+    /// Returns the variant of this policy that applies while no other region can serve.
     #[must_use]
     pub fn alone(&self) -> Self {
         let Alone {
@@ -158,7 +179,7 @@ impl BreakerPolicy {
 }
 
 impl Default for BreakerPolicy {
-    /// The documented defaults; where they come from is in docs/decisions.md.
+    /// Returns the default settings, which docs/concepts/circuit-breaking.md explains.
     fn default() -> Self {
         Self {
             mode: Mode::Enforce,

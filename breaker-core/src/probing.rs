@@ -1,10 +1,10 @@
-//! Active health checks: which agent probes which endpoint, when one prober finds an endpoint
-//! unhealthy, and how the findings of several are merged.
+//! Active health checks: which agents check which endpoints, when an agent considers an endpoint
+//! unhealthy, and how the agents' results are merged.
 //!
-//! A few agents of each POP probe an endpoint: with hundreds of agents, probes by all would be
-//! most of its traffic. Rendezvous hashing (Thaler, Ravishankar, 1998) picks them. Every
-//! replica of the control plane gets the same result from the same list of agents, and an agent
-//! that comes or goes moves only its own endpoints.
+//! Only a few agents in each POP (the probers) check an endpoint, because checks from hundreds of
+//! agents would make up most of its traffic. Rendezvous hashing (Thaler, Ravishankar, 1998) selects
+//! them. Every control-plane replica gets the same assignment from the same list of agents, and an
+//! agent that joins or leaves affects only its own endpoints.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,19 +13,20 @@ use crate::{
     shed::{finish, fnv1a},
 };
 
-/// One endpoint of one backend, and the number of agents that probe it in each POP.
+/// An endpoint to health-check, and the number of agents that check it in each POP.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Probed {
-    /// The backend.
+    /// The backend that the endpoint belongs to.
     pub backend: BackendName,
-    /// As in the fleet file.
+    /// The endpoint's address, as written in the fleet file.
     pub endpoint: String,
-    /// Probers of each POP, 1 and up.
+    /// The number of agents in each POP that check the endpoint. At least 1.
     pub probers: u32,
 }
 
-/// Assigns probers to every endpoint: in each POP the `probers` agents with the highest random
-/// weight, or all if there are fewer. The result has every agent, also those without endpoints.
+/// Assigns the health checks of every endpoint to agents. In each point of presence, rendezvous
+/// hashing selects `probers` agents per endpoint, or all agents if there are fewer. The result
+/// lists every agent, including those with nothing to check.
 pub fn assign<'a>(
     endpoints: &'a [Probed],
     agents: &BTreeMap<PopId, BTreeSet<AgentId>>,
@@ -54,7 +55,8 @@ pub fn assign<'a>(
     assigned
 }
 
-/// The `count` agents with the highest weight for `key`.
+/// Selects the agents that health-check one endpoint: the `count` agents with the highest
+/// rendezvous hash weight for the endpoint's `key`.
 fn heaviest<'a>(
     key: u64,
     agents: &[(u64, &'a AgentId)],
@@ -62,7 +64,8 @@ fn heaviest<'a>(
 ) -> impl Iterator<Item = &'a AgentId> {
     let weigh = |(hash, agent): &(u64, &'a AgentId)| (finish(key ^ finish(*hash)), *agent);
     let mut weighed: Vec<_> = agents.iter().map(weigh).collect();
-    // Agents with equal weights are ordered by name.
+    // Keep only the `count` agents with the highest hash weights, which will health-check the
+    // endpoint. The agent's name breaks ties.
     if count < weighed.len() {
         weighed.select_nth_unstable_by(count, |a, b| b.cmp(a));
         weighed.truncate(count);
@@ -70,26 +73,28 @@ fn heaviest<'a>(
     weighed.into_iter().map(|(_, agent)| agent)
 }
 
-/// Probes in a row that change an endpoint's health.
+/// The numbers of consecutive health check results needed to change an endpoint's health.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RiseFall {
-    /// Successes in a row that make an endpoint healthy, 1 and up.
+    /// The number of consecutive successes that mark an endpoint healthy. At least 1.
     pub rise: u32,
-    /// Failures in a row that make it unhealthy, 1 and up.
+    /// The number of consecutive failures that mark an endpoint unhealthy. At least 1.
     pub fall: u32,
 }
 
-/// One endpoint's health as one prober sees it.
+/// One endpoint's health according to one agent's health checks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Health {
     healthy: bool,
-    /// Probes in a row with the opposite result.
+    /// The number of consecutive health check results that contradict `healthy`. Enough such
+    /// results flip the endpoint's state.
     against: u32,
 }
 
 impl Health {
-    /// The state before the first probe: the fleet's, so that a new prober does not restore a
-    /// dead endpoint without a success of its own.
+    /// Creates an endpoint's state before this agent's first health check. `healthy` should be the
+    /// fleet's current view of the endpoint, so that a newly assigned agent does not restore a dead
+    /// endpoint without a successful check.
     pub const fn new(healthy: bool) -> Self {
         Self {
             healthy,
@@ -97,12 +102,13 @@ impl Health {
         }
     }
 
-    /// Whether requests may go there.
+    /// Returns whether the endpoint may receive requests.
     pub const fn is_healthy(self) -> bool {
         self.healthy
     }
 
-    /// After one more probe.
+    /// Returns the endpoint's health after one more health check. The health flips once the number
+    /// of consecutive contrary results reaches the threshold in `limits`.
     #[must_use]
     pub const fn after(self, succeeded: bool, limits: RiseFall) -> Self {
         if succeeded == self.healthy {
@@ -123,30 +129,30 @@ impl Health {
     }
 }
 
-/// One endpoint's health as one POP's probers see it.
+/// One endpoint's health check results from one POP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Finding<'a> {
-    /// As in the fleet file.
+    /// The endpoint's address, as written in the fleet file.
     pub endpoint: &'a str,
-    /// Their POP.
+    /// The POP whose agents ran the health checks.
     pub pop: &'a PopId,
-    /// Probers that find it healthy.
+    /// The number of agents that find the endpoint healthy.
     pub healthy: u32,
-    /// Probers that do not.
+    /// The number of agents that find the endpoint unhealthy.
     pub unhealthy: u32,
 }
 
-/// Where an endpoint takes no requests.
+/// The POPs at which an endpoint counts as unhealthy and gets no requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Unhealthy {
-    /// At every POP: most POPs with probers find it unhealthy.
+    /// The endpoint is unhealthy at every POP, because most POPs that check it find it unhealthy.
     Everywhere,
-    /// At these POPs only, as their path to it is broken.
+    /// The endpoint is unhealthy only at these POPs, whose network path to it is broken.
     At(BTreeSet<PopId>),
 }
 
 impl Unhealthy {
-    /// Whether it is unhealthy for agents of `pop`.
+    /// Returns whether the endpoint is unhealthy for the agents of `pop`.
     pub fn at(&self, pop: &PopId) -> bool {
         match self {
             Self::Everywhere => true,
@@ -155,9 +161,9 @@ impl Unhealthy {
     }
 }
 
-/// The endpoints that are unhealthy somewhere, by recent findings. The majority of a POP's
-/// probers decides for the POP, and the majority of POPs for the fleet. Ties and endpoints
-/// without recent probes count as healthy.
+/// Merges recent health check results, and returns the endpoints that are unhealthy at any POP. A
+/// majority of the checking agents decides for a POP, and a majority of POPs decides for the fleet.
+/// Ties and endpoints without recent results count as healthy.
 pub fn merge<'a>(findings: impl IntoIterator<Item = Finding<'a>>) -> BTreeMap<String, Unhealthy> {
     let mut votes = BTreeMap::<&str, BTreeMap<&PopId, (u32, u32)>>::new();
     for finding in findings {
@@ -180,12 +186,16 @@ pub fn merge<'a>(findings: impl IntoIterator<Item = Finding<'a>>) -> BTreeMap<St
     judged.collect()
 }
 
-/// How a prober's error begins if it finds an endpoint healthy, but not all addresses of its name.
+/// The prefix of the health check error that is reported when only some of an endpoint's IP
+/// addresses fail. The endpoint as a whole still counts as healthy.
 pub const SOME_ADDRESSES_FAIL: &str = "some addresses fail";
 
-/// Stands among the unhealthy endpoints of a backend while only some addresses of this one fail.
-/// Names resolve differently from place to place, so each agent then checks its own addresses.
-/// Agents of e8bd73a ignore it.
+/// Returns a marker which says that only some of `endpoint`'s IP addresses fail their health
+/// checks. The marker is added to the backend's list of unhealthy endpoints.
+///
+/// The marker tells every agent to resolve the hostname and check the resulting addresses itself,
+/// because a hostname can resolve differently in each location. Agents built from commit e8bd73a
+/// ignore the marker.
 pub fn partly_unhealthy(endpoint: &str) -> String {
     format!("{endpoint} in part")
 }

@@ -1,12 +1,14 @@
-//! A backend's queue as gateways see it: how long requests wait, how many are served, and how long
-//! callers wait before they leave.
+//! Infers a backend's internal queue from what agents observe: latency, throughput, and how long
+//! clients wait before giving up.
 //!
-//! A backend does not say that it has a queue. But then none of its answers is quick, or none comes
-//! at all; a backend with idle workers gives some quick ones however slow others are. A new request
-//! waits for those before it: requests in flight / answers a second (Little, 1961).
+//! A backend does not report that it has a queue. But a backend with a queue returns no fast
+//! responses, or no responses at all, whereas a backend with idle workers always returns some fast
+//! ones. The wait of a new request is the number of requests in flight divided by the responses per
+//! second (Little, 1961).
 //!
-//! [`QueueMonitor`] measures that, for the fleet and for one agent alike. [`Limiter`] turns it into a
-//! share of the demand, for agents that keep no [learned limit](crate::backpressure).
+//! [`QueueMonitor`] takes these measurements, both for the fleet and for a single agent.
+//! [`Limiter`] turns them into a share of the demand to admit, for agents that do not support the
+//! [learned limit](crate::backpressure).
 
 mod limiter;
 mod mean;
@@ -21,112 +23,141 @@ pub use self::monitor::QueueMonitor;
 #[doc(hidden)]
 pub use self::released::{Flow, Queue, SPAN, Slowness, failover::FailoverLimit};
 
-/// Seconds of delay that a busy host or a longer route explain.
+/// The extra delay, in seconds, that a busy host or a longer network route can explain without any
+/// queue.
 const NOISE: f64 = 0.3;
 
-/// A new request waits at most so many times as long as the latest quick answers did.
+/// Caps the predicted time that a new request spends in a backend's queue. The cap is this multiple
+/// of the latency of the backend's fastest recent responses. Fast responses prove that new requests
+/// do not wait behind all pending requests.
 const OVERTAKES: f64 = 4.0;
 
-/// The share of callers that leave when hardly anybody is served.
+/// The share of clients that must give up waiting for a backend to count as serving almost nobody.
 const NEARLY_ALL: f64 = 0.75;
 
-/// A region loses callers if this share more of them leave than in another, of so many of the latest.
+/// The margin for deciding that more clients give up in one region than in another. The share of
+/// clients that give up must be higher by more than `LOSES_SHARE` (3 percentage points). The share
+/// is measured over about the last `LOSES_SAMPLE` requests.
 const LOSES_SHARE: f64 = 0.03;
 const LOSES_SAMPLE: f64 = 128.0;
 
-/// Callers that wait for this many seconds without any answer may be long polls.
+/// The client timeout, in seconds, at or above which requests may be long polls. Long polls are
+/// slow by design, so their latency does not indicate a queue.
 const LONG_POLL: f64 = 8.0;
 
-/// After a stall, answers show within this multiple of the usual latency how much a backend takes.
+/// The time that a backend needs after a stall before its throughput can be measured again, as a
+/// multiple of its baseline latency.
 const RECOVERY: f64 = 4.0;
 
-/// A region that had a queue takes no other region's place for this long.
+/// How long a region counts as too busy to take over another region's traffic after it last had a
+/// queue.
 const FULL_FOR: Duration = Duration::from_secs(30);
 
-/// One backend's queue. Times are seconds, rates are requests a second.
+/// The measured state of one backend's queue. Times are in seconds, and rates are in requests per
+/// second.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 #[non_exhaustive]
 pub struct QueueState {
-    /// Requests that are meant for it.
+    /// The requests per second destined for the backend.
     pub wanted: f64,
-    /// Requests that it serves.
+    /// The requests per second that the backend serves.
     pub served: f64,
-    /// Requests that wait for an answer, as a number.
+    /// The number of requests in flight to the backend.
     pub waiting: f64,
-    /// Requests that wait for it at agents, as a number.
+    /// The number of requests that are waiting in agents' queues to be sent to the backend.
     pub held: f64,
-    /// The share of the latest requests that ended without an answer.
+    /// The share of recent requests that ended without a response.
     pub leaving: f64,
-    /// Mean wait of the latest answers; since the last one, if that is longer and requests wait.
+    /// The mean latency of recent responses, or the time since the last response if that is longer
+    /// and requests are pending.
     pub latency: f64,
-    /// Mean wait while there is no queue.
+    /// The backend's baseline latency in seconds: its mean latency while it has no queue.
     pub usual: f64,
-    /// How long even its quick answers take, or how long none has come.
+    /// The latency of the backend's fastest recent responses, or the time since its last response
+    /// if that is longer.
     pub delay: f64,
-    /// How much of that is unusual.
+    /// The number of seconds by which the backend's fastest recent responses are slower than its
+    /// normal latency range. A clear excess marks the backend as slow.
     pub excess: f64,
-    /// When two of three callers have left; `None`: they were not seen to.
+    /// How many seconds clients wait for a response before two thirds of them have given up, or
+    /// `None` if that has not been observed.
     pub patience: Option<f64>,
-    /// It is asked for more than usual.
+    /// Whether more requests per second are destined for the backend than is normal for it.
     pub is_in_demand: bool,
-    /// It is asked for more than usual and has not slowed down, so load is the cause of a queue.
+    /// Whether any queue at the backend is caused by high load. This is true if demand is above
+    /// normal and throughput has not dropped.
     pub is_crowded: bool,
-    /// It was asked for more than usual at some time since it became slow.
+    /// Whether the backend's slowness may be caused by load. This is true if demand has been above
+    /// normal at any time after the backend became slow.
     pub(crate) is_slow_by_demand: bool,
-    /// It has a queue, also one at agents, or more requests in flight than it usually has at this rate.
+    /// Whether the backend has no spare capacity: requests are queueing at the backend or at
+    /// agents, or more requests are in flight than is normal at the current request rate.
     pub is_full: bool,
-    /// It was full lately.
+    /// Whether the backend recently had no spare capacity (`is_full`). Such a backend does not take
+    /// over another region's traffic.
     pub was_full: bool,
-    /// Requests in flight for each one a second while there is no queue: how long they stay,
-    /// whether they are answered or not. 0: not known.
+    /// The mean time that a request stays in flight while there is no queue, whether or not it gets
+    /// a response. Computed as requests in flight divided by the request rate, or 0 if unknown.
     pub stay: f64,
-    /// The wait of the newest request that has waited much longer than failures take.
+    /// Evidence that the backend is accepting work instead of failing at once. The evidence is a
+    /// request that has been pending for much longer than the backend's errors take to arrive.
+    /// Holds the age in seconds of the newest such request, or `None` if there is no such request.
     pub(crate) outlasts_failures: Option<f64>,
-    /// Requests that it serves while there is no queue.
+    /// The requests per second that the backend serves while there is no queue.
     usual_rate: f64,
-    /// The highest `latency` since its answers were last as quick as usual.
+    /// The backend's peak `latency` during its current slow period, in seconds. Another region must
+    /// be clearly faster than this to take over the traffic.
     worst: f64,
-    /// As `leaving`, of more requests and however soon their callers left.
+    /// The share of requests that ended without a response. Unlike `leaving`, this covers more
+    /// requests and includes clients that gave up early.
     lost: f64,
-    /// Of the latest callers that left, the share whose requests a later one had overtaken.
+    /// The share of recently abandoned requests that were overtaken, meaning that a later request
+    /// got its response first. A high share suggests that the abandoned requests were inherently
+    /// slow, and not stuck in a queue.
     overtaken: f64,
-    /// A crowd made it slow before callers left, so its demand is not only their retries.
+    /// Whether a traffic spike slowed the backend before clients began to give up. If so, the extra
+    /// demand is real and not just retries by those clients.
     began_with_crowd: bool,
-    /// Time since it was last asked for twice as much as usual.
+    /// The time that has passed since the last traffic spike. A spike is demand above twice the
+    /// backend's normal request rate.
     since_surge: Option<Duration>,
-    /// Its `delay` is that of answers, not of silence.
+    /// Whether the backend is returning responses. If true, `delay` is the latency of actual
+    /// responses. If false, `delay` is the time since the last response.
     is_answering: bool,
 }
 
 impl QueueState {
-    /// Whether requests wait much longer than usual.
+    /// Returns whether latency is well above its baseline.
     pub fn is_slow(&self) -> bool {
         self.excess > NOISE
     }
 
-    /// Whether callers are known to wait for a few seconds only.
+    /// Returns whether clients are known to give up after only a few seconds.
     pub fn callers_leave_soon(&self) -> bool {
         self.patience.is_some_and(|patience| patience < LONG_POLL)
     }
 
-    /// Whether it is asked for twice as much as usual, which chance does not explain.
+    /// Returns whether the backend is in a traffic spike. Demand must be more than twice the normal
+    /// request rate, and the rise must be too large to be chance.
     pub(crate) fn is_surging(&self) -> bool {
         self.is_in_demand && self.wanted > 2.0 * self.usual_rate
     }
 
-    /// Whether its latest answers are to requests that were sent during a surge, or before its end.
+    /// Returns whether the latest responses belong to requests that were sent before a traffic
+    /// spike ended.
     pub fn answers_surge(&self) -> bool {
         self.since_surge
             .is_some_and(|since| since.as_secs_f64() < self.latency)
     }
 
-    /// The share of its demand that is usual, if there was a surge `within` this time.
+    /// Returns the share of the current demand that equals the backend's normal request rate,
+    /// capped at 1. Returns `None` unless a traffic spike occurred less than `within` ago.
     pub(crate) fn usual_share(&self, within: Duration) -> Option<f64> {
         let has_surged = self.since_surge.is_some_and(|since| since < within);
         has_surged.then(|| (self.usual_rate / self.wanted).min(1.0))
     }
 
-    /// Seconds that requests spend in its queue.
+    /// Returns the seconds that requests spend in the backend's queue.
     pub fn queued(&self) -> f64 {
         match self.is_slow() {
             true => (self.latency - self.usual).max(0.0),
@@ -134,8 +165,9 @@ impl QueueState {
         }
     }
 
-    /// Seconds after a stall in which it is not known whether it can serve everybody. A crowd has shown
-    /// that it cannot.
+    /// Returns how many seconds it takes to measure the backend's capacity again after the backend
+    /// has stalled. Returns 0 if a traffic spike has already shown that the backend cannot serve
+    /// all demand.
     pub fn recovery(&self) -> f64 {
         match self.began_with_crowd {
             true => 0.0,
@@ -143,20 +175,23 @@ impl QueueState {
         }
     }
 
-    /// Whether it should get the callers of `other`, which fails or is slow: it has had room, and
-    /// is not as slow as `other`.
+    /// Returns whether this backend should take over the traffic of `other`, which is failing or
+    /// slow. This backend must not have had a queue recently. If `other` is slow, this backend must
+    /// also be clearly faster.
     pub fn can_replace(&self, other: &Self, other_is_slow: bool) -> bool {
         let is_as_slow = other_is_slow && 1.5 * self.latency > other.worst;
         !self.was_full && !is_as_slow
     }
 
-    /// Whether more callers leave without an answer than did at `other`, as when it is too far away
-    /// for the impatient ones.
+    /// Returns whether a clearly larger share of clients gives up at this backend than at the
+    /// backend `other`. This can happen if this backend's region is too far away for clients with
+    /// short timeouts.
     pub fn loses_callers_of(&self, other: &Self) -> bool {
         self.lost > other.lost + LOSES_SHARE
     }
 
-    /// The same with the requests of other replicas, which make them `factor` times as many.
+    /// Returns this queue state with all rates and counts multiplied by `factor`, to account for
+    /// the traffic that is reported to other control-plane replicas.
     #[must_use]
     pub fn times(self, factor: f64) -> Self {
         Self {
@@ -169,19 +204,25 @@ impl QueueState {
         }
     }
 
-    /// Whether callers leave because their own requests take long: a queue would not have let later ones pass.
-    /// In a crowd that proves nothing, as the queues of its endpoints differ.
+    /// Returns whether clients are giving up on requests that are inherently slow, and not stuck in
+    /// a queue. The evidence is that later requests complete first, which a queue would prevent.
+    ///
+    /// Returns false during a traffic spike, because a request can then overtake others by reaching
+    /// an endpoint with a shorter queue.
     fn is_slow_without_queue(&self) -> bool {
         self.overtaken > 0.5 && !self.began_with_crowd
     }
 
-    /// Requests a second that leave its queue, answered or not. Callers that leave at the end of a
-    /// long queue make it no quicker, so they count for half at most.
+    /// Returns the requests per second that leave the backend's queue, whether served or abandoned.
+    /// The result is capped at twice the served rate, because clients that give up at the back of a
+    /// long queue do not make it move faster.
     fn outflow(&self) -> f64 {
         self.served / (1.0 - self.leaving.min(0.5))
     }
 
-    /// Requests that a new one waits for. Not all that wait, if quick answers overtake them.
+    /// Estimates how many requests are ahead of a new request in the backend's queue. The estimate
+    /// is below the number of pending requests if fast responses show that new requests overtake
+    /// pending ones.
     fn ahead(&self) -> f64 {
         match self.is_answering {
             true => self.waiting.min(OVERTAKES * self.delay * self.served),
@@ -189,7 +230,8 @@ impl QueueState {
         }
     }
 
-    /// The share of the demand that makes `part` of what it serves; 0 while it is silent.
+    /// Returns the share of the demand to admit so that the backend receives `part` times its
+    /// current throughput. Returns 0 while the backend is not responding.
     fn share_to_serve(&self, part: f64) -> f64 {
         match self.is_answering {
             true => part * self.served / self.wanted,
@@ -198,18 +240,21 @@ impl QueueState {
     }
 }
 
-/// Where else the requests of a backend could go.
+/// The state of the other regions to which a backend's requests could fail over.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 #[non_exhaustive]
 pub struct Elsewhere {
-    /// Requests a second that other regions have room for; 0: there is none.
+    /// The spare capacity of the other regions in requests per second, or 0 if there is none.
     pub room: f64,
-    /// How much longer than usual requests wait in the best of them, in seconds.
+    /// The lowest extra latency among the service's other regions, in seconds. Extra latency is the
+    /// amount above a region's normal latency.
     pub excess: f64,
-    /// How long callers wait, in seconds, as other regions have learned it.
+    /// The time after which clients give up, in seconds, as measured in the other regions.
     pub patience: Option<f64>,
-    /// How long requests [`stay`](QueueState::stay) in another region.
+    /// The mean time, in seconds, that a request is in flight in another region while that region
+    /// has no queue. This is that region's [`stay`](QueueState::stay).
     pub stay: f64,
-    /// One of them is limited, so this backend may be getting its callers.
+    /// Whether another region's traffic is being limited, in which case this backend may be
+    /// receiving that region's excess requests.
     pub sends_callers: bool,
 }

@@ -1,4 +1,5 @@
-//! A region as one thing: it is down when several of its services are.
+//! Detects that a whole region is down, based on several of its services being down. The breakers
+//! of the region's other backends then need less evidence to open.
 
 use std::time::Duration;
 
@@ -8,32 +9,37 @@ use crate::{
     vantage::{FleetView, run::Run},
 };
 
-/// So many services must be down, and one for so many that serve: a large region always has a few that are.
+/// A region counts as down if at least `SEVERAL` of its services are down. There must also be at
+/// least one service down for every `SERVING_FOR_ONE` healthy ones, because a large region always
+/// has a few services down.
 const SEVERAL: usize = 3;
 const SERVING_FOR_ONE: usize = 4;
 
-/// A closed backend fails after so many bad requests in a row.
+/// A backend counts as failing after this many consecutive failed or slow requests, even though its
+/// breaker is still closed.
 const FAILS_FROM: u64 = 3;
 
-/// A backend serves for this long after a good request.
+/// A backend counts as a sign that its region is healthy for this long after a successful request.
 const SERVES_FOR: Duration = Duration::from_secs(10);
 
-/// What one backend says about its region.
+/// What one backend's state indicates about the health of its region.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Sign {
-    /// It is open for the fleet.
+    /// The backend's breaker is open for the whole fleet.
     Down,
-    /// It is closed, though its latest requests failed: there may be no other region.
+    /// The backend's latest requests failed, but its breaker is still closed, for example because
+    /// no other region could take the traffic.
     Failing,
-    /// Its latest request was served.
+    /// The backend served its latest request.
     Serving,
-    /// It has had no requests lately, or too few.
+    /// The backend has had too few recent requests to show whether it is healthy.
     Unknown,
 }
 
 impl Sign {
-    /// By a backend's breaker and outcomes.
+    /// Returns whether a backend is down, failing or serving, judged by its breaker and its recent
+    /// request outcomes. The results for all backends of a region show whether the region is down.
     pub fn of(breaker: &Breaker, view: &FleetView, now: Timestamp) -> Self {
         if breaker.fleet.state() != StateName::Closed {
             return Self::Down;
@@ -57,7 +63,8 @@ impl Sign {
     }
 }
 
-/// Whether a region with these backends is down.
+/// Returns whether a region is down, given the health of each of its backends. Several backends
+/// must be down, and they must not be a small minority compared with those that still serve.
 pub fn is_down(signs: impl IntoIterator<Item = Sign>) -> bool {
     let (down, serving) = signs.into_iter().fold((0, 0), |(down, serving), sign| {
         (

@@ -1,37 +1,42 @@
-//! The timing of an agent's stream to the control plane: when it connects again, sends a
-//! heartbeat and acknowledges decisions. `dice` is uniform in [0, 1).
+//! The timing of an agent's stream to the control plane: when the agent reconnects, sends
+//! heartbeats and acknowledges decisions. In every function, `dice` is a uniform random number in
+//! [0, 1), which keeps agents from acting in lockstep.
 
 use std::time::Duration;
 
-/// Time-out for connecting, and again for Welcome.
+/// The timeout for connecting to the control plane, and then again for receiving its `Welcome`
+/// message.
 pub const PATIENCE: Duration = Duration::from_secs(3);
 
-/// Interval of heartbeats.
+/// The interval between an agent's heartbeats.
 pub const HEARTBEAT: Duration = Duration::from_secs(1);
 
-/// Heartbeats without an answer until the stream is given up.
+/// An agent closes its stream to the control plane after this many heartbeats without a response.
 pub const UNANSWERED: u32 = 3;
 
-/// No heartbeat is sent where a report was, and something was heard this lately, unless Welcome
-/// names a longer time. A heartbeat costs a control plane with thousands of agents as much as a
-/// report.
+/// An agent may skip a heartbeat if it has just sent a report and has heard from the control plane
+/// within this time. The control plane's `Welcome` message can set a longer time. Skipping matters
+/// in large fleets, because a heartbeat costs the control plane as much as a report.
 const HEARD_LATELY: Duration = Duration::from_millis(2500);
 
-/// The wait before a reconnect is random: below the first bound until every address was tried,
-/// then below the second. After a restart, a control plane waits a second for its agents before it
-/// trusts an empty store.
+/// The maximum random delay before reconnecting. `FIRST_BACKOFF` applies until every control-plane
+/// address has been tried, and `MAX_BACKOFF` after that.
+///
+/// `MAX_BACKOFF` is one second because a restarted control plane with an empty store waits that
+/// long for agents to reconnect and report their decisions.
 const FIRST_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
-/// Wait after an error that names no time and that a quick retry will not fix, such as a
-/// duplicate name.
+/// The default delay before reconnecting after an error that a quick retry will not fix, such as a
+/// duplicate agent name.
 pub const SLOWLY: Duration = Duration::from_secs(5);
 
-/// Longest wait that a control plane may ask for.
+/// The longest reconnect delay that a control plane may request.
 const MAX_WAIT: Duration = Duration::from_secs(300);
 
-/// The wait after a stream broke or could not be made. `attempts` failed before this one since
-/// the last Welcome, in turn at so many `addresses`.
+/// Returns the delay before reconnecting after a stream broke or could not be opened. `attempts`
+/// counts the earlier failures since the last `Welcome`, and `addresses` is the number of
+/// control-plane addresses tried in turn.
 pub fn wait_after_loss(attempts: u32, addresses: usize, dice: f64) -> Duration {
     let all_tried = attempts as usize >= addresses;
     if all_tried {
@@ -42,33 +47,40 @@ pub fn wait_after_loss(attempts: u32, addresses: usize, dice: f64) -> Duration {
     .mul_f64(dice)
 }
 
-/// The wait after the control plane asked to come back in this time. It has spread its agents
-/// already, so little is added.
+/// Returns the delay before reconnecting when the control plane has requested a delay of `asked`.
+/// Little jitter is added, because the control plane already gives its agents different delays.
 pub fn wait_after_go_away(asked: Duration, dice: f64) -> Duration {
     asked
         .clamp(FIRST_BACKOFF, MAX_WAIT)
         .mul_f64(1.0 + dice / 10.0)
 }
 
-/// The wait after a refusal that a retry will not fix. `asked` is the time it names, if any.
+/// Returns the delay before reconnecting after the control plane rejected the agent for a reason
+/// that a quick retry will not fix. `asked` is the delay that the control plane requested, if any.
 pub fn wait_after_refusal(asked: Option<Duration>, dice: f64) -> Duration {
     let wait = asked.unwrap_or(SLOWLY).clamp(FIRST_BACKOFF, MAX_WAIT);
     wait.mul_f64(0.5 + dice)
 }
 
-/// How lately the control plane must have been heard to leave out a heartbeat. `named` is the
-/// time in Welcome, zero if there is none.
+/// Returns how recently an agent must have heard from the control plane to skip a heartbeat.
+/// `named` is the period that the control plane set in its `Welcome` message, or zero if it set no
+/// period.
 pub fn heard_within(named: Duration) -> Duration {
     named.max(HEARD_LATELY)
 }
 
-/// How lately a report must have been sent to leave out a heartbeat. Calm reports are a little
-/// more than a heartbeat apart, but a quota lasts only two seconds from the last message.
+/// Returns how recent an agent's last report must be for the agent to skip a heartbeat.
+///
+/// The result is normally two heartbeat intervals, because steady-state reports are slightly more
+/// than one interval apart. For an agent that enforces a quota it is one interval, because the
+/// agent's share of the quota expires two seconds after its last message.
 pub fn reported_within(has_quota: bool) -> Duration {
     if has_quota { HEARTBEAT } else { 2 * HEARTBEAT }
 }
 
-/// The wait before decisions are acknowledged, where Welcome spreads that over `within`.
+/// Returns how long an agent waits before acknowledging the control plane's decisions. The delay is
+/// random, between half and all of the deadline `within`, so that agents do not all acknowledge at
+/// once.
 pub fn acknowledge_after(within: Duration, dice: f64) -> Duration {
     within.mul_f64(0.5 + 0.5 * dice)
 }

@@ -1,8 +1,11 @@
-//! Divides a limit fairly: requests in flight into whole slots, or a quota.
+//! Divides a fleet-wide concurrency limit or quota among agents by max-min fairness.
 
-/// Divides `total` by max-min fairness: each gets what it wants, up to an equal part of what the others
-/// leave. Slots that nobody wants are spread evenly, so that first requests find one. Odd slots go to the
-/// first in the list.
+/// Divides `total` concurrency slots among agents by max-min fairness. Agents with a small demand
+/// get as many slots as they want, and the other agents share the rest equally. For example, 10
+/// slots for demands of 2, 9 and 9 give 2, 4 and 4.
+///
+/// Slots that nobody wants are spread evenly, so that an idle agent has one for its first request.
+/// Any remainder from rounding goes to the first agents in the list.
 pub fn divide(total: u32, wanted: &[u32]) -> Vec<u32> {
     let needs = Vec::from_iter(wanted.iter().map(|wanted| (f64::from(*wanted), 1.0)));
     let spare = f64::from(total) - needs.iter().map(|(need, _)| need).sum::<f64>();
@@ -20,8 +23,9 @@ pub fn divide(total: u32, wanted: &[u32]) -> Vec<u32> {
     parts
 }
 
-/// Max-min fairness: what each agent gets of those that need more: so much that all of `rest` is given out.
-/// `needs` are together more than that, each for so many agents.
+/// Returns the per-agent cap that divides the amount `rest` by max-min fairness: each agent gets
+/// its demand up to the cap, and nothing is left over. `needs` holds one (demand, number of agents)
+/// pair per group of agents. The total demand must exceed `rest`.
 pub fn fair_level(rest: f64, mut needs: Vec<(f64, f64)>) -> f64 {
     needs.retain(|(_, agents)| *agents > 0.0);
     needs.sort_by(|(a, of_a), (b, of_b)| (a / of_a).total_cmp(&(b / of_b)));
@@ -37,7 +41,8 @@ pub fn fair_level(rest: f64, mut needs: Vec<(f64, f64)>) -> f64 {
     left / agents.max(1.0)
 }
 
-/// The slots of each of so many agents when it is cut off: an equal part, and at least one.
+/// Returns the concurrency slots that each agent may use without a control plane: an equal share,
+/// and at least one.
 pub fn alone(limit: u32, agents: u32) -> u32 {
     (limit / agents.max(1)).max(1)
 }

@@ -1,10 +1,14 @@
-//! The committed record of one service: its plan, drains and drill, and how they change.
+//! The stored state that decides which regions get one service's traffic, and the inputs that
+//! change this state. It consists of the failover plan, the drained regions and the failure drill.
 //!
-//! In failover mode `manual`, an operator decides which regions an origin may use: those of the
-//! plan in force. Their shares are still computed, so that an approved return continues as fast
-//! as ramp and failback allow, and an overloaded region sheds. A plan that needs another
-//! region, also to return, is proposed and waits for approval. A drain is an operator's
-//! decision already, so traffic that it leaves without a region may go anywhere.
+//! In failover mode `manual`, each group of POPs may use only the regions that the active plan
+//! gives it. A plan that needs another region waits for an operator's approval, even if it only
+//! fails back.
+//!
+//! Within the approved regions, shares are still computed automatically. An approved failback
+//! therefore proceeds gradually, and an overloaded region still sheds requests. If a drain removes
+//! all of a group's regions, its traffic may move anywhere without approval, because an operator
+//! requested the drain.
 
 mod drill;
 mod manual;
@@ -24,146 +28,160 @@ use crate::{
     time::Timestamp,
 };
 
-/// One service's record.
+/// The stored state that decides which regions get one service's traffic: the failover plan, the
+/// drained regions and the failure drill.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Steering {
-    /// Its place in the order of decisions.
+    /// The version of this steering state. Its revision increases with every committed change.
     pub version: Version,
-    /// The plan in force; `None` before the first: regions are tried in order.
+    /// The active failover plan. Until the first plan exists, agents try regions in order of
+    /// preference.
     pub plan: Option<Plan>,
-    /// The plan that waits for approval (failover mode manual).
+    /// The plan awaiting an operator's approval, in failover mode `manual`.
     pub proposed: Option<Plan>,
     /// Regions that operators have drained.
     pub drains: BTreeMap<RegionName, Drain>,
-    /// The drill that runs, or the last one.
+    /// The service's running failure drill, or its most recent drill if none is running.
     pub drill: Option<Drill>,
-    /// The mix of priorities of the whole demand, for agents whose origin has no plan.
+    /// Each priority's share of the service's total demand. An agent uses these shares to shed load
+    /// if the failover plan does not cover the agent's list of preferred regions.
     pub mix: Mix,
-    /// Learned capacities, requests a second.
+    /// The requests per second that each region can serve, as learned from its traffic.
     pub learned: BTreeMap<RegionName, f64>,
 }
 
-/// An operator takes a region out of traffic.
+/// An operator's request to take a region out of traffic.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Drain {
-    /// The operator who started it.
+    /// The operator who started the drain.
     pub actor: String,
-    /// The operator's reason.
+    /// The reason that the operator gave.
     pub reason: String,
-    /// When it was made.
+    /// The time at which the drain was created.
     pub created: Timestamp,
-    /// When it ends by itself.
+    /// The time at which the drain expires.
     pub expires: Timestamp,
-    /// It drains the last region, which the operator confirmed.
+    /// Whether this drains the service's last available region, which the operator explicitly
+    /// confirmed.
     pub break_glass: bool,
 }
 
-/// A rehearsed failure.
+/// A failure drill, which injects a fault into a backend to test failover.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Drill {
-    /// Unique.
+    /// The unique identifier of the drill.
     pub id: String,
-    /// The backend that fails.
+    /// The backend into which the fault is injected.
     pub backend: BackendName,
-    /// How it fails.
+    /// The kind of fault to inject.
     pub fault: Fault,
-    /// Share of the requests, (0, 1].
+    /// The share of requests that get the fault, in (0, 1].
     pub share: f64,
-    /// Only at these POPs; all when empty.
+    /// The POPs at which the fault is injected. An empty set means all POPs.
     pub pops: BTreeSet<PopId>,
-    /// The conditions that abort it.
+    /// The conditions that abort the drill.
     pub guard: Guard,
-    /// Share of the service's requests that must succeed at the end, (0, 1].
+    /// The drill passes only if at least this share of the service's requests is succeeding when
+    /// the drill ends. In (0, 1].
     pub success_rate: f64,
-    /// Whether it runs, or how it ended.
+    /// Whether the drill is running, or how it ended.
     pub state: DrillState,
-    /// The operator who started it.
+    /// The operator who started the drill.
     pub actor: String,
-    /// The operator's reason.
+    /// The reason that the operator gave.
     pub reason: String,
-    /// When it started.
+    /// The time at which the drill started.
     pub started: Timestamp,
-    /// When it ends at the latest; when it ended, once it has.
+    /// The time at which a running drill is scheduled to end, or at which a finished drill actually
+    /// ended.
     pub ends: Timestamp,
-    /// The results so far.
+    /// What the drill has measured so far, such as the time to fail over and the number of failed
+    /// requests.
     pub report: DrillReport,
 }
 
 /// The fault that a drill injects into requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
-    /// Answered 503 without being sent.
+    /// The agent responds with 503 without forwarding the request.
     Error,
-    /// Answered this much later.
+    /// The response is delayed by the given time.
     Delay(Duration),
-    /// No connection.
+    /// The connection to the backend fails.
     Dead,
 }
 
 /// The conditions that abort a drill.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Guard {
-    /// Least success rate of the service's requests, [0, 1].
+    /// The drill is aborted if the share of the service's requests that succeed falls below this
+    /// value, from 0 to 1.
     pub min_success_rate: f64,
-    /// Highest p99; `None`: no limit.
+    /// The drill is aborted if the service's p99 latency exceeds this value. `None` means no limit.
     pub max_latency_p99: Option<Duration>,
-    /// Time from the start in which failures are expected.
+    /// The grace period at the start of a drill. Failures are expected during this period and do
+    /// not abort the drill.
     pub grace: Duration,
 }
 
 /// The state of a drill.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DrillState {
-    /// It runs.
+    /// The drill is in progress.
     Running,
-    /// It met its success condition.
+    /// The drill passed: the injected fault was detected, and enough requests were succeeding at
+    /// the end.
     Passed,
-    /// It did not meet it in time.
+    /// The drill failed: by its end, the injected fault had not been detected or too few requests
+    /// were succeeding.
     Failed,
-    /// Its guard aborted it.
+    /// The drill was aborted because the success rate or latency crossed its safety limit.
     GuardTripped,
-    /// An operator stopped it.
+    /// An operator stopped the drill.
     Stopped,
 }
 
 /// The results of a drill.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct DrillReport {
-    /// From the start until the breaker opened or the plan moved the traffic.
+    /// The time from the start of the drill until the breaker opened or the plan moved the traffic.
     pub detected_after: Option<Duration>,
-    /// From the start until the region's traffic had moved and callers were served.
+    /// The time from the start of the drill until the region's traffic had moved and clients were
+    /// being served.
     pub moved_after: Option<Duration>,
-    /// Requests of the service since the start.
+    /// The number of requests to the service since the drill started.
     pub requests: u64,
-    /// Of those, served.
+    /// The number of `requests` that were served.
     pub succeeded: u64,
-    /// Of those, failed.
+    /// The number of `requests` that failed.
     pub failed: u64,
-    /// Of those, refused by gateways.
+    /// The number of `requests` that agents rejected.
     pub shed: u64,
-    /// Highest p99 seen.
+    /// The highest p99 latency seen during the drill.
     pub worst_latency_p99: Option<Duration>,
-    /// Requests a second by region, before.
+    /// The requests per second in each region before the drill.
     pub before: BTreeMap<RegionName, f64>,
-    /// Requests a second by region, now or at the end.
+    /// The requests per second in each region, currently or at the end of the drill.
     pub at_end: BTreeMap<RegionName, f64>,
-    /// One sentence for a person.
+    /// A one-sentence summary for operators.
     pub summary: String,
 }
 
-/// Settings of one service's steering, already validated.
+/// One service's validated failover settings.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct SteeringSettings {
-    /// Whether plans take effect by themselves or need approval.
+    /// Whether failover plans take effect automatically or need an operator's approval.
     pub mode: FailoverMode,
-    /// Share of a region's capacity that traffic from other regions may fill, (0, 1].
+    /// Limits the failover traffic that a region accepts from other regions. The region accepts it
+    /// until the load reaches this share of its capacity, in (0, 1].
     pub target_utilization: f64,
-    /// Share of an origin's demand that moves back home each second, (0, 1].
+    /// The speed at which traffic returns to its preferred region after a failover, as a share of
+    /// the demand per second, in (0, 1].
     pub failback_per_second: f64,
 }
 
 impl Default for SteeringSettings {
-    /// The documented defaults.
+    /// Returns the documented default settings.
     fn default() -> Self {
         Self {
             mode: FailoverMode::Automatic,
@@ -173,131 +191,139 @@ impl Default for SteeringSettings {
     }
 }
 
-/// Whether plans take effect by themselves or need approval.
+/// Whether failover plans take effect automatically or need an operator's approval.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum FailoverMode {
-    /// The control plane.
+    /// Failover plans take effect without approval.
     #[default]
     Automatic,
-    /// An operator.
+    /// An operator must approve any plan that uses an additional region.
     Manual,
 }
 
-/// An input that may change a service's record.
+/// An input that may change a service's failover plan, drains or drill.
 #[derive(Debug, Clone, PartialEq)]
 pub enum SteeringInput<'a> {
-    /// Time passed, or figures changed.
+    /// Time has passed, or the service's statistics have changed.
     Tick(&'a Observed),
-    /// An operator drains a region, or ends that.
+    /// An operator drains a region (`Some`) or ends its drain (`None`).
     Drain(RegionName, Option<Drain>),
-    /// An operator puts the proposed plan in force.
+    /// An operator approves the proposed plan, which becomes active.
     Approve,
-    /// An operator starts a drill with an empty report. Ignored while another runs.
+    /// An operator starts a failure drill. The drill's `report` must still be empty. This input is
+    /// ignored while another drill is running.
     StartDrill(Box<Drill>),
-    /// The running drill is ended, with the last observation.
+    /// Ends the running failure drill. The fields are the drill's final state and the last
+    /// measurement of the service's traffic.
     EndDrill(DrillState, &'a DrillObservation),
 }
 
-/// The current figures of a service.
+/// The current state and demand of a service's regions.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Observed {
-    /// Every region of the service, with configured capacities only and without drains: the
-    /// record has learned capacities and drains.
+    /// The state of every region of the service. The entries hold only configured capacities:
+    /// learned capacities and drains are filled in later from the stored steering state.
     pub regions: BTreeMap<RegionName, RegionInput>,
-    /// Demand in requests a second for every region order of connected agents. Orders without
-    /// demand need a plan for their first request.
+    /// The demand in requests per second, grouped by the connected agents' lists of preferred
+    /// regions. A list is included even if it has no demand, so that a failover plan exists before
+    /// the first request arrives.
     pub demand: BTreeMap<RegionOrder, ByPriority>,
-    /// Learned capacities, requests a second, where known.
+    /// The learned capacity of each region in requests per second, where known.
     pub learned: BTreeMap<RegionName, f64>,
-    /// For region orders where some POPs cannot reach their first region and others can: their
-    /// share of the demand, above 0.
+    /// For each group of POPs, the share of its demand that cannot reach the group's first-choice
+    /// region because of a local network problem. Groups in which no POP has such a problem are
+    /// omitted.
     pub cut_off: BTreeMap<RegionOrder, f64>,
-    /// The running drill's effect.
+    /// The service's traffic under the running drill, if there is one.
     pub drill: Option<DrillObservation>,
 }
 
 /// A service's traffic while a drill runs.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct DrillObservation {
-    /// Its backend's breaker admits nothing where the drill runs.
+    /// Whether the breaker of the backend that the drill targets blocks all requests, at the POPs
+    /// where the drill runs.
     pub open: bool,
-    /// Outcomes for callers in the last second.
+    /// The outcomes that clients saw in the last second.
     pub recent: Callers,
-    /// Outcomes since the start.
+    /// The outcomes that clients saw since the drill started.
     pub total: Callers,
-    /// p99 of the last second; `None`: too few requests.
+    /// The p99 latency of the last second, or `None` if there were too few requests.
     pub latency_p99: Option<Duration>,
-    /// Requests a second by region, over one second.
+    /// The requests per second in each region, measured over one second.
     pub rates: BTreeMap<RegionName, f64>,
-    /// When that second began; `None`: just now.
+    /// The start of the one-second period over which `rates` was measured. If `None`, the current
+    /// time is used.
     pub rates_since: Option<Timestamp>,
 }
 
-/// Outcomes for a service's callers, in requests.
+/// Counts of a service's requests by the outcome that the client saw.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Callers {
-    /// Served.
+    /// The number of requests that were served.
     pub succeeded: f64,
-    /// Failed at a backend, or on the way.
+    /// The number of requests that failed at a backend or on the way to it.
     pub failed: f64,
-    /// Refused by gateways, for any reason.
+    /// The number of requests that agents rejected, for any reason.
     pub refused: f64,
 }
 
 impl Callers {
-    /// All of them.
+    /// Returns the total number of requests.
     pub fn requests(&self) -> f64 {
         self.succeeded + self.failed + self.refused
     }
 
-    /// Share of requests that succeeded; `None` without requests.
+    /// Returns the share of requests that succeeded, or `None` if there were no requests.
     pub fn success_rate(&self) -> Option<f64> {
         let requests = self.requests();
         (requests > 0.0).then(|| self.succeeded / requests)
     }
 }
 
-/// An event of a step.
+/// An event produced by a change to a service's failover plan, drains or drill.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Steered {
-    /// A plan that moves traffic came into force.
+    /// A new failover plan that moves traffic between regions became active.
     PlanChanged {
-        /// The plan in force now.
+        /// The newly active plan.
         plan: Plan,
-        /// Requests a second that it sends elsewhere than the one before.
+        /// The requests per second that the new plan routes differently from the previous one.
         moved: f64,
     },
-    /// A plan waits for an operator.
+    /// A plan is waiting for an operator's approval.
     PlanProposed(Plan),
-    /// An operator put it in force.
+    /// An operator approved the proposed plan.
     PlanApproved(Plan),
-    /// Some demand has no region with room.
+    /// The service started shedding requests, because no region has capacity for them.
     ShedStarted {
-        /// Requests a second that are shed.
+        /// The requests per second that are shed.
         shed: f64,
-        /// Requests a second that are wanted.
+        /// The total demand, in requests per second.
         demand: f64,
     },
-    /// Everything fits again.
+    /// The service stopped shedding requests.
     ShedEnded,
     /// A region was drained.
     DrainSet(RegionName, Drain),
-    /// A drain was ended (`false`) or ran out (`true`).
+    /// A region's drain ended. The flag is true if the drain expired, and false if an operator
+    /// ended the drain.
     DrainEnded(RegionName, Drain, bool),
     /// A drill started.
     DrillStarted(Box<Drill>),
-    /// A drill ended; its state says how.
+    /// A failure drill ended. The drill's `state` tells whether it passed, failed or was aborted.
     DrillEnded(Box<Drill>),
 }
 
-/// The result of a step.
+/// The result of applying one input to a service's failover plan, drains and drill.
 #[derive(Debug, Clone, PartialEq)]
 pub struct SteeringStep {
-    /// The record to commit, its revision one higher; `None` if nothing changed
-    /// that agents or replicas must know.
+    /// The new state to commit, with its revision incremented. `None` if nothing changed that
+    /// agents or replicas need to know.
     pub next: Option<Steering>,
-    /// The step's events in order; empty if `next` is `None`.
+    /// The events that the input caused, in order. The list is empty if the state did not change
+    /// (`next` is `None`).
     pub happenings: Vec<Steered>,
-    /// When to look again at the latest.
+    /// The latest time at which the service must be evaluated again.
     pub wake_at: Option<Timestamp>,
 }

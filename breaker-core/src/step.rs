@@ -1,4 +1,5 @@
-//! Changes of a breaker: one pure step for each input.
+//! The breaker's state machine. Each input is handled by one pure step, whose result the calling
+//! code commits.
 
 mod entering;
 mod metering;
@@ -17,18 +18,20 @@ use crate::{
     time::Timestamp,
 };
 
-/// Longest Retry-After of a backend that is respected.
+/// A backend's `Retry-After` header can keep its breaker open for at most this long.
 pub const MAX_RETRY_AFTER: Duration = Duration::from_secs(300);
 
-/// Least admission of a ramp.
+/// The minimum share of requests that a backend gets while its traffic ramps up after its breaker
+/// has closed.
 pub const RAMP_FLOOR: f64 = 0.1;
 
-/// A circuit stays closed for at least this long. Another replica may still judge older figures
-/// until the next exchange between replicas.
+/// The minimum time for which a breaker stays closed before it may open again. Without this delay,
+/// a replica that lacks the newest statistics could reopen the breaker based on old failures.
 pub const MIN_DWELL: Duration = Duration::from_millis(100);
 
 impl Breaker {
-    /// Takes one step. Pure: the caller commits `next`, or drops it.
+    /// Computes the breaker's next state from one input, without modifying `self`. The calling code
+    /// commits or discards the new state, which is in the result's `next` field.
     pub fn step(&self, input: Input<'_>, policy: &BreakerPolicy, now: Timestamp) -> Step {
         let mut stepping = Stepping {
             next: self.clone(),
@@ -96,7 +99,8 @@ impl Breaker {
     }
 }
 
-/// Inputs for the length of an open period, besides policy and trips.
+/// The values that determine how long a breaker stays open, apart from its policy and trip count:
+/// the backend's `Retry-After` and a random jitter.
 #[derive(Clone, Copy)]
 pub(crate) struct Opening {
     retry_after: Option<Duration>,
@@ -104,7 +108,8 @@ pub(crate) struct Opening {
 }
 
 impl Opening {
-    /// The longest open period without a Retry-After.
+    /// Returns the longest time that a breaker can stay open after `trips` consecutive trips,
+    /// assuming maximum jitter and no `Retry-After`.
     pub(crate) fn longest(policy: &BreakerPolicy, trips: u32) -> Duration {
         let longest = Self {
             retry_after: None,
@@ -120,14 +125,15 @@ impl Opening {
             .saturating_mul(doubled)
             .min(policy.max_open_duration);
         let spread = 0.8 + 0.4 * self.jitter.clamp(0.0, 1.0);
-        // Without another region, Retry-After is only a guess that would keep callers waiting.
+        // If no other region can serve, do not keep the breaker open for the backend's
+        // `Retry-After`. That header is only a guess, and following it would keep clients waiting.
         let asked = self.retry_after.filter(|_| !policy.is_alone);
         let asked = asked.unwrap_or_default().min(MAX_RETRY_AFTER);
         base.mul_f64(spread).max(asked)
     }
 }
 
-/// A step while it is computed.
+/// The working state while one input is applied to a breaker.
 struct Stepping<'a> {
     next: Breaker,
     policy: &'a BreakerPolicy,

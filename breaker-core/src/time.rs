@@ -1,5 +1,5 @@
-//! Points in time as plain numbers, so that tests start at zero and records can
-//! be stored.
+//! Represents points in time as plain numbers, so that tests can start their clock at zero and
+//! timestamps can be stored.
 
 use std::{
     fmt,
@@ -7,28 +7,28 @@ use std::{
     time::Duration,
 };
 
-/// Milliseconds on one clock: the store's in the control plane (Unix time), the
-/// agent's monotonic one in an agent. Two hosts' timestamps are never compared.
+/// A time in milliseconds. The control plane uses the store's clock (Unix time), and an agent uses
+/// its own monotonic clock. Timestamps from different hosts are never compared.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Timestamp(u64);
 
 impl Timestamp {
-    /// From milliseconds.
+    /// Creates a timestamp from a number of milliseconds.
     pub const fn from_millis(millis: u64) -> Self {
         Self(millis)
     }
 
-    /// As milliseconds.
+    /// Returns the timestamp in milliseconds.
     pub const fn as_millis(self) -> u64 {
         self.0
     }
 
-    /// Time since `earlier`, zero if that is later.
+    /// Returns the time from `earlier` to this timestamp, or zero if `earlier` is in fact later.
     pub const fn since(self, earlier: Self) -> Duration {
         Duration::from_millis(self.0.saturating_sub(earlier.0))
     }
 
-    /// Time until `later`, zero if that has passed.
+    /// Returns the time from this timestamp to `later`, or zero if `later` is in fact earlier.
     pub const fn until(self, later: Self) -> Duration {
         later.since(self)
     }

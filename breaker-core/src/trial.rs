@@ -1,4 +1,5 @@
-//! Picks the agent that sends the next trial.
+//! Chooses the agent that sends the next trial request. Trials rotate among agents and POPs, so
+//! that one broken network path cannot keep a breaker open.
 
 use std::cmp::Reverse;
 
@@ -9,13 +10,16 @@ use crate::{
     time::Timestamp,
 };
 
-/// Most leases of one backend at a time.
+/// A hard cap on the trial requests that may be outstanding at once for one backend. It applies
+/// even if the breaker policy allows more.
 const MOST_TRIALS: u32 = 100;
 
 impl Breaker {
-    /// Circuits that are HALF_OPEN and may grant another lease now; `None` is the fleet's.
-    /// Choose an agent with [`choose_trial`]. Each grant is a step of its own; call this again
-    /// after it.
+    /// Returns where the breaker is HALF_OPEN and can take another trial request now. Each entry is
+    /// a POP, or `None` for the whole fleet.
+    ///
+    /// Choose the agent for a trial with [`choose_trial`]. Call this again after granting each
+    /// trial, because every grant changes the breaker's state.
     pub fn wants_trial(&self, policy: &BreakerPolicy, now: Timestamp) -> Vec<Option<PopId>> {
         let acting = self.mode(policy) == Mode::Enforce;
         let most = policy.half_open_max_trials.min(MOST_TRIALS);
@@ -25,8 +29,10 @@ impl Breaker {
         }
         self.circuits()
             .filter(|(pop, circuit)| {
-                // One at a time in a POP: a failure ends the others, and other POPs' circuits
-                // would not wait for them.
+                // Allow only one trial request at a time for a breaker that opened for a single
+                // POP. If one of several trials failed, that POP's breaker would reopen and forget
+                // the remaining trials. Other POPs could then start trials while the forgotten ones
+                // were still in flight.
                 let alone = pop.is_none() || circuit.outstanding(now) == 0;
                 let is_half_open = matches!(circuit, Circuit::HalfOpen { .. });
                 (alone && circuit.has_room(policy, now))
@@ -36,7 +42,8 @@ impl Breaker {
             .collect()
     }
 
-    /// Leases that have not run out, of every circuit.
+    /// Returns the number of trial requests that have been granted and have not ended or expired,
+    /// fleet-wide and at all POPs.
     pub fn outstanding(&self, now: Timestamp) -> usize {
         self.circuits().map(|(_, c)| c.outstanding(now)).sum()
     }
@@ -47,8 +54,9 @@ impl Circuit {
         self.leases().iter().filter(|l| l.expires > now).count()
     }
 
-    /// Whether another trial is useful. There are never more leases than missing successes, so
-    /// that none is left when the last success closes the circuit.
+    /// Returns whether this HALF_OPEN breaker needs another trial request. A trial is needed only
+    /// while fewer trials are outstanding than the breaker needs successes to close. As a result,
+    /// no trial is still in flight when the breaker closes.
     fn has_room(&self, policy: &BreakerPolicy, now: Timestamp) -> bool {
         match self {
             Self::HalfOpen { successes, .. } => {
@@ -60,22 +68,26 @@ impl Circuit {
     }
 }
 
-/// An agent that could run a trial.
+/// An agent that could send a trial request.
 #[derive(Debug, Clone, PartialEq)]
 pub struct TrialCandidate {
-    /// The agent.
+    /// The agent's name.
     pub agent: AgentId,
-    /// Its POP.
+    /// The POP that the agent belongs to.
     pub pop: PopId,
-    /// Requests a second it wants to send.
+    /// The requests per second that the agent wants to send to the backend.
     pub demand: f64,
-    /// Of those, idempotent ones.
+    /// The part of `demand` that consists of idempotent requests, per second.
     pub idempotent: f64,
 }
 
-/// Picks the agent for the next trial among those with demand. Preferred are agents without a
-/// failed trial since it opened, or with the oldest one, then POPs and agents that have not
-/// tried in this round, then idempotent demand. `None` without demand.
+/// Picks the agent for the next trial request, or returns `None` if no agent has requests for the
+/// backend. The preferences are, in order:
+///
+/// 1. Agents with no failed trial since the breaker opened, or else the agent whose trial failed
+///    longest ago.
+/// 2. POPs, and then agents, that have not had a trial since the breaker became HALF_OPEN.
+/// 3. Agents with more idempotent requests.
 pub fn choose_trial<'a>(
     breaker: &Breaker,
     pop: Option<&PopId>,
@@ -87,7 +99,8 @@ pub fn choose_trial<'a>(
     choose_among(breaker, pop, candidates, is_free)
 }
 
-/// As [`choose_trial`], among the agents that `may_try`. Those without demand come last.
+/// Picks the agent for the next trial request like [`choose_trial`], but only among the candidates
+/// for which `may_try` returns true. Agents with no requests for the backend are chosen last.
 pub(crate) fn choose_among<'a>(
     breaker: &Breaker,
     pop: Option<&PopId>,
@@ -97,14 +110,14 @@ pub(crate) fn choose_among<'a>(
     let Circuit::HalfOpen { tried, .. } = breaker.circuit(pop)? else {
         return None;
     };
-    // Once for all candidates: there may be thousands.
+    // Look up the POPs of earlier trials once, because there may be thousands of candidates.
     let pop_of = |agent: &AgentId| candidates.iter().find(|c| c.agent == *agent);
     let tried_pops: Vec<&PopId> = tried.iter().filter_map(pop_of).map(|c| &c.pop).collect();
     let pop_tries = |pop: &PopId| tried_pops.iter().filter(|tried| **tried == pop).count();
     let failed = &breaker.failed_trials;
     let last_failure = |agent: &AgentId| failed.iter().rposition(|a| a == agent).map(|at| at + 1);
     let last_try = |agent: &AgentId| tried.iter().rposition(|a| a == agent).map(|at| at + 1);
-    // Rates as whole millirequests, so that they have an order.
+    // Convert rates to integer thousandths, because floats do not implement `Ord`.
     let rate = |per_second: f64| (per_second * 1000.0) as u64;
     candidates
         .iter()

@@ -1,9 +1,10 @@
-//! Which evidence convicts a backend: it must still hold without its worst witness, in each POP
-//! and over the fleet.
+//! Decides whether the evidence from agents and POPs justifies opening a breaker. The evidence must
+//! hold without its worst source, both within each POP and across the fleet.
 //!
-//! One agent with most of the traffic and a broken uplink would trip every plain ratio. So each
-//! POP is judged without the agent that accuses most, and the fleet without the POP that does.
-//! An agent that accuses alone is a suspect, and its samples are taken out of the fleet's sums.
+//! One agent with most of the traffic and a broken uplink would trip any simple failure ratio. Each
+//! POP is therefore evaluated without its worst agent, and the fleet without its worst POP. An
+//! agent whose failures nobody confirms is a suspect, and its outcomes are excluded from the
+//! fleet's totals.
 
 pub(crate) mod run;
 mod unreported;
@@ -23,34 +24,41 @@ use crate::{
     window::{Counts, FINE, Window, reach},
 };
 
-/// Of so many agents without failures, one shows whether requests are still served.
+/// The sample of agents that must report before the control plane can tell whether a backend still
+/// serves requests. Of the agents that have seen no failures, one in this many must have reported.
 pub(crate) const HEARD_SHARE: usize = 4;
 
-/// Share of the POPs, and at least how many, that must see failures beyond the quorum where a single
-/// agent in each is enough: some see one by chance.
+/// If only one agent in each POP has seen failures, more POPs than the normal quorum are needed to
+/// open the breaker, because one agent can see a failure by chance. The extra number is
+/// `MORE_POPS_SHARE` of all POPs with traffic, but at least `MIN_MORE_POPS`.
 const MORE_POPS_SHARE: f64 = 0.1;
 const MIN_MORE_POPS: usize = 2;
 
-/// The verdict on the evidence.
+/// The conclusion drawn from a backend's recent outcomes: whether it is failing, and for whom.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Verdict {
-    /// The evidence, convicted or not.
+    /// The evidence behind the verdict, whether or not the backend is failing.
     pub evidence: Evidence,
-    /// The backend fails for the fleet.
+    /// Whether the backend is failing for the whole fleet.
     pub fleet: bool,
-    /// POPs it fails for, when not for the fleet.
+    /// The POPs for which the backend is failing, if it is not failing for the whole fleet.
     pub pops: Vec<PopId>,
-    /// It fails for the fleet, but too few agents report to act on that.
+    /// Whether the backend appears to be failing fleet-wide, but too few agents are reporting for
+    /// the breaker to be opened.
     pub thin: bool,
-    /// Outcomes of the last second over the fleet, without suspects: used while a breaker
-    /// closes or ramps.
+    /// The fleet's request outcomes in the last second, without agents whose failures no other
+    /// agent confirms. They show whether the backend is healthy while its breaker closes or its
+    /// traffic ramps up.
     pub recent: Counts,
-    /// The same since `since`: used to forget trips.
+    /// The fleet's request outcomes over the whole period that the verdict covers. Agents whose
+    /// failures no other agent confirms are excluded. These counts decide when the breaker's trip
+    /// count is cleared.
     pub seen: Counts,
 }
 
-/// Judges one backend by the outcomes since `since` (see `Breaker::evidence_since`), as far back as
-/// evidence [reaches](reach).
+/// Decides whether a backend is failing, fleet-wide or at single POPs. Only request outcomes after
+/// `since` count (see `Breaker::evidence_since`), and only up to the [maximum age of
+/// evidence](reach).
 pub fn judge(
     view: &FleetView,
     policy: &BreakerPolicy,
@@ -60,16 +68,19 @@ pub fn judge(
     judge_with(view, policy, since, now, Known::default())
 }
 
-/// What is known of the agents beside their outcomes.
+/// Additional facts about the agents that are used, together with their reported request outcomes,
+/// to decide whether a backend is failing.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Known {
-    /// All have reported up to this time, whatever the view says.
+    /// If set, every agent is assumed to have reported its outcomes up to this time, even if its
+    /// last actual report is older.
     pub(crate) heard: Option<Timestamp>,
-    /// Agents whose local breakers are open.
+    /// The number of agents whose local breakers are open.
     pub(crate) open_locally: u32,
 }
 
-/// As [`judge`], with what else is `known`.
+/// Decides whether a backend is failing, like [`judge`]. `known` adds what is known about the
+/// agents beyond their reported outcomes.
 pub(crate) fn judge_with(
     view: &FleetView,
     policy: &BreakerPolicy,
@@ -79,7 +90,9 @@ pub(crate) fn judge_with(
 ) -> Verdict {
     let since = oldest_evidence(view, policy, since, now);
     let mut rules = Rule::all(policy, view.baseline);
-    // A rule without a bad outcome convicts nobody, and of equals the first decides.
+    // Skip each rule for opening the breaker (failures, overload, slow calls) that no request has
+    // matched, because such a rule cannot trigger. Always keep the first rule, so that there is a
+    // verdict to return.
     let has_bad = |rule: &Rule| {
         view.pops
             .iter()
@@ -87,7 +100,8 @@ pub(crate) fn judge_with(
     };
     let mut is_first = true;
     rules.retain(|rule| std::mem::take(&mut is_first) || has_bad(rule));
-    // The rule that convicts most decides; of equals the first.
+    // Evaluate each rule for opening the breaker (failures, overload, slow calls), and return the
+    // most severe verdict. The first rule wins ties.
     rules
         .iter()
         .map(|rule| (rule, judge_by(rule, view, policy, since, now, known)))
@@ -96,7 +110,12 @@ pub(crate) fn judge_with(
         .expect("failures and overloads are always judged")
 }
 
-/// Outcomes beyond the policy's window count only beside a bad one within it, and only while another region can serve.
+/// Returns the time from which request outcomes count as evidence for opening a breaker. This is
+/// normally the start of the policy's `window`. To give a low-traffic backend enough evidence,
+/// older outcomes also count if both of these hold:
+///
+/// - A recent request failed or was slow.
+/// - Another region can serve.
 fn oldest_evidence(
     view: &FleetView,
     policy: &BreakerPolicy,
@@ -110,8 +129,9 @@ fn oldest_evidence(
     }
 }
 
-/// Whether the backend would fail for the fleet if its agents had served no request since their last
-/// reports. Where the throttle meters, that is worth asking them.
+/// Returns whether the control plane should ask agents for immediate reports. It should ask if the
+/// outcomes so far would open the breaker fleet-wide, but unreported successes could still change
+/// that. This applies only to overload responses, and only while the throttle is enabled.
 pub fn awaits_reports(
     view: &FleetView,
     policy: &BreakerPolicy,
@@ -187,8 +207,8 @@ fn judge_by(
     }
     let votes = votes(&judged);
     let coverage = coverage(view);
-    // If one agent alone uses a backend, its evidence opens it for that agent's POP at most:
-    // its uplink may be the cause.
+    // If only one agent uses the backend, that agent's own uplink may be causing the failures. Its
+    // evidence can then open the breaker for its POP at most, and not fleet-wide.
     let lone = active.len() == 1
         && active[0].agents == 1
         && active[0].connected > 0
@@ -209,7 +229,8 @@ fn judge_by(
     let mut failures = FailureCounts::default();
     active.iter().for_each(|pop| failures += pop.failures);
     let mut suspects: Vec<Suspect> = judged.iter().filter_map(|p| p.suspect.clone()).collect();
-    // The first to report an outage has been confirmed.
+    // Clear the list of agents with unconfirmed failures if the backend is failing fleet-wide.
+    // Those agents were simply the first to see the fault.
     suspects.retain(|_| !convicted);
     let lone_witnesses = active.iter().filter(|pop| pop.has_lone_witness());
     if !convicted && blamed.is_none() {
@@ -217,7 +238,8 @@ fn judge_by(
     }
     let mut pops: Vec<PopEvidence> = judged.into_iter().map(|p| p.evidence).collect();
     let lone = |pop: &PopId| active.iter().any(|p| p.pop == *pop && p.has_lone_witness());
-    // Where requests fail everywhere, some POP is the worst for a moment by chance.
+    // When requests fail at every POP, one POP may briefly look worst by chance. While the failures
+    // are that new, do not open the breaker for a single POP.
     let fails_everywhere = active.len() > 1 && votes >= needed && !convicted;
     let is_early =
         |p: &PopEvidence| fails_everywhere && unreported::is_recent(p.score.onset, &active, now);
@@ -255,14 +277,16 @@ fn judge_by(
     }
 }
 
-/// Whether all agents of the POPs that use the backend, two at least, have `open` local breakers. They
-/// send next to nothing then, so evidence that was just short of convicting would stay so.
+/// Returns whether every agent in the POPs that use the backend has opened its local breaker, and
+/// there are at least two such agents. The check is needed because these agents then send almost no
+/// requests, so the fleet's evidence could stay just below the threshold forever.
 fn is_open_everywhere(view: &FleetView, open: u32) -> bool {
     let agents = view.pops.iter().map(|pop| pop.connected.max(pop.agents));
     open >= agents.fold(0, u32::saturating_add).max(2)
 }
 
-/// Whether what the agents of `pops` have `seen` convicts, also beside what they have yet to report.
+/// Returns whether the outcomes in `seen` justify opening the breaker, even allowing for successes
+/// that the agents of `pops` have not reported yet.
 fn convicts(
     rule: &Rule,
     seen: &Window,
@@ -278,9 +302,12 @@ fn votes(judged: &[PopJudged<'_>]) -> usize {
     judged.iter().filter(|p| p.evidence.votes_failing).count()
 }
 
-/// In a fleet of many POPs, the first failures of an outage are of agents in different POPs. Where
-/// `needed` POPs see any, each of them votes, if the evidence of the fleet convicts without the
-/// worst agent of every POP: one broken agent in each, such as a canary, convicts nobody.
+/// Lets a POP vote that the backend is failing even if only one of its agents has seen failures. In
+/// a fleet of many POPs, that is how an outage first appears.
+///
+/// At least `needed` POPs must see failures. The fleet's evidence must also hold after excluding
+/// the agent with the most failures from every POP. One broken agent per POP, such as a canary,
+/// therefore cannot open the breaker.
 fn count_single_witnesses(
     rule: &Rule,
     judged: &mut [PopJudged<'_>],
@@ -302,7 +329,9 @@ fn count_single_witnesses(
     }
 }
 
-/// The one URL, caller or endpoint, over all POPs, that causes the failures. The policy's window begins `lately`.
+/// Returns the single URL, client or endpoint that accounts for a backend's failures across all
+/// POPs, if there is one. The breaker does not open in that case. `lately` is the start of the
+/// policy's `window`.
 fn blame(
     rule: &Rule,
     seen: &Window,
@@ -321,7 +350,8 @@ fn blame(
         .or_else(|| accused::blame(rule, seen, &accused, since, lately))
 }
 
-/// The only agent of a POP with traffic, if what it sees would convict.
+/// Checks a POP in which only one agent has traffic. If that agent's outcomes alone would open the
+/// breaker, returns it as a suspect: an agent whose failures nobody else confirms.
 fn lone_suspect(rule: &Rule, pop: &PopView, since: Timestamp) -> Option<Suspect> {
     let witness = pop.worst.first()?;
     let score = rule.score(&witness.window, since);
@@ -332,13 +362,15 @@ fn lone_suspect(rule: &Rule, pop: &PopView, since: Timestamp) -> Option<Suspect>
     })
 }
 
-/// One POP by one rule.
+/// The result of checking one POP's request outcomes against one rule for opening the breaker
+/// (failures, overload or slow calls).
 struct PopJudged<'a> {
     evidence: PopEvidence,
     suspect: Option<Suspect>,
-    /// Its samples without the suspect's.
+    /// The POP's request outcomes, leaving out any agent whose failures no other agent confirms.
     trusted: Cow<'a, Window>,
-    /// Its samples, and those of the agent that was left out.
+    /// `total` holds all of the POP's request outcomes. `worst` holds those of the agent with the
+    /// worst results, which is left out when the POP is scored.
     total: &'a Window,
     worst: Option<&'a Window>,
 }
@@ -352,7 +384,8 @@ impl<'a> PopJudged<'a> {
             .iter()
             .map(|w| (rule.score_without(&view.total, &w.window, since), w))
             .min_by(|(a, _), (b, _)| a.cmp_strength(b));
-        // Where only one agent has traffic, its evidence is all there is.
+        // Score the POP without its worst agent. If that agent is the only one with traffic,
+        // include it, because there is no other evidence.
         let (score, left_out) = match worst {
             Some((without, w)) if others(w) > 0 => (without, Some(w)),
             _ => (rule.score(&view.total, since), None),
@@ -386,15 +419,16 @@ impl<'a> PopJudged<'a> {
         }
     }
 
-    /// Its samples without its worst agent's: none, if it is the only one.
+    /// Returns the POP's request outcomes without those of its worst agent. The result is empty if
+    /// the POP has no other agent.
     fn without_worst(&self) -> Window {
         let worst = self.worst.map(|worst| self.total.without(worst));
         worst.unwrap_or_default()
     }
 }
 
-/// Votes needed to open for the fleet: a share of the POPs with traffic, and at least two if
-/// there are two.
+/// Returns the number of POP votes needed to open the breaker fleet-wide: the `quorum` share of the
+/// POPs with traffic, and at least two if several have traffic.
 fn votes_needed(active: usize, quorum: f64) -> usize {
     match active {
         0 | 1 => 1,
@@ -409,7 +443,9 @@ fn coverage(view: &FleetView) -> f64 {
     }
 }
 
-/// The lowest score with one witness left out.
+/// Returns the score with the weakest evidence that a backend is failing. Each of the `scores`
+/// leaves out a different POP, so the result shows how strong the evidence is without the worst
+/// POP.
 fn weakest(scores: impl Iterator<Item = Score>) -> Score {
     scores.min_by(Score::cmp_strength).unwrap_or_default()
 }

@@ -1,4 +1,4 @@
-//! One kept answer.
+//! The stored form of one cached response.
 
 use std::{
     sync::Arc,
@@ -20,13 +20,16 @@ use crate::{
     store::Charge,
 };
 
-/// Memory of an answer besides its text.
+/// The estimated number of bytes that a cached response occupies in addition to its text. These
+/// bytes count towards the cache's memory limit.
 const OVERHEAD: usize = 512;
 
-/// Memory of a field besides its text.
+/// The estimated number of bytes that a cached header occupies in addition to its name and value.
+/// These bytes count towards the cache's memory limit.
 const FIELD_OVERHEAD: usize = 96;
 
-/// Fields that describe the stored body. A later 304 does not change them.
+/// The headers that describe a cached response's body. A later 304 (Not Modified) response does not
+/// update these headers, because the body stays the same.
 const OF_THE_BODY: [HeaderName; 5] = [
     header::CONTENT_ENCODING,
     header::CONTENT_LENGTH,
@@ -35,7 +38,7 @@ const OF_THE_BODY: [HeaderName; 5] = [
     HeaderName::from_static("content-md5"),
 ];
 
-/// An answer without its body.
+/// A cached response without its body.
 #[derive(Debug, Clone)]
 pub struct Head {
     pub status: StatusCode,
@@ -43,22 +46,24 @@ pub struct Head {
     pub(crate) route: u64,
     pub(crate) variant: Variant,
     pub terms: Terms,
-    /// How old it was when it came.
+    /// How old the response already was when it arrived. Its current age is this value plus the
+    /// time spent in the cache.
     initial_age: Duration,
     pub came: Instant,
 }
 
-/// When a response was requested and when it arrived.
+/// The times at which a response was requested and at which it arrived. The cache uses them to
+/// calculate the response's age.
 #[derive(Debug, Clone, Copy)]
 pub struct Times {
     pub(crate) asked: Instant,
     pub came: Instant,
-    /// The same moment for comparing with dates.
+    /// The wall-clock time of arrival, for comparison with HTTP dates.
     pub(crate) date: SystemTime,
 }
 
 impl Times {
-    /// The times of a response that arrives now.
+    /// Returns the times of a response that was requested at `asked` and has just arrived.
     pub fn since(asked: Instant) -> Self {
         Self {
             asked,
@@ -69,7 +74,9 @@ impl Times {
 }
 
 impl Head {
-    /// As [`Self::for_asker`], where there is only one route.
+    /// Converts a response into its cached form, or returns `None` if the response must not be
+    /// stored. Unlike [`Self::for_asker`], this function treats all requests as belonging to the
+    /// same route.
     pub fn of(
         kept: &ServiceCache,
         request: &HeaderMap,
@@ -84,7 +91,8 @@ impl Head {
         )
     }
 
-    /// The stored form of a response to a GET, if it may be stored.
+    /// Converts the status and headers of a GET request's response into their cached form. Returns
+    /// `None` if the response must not be stored.
     pub fn for_asker(
         kept: &ServiceCache,
         asker: Asker<'_>,
@@ -116,7 +124,7 @@ impl Head {
         })
     }
 
-    /// The bytes that it takes.
+    /// Returns the approximate memory used by the cached response without its body, in bytes.
     pub fn weight(&self) -> usize {
         let field = |(name, value): (&HeaderName, &HeaderValue)| {
             FIELD_OVERHEAD + name.as_str().len() + value.len()
@@ -124,12 +132,14 @@ impl Head {
         OVERHEAD + self.headers.iter().map(field).sum::<usize>() + self.variant.len()
     }
 
-    /// How old it is.
+    /// Returns the response's current age.
     pub fn age(&self, now: Instant) -> Duration {
         self.initial_age + now.saturating_duration_since(self.came)
     }
 
-    /// A copy renewed by a 304.
+    /// Returns a copy of this cached response's metadata after a successful revalidation. The
+    /// headers and freshness are updated from `unchanged`, the headers of the backend's 304 (Not
+    /// Modified) response.
     pub fn renewed(&self, unchanged: &HeaderMap, times: Times) -> Self {
         let mut headers = self.headers.clone();
         let said = freshness::directives(unchanged);
@@ -157,8 +167,8 @@ impl Head {
     }
 }
 
-/// The fields to store, which no cookie is among. Their text is copied, since the original would keep the connection's
-/// whole read buffer alive.
+/// Returns the response headers to store in the cache, which never include `Set-Cookie`. The values
+/// are copied, because the original values would keep the connection's whole read buffer allocated.
 fn lasting(response: &HeaderMap, said: &Directives, now: SystemTime) -> HeaderMap {
     let mut headers = HeaderMap::with_capacity(response.len() + 1);
     for (name, value) in response {
@@ -176,19 +186,21 @@ fn lasting(response: &HeaderMap, said: &Directives, now: SystemTime) -> HeaderMa
     headers
 }
 
-/// A stored answer with its body.
+/// A cached response with its body.
 #[derive(Debug)]
 pub struct Stored {
     pub head: Head,
     pub body: Bytes,
-    /// Its service's cache.
+    /// The cache of the service that the response belongs to.
     pub kept: Arc<ServiceCache>,
-    /// Memory of the head; the body has its own charge.
+    /// The reservation of cache memory for the response's status and headers. The body has its own
+    /// reservation.
     pub _charge: Charge,
 }
 
-/// A body with its memory charge, which is returned when the last reader is done. A slow client
-/// may hold it longer than the store.
+/// A cached response body with its reservation of cache memory. The reservation is released only
+/// when the last reader is done, because a slow client may still be reading the body after it has
+/// been evicted.
 #[derive(Debug)]
 pub struct Charged {
     pub bytes: Vec<u8>,

@@ -1,5 +1,5 @@
-//! The state of each backend and service for readers, as the coordinator last saw it, over all
-//! replicas. Readers never query the store.
+//! Caches the fleet-wide state of each backend and service as the coordinator last evaluated it.
+//! The API, dashboard and metrics read this cache, so they never query the store.
 
 pub mod services;
 
@@ -26,31 +26,35 @@ use rampmeter_api::{
 
 use crate::{figures::SPAN, store::ReplicaView};
 
-/// A backend is shown as slow if most calls of this time were, and at least so many.
+/// A backend is shown as slow if it had at least `SLOW_CALLS` slow calls within the last
+/// `SLOW_SPAN`, and they were the majority of its calls.
 const SLOW_SPAN: Duration = Duration::from_secs(5);
 const SLOW_CALLS: u64 = 3;
 
-/// All backends, and services.
+/// The last evaluated state of all backends and services.
 #[derive(Debug, Default)]
 pub struct Board {
     backends: RwLock<BTreeMap<BackendName, Arc<Seen>>>,
     queues: RwLock<BTreeMap<BackendName, QueueState>>,
-    /// All services.
+    /// The last evaluated state of all services.
     pub services: services::Services,
 }
 
-/// One backend as last seen.
+/// The state of one backend at its last evaluation.
 #[derive(Debug, Clone)]
 pub struct Seen {
-    /// Its committed breaker.
+    /// The backend's committed breaker state.
     pub breaker: Breaker,
-    /// The encoded event that brought it where it is; may be empty.
+    /// The encoded event that records the breaker's last state change. Empty if the state has never
+    /// changed.
     pub last_transition: Bytes,
-    /// The evidence as of then; `None` before the first look.
+    /// The summary of agents' reports on which the breaker's last evaluation was based, or `None`
+    /// before the first evaluation.
     pub evidence: Option<Evidence>,
-    /// Figures of all replicas.
+    /// The backend's statistics, summed over all replicas.
     pub figures: ReplicaView,
-    /// When the coordinator looks again because something is due.
+    /// When the backend must be evaluated again because one of its breaker's timers expires, or
+    /// `None` if no timer is running.
     pub wake_at: Option<Timestamp>,
 }
 
@@ -62,7 +66,8 @@ impl Seen {
         }
     }
 
-    /// Open for the fleet, or no health check passes.
+    /// Returns whether the backend counts as down: either its fleet-wide breaker is not closed, or
+    /// all of its endpoints fail their health checks.
     pub(crate) fn is_down(&self) -> bool {
         let checks = &self.figures.endpoints;
         self.breaker.fleet.state() != StateName::Closed
@@ -71,12 +76,12 @@ impl Seen {
 }
 
 impl Board {
-    /// One backend.
+    /// Returns the cached state of a backend, or `None` if the backend has not been evaluated yet.
     pub fn get(&self, name: &BackendName) -> Option<Arc<Seen>> {
         self.read().get(name).cloned()
     }
 
-    /// All backends, by name.
+    /// Returns the state of all backends, sorted by name.
     pub fn all(&self) -> Vec<(BackendName, Arc<Seen>)> {
         let board = self.read();
         board
@@ -85,7 +90,8 @@ impl Board {
             .collect()
     }
 
-    /// Updates a backend, unless the decision is older than the current one.
+    /// Replaces a backend's cached state with `seen`, unless the cache already holds a newer
+    /// version of the backend's breaker.
     pub fn show(&self, name: &BackendName, seen: Seen) {
         let mut board = self
             .backends
@@ -97,7 +103,8 @@ impl Board {
         }
     }
 
-    /// Shows a new decision, with everything else as it was.
+    /// Updates a backend's cached breaker and the event of its last state change. The cached
+    /// evidence and statistics stay unchanged.
     pub fn show_breaker(&self, name: &BackendName, breaker: &Breaker, last_transition: &Bytes) {
         let held = self.get(name);
         self.show(
@@ -112,13 +119,15 @@ impl Board {
         );
     }
 
-    /// A backend's queue.
+    /// Returns the last measured state of the queue of requests that are waiting at a backend, or
+    /// the default state if nothing has been measured.
     pub(crate) fn queue(&self, name: &BackendName) -> QueueState {
         let queues = self.queues.read().unwrap_or_else(PoisonError::into_inner);
         queues.get(name).copied().unwrap_or_default()
     }
 
-    /// Whether a backend's requests take much longer than usual, whatever is done about it.
+    /// Returns whether a backend's latency is far above its baseline. The result does not depend on
+    /// whether the backend's traffic is being limited.
     pub(crate) fn is_slow(&self, name: &BackendName, seen: &Seen, now: Timestamp) -> bool {
         let counts = seen.figures.seen_since(now - SLOW_SPAN).as_slow();
         let queue = self.queue(name);
@@ -132,7 +141,7 @@ impl Board {
         queues.insert(name.clone(), queue);
     }
 
-    /// Shows new figures of a backend that is shown already.
+    /// Updates a backend's cached statistics. Does nothing if the backend is not in the cache.
     pub fn show_figures(&self, name: &BackendName, figures: &ReplicaView) {
         let mut board = self
             .backends
@@ -143,7 +152,7 @@ impl Board {
         }
     }
 
-    /// Keeps only these backends.
+    /// Removes the backends for which `keep` returns false.
     pub fn retain(&self, keep: impl Fn(&BackendName) -> bool) {
         let mut board = self
             .backends
@@ -154,12 +163,13 @@ impl Board {
         queues.retain(|name, _| keep(name));
     }
 
-    /// Backends for which an agent's evidence stands alone.
+    /// Returns the backends for which `agent` reports failures that no other agent confirms.
     pub fn suspect_for(&self, agent: &AgentId) -> Vec<String> {
         self.suspects().remove(agent).unwrap_or_default()
     }
 
-    /// The same of all agents.
+    /// Returns, for each agent, the backends for which it reports failures that no other agent
+    /// confirms.
     pub(crate) fn suspects(&self) -> BTreeMap<AgentId, Vec<String>> {
         let mut all = BTreeMap::<_, Vec<_>>::new();
         for (name, seen) in self.read().iter() {
@@ -172,7 +182,8 @@ impl Board {
         all
     }
 
-    /// Whether one more backend may open now, by the blast-radius limit.
+    /// Returns whether the blast-radius limit allows this backend's breaker to open now. That limit
+    /// keeps too many of the fleet's breakers from opening at once.
     pub fn may_open(&self, name: &BackendName, now: Timestamp) -> bool {
         let board = self.read();
         let others = board.iter().filter(|(other, _)| *other != name);
@@ -183,14 +194,16 @@ impl Board {
             || blast::is_confined(elsewhere.map(|(_, seen)| &seen.breaker), now)
     }
 
-    /// Whether several services are down in a region.
+    /// Returns whether the whole region `name` counts as down, which is the case when several
+    /// services' backends in that region are down.
     pub(crate) fn is_region_down(&self, name: &str, now: Timestamp) -> bool {
         let board = self.read();
         let backends = board
             .iter()
             .filter(|(backend, _)| backend.region() == name)
             .map(|(_, seen)| seen);
-        // The first test is much cheaper.
+        // First test only whether enough of the region's backends are down. That is much cheaper
+        // than the full test, which also examines the traffic of the other backends.
         region::is_down(
             backends
                 .clone()
@@ -199,7 +212,7 @@ impl Board {
         ) && region::is_down(backends.map(|seen| seen.sign(now)))
     }
 
-    /// Backends whose fleet circuit is in a state.
+    /// Returns the number of backends whose fleet-wide breaker is in `state`.
     pub fn count(&self, state: StateName) -> usize {
         let board = self.read();
         board
@@ -213,7 +226,8 @@ impl Board {
     }
 }
 
-/// Requests of the last ten seconds by the POP that sent them.
+/// Returns a backend's request and failure rates over the last ten seconds, for each POP that sent
+/// requests.
 pub fn by_pop(figures: &ReplicaView, now: Timestamp) -> Vec<v1::PopTraffic> {
     let pops = figures.fleet.pops.iter().map(|pop| {
         let counts = pop.total.seen_since(now - SPAN).counts;
@@ -227,7 +241,7 @@ pub fn by_pop(figures: &ReplicaView, now: Timestamp) -> Vec<v1::PopTraffic> {
     pops.filter(|pop| pop.requests_per_second > 0.0).collect()
 }
 
-/// The last ten seconds, for people.
+/// Summarises a backend's traffic over the last ten seconds, for the API.
 pub fn traffic(figures: &ReplicaView, now: Timestamp) -> v1::Traffic {
     let all = figures.seen_since(now - SPAN);
     let counts = all.counts;
@@ -262,13 +276,15 @@ pub fn traffic(figures: &ReplicaView, now: Timestamp) -> v1::Traffic {
     }
 }
 
-/// Now `views.into_iter().sum()`.
+/// Adds up several replicas' statistics for a backend. Kept only for compatibility: use
+/// `views.into_iter().sum()` instead.
 #[doc(hidden)]
 pub fn merge(views: impl IntoIterator<Item = ReplicaView>) -> ReplicaView {
     views.into_iter().sum()
 }
 
-/// Now [`ReplicaView::load`].
+/// Returns a backend's load, computed from its statistics. Kept only for compatibility: use
+/// [`ReplicaView::load`] instead.
 #[doc(hidden)]
 pub fn load(
     figures: &ReplicaView,

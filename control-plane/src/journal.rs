@@ -1,9 +1,12 @@
-//! Records that replicas share and merge: drained endpoints, splits, rollouts, orders, losses, outages, peaks, SHADOW's estimates, hosts and tokens.
+//! The journal: records that replicas share through the store and merge. It holds endpoint drains,
+//! splits, rollouts, overrides and region drains, lost decisions, outages, demand peaks, SHADOW
+//! mode estimates, hosts and tokens.
 //!
-//! Every replica has all of them in memory. Once a second it appends those that it changed to the store's journal,
-//! removes their older entries, and merges what others appended. There is no compare-and-set: two copies of a
-//! record merge to the same result in any order. A store that lost any writes gets all records again, and agents
-//! keep a backup of those that are decisions.
+//! Every replica keeps all records in memory. Once per second it appends the records that it
+//! changed to the store's journal, removes their older entries, and merges what other replicas
+//! appended. No compare-and-set is needed, because two copies of a record merge to the same result
+//! in any order. If the store loses writes, all records are written again. Agents also keep a
+//! backup of the records that are decisions.
 
 mod table;
 
@@ -27,33 +30,41 @@ use crate::{
     store::{JournalId, JournalReply, JournalRequest, StoreError},
 };
 
-/// Time between two exchanges.
+/// The interval at which a replica writes its changed journal records to the store and reads the
+/// changes of other replicas.
 pub(crate) const EVERY: Duration = Duration::from_secs(1);
 
-/// The same while entries wait to be written or read.
+/// The shorter interval at which a replica syncs its journal records with the store while more
+/// entries are waiting to be written or read.
 const WITH_BACKLOG: Duration = Duration::from_millis(20);
 
-/// Most exchanges in a row for a caller that waits.
+/// The maximum number of times in a row that `catch_up` syncs the journal with the store. This
+/// bounds how long its caller has to wait.
 const CATCH_UP: usize = 8;
 
-/// How often old records are removed.
+/// How often expired records are removed from the journal.
 const SWEEP_EVERY: Duration = Duration::from_mins(1);
 
-/// One replica's copy of the journal.
+/// One replica's in-memory copy of the journal: the records, such as drains, rollouts and tokens,
+/// that replicas share through the store.
 #[derive(Debug, Default)]
 pub(crate) struct Journal {
     tables: Mutex<Tables>,
-    /// The journal's name and the last entry read. Locked for a whole exchange.
+    /// How far this replica has read the store's journal: the journal's name, and the ID of the
+    /// last entry read. The lock is held for the whole of each sync with the store.
     position: tokio::sync::Mutex<(String, JournalId)>,
-    /// Counts changes of the drained endpoints; 0 until they are known.
+    /// A counter that increases when the endpoint drains change, which wakes the tasks that send
+    /// them to agents. It is 0 until the journal has been read from the store.
     pub(crate) drains_changed: watch::Sender<u64>,
-    /// The same of splits.
+    /// A counter that increases when a traffic split's record changes, which wakes the tasks that
+    /// send splits to agents. It is 0 until the journal has been read from the store.
     pub(crate) splits_changed: watch::Sender<u64>,
-    /// The same of all decisions.
+    /// A counter that increases whenever a journal record changes that is part of the backup kept
+    /// by agents. It is 0 until the journal has been read from the store.
     pub(crate) decisions_changed: watch::Sender<u64>,
 }
 
-/// All records.
+/// All journal records, with one table for each kind.
 #[derive(Debug, Default)]
 pub(crate) struct Tables {
     pub(crate) endpoint_drains: Table<v1::EndpointDrain>,
@@ -69,7 +80,7 @@ pub(crate) struct Tables {
     pub(crate) peaks: Table<Peak>,
     pub(crate) shadow_hours: Table<ShadowHour>,
     pub(crate) hosts: Table<v1::Host>,
-    /// The store's journal was read to its end once.
+    /// Whether this replica has read the store's journal to its end at least once.
     pub(crate) is_read: bool,
 }
 
@@ -80,7 +91,8 @@ impl Journal {
 }
 
 impl Tables {
-    /// The tables that agents keep a backup of.
+    /// Returns the journal tables that hold decisions. Agents keep a backup of these tables in case
+    /// the store loses its data.
     pub(crate) fn decisions(&mut self) -> impl Iterator<Item = &mut dyn AnyTable> {
         self.all().into_iter().filter(|table| table.has_decisions())
     }
@@ -103,7 +115,9 @@ impl Tables {
         ]
     }
 
-    /// Merges a reply to a request that was about the journal at `position`. Returns whether entries wait.
+    /// Merges the journal entries in the store's reply into this replica's tables, and advances
+    /// `position` to the last entry read. Returns whether more entries are waiting to be read or
+    /// written.
     fn merge(&mut self, reply: &JournalReply, position: &mut (String, JournalId)) -> bool {
         let is_same = position.0 == reply.journal;
         if !is_same {
@@ -126,7 +140,8 @@ impl Tables {
     }
 }
 
-/// Writes this replica's changes, and reads those of others. Returns whether more entries wait.
+/// Writes this replica's journal changes to the store and reads those of other replicas. Returns
+/// whether more entries are waiting.
 pub(crate) async fn exchange(plane: &Plane) -> Result<bool, StoreError> {
     let journal = &plane.journal;
     let mut position = journal.position.lock().await;
@@ -142,7 +157,8 @@ pub(crate) async fn exchange(plane: &Plane) -> Result<bool, StoreError> {
     let reply = plane.measure("journal", plane.store.journal(request));
     let reply = reply.await?;
     if reply.journal != position.0 && !position.0.is_empty() {
-        // The store gets the configuration back before the records that are about it.
+        // The store has lost data. Restore the configuration first, because journal records refer
+        // to it.
         let _ = config::refresh(plane).await;
     }
     let has_backlog = journal.lock().merge(&reply, &mut position);
@@ -150,7 +166,8 @@ pub(crate) async fn exchange(plane: &Plane) -> Result<bool, StoreError> {
     Ok(has_backlog)
 }
 
-/// Exchanges until nothing waits. Returns whether that was reached.
+/// Syncs the journal with the store repeatedly, up to a fixed number of times, until no entries are
+/// left to write or read. Returns whether that point was reached.
 pub(crate) async fn catch_up(plane: &Plane) -> bool {
     for _ in 0..CATCH_UP {
         match exchange(plane).await {
@@ -161,10 +178,13 @@ pub(crate) async fn catch_up(plane: &Plane) -> bool {
     false
 }
 
-/// Has the lists that have changed sent to agents.
+/// Notifies the agents' streams of any change to endpoint drains, splits or backed-up decisions, so
+/// that they send the new lists.
 pub(crate) fn announce(plane: &Plane) {
     let (journal, mut tables) = (&plane.journal, plane.journal.lock());
-    // An incomplete list would end drains and rollbacks at agents.
+    // Notify no agent until the whole journal has been read from the store. Agents treat each list
+    // of endpoint drains or split rollbacks as complete, so a partial list would cancel those that
+    // it omits.
     if !tables.is_read {
         return;
     }
@@ -181,11 +201,12 @@ pub(crate) fn announce(plane: &Plane) {
     }
 }
 
-/// Exchanges until the process ends.
+/// Exchanges journal entries with the store and removes old records, until the process exits.
 pub(crate) async fn run(plane: Arc<Plane>) {
     let mut swept = Instant::now();
     loop {
-        // Changes wait in memory while the store is away.
+        // A failed sync of the journal needs no handling, because the changes stay in memory until
+        // the store is reachable again.
         let exchanged = exchange(&plane).await;
         if exchanged.is_ok() {
             endpoint_drains::report_expired(&plane).await;

@@ -1,10 +1,18 @@
-//! Overrides and drains of regions, as records of the journal.
+//! Keeps overrides and region drains in the journal, so that they survive a loss of data in the
+//! store.
 //!
-//! They are in force as parts of committed records. But those change all the time, so after a loss a fresh plan would
-//! outrank the drain that somebody still knows. So each is also an order, which only a later order replaces.
+//! An override or drain takes effect as part of the committed record of its backend or service.
+//! Those records change constantly. After a data loss, a new failover plan would create a newer
+//! record without the drain, and that record would win over the copies that replicas or agents
+//! still hold. Each override and drain is therefore also saved as a separate journal record, an
+//! `Order`, which only a later `Order` can replace.
 //!
-//! Within the epoch of an order's commit the store has lost nothing, and the order follows the committed record: an
-//! older control plane may change that. In any other epoch the order is committed again.
+//! The two are kept consistent by comparing their epochs, because the store starts a new epoch
+//! whenever it loses data:
+//!
+//! * If the epoch is the same, nothing was lost. The `Order` is updated to match the committed
+//!   record, which an older control plane may have changed.
+//! * If the epoch differs, the override or drain in the `Order` is committed again.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -28,7 +36,9 @@ use crate::{
 impl Record for Order {
     const KIND: &'static str = "order";
     const MOST: usize = 20_000;
-    /// Longer than any lasts: a cleared one must outlive older copies of itself.
+    /// How long the journal keeps the record of an override or region drain. This is longer than
+    /// either can last, because the record of a cleared one must outlive older copies that still
+    /// show it as active.
     const KEPT_FOR: Duration = Duration::from_hours(25);
 
     fn key(&self) -> String {
@@ -44,14 +54,15 @@ fn key(backend: &str, is_drain: bool) -> String {
     format!("{backend} {}", if is_drain { "drain" } else { "override" })
 }
 
-/// What a backend's record says of its override.
+/// Builds the journal record (`Order`) that matches the override in a backend's committed breaker.
 pub(crate) fn of_breaker(name: &BackendName, breaker: &Breaker) -> Order {
     let mut order = Order::default();
     (order.backend, order.over) = (name.to_string(), breaker.over.as_ref().map(codec::over));
     at_version(order, breaker.version)
 }
 
-/// What a service's record says of a region's drain.
+/// Builds the journal record (`Order`) that matches a region's drain in a service's committed
+/// state.
 pub(crate) fn of_steering(
     service: &ServiceName,
     region: &RegionName,
@@ -71,10 +82,12 @@ fn at_version(mut order: Order, version: Version) -> Order {
     order
 }
 
-/// Notes what an operator has just committed.
+/// Saves to the journal an override or drain that an operator has just committed.
 pub(crate) fn note(plane: &Plane, mut order: Order) {
     let orders = &mut plane.journal.lock().orders;
-    // Later than the one that it replaces, and than what others make of that, whatever the clocks say.
+    // When replicas merge two copies of a journal record, the later timestamp wins. So give this
+    // record a later timestamp than the one it replaces, even if clocks disagree. Add 2 ms rather
+    // than 1, because another replica may be advancing the old record by 1 ms while reconciling it.
     let after = orders
         .get(&order.key())
         .map_or(0, |before| before.time_ms + 2);
@@ -82,23 +95,28 @@ pub(crate) fn note(plane: &Plane, mut order: Order) {
     orders.put(order);
 }
 
-/// Runs an operator's call on records that have all orders, and shares those that it notes.
+/// Runs an operator's API call, keeping the journal's copies of overrides and drains in sync.
+/// Before the call, the overrides and drains in the journal are applied to the committed state of
+/// their backends and services. After the call, new journal records are written to the store.
 pub(crate) async fn around<T>(plane: &Plane, call: impl Future<Output = T>) -> T {
     reconcile(plane).await;
     let answer = call.await;
-    // If this fails, the next exchange stores them.
+    // If this write fails, the next periodic journal exchange stores the changes.
     let _ = journal::exchange(plane).await;
     answer
 }
 
-/// Reconciles until the process ends.
+/// Periodically reconciles the journal's overrides and drains with the committed records, until the
+/// process exits.
 pub(crate) async fn run(plane: Arc<Plane>) {
     while pause(&plane, journal::EVERY).await {
         reconcile(&plane).await;
     }
 }
 
-/// Makes orders and committed records agree, as far as the store allows now.
+/// Makes the overrides and drains saved in the journal agree with the committed state of their
+/// backends and services. If the store is unreachable, the remaining differences are left for a
+/// later call.
 pub(crate) async fn reconcile(plane: &Plane) {
     for _ in 0..ATTEMPTS {
         if reconcile_once(plane).await.is_none() {
@@ -107,7 +125,9 @@ pub(crate) async fn reconcile(plane: &Plane) {
     }
 }
 
-/// `None`: nothing was to do, or nothing can be done now.
+/// Makes one attempt to bring the journal's overrides and drains into agreement with the committed
+/// state of their backends and services. Returns `None` if there was nothing to do or nothing can
+/// be done at the moment.
 async fn reconcile_once(plane: &Plane) -> Option<()> {
     let fleet = plane.fleet()?;
     let orders = Vec::from_iter(plane.journal.lock().orders.all().cloned());
@@ -118,13 +138,17 @@ async fn reconcile_once(plane: &Plane) -> Option<()> {
     };
     let due = Vec::from_iter(orders.iter().filter_map(is_due));
     let mut records = Records::read(plane, &due).await?;
-    // Between reading and committing: an order is shared before it is committed again, so a replica with an older one
-    // either learns of it here, or loses its commit.
+    // Read the journal now, between reading the committed records and committing, so that an
+    // outdated override or drain (an `Order`) is never committed. Replicas always write an `Order`
+    // to the journal before they commit it again. So if another replica has a newer `Order`, this
+    // replica either reads it here or fails its own compare-and-set.
     journal::catch_up(plane).await.then_some(())?;
     for (key, place) in &due {
         let order = plane.journal.lock().orders.get(key).cloned()?;
         if let Some(mut next) = records.reconcile(plane, &fleet, place, &order).await {
-            // Just after its own copy, so that it loses to any later order.
+            // Advance the journal record's timestamp by only 1 ms. When two copies are merged, the
+            // later timestamp wins, so any later change by an operator takes precedence over this
+            // automatic update.
             next.time_ms = order.time_ms + 1;
             plane.journal.lock().orders.merge(next);
         }
@@ -132,15 +156,18 @@ async fn reconcile_once(plane: &Plane) -> Option<()> {
     Some(())
 }
 
-/// How an order stands to its committed record.
+/// How the journal's copy of an override or drain compares with the committed state of its backend
+/// or service, and so which of the two must be updated.
 #[derive(Debug, PartialEq, Eq)]
 enum Verdict {
     Agrees,
-    /// The record was changed since.
+    /// The override or drain was changed after the journal's copy was saved, and the store has lost
+    /// no data since. The journal's copy must be updated to match.
     Follow,
-    /// The record says the same in another epoch. A commit keeps older copies from replacing it.
+    /// The committed override or drain equals the journal's copy, but the store has lost data since
+    /// (the epoch differs). It must be committed again, so that older copies cannot replace it.
     Confirm,
-    /// The record has lost it.
+    /// The committed record has lost the override or drain, which must be committed again.
     Restore,
 }
 
@@ -158,7 +185,8 @@ fn judge(order: &Order, committed: &Order, now: Timestamp) -> Verdict {
     }
 }
 
-/// One that has expired is as good as cleared.
+/// Returns a copy of the journal record `order` with its override or drain removed if that has
+/// expired. An expired override or drain then compares equal to a cleared one.
 fn lasting(order: &Order, now: Timestamp) -> Order {
     let mut order = order.clone();
     order
@@ -170,14 +198,16 @@ fn lasting(order: &Order, now: Timestamp) -> Order {
     order
 }
 
-/// The committed record that an order belongs in.
+/// Identifies where an override or drain is committed: an override in its backend's record, and a
+/// region drain in its service's record.
 enum Place {
     Backend(BackendName),
     Service(ServiceName, RegionName),
 }
 
 impl Place {
-    /// `None`: the backend is not configured.
+    /// Returns where the override or drain in `order` is committed, or `None` if its backend is not
+    /// configured.
     fn of(order: &Order, fleet: &Fleet) -> Option<Self> {
         let name = BackendName::parse(&order.backend).ok()?;
         fleet.config.backend(&name)?;
@@ -190,7 +220,7 @@ impl Place {
         })
     }
 
-    /// What this replica's agents are told.
+    /// Returns the override or drain that this replica currently publishes to its agents.
     fn published(&self, plane: &Plane) -> Option<Order> {
         match self {
             Self::Backend(name) => plane
@@ -203,7 +233,8 @@ impl Place {
     }
 }
 
-/// Committed records, all read at one moment. Each is good for one commit.
+/// The committed states of the backends and services whose overrides or drains need reconciling,
+/// read from the store in one call. Each state can be used for at most one commit.
 struct Records {
     backends: BTreeMap<BackendName, BackendRecord>,
     services: BTreeMap<ServiceName, KnownService>,
@@ -233,7 +264,9 @@ impl Records {
         })
     }
 
-    /// Returns what replaces the order, if anything does.
+    /// Makes the journal's copy of one override or drain, `order`, agree with the committed state
+    /// of its backend or service. Returns the new journal record, or `None` if the journal needs no
+    /// update.
     async fn reconcile(
         &mut self,
         plane: &Plane,
@@ -319,7 +352,8 @@ async fn reconcile_drain(
             if committed.drain.is_none() && is_one_too_many(plane, order, &known.name, service) =>
         {
             let text = format!(
-                "the drain of {} is not restored, as all other regions were drained since",
+                "the store lost the drain of {}; the drain was not restored, because all other \
+                 regions are now drained",
                 order.backend
             );
             losses::report(plane, &order.key(), text).await;
@@ -348,7 +382,9 @@ fn confirmed<R>(order: Order, commit: Commit<R>) -> Option<Order> {
     }
 }
 
-/// Whether this is the oldest of drains that together turn a service off, which nobody has agreed to.
+/// Returns whether restoring this drain would turn the service off by accident. That is the case if
+/// every other region of the service has a more recent drain, and none of the drains was confirmed
+/// with `--break-glass`.
 fn is_one_too_many(
     plane: &Plane,
     order: &Order,

@@ -1,15 +1,23 @@
-//! Fleet quotas. While a caller is within its quota (`bucket.rs`), each agent's lease is the whole rate. Once
-//! it is not, each agent gets a fair part (`fair.rs`), and replicas split the rate by the demand they report
-//! to each other.
+//! Enforces fleet-wide quotas (rate limits). Each agent gets a lease: permission to admit a certain
+//! rate for a limited time.
 //!
-//! Those parts add up to the rate, also while agents come, go and are cut off. A lease
-//! expires when its agent was silent for `granting::VALID`, which both ends know. From then on a
-//! part gives way to the fallback rate, which is reserved before the rest is split. An agent that
-//! leaves normally frees its part at once. A replica takes a larger part only after the others
-//! had time to see why.
+//! While a client is within its quota (`bucket.rs`), every agent may admit the quota's whole rate.
+//! Once the client exceeds the quota, each agent gets a fair share (`fair.rs`), and replicas divide
+//! the rate according to the demand that they report to each other.
 //!
-//! Without the store, a replica takes the others to use what they last did, but never its own agents' equal
-//! parts. Those are also what it splits for a caller above its quota.
+//! The shares add up to the quota's rate even while agents join, leave or are cut off:
+//!
+//! * A lease expires when its agent has been silent for `granting::VALID`, a duration that agent
+//!   and replica both know. The agent then drops to a fallback rate, so the replica sets that rate
+//!   aside before dividing the rest.
+//! * An agent that shuts down cleanly frees its share immediately.
+//! * A replica increases its share only after the other replicas have had time to see its higher
+//!   demand and reduce their shares.
+//!
+//! While the store is unreachable, a replica assumes that the other replicas keep using what they
+//! last reported. However, the replica always keeps at least an equal share for each of its own
+//! agents: with 2 of the fleet's 10 agents, it keeps 20% of the rate. For a client that is over its
+//! quota, the replica divides only that minimum among its agents.
 
 mod bucket;
 mod crew;

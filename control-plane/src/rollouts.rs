@@ -1,14 +1,16 @@
-//! Staged rollouts. The store's configuration stays as it is until the last stage has passed, so a file that is taken back
-//! was never in force, and nothing that restarts or is older can bring it back.
+//! Staged rollouts of a new fleet file, in which a few agents try the file before all agents get
+//! it.
 //!
-//! A rollout is a record of the journal, and its file another. Any replica can go on with it.
+//! The configuration in the store does not change until the last stage has passed. A file that is
+//! rolled back was therefore never active, and no restarted or older process can bring it back.
 //!
-//! | module | what |
-//! |---|---|
-//! | `stage` | which agent has which part, and what they report |
-//! | `drive` | takes a rollout back, or on to its next stage |
-//! | `scope` | which requests can show what a change does |
-//! | `words` | rollouts for people |
+//! A rollout and its fleet file are stored as two records in the journal that all replicas share,
+//! so any replica can continue the rollout.
+//!
+//! * `stage` decides which agents get the new file, and collects their reports.
+//! * `drive` rolls the file back or advances to the next stage.
+//! * `scope` determines which requests can show the effect of a change.
+//! * `words` describes rollouts for operators.
 
 mod drive;
 mod scope;
@@ -40,7 +42,8 @@ use crate::{
     store::About,
 };
 
-/// Most bytes of a text in a record: agents keep all records as a backup.
+/// The maximum length of a text field in a rollout record, in bytes. Records must stay small
+/// because agents keep a backup of all of them.
 const LONGEST: usize = 400;
 
 impl Record for v1::Rollout {
@@ -56,7 +59,9 @@ impl Record for v1::Rollout {
         time(self.update_time)
     }
 
-    /// An end holds for good. Until then the later stage holds, and the later state.
+    /// Merges another replica's copy of this rollout record into this one. If either copy shows the
+    /// rollout as finished, that copy wins. If neither does, the result has the higher of the two
+    /// stages, and the state that was set most recently.
     fn merge_copy(&mut self, mut other: Self) {
         let end = |of: &Self| if of.is_open() { 0 } else { of.state };
         let rank = |of: &Self| {
@@ -92,7 +97,7 @@ impl Record for v1::StagedFile {
     }
 }
 
-/// Oldest first.
+/// Returns the rollouts that match `is_meant`, oldest first.
 fn all(plane: &Plane, is_meant: impl Fn(&v1::Rollout) -> bool) -> Vec<v1::Rollout> {
     let mut all = Vec::from_iter(
         plane
@@ -107,23 +112,26 @@ fn all(plane: &Plane, is_meant: impl Fn(&v1::Rollout) -> bool) -> Vec<v1::Rollou
     all
 }
 
-/// Those that run or are paused. Only the first counts: others were begun at the same moment.
+/// Returns the rollouts that are running or paused, oldest first. There is more than one only if
+/// several were started concurrently, and then only the oldest is carried out.
 pub(crate) fn open(plane: &Plane) -> Vec<v1::Rollout> {
     all(plane, v1::Rollout::is_open)
 }
 
-/// The latest rollout of these files.
+/// Returns the most recent rollout whose input files have the given digest.
 pub(crate) fn of_input(plane: &Plane, digest: &str) -> Option<v1::Rollout> {
     all(plane, |one| one.input_digest == digest).pop()
 }
 
-/// Whether a token that is limited to these owners may steer or end a rollout.
+/// Returns whether a rollout has owners (teams) and all of them are in `owners`. Only then may a
+/// token that is limited to `owners` control or end the rollout.
 pub(crate) fn belongs_to(rollout: &v1::Rollout, owners: &BTreeSet<String>) -> bool {
     !rollout.owners.is_empty() && rollout.owners.iter().all(|owner| owners.contains(owner))
 }
 
-/// Fails while a rollout of somebody other than these owners is open, because any new revision would end that rollout.
-/// This replica begins no rollout until the returned guard is dropped.
+/// Fails if a rollout is in progress that does not belong to the teams in `owners`. Any new
+/// configuration revision would end that rollout, and one team must not end another team's rollout.
+/// On success, returns a lock guard; this replica starts no rollout until the guard is dropped.
 pub(crate) async fn exclude_others<'p>(
     plane: &'p Plane,
     owners: &BTreeSet<String>,
@@ -132,14 +140,17 @@ pub(crate) async fn exclude_others<'p>(
     while journal::exchange(plane).await? {}
     match open(plane).into_iter().find(|one| !belongs_to(one, owners)) {
         Some(other) => Err(ChangeError::Forbidden(vec![format!(
-            "this change would end rollout {}, which is not theirs: wait for its end, or ask an admin",
+            "this change would end rollout {}, which is not limited to your team's services: \
+             wait for the rollout to finish, or ask an admin",
             other.id
         )])),
         None => Ok(turn),
     }
 }
 
-/// Begins a rollout, or returns the one that has this file. A file on disk is not tried twice.
+/// Starts a staged rollout of a new fleet file, or returns the rollout that is already in progress
+/// for that file. If the file comes from a replica's disk and its last rollout ended without
+/// success, returns that rollout instead of trying again.
 pub(crate) async fn begin(
     plane: &Plane,
     live: &InForce,
@@ -161,7 +172,8 @@ pub(crate) async fn begin(
         }
         (None, None) => {}
     }
-    // Replicas that find the same file on their disks begin the same rollout.
+    // Derive the rollout's ID from the fleet file's digest, so that replicas that find the same
+    // file on their disks start the same rollout.
     let last = all(plane, |_| true).pop().unwrap_or_default();
     let (hash, mut rollout) = (
         ShedKey::of(format!("{digest} {}", last.id).as_bytes()).bits(),
@@ -199,7 +211,7 @@ pub(crate) async fn begin(
         format!(". Warning: {}", config::in_words(warnings))
     };
     let said = format!(
-        "rollout {} from {} begins: {}{warned}",
+        "rollout {} from {} started: {}{warned}",
         rollout.id, next.source, next.changes
     );
     store(
@@ -238,7 +250,8 @@ fn keep_file(plane: &Plane, rollout: &v1::Rollout, next: &Revision) {
     }
 }
 
-/// A rollout's file, if this replica has it and can read it.
+/// Returns a rollout's fleet file as a configuration revision, or `None` if this replica does not
+/// have the file or cannot parse it.
 async fn revision_of(plane: &Plane, rollout: &v1::Rollout) -> Option<Revision> {
     let v1::StagedFile {
         yaml,
@@ -275,7 +288,8 @@ async fn revision_of(plane: &Plane, rollout: &v1::Rollout) -> Option<Revision> {
     })
 }
 
-/// Puts a rollout's file in force. Hold [`Rollouts::turn`].
+/// Completes a rollout by making its fleet file the active configuration. The calling code must
+/// hold [`Rollouts::turn`].
 pub(crate) async fn finish(
     plane: &Plane,
     mut rollout: v1::Rollout,
@@ -294,7 +308,8 @@ pub(crate) async fn finish(
     Ok(set_state(plane, rollout, RolloutState::Done, why, caller).await)
 }
 
-/// Ends the rollout of a file on disk that has changed since.
+/// Aborts the rollout of a fleet file on this replica's disk, because the file has changed since
+/// the rollout started.
 pub(crate) async fn abort_file(plane: &Plane, digest: &str) {
     let _turn = plane.rollouts.turn.lock().await;
     if let Some(rollout) =
@@ -304,14 +319,15 @@ pub(crate) async fn abort_file(plane: &Plane, digest: &str) {
             plane,
             rollout,
             RolloutState::Aborted,
-            "as its file has changed".to_owned(),
+            "because its fleet file changed on disk".to_owned(),
             None,
         )
         .await;
     }
 }
 
-/// Hold [`Rollouts::turn`].
+/// Changes a rollout's state, stores it and records an event. The calling code must hold
+/// [`Rollouts::turn`].
 pub(crate) async fn set_state(
     plane: &Plane,
     mut rollout: v1::Rollout,
@@ -326,7 +342,8 @@ pub(crate) async fn set_state(
     } else {
         shorten(&why, LONGEST)
     };
-    // Later than the copy that it replaces, whatever the clocks say.
+    // Make the update time later than the rollout's previous one, even if the replicas' clocks
+    // disagree, because the newer copy wins when replicas merge their copies of the record.
     rollout.update_time = Some(timestamp(
         plane
             .clock
@@ -337,12 +354,15 @@ pub(crate) async fn set_state(
     words::with_summary(plane, rollout)
 }
 
-/// Tells this replica's agents, the other replicas, and people. Released clients know no kinds of events for rollouts.
+/// Saves a changed rollout, notifies this replica's agents and the other replicas, and records an
+/// event. The event borrows one of the configuration event kinds, because already released API
+/// clients know no event kinds for rollouts.
 async fn store(plane: &Plane, rollout: &v1::Rollout, said: String, caller: Option<&Caller>) {
     plane.journal.lock().rollouts.merge(rollout.clone());
     journal::announce(plane);
     plane.rollouts.follow(plane);
-    // While the store is away, the record waits in memory.
+    // Write the rollout record to the store. An error can be ignored, because the record stays in
+    // memory until a later exchange with the store succeeds.
     let _ = journal::exchange(plane).await;
     let kind = match rollout.state() {
         RolloutState::TakenBack => v1::EventKind::ConfigRefused,

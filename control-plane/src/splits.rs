@@ -1,5 +1,7 @@
-//! Rollbacks of splits. One lasts until somebody resumes the split, or it leaves the fleet file. Agents get the whole
-//! list; `usage/splits.rs` has the evidence.
+//! Tracks which traffic splits have been rolled back. A split sends a share of one service's
+//! traffic to another service, such as a canary. A rollback lasts until an operator resumes the
+//! split or the split is removed from the fleet file. Agents receive the whole list of rolled-back
+//! splits. The evidence for automatic rollbacks is collected in `usage/splits.rs`.
 
 use std::time::Duration;
 
@@ -14,13 +16,17 @@ use crate::{
     plane::Plane,
 };
 
-/// A service, and a target of its splits.
+/// Identifies a split by the service whose traffic is split and the target service that receives a
+/// share.
 pub(crate) type SplitName = (ServiceName, ServiceName);
 
-/// For so long a change is also shared with the replica's usage, which others read sooner than the journal.
+/// For this long after a traffic split is rolled back or resumed, the change is also sent with the
+/// replica's usage data, because that data reaches other replicas sooner than the journal does.
 const URGENT_FOR: Duration = Duration::from_secs(3);
 
-/// A replica may have a fleet file later than another one, so a new rollback of an unknown split is kept this long.
+/// The minimum age of a traffic split's rollback before it may be cleared for naming a split that
+/// is not in this replica's fleet file. The delay is needed because another replica may already
+/// have a newer file that defines the split.
 const CONFIG_LAG: Duration = Duration::from_secs(5);
 
 impl Record for v1::Split {
@@ -37,7 +43,8 @@ impl Record for v1::Split {
     }
 }
 
-/// The record of a split; a blank one if it was never rolled back.
+/// Returns the stored record of a traffic split's rollback state, or a blank record if the split
+/// was never rolled back.
 pub(crate) fn get(plane: &Plane, (service, target): &SplitName) -> v1::Split {
     let mut blank = v1::Split::default();
     (blank.service, blank.target) = (service.to_string(), target.to_string());
@@ -45,7 +52,7 @@ pub(crate) fn get(plane: &Plane, (service, target): &SplitName) -> v1::Split {
     stored.unwrap_or(blank)
 }
 
-/// The splits of the fleet file, with their shares.
+/// Returns all splits in the fleet file, with their configured shares.
 pub(crate) fn all(plane: &Plane) -> Vec<(SplitName, v1::Split)> {
     let configured = plane.in_force().map(|fleet| fleet.file.splits());
     let with_share = |(name, share)| {
@@ -56,7 +63,8 @@ pub(crate) fn all(plane: &Plane) -> Vec<(SplitName, v1::Split)> {
     configured.into_iter().flatten().map(with_share).collect()
 }
 
-/// The same with how both versions do.
+/// Returns all traffic splits in the fleet file, each with the recent request outcomes of the
+/// original service and of the target service that receives a share of its traffic.
 pub(crate) fn with_outcomes(plane: &Plane) -> Vec<v1::Split> {
     let mut splits = Vec::new();
     for (name, mut split) in all(plane) {
@@ -75,7 +83,7 @@ pub(crate) fn with_outcomes(plane: &Plane) -> Vec<v1::Split> {
     splits
 }
 
-/// The message for agents.
+/// Builds the message that lists the rolled-back splits for agents.
 pub(crate) fn for_agents(plane: &Plane) -> v1::RolledBackSplits {
     let mut message = v1::RolledBackSplits::default();
     for stored in plane
@@ -92,7 +100,8 @@ pub(crate) fn for_agents(plane: &Plane) -> v1::RolledBackSplits {
     message
 }
 
-/// A sentence for each split that is rolled back; with `about`, only those that involve this service.
+/// Describes each rolled-back split in one sentence. If `about` is given, only splits that involve
+/// that service are included.
 pub(crate) fn sentences(plane: &Plane, about: Option<&str>) -> Vec<String> {
     let tables = plane.journal.lock();
     let involves =
@@ -108,13 +117,15 @@ pub(crate) fn sentences(plane: &Plane, about: Option<&str>) -> Vec<String> {
                         ..
                     }: &v1::Split| {
         format!(
-            "the split of {service} to {target} is rolled back ({reason}): `rampctl split resume {target}`"
+            "the split of {service} to {target} is rolled back ({reason}): to resume it, run \
+             `rampctl split resume {target}`"
         )
     };
     rolled_back.map(sentence).collect()
 }
 
-/// Rolls a split back or resumes it, and tells this replica's agents. Without a caller, the replica has decided.
+/// Rolls back or resumes a split, and notifies this replica's agents. `caller` is `None` if the
+/// replica made the decision automatically.
 pub(crate) fn change(
     plane: &Plane,
     name: &SplitName,
@@ -123,7 +134,8 @@ pub(crate) fn change(
     caller: Option<&Caller>,
 ) -> v1::Split {
     let mut split = get(plane, name);
-    // Later than the copy that it replaces, whatever the clocks say.
+    // Make the update time later than the split's previous one, even if the replicas' clocks
+    // disagree, because the newer copy wins when replicas merge their copies of the record.
     let at = plane
         .clock
         .now()
@@ -137,14 +149,18 @@ pub(crate) fn change(
     split
 }
 
-/// Repeats a rollback, so that it outranks a resume which the store has lost and an agent may still bring.
+/// Sets the timestamp of a traffic split's rollback to the present, so that the split stays rolled
+/// back. An agent's backup may still hold a record that resumes the split, even though the store
+/// has lost that record. When the two records are merged, the later timestamp wins.
 pub(crate) fn repeat(plane: &Plane, name: &SplitName) {
     let mut split = get(plane, name);
     split.update_time = Some(timestamp(plane.clock.now()));
     plane.journal.lock().splits.merge(split);
 }
 
-/// Writes the event about a change. Released clients know no kind for it, and a drain's is the nearest.
+/// Logs and stores the event for a traffic split that was rolled back or resumed. The event borrows
+/// the kinds `DrainSet` and `DrainCleared`, because already released API clients know no event kind
+/// for splits.
 pub(crate) async fn report(
     plane: &Plane,
     name: &SplitName,
@@ -159,7 +175,7 @@ pub(crate) async fn report(
         true => (v1::EventKind::DrainSet, "rolled back"),
         false => (v1::EventKind::DrainCleared, "resumed"),
     };
-    let summary = format!("the split of {service} to {target} is {what}{by}: {reason}");
+    let summary = format!("the split of {service} to {target} was {what}{by}: {reason}");
     tracing::warn!(%service, %target, "{summary}");
     let mut event = events::stamp(plane, None, None).event(kind, summary);
     event.service = service.to_string();
@@ -171,7 +187,8 @@ pub(crate) async fn report(
         .await;
 }
 
-/// The latest changes, encoded for other replicas.
+/// Returns the records of the traffic splits that were rolled back or resumed in the last few
+/// seconds, encoded for sending to other replicas.
 pub(crate) fn urgent_changes(plane: &Plane) -> Vec<Vec<u8>> {
     let (now, tables) = (plane.clock.now(), plane.journal.lock());
     let recent = tables
@@ -181,7 +198,8 @@ pub(crate) fn urgent_changes(plane: &Plane) -> Vec<Vec<u8>> {
     recent.map(Message::encode_to_vec).collect()
 }
 
-/// Takes in the latest changes of another replica.
+/// Merges the records of traffic splits that another replica has just rolled back or resumed into
+/// this replica's records.
 pub(crate) fn learn(plane: &Plane, changes: &[Vec<u8>]) {
     for split in changes
         .iter()
@@ -192,10 +210,12 @@ pub(crate) fn learn(plane: &Plane, changes: &[Vec<u8>]) {
     journal::announce(plane);
 }
 
-/// Ends the rollbacks of splits that have left the fleet file: the next canary may have the same name. One replica
-/// does that.
+/// Clears the rollbacks of traffic splits that have been removed from the fleet file, because a
+/// later canary may reuse the split's name. Only the replica whose name sorts first does this.
 pub(crate) async fn forget_removed(plane: &Plane) {
-    // The file here may be one that this replica has put into an emptied store.
+    // Reload the configuration from the store before clearing any rollback, because this replica's
+    // fleet file may be outdated. It may even have written that outdated file to a store that lost
+    // its data.
     if removed(plane).is_empty() || config::refresh(plane).await.is_err() {
         return;
     }
@@ -204,7 +224,7 @@ pub(crate) async fn forget_removed(plane: &Plane) {
             plane,
             name,
             false,
-            "it left the fleet file".to_owned(),
+            "it was removed from the fleet file".to_owned(),
             None,
         );
     }

@@ -1,10 +1,19 @@
-//! What agents use of things that the whole fleet shares, beside the outcomes of their requests: limits, slots,
-//! quotas, a shedding service's room, a backend's own load, a drained region's connections, the outcomes of
-//! splits, ready endpoints.
+//! Tracks how agents use the resources that the whole fleet shares, and grants each agent its
+//! share. This module tracks:
 //!
-//! None of it is committed. Each replica adds up what its agents report, and exchanges that with the others
-//! several times a second in one register. While that fails a replica is apart: agents may come to it, and
-//! nobody can hand over what they had. So it can then count on its agents' equal parts of slots and quotas.
+//! * adaptive and fixed limits on concurrent requests, and rate quotas;
+//! * the heaviest clients of a service that sheds load;
+//! * the load that backends report, and their ready endpoints;
+//! * the connections that remain to a drained region;
+//! * the request outcomes of traffic splits.
+//!
+//! None of this data is committed as a lasting record. Each replica sums its agents' reports and
+//! exchanges the result with the other replicas several times per second, as one snapshot
+//! (`UsageRegister`).
+//!
+//! While the exchange fails, a replica counts as partitioned (`is_apart`). Agents may move to the
+//! partitioned replica, and no other replica can hand over their shares. The replica therefore
+//! assumes an equal share of the concurrency limits and quotas for each of its agents.
 
 mod allowances;
 mod callers;
@@ -36,22 +45,28 @@ use crate::{
     store::{REPLICA_TTL, ReplicaId},
 };
 
-/// A replica is apart once exchanges have failed for this long: a single time-out changes nothing, and requests
-/// that wait for a slot still get one.
+/// How long a replica must fail to exchange usage data with other replicas before it considers
+/// itself cut off. It then gives each of its agents a fixed share of the fleet-wide limits. The
+/// time is long enough to ignore a single timeout, and short enough that requests waiting for a
+/// concurrency slot still get one.
 const APART_AFTER: Duration = Duration::from_millis(500);
 
-/// The registers of the other replicas.
+/// Each other replica's latest summary of how its agents use shared resources, such as concurrency
+/// limits and quotas.
 type Others = [(ReplicaId, UsageRegister)];
 
-/// All usage that this replica knows of.
+/// Everything that this replica knows about the fleet's use of shared resources.
 #[derive(Debug, Default)]
 pub(crate) struct Usage {
     state: Mutex<State>,
     pub(crate) limits: limits::Limits,
-    /// Of backends with `capacity_rps_per_endpoint`, as of the last pass.
+    /// The capacity, in requests per second, of each backend that sets `capacity_rps_per_endpoint`.
+    /// It is recomputed from the number of ready endpoints after each exchange of usage data
+    /// between replicas.
     capacities: Mutex<BTreeMap<BackendName, f64>>,
     hurry: Notify,
-    /// Set when a replica that stops has made its last exchange.
+    /// Whether this replica, while shutting down, has finished its final exchange of usage data
+    /// with the other replicas.
     pub(crate) has_left: watch::Sender<bool>,
 }
 
@@ -65,17 +80,20 @@ struct State {
     splits: splits::Splits,
     endpoints: endpoints::Endpoints,
     others: Vec<(ReplicaId, UsageRegister)>,
-    /// When `others` was read.
+    /// The time at which the other replicas' usage data (`others`) was read from the store.
     read: Timestamp,
-    /// The agents of all replicas at that time.
+    /// The number of agents across all replicas, as of the last time that usage data was exchanged
+    /// with the other replicas.
     agents_known: u32,
-    /// When the first exchange after it began, if that failed.
+    /// The time at which exchanging usage data with the other replicas started to fail, or `None`
+    /// if the last exchange succeeded.
     fails_since: Option<Timestamp>,
     is_apart: bool,
 }
 
 impl State {
-    /// Takes the registers of an exchange that began at `now`; `None`: it failed.
+    /// Records the result of exchanging usage data with the other replicas, in an attempt that
+    /// started at `now`. `others` holds their data, or is `None` if the exchange failed.
     fn learn(&mut self, others: Option<Vec<(ReplicaId, UsageRegister)>>, now: Timestamp) {
         if let Some(others) = others {
             self.quotas.learn(&others);
@@ -92,7 +110,8 @@ impl State {
 }
 
 impl Usage {
-    /// Takes in one agent's report. Names that the fleet file does not have are ignored.
+    /// Records one agent's usage report. Entries for backends or services that are not in the fleet
+    /// file are ignored.
     pub(crate) fn record(&self, plane: &Plane, session: &Session, report: &v1::UsageReport) {
         let Some(fleet) = plane.in_force() else {
             return;
@@ -143,7 +162,8 @@ impl Usage {
                 self.hurry();
             }
         }
-        // Reports of demand take these two locks in the other order.
+        // Release the `state` lock to avoid a deadlock. The code below takes the statistics lock,
+        // and the code that processes demand reports takes the two locks in the opposite order.
         drop(state);
         for wire in &report.callers {
             if let Some((name, _)) = fleet.config.services.get_key_value(wire.service.as_str()) {
@@ -155,7 +175,8 @@ impl Usage {
         }
     }
 
-    /// Reads from the other replicas' registers.
+    /// Applies `read` to the latest usage data from each other replica, and returns the results
+    /// that are not `None`.
     pub(crate) fn of_others<T>(
         &self,
         read: impl Fn(&UsageRegister) -> Option<T>,
@@ -167,35 +188,40 @@ impl Usage {
             .collect()
     }
 
-    /// Brings the next pass forward.
+    /// Makes this replica exchange usage data with the other replicas earlier than scheduled, so
+    /// that a change takes effect sooner.
     pub(crate) fn hurry(&self) {
         self.hurry.notify_one();
     }
 
-    /// Requests a second that a backend takes: as configured, or by its ready endpoints.
+    /// Returns a backend's capacity in requests per second, either as configured or as computed
+    /// from its ready endpoints.
     pub(crate) fn capacity(&self, backend: &fleet_config::Backend) -> Option<f64> {
         let by_endpoints = || lock(&self.capacities).get(&backend.name).copied();
         backend.capacity_rps.or_else(by_endpoints)
     }
 
-    /// The recent outcomes of a split's service and of its target.
+    /// Returns the recent request outcomes of a traffic split: first for the original service, then
+    /// for the target service that receives part of the traffic.
     pub(crate) fn split_outcomes(&self, name: &SplitName, now: Timestamp) -> [Outcomes; 2] {
         let state = self.lock();
         state.splits.recent(name, &state.others, now)
     }
 
-    /// The limit that follows from a backend's load reports, if there is one.
+    /// Returns the rate limit derived from the load that a backend reports, if there is one.
     pub(crate) fn load_limit(&self, name: &BackendName) -> Option<LoadLimit> {
         self.lock().loads.limit(name)
     }
 
-    /// Requests and connections that are still at a drained backend.
+    /// Returns the number of requests and connections that remain at a drained backend, across all
+    /// replicas.
     pub(crate) fn remaining(&self, name: &BackendName) -> u64 {
         let state = self.lock();
         state.drains.remaining(name, &state.others)
     }
 
-    /// Hands over what this replica's agents used of a service's quotas, and takes what those of others did.
+    /// Queues this replica's request counts for a service's quota, so that they are sent to the
+    /// other replicas. Returns the counts that have arrived from those replicas, per quota key.
     pub(crate) fn exchange_quotas(
         &self,
         service: &ServiceName,
@@ -204,12 +230,15 @@ impl Usage {
         self.lock().quotas.exchange(service, own)
     }
 
-    /// Whether this replica cannot learn what the others use.
+    /// Returns whether this replica is partitioned and cannot learn the other replicas' usage.
     pub(crate) fn is_apart(&self) -> bool {
         self.lock().is_apart
     }
 
-    /// The agents of all replicas. Those of others do not age out while the store cannot list them.
+    /// Returns the number of agents across all replicas. This is normally `listed`, the number of
+    /// agents that this replica currently knows of. While this replica is cut off from the other
+    /// replicas, their agents gradually drop out of `listed`, so the number from before the
+    /// interruption is returned instead.
     fn agents_known(&self, listed: u32) -> u32 {
         let mut state = self.lock();
         if state.fails_since.is_none() {
@@ -218,7 +247,8 @@ impl Usage {
         state.agents_known
     }
 
-    /// Whether a replica shares its usage; older versions do not.
+    /// Returns whether this replica has received usage data from `replica`. Replicas that run an
+    /// older version send no usage data.
     pub(crate) fn is_shared_by(&self, replica: &ReplicaId) -> bool {
         self.lock().others.iter().any(|(id, _)| id == replica)
     }

@@ -1,5 +1,5 @@
-# Recording and alert rules for one fleet. severity `critical` is for a pager, and means that callers are hurt now;
-# `warning` is for the next working day.
+# Recording and alerting rules for one fleet. Alerts with severity `critical` mean that clients are affected now, and
+# should page someone. Alerts with severity `warning` can wait until the next working day.
 # Prometheus serves the runbook itself, also while Rampmeter is down: copy consoles/ to its --web.console.templates.
 # If a target has a label that a metric has too, such as `region` or `service`, Prometheus renames the metric's label to
 # `exported_NAME`, unless the job sets `honor_labels`. The rules use `label_replace` to work in both cases.
@@ -13,14 +13,14 @@ groups:
             label_replace(rate(rampmeter_agent_service_requests_total[2m]), "service", "$1", "exported_service", "(.+)"))
       - record: service:rampmeter_requests:rate2m
         expr: sum by (service) (service_fate:rampmeter_requests:rate2m{fate=~"succeeded|failed|refused|abandoned"})
-      # What callers saw fail or refused, or gave up. A drill's failures are meant.
+      # Requests that failed, were rejected or were abandoned by clients. A drill's failures are intentional, so they are subtracted.
       - record: service:rampmeter_requests_bad:rate2m
         expr: |
           sum by (service) (service_fate:rampmeter_requests:rate2m{fate=~"failed|refused|abandoned"})
             - sum by (service) (service_fate:rampmeter_requests:rate2m{fate="drilled"})
       - record: service:rampmeter_requests_bad:ratio_rate2m
         expr: service:rampmeter_requests_bad:rate2m / (service:rampmeter_requests:rate2m > 0)
-      # 1 while a backend is OPEN or HALF_OPEN, or an override keeps all requests from it.
+      # The value is 1 while a backend is OPEN or HALF_OPEN, or while an override blocks all of its requests.
       - record: backend:rampmeter_out:bool
         expr: |
           max by (service, backend_name) (
@@ -28,7 +28,7 @@ groups:
               label_replace(rampmeter_control_backend_state{state="CLOSED"}, "service", "$1", "exported_service", "(.+)")) == bool 0
             or max by (service, backend_name) (
               label_replace(rampmeter_control_backend_admission, "service", "$1", "exported_service", "(.+)")) == bool 0)
-      # What summaries begin with: how long an outage has lasted, its latest cause, and its counts.
+      # Alert summaries start with an outage's duration, latest cause and counts, which the next two rules record.
       - record: backend:rampmeter_outage:seconds
         expr: |
           topk by (backend_name) (1, max by (service, backend_name, cause) (
@@ -39,7 +39,8 @@ groups:
             label_replace(rampmeter_control_outage_requests, "what", "requests $1", "fate", "(.*)")
               or label_replace(rampmeter_control_outage_failed_trials, "what", "trials failed", "", ""))
 
-      # One owner a service. It keeps the last ones while no control planes answer, as agents' alerts go on.
+      # Records one owner for each service. While no control plane responds, the last known owners are kept, because alerts
+      # on the agents' metrics still need them.
       - record: service:rampmeter_owner:info
         expr: |
           topk by (service) (1, group by (service, owner) (label_replace(
@@ -58,7 +59,8 @@ groups:
         expr: max by (service) (label_replace(rampmeter_control_plan_proposed, "service", "$1", "exported_service", "(.+)"))
 
       - alert: RampmeterRegionDown
-        # The value counts services whose callers are hurt. It looks back, as a change of severity begins `for` anew.
+        # The value is the number of services whose clients are affected. The expression takes the maximum over a short
+        # window, because every change of severity restarts the `for` timer.
         expr: |
           sum by (region) (max_over_time(region:rampmeter_outage:services{fate!="moved"}[45s]))
             and region:rampmeter_outage:seconds
@@ -74,7 +76,7 @@ groups:
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#region-down"
 
       - alert: RampmeterRequestsFail
-        # The second condition spares services that hardly anybody calls.
+        # The second condition excludes services with very little traffic.
         expr: service:rampmeter_requests_bad:ratio_rate2m > 0.05 and service:rampmeter_requests_bad:rate2m > 0.1
         for: 2m
         labels:
@@ -86,11 +88,11 @@ groups:
             {{ .Labels.backend_name }} has had an outage for {{ .Value | humanizeDuration }}: {{ .Labels.cause }}
             {{- range printf "backend:rampmeter_outage:count{backend_name='%s'} > 0" .Labels.backend_name | query | sortByLabel "what" -}}
             ; {{ printf "%.0f" .Value }} {{ .Labels.what }}{{ end }}. {{ end -}}
-            {{ $value | humanizePercentage }} of the requests to {{ $labels.service }} fail, are refused or are given up
+            {{ $value | humanizePercentage }} of the requests to {{ $labels.service }} fail, are rejected or are abandoned by clients
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#requests-fail"
 
       - alert: RampmeterRequestsLostTheirRoute
-        # Scanners find no route either, but they take no requests from services.
+        # Requests from scanners also match no route, so the alert additionally requires a drop in the services' traffic.
         expr: |
           max(rampmeter_control_unrouted_per_second)
             > max(avg_over_time(rampmeter_control_unrouted_per_second[10m] offset 30m)) + 0.2 * sum(service:rampmeter_requests:rate2m offset 30m)
@@ -99,12 +101,12 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: '{{ printf "%.0f" $value }} requests a second match no route and get 404, while services get fewer than half an hour ago'
+          summary: '{{ printf "%.0f" $value }} requests/s match no route and get a 404, and services receive less traffic than 30 minutes ago'
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#no-route"
 
       - alert: RampmeterNoRoomElsewhere
-        # Refusals come in bursts and a breaker may close for a moment, so both sides look back two minutes.
-        # `for` is longer, so that the refusals of one moment page nobody.
+        # Rejections come in bursts and a breaker may close briefly, so both conditions cover the last two minutes.
+        # `for` is longer than that window, so that a single burst of rejections does not page anyone.
         expr: |
           max_over_time(backend:rampmeter_out:bool[2m]) == 1
             and on (service) service_fate:rampmeter_requests:rate2m{fate="refused"} > 0.1
@@ -116,7 +118,7 @@ groups:
             {{ .Labels.backend_name }} has had an outage for {{ .Value | humanizeDuration }}: {{ .Labels.cause }}
             {{- range printf "backend:rampmeter_outage:count{backend_name='%s'} > 0" .Labels.backend_name | query | sortByLabel "what" -}}
             ; {{ printf "%.0f" .Value }} {{ .Labels.what }}{{ end }}. {{ end -}}
-            {{ $labels.backend_name }} is open, and the other regions of {{ $labels.service }} have no room for all of its requests
+            {{ $labels.backend_name }} is open, and the other regions of {{ $labels.service }} lack the capacity for all of its requests
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#no-room-elsewhere"
 
       - alert: RampmeterPlanWaits
@@ -131,7 +133,7 @@ groups:
             {{ .Labels.backend_name }} has had an outage for {{ .Value | humanizeDuration }}: {{ .Labels.cause }}
             {{- range printf "backend:rampmeter_outage:count{backend_name='%s'} > 0" .Labels.backend_name | query | sortByLabel "what" -}}
             ; {{ printf "%.0f" .Value }} {{ .Labels.what }}{{ end }}. {{ end -}}
-            Traffic of {{ $labels.service }} moves only when somebody approves the new plan
+            Traffic for {{ $labels.service }} will not fail over until an operator approves the new plan
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#plan-waits"
 
       - alert: RampmeterPlanNotApproved
@@ -139,7 +141,7 @@ groups:
         for: 15m
         labels: {severity: warning, owner: *owner}
         annotations:
-          summary: "A plan for {{ $labels.service }} has waited 15 minutes for approval"
+          summary: "A failover plan for {{ $labels.service }} has been waiting for approval for 15 minutes"
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#plan-waits"
 
       - alert: RampmeterBackendOpen
@@ -168,7 +170,7 @@ groups:
   - name: rampmeter-fleet
     rules:
       - alert: RampmeterPopWithoutAgent
-        # Only control planes know of Envoys and HAProxys.
+        # Envoy and HAProxy agents appear only in the control planes' metrics.
         expr: |
           group by (pop) (label_replace(
               last_over_time(rampmeter_agent_info[1h])
@@ -179,7 +181,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "No agent in POP {{ $labels.pop }} answers"
+          summary: "No agent in POP {{ $labels.pop }} is responding"
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#pop-without-agent"
 
       - alert: RampmeterNothingDecides
@@ -187,7 +189,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "The control plane or its store is away: no backend is opened or closed for the fleet"
+          summary: "The control plane or its store is unreachable, so no breaker can open or close fleet-wide"
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#nothing-decides"
 
       - alert: RampmeterStoreUnreachable
@@ -195,18 +197,18 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Control plane {{ $labels.instance }} does not reach the store, though others do"
+          summary: "Control plane {{ $labels.instance }} cannot reach the store, but other replicas can"
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#nothing-decides"
 
       - alert: RampmeterProcessDown
-        # Of what answered within a day, so that job names do not matter.
+        # Matches any target that exported Rampmeter metrics in the last day, so that job names do not matter.
         expr: |
           up == 0 and on (job, instance)
             (last_over_time(rampmeter_agent_ready[1d]) or last_over_time(rampmeter_control_agents[1d]))
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The agent or control plane at {{ $labels.instance }} does not answer"
+          summary: "The agent or control plane at {{ $labels.instance }} is not responding"
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#process-down"
 
       - alert: RampmeterAgentCutOff
@@ -216,7 +218,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Agent {{ $labels.agent }} in {{ $labels.pop }} has no connection to the control plane and decides alone"
+          summary: "Agent {{ $labels.agent }} in {{ $labels.pop }} is disconnected from the control plane and relies on its local breakers"
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#agent-cut-off"
 
       - alert: RampmeterAgentFileRefused
@@ -226,7 +228,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Agent {{ $labels.agent }} in {{ $labels.pop }} refuses its newest fleet file, host file or certificate, and keeps the one before"
+          summary: "Agent {{ $labels.agent }} in {{ $labels.pop }} rejected its latest fleet file, host file or certificate, and is still using the previous one"
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#agent-file-refused"
 
       - alert: RampmeterAgentLacksSource
@@ -236,7 +238,7 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "Agent {{ $labels.agent }} in {{ $labels.pop }} cannot read a list of endpoints, keys of tokens or a file that the fleet file names"
+          summary: "Agent {{ $labels.agent }} in {{ $labels.pop }} cannot read an endpoint list, token signing keys or a file that the fleet file refers to"
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#agent-lacks-source"
 
       - alert: RampmeterSplitRolledBack
@@ -245,7 +247,7 @@ groups:
             label_replace(rampmeter_control_split_rolled_back, "service", "$1", "exported_service", "(.+)")) == 1
         labels: {severity: warning, owner: *owner}
         annotations:
-          summary: "{{ $labels.target }} is rolled back, and gets no users of {{ $labels.service }}"
+          summary: "The split to {{ $labels.target }} was rolled back, and receives no traffic from {{ $labels.service }}"
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#split-rolled-back"
 
       - alert: RampmeterRolloutTakenBack
@@ -254,7 +256,7 @@ groups:
             label_replace(rampmeter_control_rollout_taken_back, "owner", "$1", "exported_owner", "(.+)")) == 1
         labels: {severity: warning, owner: '{{ or $labels.owner "none" }}'}
         annotations:
-          summary: "Rollout {{ $labels.rollout }} was taken back: {{ $labels.why }}"
+          summary: "Rollout {{ $labels.rollout }} was rolled back: {{ $labels.why }}"
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#rollout-taken-back"
 
       - alert: RampmeterDecisionsLost
@@ -270,11 +272,11 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The fleet file on control plane {{ $labels.instance }} is refused, or is not the one in force"
+          summary: "The fleet file on control plane {{ $labels.instance }} was rejected, or differs from the active configuration"
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#fleet-file-not-in-force"
 
       - alert: RampmeterCertificateNotRenewed
-        # Programs renew theirs at half of its life.
+        # Agents and control planes renew their certificates halfway through the lifetime. This fires when a quarter is left.
         expr: |
           (rampmeter_agent_certificate_expires_seconds - time()
             < 0.25 * (rampmeter_agent_certificate_expires_seconds - rampmeter_agent_certificate_issued_seconds))
@@ -287,7 +289,7 @@ groups:
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#certificate-not-renewed"
 
       - alert: RampmeterCertificateFileExpires
-        # In the last fifth of its life, and at most 30 days before its end: issuers renew earlier.
+        # Fires in the last fifth of a certificate's lifetime, and at most 30 days before expiry. Issuers normally renew earlier.
         expr: |
           (rampmeter_agent_certificate_file_expires_seconds - time() < 30 * 86400
             < 0.2 * (rampmeter_agent_certificate_file_expires_seconds - rampmeter_agent_certificate_file_issued_seconds))
@@ -296,7 +298,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The certificate in use from {{ $labels.file }} at {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
+          summary: "The certificate loaded from {{ $labels.file }} at {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#certificate-file-expires"
 
       - alert: RampmeterIdentityProviderDown
@@ -304,5 +306,5 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Control plane {{ $labels.instance }} cannot read the keys of {{ $labels.issuer }}"
+          summary: "Control plane {{ $labels.instance }} cannot fetch the signing keys of identity provider {{ $labels.issuer }}"
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#identity-provider-down"

@@ -1,4 +1,4 @@
-//! Lets a proxy keep state of its own with backends and configurations, such as TLS settings.
+//! Lets a proxy attach its own state, such as TLS settings, to backends and configurations.
 
 use std::{
     any::Any,
@@ -10,9 +10,11 @@ use arc_swap::ArcSwap;
 
 use crate::admit::{backend::SharedState, snapshot::Snapshot};
 
-/// What a proxy does with each configuration before requests see it. It may read files.
+/// Hooks through which a proxy prepares each new configuration before requests use it. The hooks
+/// may read files.
 pub trait Extension: Debug + Sync {
-    /// Configures one backend. Returns whether its connections and the state of its endpoints are void.
+    /// Applies a new configuration to the proxy's own state for one backend. Returns `true` if the
+    /// backend's connections and endpoint state must be discarded.
     fn configure_backend(
         &self,
         shared: &SharedState,
@@ -20,14 +22,17 @@ pub trait Extension: Debug + Sync {
         backend: &fleet_config::Backend,
     ) -> bool;
 
-    /// Fills the attachment of `next`.
+    /// Builds the proxy's own state for the new configuration `next`, and stores it in
+    /// `next.attachment`. `before` is the previous configuration, if any.
     fn configure(&self, next: &Snapshot, before: Option<&Snapshot>);
 
-    /// What a configuration needs and this host lacks, in sentences.
+    /// Returns one sentence for each thing that the configuration requires but this host lacks.
     fn problems(&self, table: &Snapshot) -> Vec<String>;
 }
 
-/// A client's extension, if it has one. Its lock is held while a configuration is installed; requests never take it.
+/// Holds the hooks (`Extension`) through which a proxy prepares each new configuration, if the
+/// proxy has registered any. The lock is held while a configuration is installed, and requests
+/// never take it.
 #[derive(Debug, Clone, Default)]
 pub struct ExtensionSlot(Arc<Mutex<Option<&'static dyn Extension>>>);
 
@@ -36,7 +41,8 @@ impl ExtensionSlot {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Sets it unless there is one, and applies it to the configuration in force.
+    /// Registers a proxy's configuration hooks, and runs them on the active configuration. Does
+    /// nothing if hooks are already registered.
     pub(crate) fn fill(&self, extension: &'static dyn Extension, table: &ArcSwap<Snapshot>) {
         let mut slot = self.lock();
         if slot.is_some() {
@@ -57,15 +63,16 @@ impl ExtensionSlot {
     }
 }
 
-/// One value of a type that only the proxy knows.
+/// A slot in which the proxy stores its own state, such as TLS settings, without this crate knowing
+/// the type. The value is created on first use.
 #[derive(Debug, Default)]
 pub struct Attachment(OnceLock<Box<dyn Any + Send + Sync>>);
 
 impl Attachment {
-    /// The value; `init` makes it at the first call.
+    /// Returns the value, creating it with `init` on the first call.
     ///
     /// # Panics
-    /// If it was made with another type.
+    /// Panics if the value was created with a different type.
     pub fn get_or_init<T: Any + Send + Sync>(&self, init: impl FnOnce() -> T) -> &T {
         let value = self.0.get_or_init(|| Box::new(init()));
         value.downcast_ref().expect("an attachment has one type")

@@ -1,4 +1,5 @@
-//! Changes from one fleet to another, one line each.
+//! Describes the differences between two configurations, one line per change. It compares parsed
+//! settings rather than text, so that reformatting a file is not a change.
 
 mod sections;
 mod service;
@@ -10,8 +11,9 @@ use breaker_core::ids::ServiceName;
 use crate::{model::Fleet, secrets, units::show_duration};
 
 impl Fleet {
-    /// What `new` adds (`+`), removes (`-`) and changes (`~`), by key: `~ services.pay.breaker.open_duration: 30s → 2s`.
-    /// Empty if they mean the same, however they are written. Secrets are hidden.
+    /// Returns one line for each key that `new` adds (`+`), removes (`-`) or changes (`~`), such as
+    /// `~ services.pay.breaker.open_duration: 30s → 2s`. The result is empty if both configurations
+    /// mean the same, however they are written. Secrets are hidden.
     pub(crate) fn diff(&self, new: &Self) -> Vec<String> {
         let mut lines = Vec::new();
         compare("", &fleet(self), &fleet(new), &mut lines);
@@ -20,7 +22,8 @@ impl Fleet {
         lines
     }
 
-    /// What `new` changes, one line each. A default that several services inherit is one line.
+    /// Returns one line for each setting that differs in the configuration `new`. A changed default
+    /// that several services inherit is reported as one line, not once per service.
     pub fn changes_to(&self, new: &Self) -> Vec<String> {
         let (mut lines, mut of_defaults, mut folded) = (self.diff(new), Vec::new(), Vec::new());
         let [was, is] = [self, new]
@@ -39,7 +42,8 @@ impl Fleet {
                 name.is_some_and(|name| new.services.contains_key(name))
             };
             let count = lines.iter().filter(|line| is_inherited(line)).count();
-            // These are cut to the total.
+            // The connect and response header timeouts are capped at `timeouts.total`. If one of
+            // them changed only because `total` did, it needs no diff line of its own.
             let follows_total = was != is
                 && ["timeouts.connect:", "timeouts.response_headers:"]
                     .iter()
@@ -53,7 +57,7 @@ impl Fleet {
         [folded, lines].concat()
     }
 
-    /// The services that `new` adds, removes or changes.
+    /// Returns the services that `new` adds, removes or changes.
     pub fn changed_services<'f>(&'f self, new: &'f Self) -> BTreeSet<&'f ServiceName> {
         let names = self.services.keys().chain(new.services.keys());
         names
@@ -61,8 +65,9 @@ impl Fleet {
             .collect()
     }
 
-    /// The services whose backends `new` may get other requests to, or treat in another way. A service can get the requests
-    /// of any route that goes.
+    /// Returns the services whose backends may get different requests, or be treated differently,
+    /// under the configuration `new`. If a route is removed, all services count as affected,
+    /// because any service could receive that route's requests.
     pub fn affected_services<'f>(&'f self, new: &'f Self) -> BTreeSet<&'f ServiceName> {
         let keys = BTreeSet::from_iter(new.routes().map(|entry| entry.route.key()));
         if self.pops != new.pops
@@ -80,7 +85,8 @@ impl Fleet {
             .collect()
     }
 
-    /// Every setting that has a value, defaults too: `services.pay.breaker.open_duration`, `30s`.
+    /// Returns every setting that has a value, including defaults, as pairs such as
+    /// (`services.pay.breaker.open_duration`, `30s`).
     pub fn settings(&self) -> Vec<(String, String)> {
         let mut all = self.clone();
         for service in all.services.values_mut() {
@@ -90,7 +96,7 @@ impl Fleet {
     }
 }
 
-/// By key, each with its value.
+/// Flattens a tree of settings into (key, value) pairs, sorted by key.
 pub(crate) fn list_settings(shown: &Shown) -> Vec<(String, String)> {
     let mut all = Vec::new();
     add_settings("", shown, &mut all);
@@ -116,19 +122,21 @@ fn join(path: &str, key: &str) -> String {
     }
 }
 
-/// A setting as shown.
+/// A setting, or a tree of settings, formatted for display and comparison.
 #[derive(PartialEq)]
 pub(crate) enum Shown {
     Leaf(String),
-    /// Set by the file, which changes its effect even where the value is the default.
+    /// A value that the file sets explicitly. For some settings, writing out the default value
+    /// behaves differently from omitting the key, so the diff must tell the two apart.
     Fixed(String),
-    /// Compared, and never printed.
+    /// A secret value, which is compared but never printed.
     Secret(String),
     Branch(BTreeMap<String, Shown>),
 }
 
 impl Shown {
-    /// A branch with more entries.
+    /// Adds the settings in `more` to this group of settings (a `Branch`). Any other variant is
+    /// returned unchanged.
     fn with(mut self, more: impl IntoIterator<Item = (&'static str, Self)>) -> Self {
         if let Self::Branch(parts) = &mut self {
             parts.extend(more.into_iter().map(|(key, shown)| (key.to_owned(), shown)));
@@ -136,7 +144,7 @@ impl Shown {
         self
     }
 
-    /// The same with one that may have no value.
+    /// Adds the setting `key` to this group of settings (a `Branch`), unless `shown` is `None`.
     fn and(self, key: &'static str, shown: Option<Self>) -> Self {
         self.with(shown.map(|shown| (key, shown)))
     }
@@ -199,7 +207,8 @@ fn line(sign: char, path: &str, shown: &Shown) -> String {
 }
 
 pub(crate) fn branch<K: ToString>(entries: impl IntoIterator<Item = (K, Shown)>) -> Shown {
-    // `collect` would compile a sort for each caller.
+    // Insert in a loop, because `collect` would compile a separate sort for each instantiation of
+    // this function.
     let mut branch = BTreeMap::new();
     for (key, shown) in entries {
         branch.insert(key.to_string(), shown);
@@ -207,7 +216,8 @@ pub(crate) fn branch<K: ToString>(entries: impl IntoIterator<Item = (K, Shown)>)
     Shown::Branch(branch)
 }
 
-/// A branch of the entries that have a value.
+/// Builds a group of settings for display from the given keys and values, leaving out the keys
+/// whose value is `None`.
 pub(crate) fn given<const N: usize>(entries: [(&str, Option<Shown>); N]) -> Shown {
     branch(
         entries
@@ -260,7 +270,8 @@ fn fleet(fleet: &Fleet) -> BTreeMap<String, Shown> {
     parts.map(|(key, shown)| (key.to_owned(), shown)).collect()
 }
 
-/// The line for services that changed places, where that can decide a tie of their routes.
+/// Returns a diff line if the services were reordered in a way that can affect routing. The order
+/// matters because the earlier service wins when two routes match a request equally well.
 fn changed_order(old: &Fleet, new: &Fleet) -> Option<String> {
     let [old, new] = [(old, new), (new, old)].map(|(own, other)| {
         let other = BTreeSet::from_iter(&other.route_order);
@@ -268,6 +279,7 @@ fn changed_order(old: &Fleet, new: &Fleet) -> Option<String> {
     });
     let (was, is) = old.iter().zip(&new).find(|(was, is)| was != is)?;
     Some(format!(
-        "~ services: {is} now comes before {was}, and wins where their routes tie"
+        "~ services: {is} now comes before {was}, and gets the requests that both match equally \
+         well"
     ))
 }

@@ -1,19 +1,24 @@
-//! The lines that make an Envoy report and obey.
+//! Generates the bootstrap configuration that makes an Envoy send load reports to the control plane
+//! and apply its decisions.
 
 use std::fmt;
 
-/// The lines to add to an Envoy's bootstrap, as YAML. They end within `static_resources.clusters`.
+/// The YAML lines that connect an Envoy to the control plane when added to its bootstrap
+/// configuration. The lines end inside `static_resources.clusters`, so that more clusters can
+/// follow.
 #[derive(Clone)]
 pub struct EnvoyBootstrap {
     pop: String,
     host: String,
     port: u16,
-    /// The join token, and the file with the fleet's authorities.
+    /// The join token with which Envoy authenticates to the control plane, and the path of the
+    /// fleet's CA certificates. `None` if TLS is not used.
     tls: Option<(String, String)>,
 }
 
 impl EnvoyBootstrap {
-    /// For an Envoy at this POP, and a control plane that takes plain text from it.
+    /// Creates the configuration for an Envoy in `pop` that connects to the control plane without
+    /// TLS.
     pub fn new(pop: &str, host: &str, port: u16) -> Self {
         Self {
             pop: pop.to_owned(),
@@ -23,7 +28,8 @@ impl EnvoyBootstrap {
         }
     }
 
-    /// The same over TLS, with a join token and the file that has the fleet's authorities.
+    /// Makes Envoy connect to the control plane over TLS. `token` is the join token with which
+    /// Envoy authenticates, and `authorities` is the path of the fleet's CA certificates.
     #[must_use]
     pub fn with_tls(self, token: String, authorities: String) -> Self {
         Self {
@@ -33,7 +39,7 @@ impl EnvoyBootstrap {
     }
 }
 
-/// The join token is a secret.
+/// Omits the join token, which is a secret.
 impl fmt::Debug for EnvoyBootstrap {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("EnvoyBootstrap")
@@ -44,7 +50,7 @@ impl fmt::Debug for EnvoyBootstrap {
     }
 }
 
-/// As a string of YAML.
+/// Quotes text as a YAML string.
 fn quoted(text: &str) -> String {
     serde_json::Value::from(text).to_string()
 }
@@ -94,7 +100,8 @@ static_resources:
         let Some((_, authorities)) = &self.tls else {
             return Ok(());
         };
-        // Agents have certificates of the same authority, so the name must be checked.
+        // Make Envoy verify the name in the control plane's certificate. Checking the CA alone is
+        // not enough, because agents have certificates from the same CA.
         let kind = if self.host.parse::<std::net::IpAddr>().is_ok() {
             "IP_ADDRESS"
         } else {

@@ -1,4 +1,4 @@
-//! Reading the whole file.
+//! Parses the top-level sections of a fleet file, and runs the checks that span several sections.
 
 use std::{borrow::Cow, collections::BTreeMap};
 
@@ -22,23 +22,27 @@ use crate::{
     split, ties, tree,
 };
 
-/// Most services and POPs; more would exceed one agent's memory and one `/metrics` page.
+/// The maximum numbers of services and POPs. More would not fit into one agent's memory or one
+/// `/metrics` page.
 const MAX_SERVICES: usize = 10_000;
 const MAX_POPS: usize = 1_000;
-/// Most regions in one POP's order.
+/// The maximum number of regions in one POP's `region_order`.
 const MAX_REGIONS: usize = 100;
 
 impl Fleet {
-    /// Reads a file that a control plane has accepted. Unknown keys are warnings, as that one may be newer.
+    /// Parses a fleet file that a control plane has already accepted. Unknown keys are only
+    /// warnings, because the control plane may be newer than this program.
     ///
     /// # Errors
-    /// Everything else that is wrong with it, at once.
+    ///
+    /// Returns all errors in the file at once. Unknown keys do not count as errors.
     pub fn parse_lenient(text: &str, source: &str) -> Result<Self, ConfigErrors> {
         read(text, source, true).map(|(fleet, _)| fleet)
     }
 }
 
-/// Also returns the text in the spelling that every version reads.
+/// Parses and validates a fleet file. Also returns its text, with values rewritten in the form that
+/// every version can parse, such as `20` for `"20"`.
 pub(crate) fn read<'t>(
     text: &'t str,
     source: &str,
@@ -61,13 +65,13 @@ pub(crate) fn read_tree(
     Ok((Fleet { warnings, ..fleet }, respelled))
 }
 
-/// `None` after an error.
+/// Parses the top-level sections. Returns `None` if the file is not a mapping.
 fn sections(root: &At<'_>) -> Option<Fleet> {
     let mut fields = root.fields()?;
     fields.skip_extensions();
     let [pops, defaults, services] = ["pops", "defaults", "services"].map(|key| fields.get(key));
     let rollout = fields.optional("rollout", rollout::read);
-    // A bare `rollout:` asks for stages, too.
+    // An empty `rollout:` key also enables staged rollouts, with the default settings.
     let rollout = rollout.or(root.value.get("rollout").map(|_| Default::default()));
     let owners = fields.optional("owners", owners::read).unwrap_or_default();
     let owner = fields.optional("owner", owners::name);
@@ -128,11 +132,14 @@ fn sections(root: &At<'_>) -> Option<Fleet> {
         owners,
         warnings: Vec::new(),
     };
-    // A route with an error is missing, and may be the one that ends a redirect.
+    // Check for redirect loops and access bypasses only if the file has no errors so far. Invalid
+    // routes have been dropped, and a redirect chain that ends at a dropped route could be mistaken
+    // for a loop.
     if root.report.count() == 0 {
         redirect::loops::check(&fleet, &places);
         guard::warnings::check(&fleet, &places);
-        // Another file may have the route that takes the preflights.
+        // Warn about CORS preflight requests that no route matches, but only if the configuration
+        // is complete, because another file may have the matching route.
         if !root.report.is_partial {
             router::preflight::warn_of_lost(&fleet, &places);
         }
@@ -140,7 +147,8 @@ fn sections(root: &At<'_>) -> Option<Fleet> {
     Some(fleet)
 }
 
-/// What services inherit.
+/// The fleet file's default settings and default owner, which services inherit unless they set
+/// their own.
 struct Defaults<'a> {
     settings: Settings,
     written: Option<&'a tree::Value>,
@@ -153,19 +161,22 @@ fn read_defaults(at: &At<'_>) -> Settings {
     };
     let settings = Settings::default().read(&mut fields);
     if settings.has_quota_by_address() {
-        at.error("a quota with key: client_address belongs to a service: older agents would refuse the whole file");
+        at.error(
+            "a quota with key: client_address must be set on a service: in defaults, it would \
+             make older agents reject the whole file",
+        );
     }
     for key in ["routes", "backends"] {
         fields.forbid(
             key,
-            "belongs to a service: services that shared it could not be told apart",
+            "must be set on each service: services that shared this key could not be told apart",
         );
     }
     fields.finish();
     settings
 }
 
-/// The POPs with their places in the file.
+/// The POPs, each with its location in the file.
 pub(crate) type Pops<'a> = BTreeMap<PopId, (At<'a>, Pop)>;
 
 fn read_pops<'a>(at: &At<'a>) -> Pops<'a> {
@@ -227,19 +238,20 @@ fn region_order(at: &At<'_>) -> Option<Vec<RegionName>> {
     Some(regions)
 }
 
-/// A service, and the places of its parts in the file.
+/// A parsed service, with the locations of its parts in the file.
 pub(crate) struct ServiceRead<'a> {
     pub(crate) at: At<'a>,
-    /// How many services come before it.
+    /// The service's index among the services, in the order in which the file lists them, starting
+    /// at 0.
     pub(crate) place: usize,
     pub(crate) routes: Vec<(At<'a>, Route)>,
     pub(crate) backends: Backends<'a>,
-    /// Without its routes and backends.
+    /// The service's settings, without its routes and backends.
     pub(crate) settings: Service,
 }
 
 impl ServiceRead<'_> {
-    /// Whether a route is left out for its errors.
+    /// Returns whether any of the service's routes was dropped because it is invalid.
     pub(crate) fn has_wrong_route(&self) -> bool {
         let written = self.at.value.get("routes");
         written.is_some_and(|routes| routes.items().len() > self.routes.len())
@@ -286,7 +298,8 @@ fn service<'a>(
     defaults: &Defaults<'_>,
 ) -> Option<ServiceRead<'a>> {
     let mut fields = at.fields()?;
-    // `split::check` reports a service without routes.
+    // `routes` is optional here, because a service that only receives split or mirrored traffic
+    // needs none. `split::check` reports any other service that has no routes.
     let routes = fields.get("routes");
     if let Some(at) = routes.as_ref().filter(|at| at.is_empty()) {
         at.error("is empty: give at least one route, for example [{path_prefix: /}]");
@@ -329,8 +342,9 @@ fn service<'a>(
     })
 }
 
-/// Upgrades are HTTP/1.1's, also at a backend that gets all else over HTTP/2. With TLS it picks
-/// the protocol; in plain text it may support only one of the two.
+/// Warns if a service combines `upgrades` with HTTP/2 over plain text. Upgrade requests are always
+/// sent over HTTP/1.1, which a plain-text HTTP/2 backend may not support. With TLS there is no
+/// warning, because the protocol is negotiated.
 fn warn_of_upgrades(at: &At<'_>, backends: &Backends<'_>, settings: &Service) {
     let plain = |backend: &Backend| backend.endpoints.iter().any(|e| e.scheme == Scheme::Http);
     let mut regions = backends.iter();
@@ -339,14 +353,14 @@ fn warn_of_upgrades(at: &At<'_>, backends: &Backends<'_>, settings: &Service) {
     if let Some((region, _)) = plain.filter(|_| both) {
         at.report.warn(format!(
             "{}.upgrades reach backends over HTTP/1.1 although protocol is http2: if an http \
-             endpoint in {region} speaks nothing but HTTP/2, clients that ask for {} get 502",
+             endpoint in {region} supports only HTTP/2, clients that request {} get 502",
             at.path,
             settings.upgrades.join(" or ")
         ));
     }
 }
 
-/// A list or mapping that must have something in it.
+/// Returns the list or mapping under `key`, reporting an error if it is missing or empty.
 fn required<'a>(fields: &mut Fields<'a>, key: &'static str, least: &str) -> Option<At<'a>> {
     let at = fields.get(key);
     match &at {

@@ -1,12 +1,17 @@
-//! Guards: routes with `access`, and those that `respond` with an error.
+//! Defines access rules (guards), which are routes that have `access` or that `respond` with an
+//! error.
 //!
-//! A guard holds for the paths that its backends get. The router refuses a request that a spelling or a rewrite takes
-//! there without the guard's checks. What the file itself opens, by a route that names such a path or that wins over the
-//! guard, is served, and gets a warning.
+//! An access rule protects the paths that its backends receive, such as `/admin`. A request could
+//! reach such a path through another route, by spelling the path differently or by having it
+//! rewritten. The router rejects that request unless it has passed the same checks.
+//!
+//! The fleet file can also expose a protected path on purpose, with a route that names the path or
+//! that takes precedence over the access rule. Such requests are served, and validation gives a
+//! warning.
 
 mod hosts;
 pub(crate) mod reach;
-mod servers;
+pub(crate) mod servers;
 #[cfg(test)]
 mod tests;
 pub(crate) mod warnings;
@@ -22,11 +27,12 @@ use crate::{
     model::{Fleet, Route},
 };
 
-/// How a route keeps callers out.
+/// An access rule: a route's restriction of its requests, either through `access` checks or by
+/// always responding with an error.
 #[derive(Debug, PartialEq)]
 pub(crate) enum Guard {
     Access(Arc<Access>),
-    /// It responds with an error to all.
+    /// The route responds to every request with an error.
     Blocked,
 }
 
@@ -38,7 +44,7 @@ impl Guard {
         }
     }
 
-    /// Its key in the file.
+    /// Returns the fleet file key that creates this access rule.
     pub(crate) fn key(&self) -> &'static str {
         match self {
             Self::Access(_) => "access",
@@ -46,7 +52,8 @@ impl Guard {
         }
     }
 
-    /// Whether a request that has passed `met` has passed all checks of this guard.
+    /// Returns whether the access rule `met` includes all checks of this rule, so that a request
+    /// that has passed `met` also satisfies this rule.
     pub(crate) fn is_part_of(&self, met: Option<&Self>) -> bool {
         match (self, met) {
             (_, Some(Self::Blocked)) => true,
@@ -63,8 +70,10 @@ impl Guard {
 }
 
 impl Fleet {
-    /// The [numbers](crate::model::RouteEntry::number) of the routes whose servers also have paths with a check that the
-    /// route itself lacks. A request that changes its path after such a route would bypass that check.
+    /// Returns the [numbers](crate::model::RouteEntry::number) of the routes that forward to the
+    /// same server as a protected route but lack that route's access checks. If a request's path
+    /// were changed after it had matched one of the returned routes, the request could reach a
+    /// protected path unchecked.
     pub fn routes_beside_guards(&self) -> BTreeSet<usize> {
         if self.routes().all(|entry| Guard::of(entry.route).is_none()) {
             return BTreeSet::new();
@@ -74,7 +83,8 @@ impl Fleet {
         for entry in self.routes() {
             for root in roots.of(entry) {
                 let guards = by_server.entry(root.server).or_default();
-                // Most routes inherit their checks, so equal guards follow each other.
+                // Skip an access rule that equals the previous one. This removes most duplicates,
+                // because consecutive routes usually inherit the same checks.
                 let guard = Guard::of(entry.route).filter(|guard| guards.last() != Some(guard));
                 guards.extend(guard);
             }

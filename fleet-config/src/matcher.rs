@@ -1,4 +1,4 @@
-//! A route's condition on the path, compiled, and the replacement of what it matches.
+//! Compiles a route's path condition, matches paths against it, and rewrites the matched part.
 
 use std::sync::LazyLock;
 
@@ -11,22 +11,25 @@ use crate::{
     tree::Value,
 };
 
-/// Longest regular expression, and its largest compiled size. Matching takes at most the time of that size times
+/// The limits on a route's `path_regex`: the length of its text, and its compiled size, both in
+/// bytes. They bound the matching time, which is at worst proportional to the compiled size times
 /// the path's length.
 const MAX_REGEX_BYTES: usize = 1024;
 const MAX_COMPILED_BYTES: usize = 64 << 10;
 
-/// Matches normalised paths.
+/// A compiled path condition, which matches normalised paths.
 #[derive(Debug, Clone)]
 pub struct PathMatcher {
     path: PathMatch,
     regex: Option<Regex>,
-    /// Of the expression. Looking for them is much quicker than matching.
+    /// The literal substrings that every match of the regular expression contains. Checking for
+    /// them first is much faster than running the expression.
     literals: pattern::Literals,
 }
 
 impl PathMatcher {
-    /// Compiles a condition.
+    /// Compiles a route's path condition (a prefix, an exact path or a regular expression) into a
+    /// matcher for request paths.
     pub fn of(path: &PathMatch) -> Self {
         Self {
             path: path.clone(),
@@ -35,17 +38,19 @@ impl PathMatcher {
         }
     }
 
-    /// What all paths that it matches begin with.
+    /// Returns the prefix that all matching paths share.
     pub(crate) fn start(&self) -> &str {
         match &self.path {
-            // A decoded path has other characters in place of the expression's escapes.
+            // Cut the regular expression's literal prefix at the first percent-escape. The prefix
+            // is also compared with decoded paths, which no longer contain the escape.
             PathMatch::Regex(_) => self.literals.start.split('%').next().unwrap_or_default(),
             path => path.as_str(),
         }
         .trim_end_matches('/')
     }
 
-    /// For paths in lower case without a trailing slash: it ignores those differences.
+    /// Compiles a matcher that ignores case and trailing slashes. It expects paths in lower case
+    /// and without a trailing slash.
     pub(crate) fn loose(path: &PathMatch) -> Self {
         let path = match path {
             PathMatch::Exact(path) => PathMatch::Exact(paths::fold(path)),
@@ -71,7 +76,8 @@ impl PathMatcher {
         }
     }
 
-    /// Likewise for the paths that a route's `path_rewrite` gives.
+    /// Compiles a matcher for the paths that a route's `path_rewrite` template can produce. The
+    /// matcher ignores case and trailing slashes.
     pub(crate) fn loose_template(route: &Route, template: &str) -> Self {
         let mut parts = template.split('$');
         let mut regex = regex_lite::escape(&paths::decode(parts.next().unwrap_or_default()));
@@ -80,7 +86,10 @@ impl PathMatcher {
                 .regex()
                 .and_then(|regex| pattern::group(regex, number));
             let mut group = group.unwrap_or_else(|| ".*".to_owned());
-            // Two slashes count as one: the group may begin with one, or be empty before one.
+            // Make one slash optional wherever the generated expression would require two in a row,
+            // because repeated slashes are merged before matching. There are two such cases: a
+            // capture group follows a slash and starts with one, or a group between two slashes can
+            // be empty.
             if regex.ends_with('/') && group.trim_start_matches("(?:").starts_with('/') {
                 regex.push('?');
             } else if regex.ends_with('/')
@@ -95,7 +104,8 @@ impl PathMatcher {
         Self::loose(&PathMatch::Regex(regex))
     }
 
-    /// Whether it matches a path without repeated slashes.
+    /// Returns whether the request path `path` meets the route's path condition. Repeated slashes
+    /// in the path must already be merged.
     #[inline]
     pub fn matches(&self, path: &str) -> bool {
         match &self.path {
@@ -107,7 +117,8 @@ impl PathMatcher {
         }
     }
 
-    /// The expression, if the path has its literals.
+    /// Returns the compiled regular expression if it is worth running on `path`. Returns `None` if
+    /// the path lacks a literal substring that every match contains.
     fn regex_for(&self, path: &str) -> Option<&Regex> {
         let (regex, rest) = (
             self.regex.as_ref()?,
@@ -120,8 +131,10 @@ impl PathMatcher {
             .then_some(regex)
     }
 
-    /// Whether it matches a folded path. An expression is written for encoded paths, where `\S` also matches the `%20`
-    /// of a space, so it is tried on the path's encodings as well.
+    /// Returns whether `path`, given in the decoded, canonical form of `paths::fold`, meets the
+    /// path condition. A regular expression is also tried on percent-encoded forms of the path,
+    /// because expressions are written for encoded paths. For example, `\S+` matches `a%20b` but
+    /// not `a b`.
     pub(crate) fn matches_loosely(&self, path: &str) -> bool {
         let matches = |path: &str| {
             self.matches(path)
@@ -132,7 +145,8 @@ impl PathMatcher {
         matches(path) || (self.regex.is_some() && paths::encodings(path).any(|path| matches(&path)))
     }
 
-    /// The path that `template` gives, with the groups of a regular expression for `$1` to `$9`.
+    /// Builds a new path from `template`, replacing `$1` to `$9` with the groups that the route's
+    /// regular expression captures in `path`.
     pub fn replace(&self, path: &str, template: &str) -> String {
         let merged = paths::merged(path);
         let groups = self
@@ -145,11 +159,13 @@ impl PathMatcher {
             let group = groups.as_ref().and_then(|groups| groups.get(number));
             out.extend([group.map_or("", |group| group.as_str()), rest]);
         }
-        // `//host` names another host if a backend returns it in a redirect.
+        // Collapse leading slashes, because `//host` would point to another host if a backend used
+        // the path in a redirect.
         format!("/{}", out.trim_start_matches('/'))
     }
 
-    /// The path with its matching part replaced. Repeated slashes behind that part stay.
+    /// Replaces the matched part of `path` with `to`. Repeated slashes after that part are
+    /// preserved.
     pub fn replace_prefix(&self, path: &str, to: &str) -> String {
         match &self.path {
             PathMatch::Prefix(prefix) if self.matches(path) => {
@@ -166,8 +182,9 @@ fn whole(regex: &str) -> Result<Regex, regex_lite::Error> {
     builder.size_limit(MAX_COMPILED_BYTES).build()
 }
 
-/// Folds the case of an expression's non-ASCII characters, whether percent-encoded or not. The regex engine ignores only
-/// the case of ASCII letters.
+/// Converts the non-ASCII characters of a regular expression to one canonical case, whether they
+/// are percent-encoded or not. This is needed because the regex engine ignores case only for ASCII
+/// letters.
 fn fold_non_ascii(regex: &str) -> String {
     static NON_ASCII: LazyLock<Option<Regex>> =
         LazyLock::new(|| Regex::new(r"(?i:%[89a-f][0-9a-f])+|[^\x00-\x7F]+").ok());
@@ -185,16 +202,18 @@ fn fold_non_ascii(regex: &str) -> String {
     )
 }
 
-/// The digit at the start of what follows a `$`, and the rest.
+/// Splits the text that follows a `$` in a path template into the capture group's number (1 to 9)
+/// and the remaining text.
 fn group_number(part: &str) -> Option<(usize, &str)> {
     let (digit, rest) = part.split_at_checked(1)?;
     Some((digit.parse().ok().filter(|number| *number > 0)?, rest))
 }
 
-/// Reads `path_regex`.
+/// Parses and validates a route's `path_regex`.
 pub(crate) fn regex(at: &At<'_>) -> Option<String> {
     let text = at.text()?;
-    // By itself first: `a)|(b` is valid between parentheses.
+    // Compile the expression on its own first, because an invalid one such as `a)|(b` becomes valid
+    // when wrapped in parentheses.
     let compiled = Regex::new(text).and_then(|_| whole(text));
     let error = compiled.err().map(|error| error.to_string());
     if text.len() > MAX_REGEX_BYTES || error.as_ref().is_some_and(|why| why.contains("size limit"))
@@ -208,7 +227,8 @@ pub(crate) fn regex(at: &At<'_>) -> Option<String> {
     }
 }
 
-/// Reads a whole path that replaces a route's.
+/// Parses a template that replaces a request's whole path in a rewrite or redirect. `$1` to `$9` in
+/// it must refer to capture groups of the route's `path_regex`.
 pub(crate) fn template(at: &At<'_>, route: &Route) -> Option<String> {
     let is_allowed = |byte: u8| byte.is_ascii_graphic() && !b"?#\\\"<>`{}".contains(&byte);
     let text = match at.value {
@@ -216,7 +236,7 @@ pub(crate) fn template(at: &At<'_>, route: &Route) -> Option<String> {
         _ => {
             return at.refuse(
                 "a path",
-                "start with a slash; no query or space; $1 to $9 for groups",
+                "start with a slash, use no query or spaces, and write $1 to $9 for capture groups",
             );
         }
     };

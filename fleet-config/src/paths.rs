@@ -1,24 +1,25 @@
-//! Normalises paths, so that routing and backends see the same one.
+//! Normalises request paths, so that routing and backends see the same path.
 //!
-//! RFC 3986 §6.2.2: decodes escapes of unreserved characters, writes others in upper case, and
-//! resolves dot segments. Encoded slashes stay encoded. Repeated slashes may be data
-//! (`/fetch/https://a/b`), so backends get them, but routes treat them as one, as many backends
-//! do.
+//! Following RFC 3986 §6.2.2, normalisation decodes escaped unreserved characters, converts other
+//! escapes to upper case, and resolves dot segments. Encoded slashes stay encoded. Repeated slashes
+//! may be data (`/fetch/https://a/b`), so they are forwarded, but routing treats them as one, as
+//! many backends do.
 //!
-//! A route may pass paths unchanged, for signed URLs. It is still found by the normal form, and
-//! the unchanged path must not match another route.
+//! A route may forward the client's original path instead, which signed URLs need. The route is
+//! still selected by the normalised path, and the original path must not match a different route.
 
 use std::borrow::Cow;
 
-/// An invalid escape or an encoded NUL.
+/// The error for a path with an invalid percent-escape or an encoded NUL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct BadEscape;
 
-/// The normal form of `path`, which starts with a slash. `*` is left alone.
+/// Returns the normalised form of `path`, which must start with a slash or be `*`.
 ///
 /// # Errors
-/// A `%` is not followed by two hex digits, or by `00`.
+///
+/// Fails if a `%` is not followed by two hex digits, or is followed by `00`.
 #[inline]
 pub fn normalise(path: &str) -> Result<Cow<'_, str>, BadEscape> {
     if is_normal(path) {
@@ -31,15 +32,17 @@ pub fn normalise(path: &str) -> Result<Cow<'_, str>, BadEscape> {
     }))
 }
 
-/// The path for routing if dot segments were ordinary names.
+/// Returns the path that routing would use if dot segments were not resolved.
 ///
 /// # Errors
-/// As [`normalise`].
+///
+/// Fails in the same cases as [`normalise`].
 pub fn unresolved(path: &str) -> Result<String, BadEscape> {
     Ok(merged(&decode_unreserved(path)?).into_owned())
 }
 
-/// A normal path as routes see it: slashes in a row count as one.
+/// Collapses repeated slashes in a normalised path, giving the form that routes are matched
+/// against.
 #[inline]
 pub fn merged(path: &str) -> Cow<'_, str> {
     match path.as_bytes().windows(2).any(|pair| pair == b"//") {
@@ -48,16 +51,22 @@ pub fn merged(path: &str) -> Cow<'_, str> {
     }
 }
 
-/// Whether it has a segment `.` or `..`.
+/// Returns whether the path has a `.` or `..` segment.
 pub fn has_dot_segment(path: &str) -> bool {
     path.split('/').any(|segment| matches!(segment, "." | ".."))
 }
 
-/// Whether `holds` for any way in which servers read a path. Each reading is [folded](fold).
+/// Returns whether the predicate `holds` is true for any of the ways in which a server might
+/// interpret `path`. Each interpretation is first reduced to a [canonical form](fold).
 ///
-/// Servers differ in whether they decode `%2F` and `%5C`, decode twice, take `\` for `/`, cut `;parameters` before
-/// or after decoding, end the path at a decoded `?`, `#` or NUL, resolve dot segments, and ignore case, a trailing
-/// slash, trailing dots, or white space around a name.
+/// Servers differ in whether they:
+///
+/// * decode `%2F` and `%5C`, or decode twice
+/// * treat `\` as `/`
+/// * strip `;parameters` before or after decoding
+/// * end the path at a decoded `?`, `#` or NUL
+/// * resolve dot segments
+/// * ignore case, a trailing slash, trailing dots, or whitespace around a segment
 pub(crate) fn any_reading(path: &str, holds: impl Fn(&str) -> bool) -> bool {
     if is_plain(path) {
         return holds(&merged(path));
@@ -79,7 +88,8 @@ pub(crate) fn any_reading(path: &str, holds: impl Fn(&str) -> bool) -> bool {
     readings.iter().any(|path| holds(&fold(path)))
 }
 
-/// Whether a path starts with these whole segments.
+/// Returns whether `path` starts with `prefix` at a segment boundary. For example, `/pay/1` has the
+/// prefix `/pay`, but `/payments` does not.
 #[inline]
 pub fn has_prefix(path: &str, prefix: &str) -> bool {
     prefix == "/"
@@ -88,26 +98,28 @@ pub fn has_prefix(path: &str, prefix: &str) -> bool {
             .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
-/// A path that has this prefix, with `to` in its place.
+/// Replaces `prefix` at the start of `path` with `to`.
 pub fn replace_prefix(path: &str, prefix: &str, to: &str) -> String {
     let rest = path
         .strip_prefix(prefix.trim_end_matches('/'))
         .unwrap_or(path);
-    // Avoids `//host`, which names another host if a backend returns it in a redirect.
+    // Avoid producing `//host`, which would point to another host if a backend used the path in a
+    // redirect.
     match to {
         "/" => format!("/{}", rest.trim_start_matches('/')),
         to => format!("{to}{rest}"),
     }
 }
 
-/// Whether all servers read it alike, but for repeated slashes.
+/// Returns whether all servers interpret the path in the same way, except for repeated slashes.
 pub(crate) fn is_plain(path: &str) -> bool {
     let is_plain = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'/' | b'-' | b'_');
     path.bytes().all(is_plain) && !path.ends_with('/')
 }
 
-/// A path without the differences that some servers ignore: escapes, case, repeated and trailing slashes, white
-/// space around a name, and dots at its end.
+/// Reduces a path to a canonical (folded) form without the differences that some servers ignore:
+/// escapes, case, repeated and trailing slashes, whitespace around a segment, and dots at the end
+/// of a segment.
 pub(crate) fn fold(path: &str) -> String {
     let mut out = String::new();
     for segment in decode(path)
@@ -127,20 +139,24 @@ pub(crate) fn fold(path: &str) -> String {
     if out.is_empty() { "/".to_owned() } else { out }
 }
 
-/// Whether some server trims this character. U+FFFD stands for a byte that is not UTF-8, such as Latin-1's `%A0`.
+/// Returns whether some servers strip this character from the ends of a path segment. U+FFFD is
+/// included because it replaces bytes that are not valid UTF-8, such as `%A0`, the no-break space
+/// of Latin-1.
 fn is_blank(char: char) -> bool {
     char.is_whitespace() || char.is_control() || matches!(char, '\u{FEFF}' | '\u{FFFD}')
 }
 
-/// One character for all that Java or .NET compare as equal when they ignore case, such as `i`, `I` and the dotless `ı`.
+/// Maps a character to a canonical case. Characters that Java or .NET treat as equal when ignoring
+/// case get the same result, such as `i`, `I` and the dotless `ı`.
 pub(crate) fn fold_case(char: char) -> char {
     let mut upper = char.to_uppercase();
     let upper = upper.next().filter(|_| upper.len() == 0).unwrap_or(char);
     upper.to_lowercase().next().unwrap_or(char)
 }
 
-/// The ways in which a client writes a decoded path: with only the escapes that a URL requires, and with all reserved
-/// characters escaped. There are none if the path needs no escape. Escapes are in lower case, like a folded path.
+/// Returns up to two percent-encoded forms in which a client might send the decoded `path`. One has
+/// only the escapes that a URL requires, and the other escapes all reserved characters too. A form
+/// that equals `path` is omitted. Escapes are in lower case, to match the output of `fold`.
 pub(crate) fn encodings(path: &str) -> impl Iterator<Item = String> {
     let optional: [&[u8]; 2] = [b"!$&'()*+,:;=@", b""];
     let differs = move |literal: &&[u8]| !path.bytes().all(|byte| stays_literal(byte, literal));
@@ -150,7 +166,8 @@ pub(crate) fn encodings(path: &str) -> impl Iterator<Item = String> {
         .map(move |literal| encode(path, literal))
 }
 
-/// Escapes all bytes except slashes, unreserved characters and those in `literal`.
+/// Percent-encodes `path`, leaving only slashes, unreserved URL characters and the bytes in
+/// `literal` unescaped.
 pub(crate) fn encode(path: &str, literal: &[u8]) -> String {
     let mut out = String::with_capacity(path.len());
     for byte in path.bytes() {
@@ -175,7 +192,7 @@ fn without_parameters(path: &str) -> String {
     Vec::from_iter(names).join("/")
 }
 
-/// Decodes every escape, and writes `/` for `\`.
+/// Decodes every percent-escape, and replaces `\` with `/`.
 pub(crate) fn decode(path: &str) -> String {
     percent_encoding::percent_decode_str(path)
         .decode_utf8_lossy()
@@ -192,7 +209,8 @@ fn merge_slashes(path: &str) -> String {
     out
 }
 
-/// A quick check that is true for nearly all paths that need no change.
+/// A fast check for whether a path is already normalised. It may return false for a few normalised
+/// paths, but never returns true for a path that needs normalising.
 #[inline]
 fn is_normal(path: &str) -> bool {
     let mut previous = 0;
@@ -230,7 +248,7 @@ fn is_unreserved(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_' | b'~')
 }
 
-/// RFC 3986 §5.2.4. An empty segment is one as any other.
+/// Removes dot segments as in RFC 3986 §5.2.4. An empty segment is treated like any other.
 fn resolve_dots(path: &str) -> String {
     let mut out = String::with_capacity(path.len());
     let mut directory = false;
@@ -314,7 +332,7 @@ mod tests {
         }
     }
 
-    /// What RFC 3986 §5.2.4 says, on whole segments, without shortcuts.
+    /// A straightforward reference implementation of RFC 3986 §5.2.4, working on whole segments.
     fn naive(path: &str) -> String {
         let mut kept: Vec<&str> = Vec::new();
         let mut segments = path.split('/').skip(1).peekable();

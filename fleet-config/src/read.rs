@@ -1,5 +1,5 @@
-//! Reading the tree key by key, so that every mistake is reported and not only
-//! the first.
+//! Helpers for reading the parsed YAML tree key by key. Errors are recorded instead of returned, so
+//! that all of them are reported and not only the first.
 
 use std::{collections::HashSet, fmt};
 
@@ -12,12 +12,14 @@ use crate::{
     tree::{Entry, Node, Value},
 };
 
-/// A value at a place in the file.
+/// A value in a configuration file, together with its location, so that errors about the value can
+/// name its key and line.
 #[derive(Clone)]
 pub(crate) struct At<'a> {
-    /// `services.payments.breaker`.
+    /// The path of the value's key, such as `services.payments.breaker`.
     pub(crate) path: String,
-    /// Where the value is; the key's line for a mapping or list.
+    /// The line number that messages give for the value. For a mapping or list, this is the line of
+    /// its key.
     pub(crate) line: u64,
     pub(crate) value: &'a Value,
     pub(crate) report: &'a Report<'a>,
@@ -35,18 +37,20 @@ impl<'a> At<'a> {
         }
     }
 
-    /// For messages about another place: `services.pay.routes[0] (line 7)`.
+    /// Formats this location for use in a message about another key, such as
+    /// `services.pay.routes[0] (line 7)`.
     pub(crate) fn place(&self) -> String {
         format!("{} ({})", self.path, self.report.line(self.line))
     }
 
-    /// Reports an error here.
+    /// Reports an error at this location.
     pub(crate) fn error(&self, message: impl fmt::Display) {
         self.report
             .error(self.line, &self.path, message.to_string());
     }
 
-    /// Reports that the value is not `what`; `allowed` describes valid ones.
+    /// Reports an error saying that the value is not of the expected kind, and returns `None`.
+    /// `what` names that kind, such as "a feature", and `allowed` describes the valid values.
     pub(crate) fn refuse<T>(
         &self,
         what: impl fmt::Display,
@@ -54,7 +58,7 @@ impl<'a> At<'a> {
     ) -> Option<T> {
         let hint = match self.value {
             Value::Text(text) if looks_like_number(text) && text.starts_with('0') => {
-                ", without a zero in front"
+                ", without a leading zero"
             }
             Value::Text(text) if looks_like_number(text) && text.contains('_') => ", without _",
             _ => "",
@@ -70,16 +74,18 @@ impl<'a> At<'a> {
         None
     }
 
-    /// The value for messages: numbers as they were typed.
+    /// Formats the value for a message. Numbers appear as they were typed, and secrets are not
+    /// shown.
     pub(crate) fn shown(&self) -> String {
         let typed = self.span.of(self.report.text).trim();
         match self.value {
-            // A token's file may have been given by mistake.
+            // Do not quote the file's text in the message, because the user may have passed a file
+            // with a secret token by mistake.
             Value::Text(_) if self.path.is_empty() => "the file".to_owned(),
             Value::Text(_) | Value::Integer(_) | Value::Float(_)
                 if secrets::may_be_secret_at(&self.path) =>
             {
-                "it".to_owned()
+                "the value".to_owned()
             }
             Value::Text(text) if typed == text && looks_like_number(text) => typed.to_owned(),
             Value::Integer(_) | Value::Float(_) if looks_like_number(typed) => typed.to_owned(),
@@ -87,29 +93,34 @@ impl<'a> At<'a> {
         }
     }
 
-    /// Sets the spelling of this value for older readers.
+    /// Records that this value's text must be replaced with `value`, an equivalent spelling that
+    /// older Rampmeter versions can parse.
     pub(crate) fn respell(&self, value: impl fmt::Display) {
         self.report.respell(self.span, value.to_string());
     }
 
-    /// Warns about the value here.
+    /// Reports a warning about this value.
     pub(crate) fn warn(&self, message: impl fmt::Display) {
         self.report.warn(format!("{}: {message}", self.path));
     }
 
-    /// The mapping here; nothing at all counts as an empty one.
+    /// Returns this value as a mapping, or reports an error. A null value counts as an empty
+    /// mapping.
     pub(crate) fn fields(&self) -> Option<Fields<'a>> {
         match self.value {
             Value::Map(entries) => Some(Fields::new(self.clone(), entries)),
             Value::Null => Some(Fields::new(self.clone(), &[])),
-            _ => self.refuse("a mapping", "use keys with values, one a line"),
+            _ => self.refuse("a mapping", "use keys with values, one per line"),
         }
     }
 
-    /// The list here.
+    /// Returns the items of this list, or reports an error if the value is not a list.
     pub(crate) fn items(&self) -> Option<Vec<At<'a>>> {
         let Value::List(items) = self.value else {
-            return self.refuse("a list", "use [..., ...], or one item a line after a dash");
+            return self.refuse(
+                "a list",
+                "use [..., ...], or one item per line after a dash",
+            );
         };
         let item = |(index, node): (usize, &'a Node)| At {
             path: format!("{}[{index}]", self.path),
@@ -121,7 +132,7 @@ impl<'a> At<'a> {
         Some(items.iter().enumerate().map(item).collect())
     }
 
-    /// Nothing is in the list or mapping here.
+    /// Returns whether this value is an empty list or mapping.
     pub(crate) fn is_empty(&self) -> bool {
         match self.value {
             Value::List(items) => items.is_empty(),
@@ -130,7 +141,9 @@ impl<'a> At<'a> {
         }
     }
 
-    /// Reports a secret that a viewer's copy of the file lacks, and returns whether `text` is one.
+    /// Returns whether `text` is the `<hidden>` placeholder, and reports an error if so. Users with
+    /// the viewer role get a copy of the fleet file in which this placeholder replaces each secret,
+    /// and such a copy must not be applied.
     pub(crate) fn is_hidden(&self, text: &str) -> bool {
         let is_hidden = text.starts_with(secrets::HIDDEN) && !self.report.lenient;
         if is_hidden {
@@ -139,7 +152,7 @@ impl<'a> At<'a> {
         is_hidden
     }
 
-    /// The text here.
+    /// Returns this value as a string, or reports an error.
     pub(crate) fn text(&self) -> Option<&'a str> {
         match self.value {
             Value::Text(text) => {
@@ -154,13 +167,19 @@ impl<'a> At<'a> {
     }
 }
 
-/// A note on a character that looks like another, for an error about `text`; or nothing.
+/// Returns a note to append to an error if `text` contains an invisible or lookalike character, or
+/// else an empty string.
 pub(crate) fn misleading_note(text: &str) -> String {
     let is_unseen = |c: &char| !matches!(c, '\r' | '\n');
-    misleading(text).filter(is_unseen).map_or_else(String::new, |c| {
-        let code = u32::from(c);
-        format!("; it has the character U+{code:04X}, which looks like another or like none: type it anew")
-    })
+    misleading(text)
+        .filter(is_unseen)
+        .map_or_else(String::new, |c| {
+            let code = u32::from(c);
+            format!(
+                "; the text contains the character U+{code:04X}, which is invisible or looks like \
+             another character: retype it"
+            )
+        })
 }
 
 fn looks_like_number(text: &str) -> bool {
@@ -169,7 +188,8 @@ fn looks_like_number(text: &str) -> bool {
     text.len() <= 40 && digit.is_some_and(u8::is_ascii_digit) && text.bytes().all(part)
 }
 
-/// The keys of a mapping that are still to be read.
+/// A mapping that is being parsed. It tracks which keys the parser has looked up, so that the
+/// remaining keys can be reported as unknown.
 pub(crate) struct Fields<'a> {
     pub(crate) at: At<'a>,
     entries: Vec<&'a Entry>,
@@ -196,7 +216,7 @@ impl<'a> Fields<'a> {
         }
     }
 
-    /// The value of a key that this version knows.
+    /// Returns the value of `key` unless it is absent or null, and marks the key as known.
     pub(crate) fn get(&mut self, key: &'static str) -> Option<At<'a>> {
         self.known.push(key);
         let entry = self.entries.iter().find(|entry| entry.key == key)?;
@@ -204,8 +224,8 @@ impl<'a> Fields<'a> {
         given.then(|| child(&self.at, entry))
     }
 
-    /// Reads a key into `into`, which keeps its value if the key is absent or
-    /// wrong. Whether the key was there.
+    /// Parses the value of `key` into `into`, which is left unchanged if the key is absent or
+    /// invalid. Returns whether the key was present.
     pub(crate) fn read<T>(
         &mut self,
         key: &'static str,
@@ -221,7 +241,7 @@ impl<'a> Fields<'a> {
         true
     }
 
-    /// The value of a key; `None` if it is absent or wrong.
+    /// Parses the value of `key`. Returns `None` if it is absent or invalid.
     pub(crate) fn optional<T>(
         &mut self,
         key: &'static str,
@@ -230,7 +250,8 @@ impl<'a> Fields<'a> {
         parse(&self.get(key)?)
     }
 
-    /// The same, with an error if it is absent.
+    /// Parses the value of `key`. If the key is absent, reports an error that suggests `example` as
+    /// a value.
     pub(crate) fn required<T>(
         &mut self,
         key: &'static str,
@@ -246,16 +267,18 @@ impl<'a> Fields<'a> {
         parse(&at?)
     }
 
-    /// Sets the spelling of a key for older readers.
+    /// Records that `key` must be rewritten to its former name `older`, so that older Rampmeter
+    /// versions can parse the file. Reports an error if the mapping uses both names.
     pub(crate) fn respell_key(&self, key: &str, older: &str) {
         let entry = self.entries.iter().find(|entry| entry.key == key);
         let has_older = self.entries.iter().any(|entry| entry.key == older);
         match entry {
             Some(entry) if has_older => {
-                child(&self.at, entry)
-                    .error(format_args!("{older} is its older name: give only {key}"));
+                child(&self.at, entry).error(format_args!(
+                    "{older} is the older name of this key: give only {key}"
+                ));
             }
-            // In quotes, as the file may be JSON.
+            // If the key is quoted, quote its replacement too, because the file may be JSON.
             Some(entry) if entry.span.of(self.at.report.text).starts_with('"') => {
                 self.at.report.respell(entry.span, format!("{older:?}"));
             }
@@ -264,7 +287,7 @@ impl<'a> Fields<'a> {
         }
     }
 
-    /// Refuses a key that is known elsewhere.
+    /// Reports an error if `key` is present. Used for keys that are valid only in another section.
     pub(crate) fn forbid(&mut self, key: &str, why: &str) {
         let Some(index) = self.entries.iter().position(|entry| entry.key == key) else {
             return;
@@ -274,7 +297,7 @@ impl<'a> Fields<'a> {
         at.report.error(entry.line, &at.path, why.to_owned());
     }
 
-    /// Every key with its value, where the keys are names.
+    /// Returns every key with its value, for mappings whose keys are user-chosen names.
     pub(crate) fn named(self) -> impl Iterator<Item = (&'a str, At<'a>)> {
         let Self { at, entries, .. } = self;
         entries
@@ -282,12 +305,13 @@ impl<'a> Fields<'a> {
             .map(move |entry| (entry.key.as_str(), child(&at, entry)))
     }
 
-    /// Skips the keys that begin with `x-`: they hold anchors for reuse.
+    /// Skips the keys that start with `x-`, which exist only to define YAML anchors.
     pub(crate) fn skip_extensions(&mut self) {
         self.entries.retain(|entry| !entry.key.starts_with("x-"));
     }
 
-    /// Reports the keys that no reader has used.
+    /// Ends the parsing of this mapping, and reports every key that the parser did not look up as
+    /// unknown.
     pub(crate) fn finish(self) {
         for entry in &self.entries {
             if !self.known.contains(&entry.key.as_str()) {
@@ -307,7 +331,9 @@ impl<'a> Fields<'a> {
                 format!("unknown key: write \"{start}: \", with a space after the colon")
             }
             _ if is_digits && entry.node.value == Value::Null => {
-                "unknown key: a comma ends a value here: write 0.5, and 1000 without one".to_owned()
+                "unknown key: a comma ends a value here, so write numbers without commas, such \
+                 as 0.5 or 1000"
+                    .to_owned()
             }
             Some(known) => format!("unknown key: did you mean {known:?}?"),
             None => format!("unknown key: allowed are {}", self.known.join(", ")),
@@ -339,9 +365,10 @@ fn child<'a>(parent: &At<'a>, entry: &'a Entry) -> At<'a> {
     }
 }
 
-/// The known key that `key` was probably meant to be.
+/// Returns the known key that `key` is most likely a misspelling of.
 fn nearest<'k>(key: &str, known: &[&'k str]) -> Option<&'k str> {
-    // openDuration, OPEN-DURATION.
+    // First look for a key that differs only in case or punctuation, such as `openDuration` or
+    // `OPEN-DURATION`.
     let letters = |key: &str| {
         let letters = key.chars().filter(char::is_ascii_alphanumeric);
         letters.collect::<String>().to_ascii_lowercase()
@@ -349,13 +376,15 @@ fn nearest<'k>(key: &str, known: &[&'k str]) -> Option<&'k str> {
     if let Some(same) = known.iter().find(|known| letters(known) == letters(key)) {
         return Some(same);
     }
-    // A third of the letters may be wrong; a key of a novel's length is none.
+    // Treat a known key as the intended one if it is within an edit distance of a third of the
+    // typed key's length. Cap the distance at four, so that a very long key is not matched with an
+    // unrelated one.
     let limit = (key.len() / 3).clamp(1, 4);
     let close = |known: &&'k str| Some((distance(key, known, limit)?, *known));
     known.iter().filter_map(close).min().map(|(_, known)| known)
 }
 
-/// Levenshtein distance, if it is at most `limit`.
+/// Returns the Levenshtein distance between `a` and `b`, if it is at most `limit`.
 fn distance(a: &str, b: &str, limit: usize) -> Option<usize> {
     if a.len().abs_diff(b.len()) > limit {
         return None;

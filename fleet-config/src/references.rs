@@ -1,4 +1,5 @@
-//! Checks across the whole file: whether its parts fit together.
+//! Checks that the parts of a fleet file fit together: routes must not be ambiguous, and POPs and
+//! backends must agree on regions.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -11,11 +12,12 @@ use crate::{
     slips,
 };
 
-/// Most combinations of a route with a host and a method: each is looked up here,
-/// and an entry in every agent's router.
+/// The maximum number of (route, host, method) combinations in a fleet file. The number is limited
+/// because each combination is checked for duplicates, and becomes an entry in every agent's
+/// router.
 const MAX_MATCHES: usize = 200_000;
 
-/// No two routes may match the same request equally well.
+/// Reports routes whose conditions duplicate another route's, so that a request could match either.
 pub(crate) fn check_routes(services: &Services<'_>) {
     let mut seen: HashMap<_, (&At<'_>, &ServiceName)> = HashMap::new();
     for (name, service) in services {
@@ -47,7 +49,8 @@ pub(crate) fn check_routes(services: &Services<'_>) {
     }
 }
 
-/// One key for each request shape the route matches.
+/// Returns one key for each combination of host and method that the route matches. Two routes with
+/// an equal key have duplicate conditions.
 fn match_keys(route: &Route) -> impl Iterator<Item = impl Eq + std::hash::Hash + use<'_>> {
     let hosts = or_any(&route.hosts);
     hosts.into_iter().flat_map(move |host| {
@@ -65,7 +68,8 @@ pub(crate) fn or_any<T>(list: &[T]) -> Vec<Option<&T>> {
     }
 }
 
-/// Every order leads to a backend, and every backend is in an order.
+/// Checks that every POP's `region_order` includes a region with a backend, and that every
+/// backend's region is listed by a POP.
 pub(crate) fn check_regions(pops: &Pops<'_>, services: &Services<'_>) {
     let served: BTreeSet<_> = services.values().flat_map(|s| s.backends.keys()).collect();
     let listed: BTreeSet<_> = pops
@@ -73,7 +77,8 @@ pub(crate) fn check_regions(pops: &Pops<'_>, services: &Services<'_>) {
         .flat_map(|(_, pop)| &pop.region_order)
         .collect();
     if served.is_empty() || listed.is_empty() {
-        // The missing part is reported already; more errors would only repeat it.
+        // Skip the region checks if the file has no POPs or no backends. That problem has already
+        // been reported, and further errors would have the same cause.
         return;
     }
     for (at, pop) in pops.values() {
@@ -91,8 +96,9 @@ pub(crate) fn check_regions(pops: &Pops<'_>, services: &Services<'_>) {
             "no POP has {region:?} in its region_order, so no request could go there: POPs list {}",
             join(&listed)
         );
-        // Released versions accept this mistake in a file with `owners`, so such a file must still
-        // load.
+        // If the files are only part of the configuration, as a file with `owners` can be, a region
+        // that no POP lists is only a warning. Earlier releases accept such a file, so it must
+        // still load.
         if at.report.is_partial {
             at.warn(&problem);
         } else {
@@ -102,7 +108,9 @@ pub(crate) fn check_regions(pops: &Pops<'_>, services: &Services<'_>) {
     warn_of_gaps(pops, services);
 }
 
-/// A region without services may get some soon; an order of only such regions is a mistake.
+/// Checks that the regions in one POP's `region_order` have backends. A single region without
+/// backends is only a warning, because backends may be added there soon. It is an error if none of
+/// the listed regions has a backend.
 fn check_order(at: &At<'_>, order: &[RegionName], served: &BTreeSet<&RegionName>) {
     let without: Vec<_> = order
         .iter()
@@ -125,7 +133,9 @@ fn check_order(at: &At<'_>, order: &[RegionName], served: &BTreeSet<&RegionName>
     ));
 }
 
-/// Teams' files may have backends in regions that these files do not use, so only a likely typo gets a warning.
+/// Warns about misspelt regions in a `region_order`. A region without backends in these files may
+/// have some in a team's file, so it gets a warning only if its name looks like a typo of a known
+/// region.
 fn warn_of_misspelt_regions(at: &At<'_>, order: &[RegionName], served: &BTreeSet<&RegionName>) {
     for region in order.iter().filter(|region| !served.contains(region)) {
         if let Some(meant) = served
@@ -159,8 +169,8 @@ fn warn_of_gaps(pops: &Pops<'_>, services: &Services<'_>) {
             count => format!(" and {} more POPs", count - 1),
         };
         service.at.report.warn(format!(
-            "{} has no backend in a region that POP {first}{more} lists: requests for it there \
-             are refused",
+            "{} has no backend in a region that POP {first}{more} lists: requests for the \
+             service are rejected there",
             service.at.path
         ));
     }

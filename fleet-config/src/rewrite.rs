@@ -1,4 +1,5 @@
-//! Changes a file as a tree, and writes it again. The order of keys stays; comments and anchors go.
+//! Edits a fleet file as a YAML tree and serialises it again. The order of keys is preserved, but
+//! comments and anchors are lost.
 
 use serde::{Serialize, Serializer};
 use serde_saphyr::DoubleQuoted;
@@ -8,7 +9,8 @@ use crate::{
     tree::{self, Entry, Node, Value},
 };
 
-/// The fleet file `text` with these services of `other` added. `None`: one of them is not there.
+/// Returns the fleet file `text` with the services in `names` copied into it from the fleet file
+/// `other`. Returns `None` if `other` lacks one of those services.
 pub fn with_services_of(text: &str, other: &str, names: &[&str]) -> Option<String> {
     let (mut file, other) = (read(text)?, read(other)?);
     for name in names {
@@ -18,7 +20,8 @@ pub fn with_services_of(text: &str, other: &str, names: &[&str]) -> Option<Strin
     write(&file)
 }
 
-/// Without the keys that only hold anchors.
+/// Parses a fleet file into a YAML tree. Top-level keys that start with `x-` are dropped, because
+/// they serve only to define YAML anchors.
 pub(crate) fn read(text: &str) -> Option<Value> {
     let mut file = tree::read(&plain_spaces(text), "").ok()?.value;
     if let Value::Map(entries) = &mut file {
@@ -27,11 +30,13 @@ pub(crate) fn read(text: &str) -> Option<Value> {
     Some(file)
 }
 
-/// Writes a tree so that every reader gets the same keys and values back. Readers replace unusual spaces before they
-/// parse a file (see [`plain_spaces`]), so those are written as escapes within double quotes.
+/// Serialises a tree so that parsing the text gives the same keys and values back. Unicode spaces
+/// such as the no-break space are written as escapes within double quotes, because they could
+/// otherwise be replaced with ASCII spaces before parsing (see [`plain_spaces`]).
 pub(crate) fn write(file: &Value) -> Option<String> {
     if has_key_with_odd_space(file) {
-        // The YAML writer cannot be told to quote a key. JSON quotes all of them, and is valid YAML.
+        // A key with a Unicode space must be quoted, which the YAML writer cannot be told to do.
+        // Write JSON instead, which quotes every key and is valid YAML.
         let json = serde_json::to_string_pretty(file).ok()?;
         return Some(escape(&json, |c| ('\u{7f}'..='\u{ffff}').contains(&c)));
     }
@@ -49,7 +54,9 @@ fn has_key_with_odd_space(value: &Value) -> bool {
             .any(|item| has_key_with_odd_space(&item.value))
 }
 
-/// Replaces the selected characters with `\uXXXX`. They must occur only within double quotes.
+/// Replaces each character for which `is_selected` returns true with a `\uXXXX` escape. Such
+/// characters must occur only within double-quoted strings, because YAML does not decode escapes
+/// elsewhere.
 fn escape(text: &str, is_selected: impl Fn(char) -> bool) -> String {
     let mut escaped = String::with_capacity(text.len());
     for c in text.chars() {
@@ -63,7 +70,7 @@ fn escape(text: &str, is_selected: impl Fn(char) -> bool) -> String {
 }
 
 impl Value {
-    /// None unless it is a mapping.
+    /// Returns the entries of a mapping, or an empty slice for any other value.
     pub(crate) fn entries(&self) -> &[Entry] {
         match self {
             Self::Map(entries) => entries,
@@ -78,7 +85,7 @@ impl Value {
         }
     }
 
-    /// None unless it is a list.
+    /// Returns the items of a list, or an empty slice for any other value.
     pub(crate) fn items(&self) -> &[Node] {
         match self {
             Self::List(items) => items,
@@ -97,7 +104,7 @@ impl Value {
         }
     }
 
-    /// The texts of a list.
+    /// Returns the items of a list that are strings.
     pub(crate) fn texts(&self) -> impl Iterator<Item = &str> {
         self.items().iter().filter_map(|item| match &item.value {
             Self::Text(text) => Some(text.as_str()),

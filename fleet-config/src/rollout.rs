@@ -1,4 +1,4 @@
-//! `rollout`: how a change goes out.
+//! Parses the `rollout` section, which makes configuration changes reach agents in stages.
 
 use std::time::Duration;
 
@@ -10,13 +10,16 @@ use crate::{
     values::{count, duration},
 };
 
-/// The settings of staged rollouts.
+/// The settings for rolling out a configuration change to the agents in stages rather than all at
+/// once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Rollout {
-    /// How long each stage is watched.
+    /// How long a configuration change is observed on the agents of one rollout stage before the
+    /// next stage starts.
     pub stage_time: Duration,
-    /// Requests for the changed services that the last stage must have served.
+    /// The minimum number of requests to the changed services that the agents in the last rollout
+    /// stage must have served.
     pub min_requests: u32,
 }
 

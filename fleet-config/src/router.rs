@@ -1,8 +1,14 @@
-//! Finds the most specific route for a request. Agents, `rampctl route` and the check for redirect loops use it.
+//! Finds the most specific route for a request. Agents, `rampctl route` and the redirect loop check
+//! all use this router, so that they agree.
 //!
-//! An exact host beats a wildcard, a longer wildcard a shorter one, and any of them a route for every host. Then an
-//! exact path beats a regular expression, that a prefix, and a longer prefix a shorter one. Then more header fields
-//! beat fewer, a method beats none, and more query parameters beat fewer. Then the first in the file wins.
+//! Routes are ranked by these criteria, in order:
+//!
+//! 1. Host: an exact host, then wildcards from longest to shortest, then routes for every host.
+//! 2. Path: an exact path, then a regular expression, then prefixes from longest to shortest.
+//! 3. More header conditions beat fewer.
+//! 4. A method condition beats none.
+//! 5. More query conditions beat fewer.
+//! 6. The route that comes first in the file wins.
 
 mod index;
 pub(crate) mod preflight;
@@ -20,19 +26,20 @@ use crate::{
     paths,
 };
 
-/// What routes look at besides the path.
+/// The parts of a request, other than its path, that routes can match on.
 #[derive(Clone, Copy)]
 pub struct RouteRequest<'a> {
     host: &'a str,
     method: &'a str,
-    /// The method that a CORS preflight asks about.
+    /// For a CORS preflight, the method in its `Access-Control-Request-Method` header.
     requested_method: Option<&'a str>,
     query: &'a str,
     has_header: &'a dyn Fn(&str, &str) -> bool,
 }
 
 impl<'a> RouteRequest<'a> {
-    /// `host` is in lower case and without port. `has_header` tells whether a field of a name has a value.
+    /// Describes a request for route matching. `host` must be in lower case and without a port.
+    /// `has_header(name, value)` must return whether the request has that header with that value.
     #[inline]
     pub fn new(
         host: &'a str,
@@ -50,36 +57,43 @@ impl<'a> RouteRequest<'a> {
     }
 }
 
-/// The query may have secrets.
+/// Prints only the request's method and host. The query is omitted because it may contain secrets.
 impl fmt::Debug for RouteRequest<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {}", self.method, self.host)
     }
 }
 
-/// All routes of a fleet, each with a target. For one thread.
+/// Finds the route that matches a request, among all routes of a fleet, and returns the value `T`
+/// that the caller stored for that route. A router cannot be shared between threads.
 #[derive(Debug)]
 pub struct Router<T> {
     exact: HashMap<Box<str>, Rules<T>>,
-    /// Longest suffix first.
+    /// The routes for wildcard hosts, longest suffix first.
     suffixes: Vec<(Box<str>, Rules<T>)>,
     any: Rules<T>,
-    /// Some route keeps callers out.
+    /// Whether any route has an access rule. If no route has one, requests need not be checked for
+    /// attempts to bypass such rules.
     has_guards: bool,
-    /// And some backend gets another path than its client sent.
+    /// Whether the fleet has both access rules and a route or backend that changes request paths.
+    /// Only then must rewritten paths be checked against the access rules.
     has_rewrites: bool,
-    /// The guards that have `hosts`, by server. Filled only in a router with rewrites.
+    /// Maps a backend server's ID to the routes that send requests to that server and have both an
+    /// access rule and a `hosts` condition. Used to detect rewritten requests that would reach a
+    /// protected path through another host. Empty unless `has_rewrites` is set.
     guards_with_hosts: HashMap<usize, Vec<Rc<Rule<T>>>>,
 }
 
-/// The routes of one host.
+/// The routes for one host pattern.
 #[derive(Debug)]
 struct Rules<T> {
-    /// The most specific first.
+    /// All routes for this host pattern, most specific first.
     all: Vec<Rc<Rule<T>>>,
     by_path: Index,
     by_loose_path: Index,
-    /// Those that keep callers out: by their loose paths, and all under no path.
+    /// Two indexes that contain only the routes with access rules. `guards_by_path` finds these
+    /// routes by path, ignoring case and trailing slashes. `guards` stores them under the empty
+    /// prefix, so that a lookup tries every one of them regardless of the path.
     guards_by_path: Index,
     guards: Index,
 }
@@ -118,14 +132,19 @@ impl<T> Rules<T> {
 #[derive(Debug)]
 struct Rule<T> {
     path: PathMatcher,
-    /// Only in a router with guards.
+    /// Matches the route's path while ignoring case and trailing slashes, to detect requests such
+    /// as `/ADMIN` that could bypass an access rule for `/admin`. Set only if the router has access
+    /// rules.
     loose_path: Option<PathMatcher>,
-    /// `None`: every request with its path.
+    /// The route, kept for its method, header and query conditions. `None` if it has no such
+    /// conditions.
     conditions: Option<Box<Route>>,
     specificity: [usize; 5],
     guard: Option<Guard>,
     own_preflights: OwnPreflights,
-    /// Only in a router with guards, and with rewrites.
+    /// The paths on backend servers that requests can reach through this route, used to check that
+    /// a rewritten path does not bypass an access rule. Set only if the router has both access
+    /// rules and rewrites.
     reach: Option<Box<Reach>>,
     target: T,
 }
@@ -144,7 +163,8 @@ impl<T> Default for Router<T> {
 }
 
 impl<T> Router<T> {
-    /// The routes of a fleet for which there is a target.
+    /// Builds a router from the routes of `fleet`. `target` gives the value that a lookup returns
+    /// for each route, or `None` to leave the route out.
     pub fn of<'f>(fleet: &'f Fleet, mut target: impl FnMut(RouteEntry<'f>) -> Option<T>) -> Self {
         let has_guards = fleet.routes().any(|entry| Guard::of(entry.route).is_some());
         let mut router = Self {
@@ -212,15 +232,20 @@ impl<T> Router<T> {
         }
     }
 
-    /// The target of the most specific route. `path` is normalised, without query and repeated slashes.
+    /// Returns the target of the most specific matching route. `path` must be normalised, without a
+    /// query or repeated slashes.
     #[inline]
     pub fn route(&self, request: &RouteRequest<'_>, path: &str) -> Option<&T> {
         let rule = self.find_exactly(request, path)?;
         Some(&rule.target)
     }
 
-    /// Whether some server would read `path`, before or after its rewrite, as that of a route whose `access` or block
-    /// the request does not meet. `sent`: the path as it is passed on without a rewrite.
+    /// Returns whether the request could bypass an access rule. That is the case if a server might
+    /// interpret the forwarded path as a protected one whose checks the request has not passed,
+    /// such as `/ADMIN` for `/admin`.
+    ///
+    /// `path` is the normalised path that selects the route. `sent` is the path to forward, before
+    /// any rewrite. `sent` is checked both as given and after rewriting.
     #[inline]
     pub fn evades_guard(&self, request: &RouteRequest<'_>, path: &str, sent: &str) -> bool {
         if !self.has_guards {
@@ -252,7 +277,8 @@ impl<T> Router<T> {
             || reach.is_some_and(|reach| self.evades_at_backend(request, reach, met, sent))
     }
 
-    /// The same for the path that each backend gets, and the guards of that backend.
+    /// Returns whether the path that a backend receives, after rewriting, could bypass one of that
+    /// backend's access rules.
     fn evades_at_backend(
         &self,
         request: &RouteRequest<'_>,
@@ -275,7 +301,9 @@ impl<T> Router<T> {
         })
     }
 
-    /// Whether a guard for other `hosts` covers this path, because `host_header` leads both routes to one virtual host.
+    /// Returns whether `path` is protected by the access rule of a route that is configured for
+    /// other hosts than the request's. Such a rule still applies if the `host_header` setting sends
+    /// this request to the same virtual host on the backend as that route's requests.
     fn is_guarded_for_another_host(
         &self,
         request: &RouteRequest<'_>,
@@ -298,7 +326,9 @@ impl<T> Router<T> {
         })
     }
 
-    /// Whether `rule` guards this path of a server against the requests of another route, which come `from` its area.
+    /// Returns whether the access rule of `rule` applies to a request that arrives through another
+    /// route. `path` is the path that the server would receive, and `from` describes the paths that
+    /// the other route can reach on that server.
     fn guards(
         &self,
         request: &RouteRequest<'_>,
@@ -306,7 +336,8 @@ impl<T> Router<T> {
         from: Area<'_>,
         path: &str,
     ) -> bool {
-        // A more specific route may open a part of it, such as `/admin/login`.
+        // The access rule does not apply where a more specific route deliberately exposes part of
+        // the protected paths, such as `/admin/login` under `/admin`.
         let wins = |area: Area<'_>| {
             let winner = area
                 .root
@@ -328,7 +359,8 @@ impl<T> Router<T> {
             })
     }
 
-    /// The route of a folded path.
+    /// Finds the route that matches `path` when case and trailing slashes are ignored. `path` must
+    /// already have been converted to canonical form by `paths::fold`.
     fn find_loosely(&self, request: &RouteRequest<'_>, path: &str) -> Option<&Rule<T>> {
         self.find(
             request,
@@ -379,7 +411,7 @@ impl<T> Router<T> {
 }
 
 impl<T> Rule<T> {
-    /// Whether the request meets the conditions on its method, headers and query.
+    /// Returns whether the request meets the route's conditions on method, headers and query.
     #[inline]
     fn accepts(&self, request: &RouteRequest<'_>) -> bool {
         self.conditions
@@ -400,7 +432,8 @@ impl<T> Rule<T> {
     }
 }
 
-/// Whether any backend gets another path than its client sent.
+/// Returns whether any route or backend is configured to change request paths before they are
+/// forwarded.
 fn has_rewrites(fleet: &Fleet) -> bool {
     let rewrites = |entry: RouteEntry<'_>| {
         entry.route.prefix_rewrite.is_some() || entry.route.path_rewrite.is_some()
@@ -408,7 +441,8 @@ fn has_rewrites(fleet: &Fleet) -> bool {
     fleet.routes().any(rewrites) || fleet.backends().any(|backend| backend.path.is_some())
 }
 
-/// Of a repeated query parameter, the first counts.
+/// Returns whether a request meets a route's method, header and query conditions. If a query
+/// parameter is repeated, only its first value counts.
 fn meets_conditions(request: &RouteRequest<'_>, route: &Route) -> bool {
     let has_parameter = |(name, value): &(String, String)| {
         let mut parameters = form_urlencoded::parse(request.query.as_bytes());

@@ -1,7 +1,9 @@
-//! Keeps the secrets of a fleet file out of diffs, errors and viewers' answers.
+//! Keeps a fleet file's secrets out of diffs, error messages, and API responses to users with the
+//! viewer role.
 //!
-//! Secrets are the values of `health_check.headers` and `request_headers`, and those of a route's `headers` and
-//! `query` whose names suggest one.
+//! All values of `health_check.headers` and `request_headers` count as secrets. A value in a
+//! route's `headers` or `query` conditions counts as one if its name suggests a secret, such as
+//! `x-api-key`.
 
 use std::{
     cmp::Reverse,
@@ -14,13 +16,14 @@ use crate::{
     tree::{self, Entry, Value},
 };
 
-/// Stands in place of a secret.
+/// The placeholder that is shown instead of a secret.
 pub(crate) const HIDDEN: &str = "<hidden>";
 
-/// The key whose values are all secrets.
+/// The fleet file key under which health check headers are configured. All values under this key
+/// are treated as secrets.
 pub const PROBE_HEADERS: &str = "health_check.headers";
 
-/// Parts of the names of header fields that have secrets.
+/// Substrings of header and query parameter names that suggest a secret value.
 const SECRET_NAMES: [&str; 9] = [
     "auth",
     "cookie",
@@ -38,12 +41,14 @@ fn is_secret_name(name: &str) -> bool {
     SECRET_NAMES.iter().any(|part| name.contains(part))
 }
 
-/// The value of a route's header field, unless it is a secret.
+/// Returns the text to display for a route's condition on the header or query parameter `name`:
+/// either `value`, or a placeholder if `name` suggests that the value is a secret.
 pub fn shown<'v>(name: &str, value: &'v str) -> &'v str {
     if is_secret_name(name) { HIDDEN } else { value }
 }
 
-/// Whether the value of a key such as `defaults.health_check.headers.cookie` is a secret.
+/// Returns whether the value at a key path, such as `defaults.health_check.headers.cookie`, is a
+/// secret.
 pub(crate) fn is_secret_at(path: &str) -> bool {
     let of_route = path
         .split_once("].headers.")
@@ -55,13 +60,14 @@ pub(crate) fn is_secret_at(path: &str) -> bool {
         || of_route.is_some_and(|(_, name)| is_secret_name(name))
 }
 
-/// Whether an error must not quote the text at `path`. This covers more than [`is_secret_at`], because a typing mistake
-/// moves a secret to a neighbouring key.
+/// Returns whether the value at the key path `path` might be a secret, so that error messages must
+/// not quote it. This covers more keys than [`is_secret_at`], because a typing mistake can move a
+/// secret to a neighbouring key.
 pub(crate) fn may_be_secret_at(path: &str) -> bool {
     holds_secrets(path) || is_secret_at(path) || path.contains(HIDDEN)
 }
 
-/// Whether the mapping at `path` may have secrets among its values.
+/// Returns whether the mapping at `path` may have secrets among its values.
 fn holds_secrets(path: &str) -> bool {
     path.contains(".request_headers")
         || path.contains(PROBE_HEADERS)
@@ -69,10 +75,12 @@ fn holds_secrets(path: &str) -> bool {
         || path.ends_with("].query")
 }
 
-/// An entry's key as errors and warnings show it. `parent` is the path of its mapping.
+/// Returns the key of `entry` for use in errors and warnings, or a placeholder if the key might be
+/// part of a secret. `parent` is the path of the entry's mapping.
 ///
-/// YAML reads part of an unquoted secret as a key if the secret contains a comma or braces, or if the space after a colon
-/// is missing. Beside secrets, a key is therefore shown only if it is an ordinary name and has a value.
+/// YAML reads part of an unquoted secret as a key if the secret contains a comma or braces, or if
+/// the space after a colon is missing. In a mapping that may contain secrets, a key is therefore
+/// shown only if it is an ordinary name and has a value.
 pub(crate) fn shown_key<'e>(parent: &str, entry: &'e Entry) -> &'e str {
     if !holds_secrets(parent) {
         return &entry.key;
@@ -91,7 +99,8 @@ pub(crate) fn shown_key<'e>(parent: &str, entry: &'e Entry) -> &'e str {
     }
 }
 
-/// A URL without its user and password; `None` if the text has none. The scheme may be missing.
+/// Hides the user name and password in a URL, whose scheme may be missing. Returns `None` if `text`
+/// is not a URL with credentials.
 pub(crate) fn hide_in_url(text: &str) -> Option<String> {
     let (before, host) = text.rsplit_once('@')?;
     match before.split_once("://") {
@@ -100,7 +109,8 @@ pub(crate) fn hide_in_url(text: &str) -> Option<String> {
     }
 }
 
-/// A fleet file without its secrets. One that has any loses its comments and anchors, too.
+/// Returns the text of a fleet file with its secrets replaced by placeholders. If the file has
+/// secrets, it is serialised anew, which also drops its comments and YAML anchors.
 pub fn hide_in_file(text: &str) -> String {
     let hide = || {
         let mut file = rewrite::read(text)?;
@@ -114,7 +124,8 @@ pub fn hide_in_file(text: &str) -> String {
     hide().unwrap_or_default()
 }
 
-/// Whether an `x-` key has a secret, which may be left from a header that is gone.
+/// Returns whether a top-level `x-` key, which holds YAML anchors, may contain a secret. For
+/// example, an anchor may still hold the value of a header that has been removed.
 fn has_anchored_secret(text: &str) -> bool {
     fn has_secret(entry: &Entry) -> bool {
         let value = &entry.node.value;
@@ -133,7 +144,9 @@ fn has_anchored_secret(text: &str) -> bool {
         })
 }
 
-/// Numbers the secrets, as routes may differ in nothing else.
+/// Replaces the secrets below `path` with placeholders. Different secrets get differently numbered
+/// placeholders, because two routes that differ only in a secret would otherwise look like
+/// duplicates.
 fn hide_below(path: &str, value: &mut Value, hidden: &mut HashMap<String, usize>) {
     match value {
         Value::Map(entries) => {
@@ -158,9 +171,10 @@ fn hide_below(path: &str, value: &mut Value, hidden: &mut HashMap<String, usize>
     }
 }
 
-/// Hides the secrets of two fleets in the lines of their diff.
+/// Replaces secrets with placeholders in `lines`, the diff between the two configurations in
+/// `fleets`.
 pub(crate) fn hide_in_diff(lines: &mut [String], fleets: [&Fleet; 2]) {
-    // The longest first: one secret may begin with another.
+    // Replace the longest secrets first, because one secret may be a prefix of another.
     let mut secrets = BTreeSet::new();
     let mut add = |name: String, value: &str| {
         secrets.insert((
@@ -196,7 +210,9 @@ pub(crate) fn hide_in_diff(lines: &mut [String], fleets: [&Fleet; 2]) {
     }
 }
 
-/// Cuts a summary of changes where e8bd73a has stored the headers of a health check.
+/// Removes secrets from a stored summary of a configuration change, by cutting the summary off
+/// where it starts to list health check headers. This is needed because the release at commit
+/// e8bd73a stored the values of those headers without hiding them.
 pub fn hide_in_summary(summary: &mut String) {
     let key = format!("{PROBE_HEADERS}: [");
     if let Some(at) = summary.find(&key).filter(|_| !summary.contains(HIDDEN)) {

@@ -1,4 +1,5 @@
-//! Routes that are equally specific, and that one request can match: the first in the file wins.
+//! Finds ties, which are equally specific routes that can match the same request. The route that
+//! comes first in the file wins a tie.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -11,15 +12,20 @@ use crate::{
     references::or_any,
 };
 
-/// Most comparisons of one route with earlier ones, so that a large file is read quickly.
+/// The maximum number of earlier routes that each route is compared with when looking for equally
+/// specific routes that match the same requests. The limit keeps validation of large files fast.
 const MAX_COMPARED: usize = 100;
 
-/// Earlier routes of one host, path and rank, by the names of their header fields. Those with the
-/// same names differ in a value.
+/// The earlier routes that might match the same requests as a given route and rank equally with it,
+/// because they have the same host, path and specificity. The map's key is the list of header and
+/// query parameter names that a route tests. Two routes with the same key must require different
+/// values for some name, so no request matches both and they need not be compared.
 type Rivals<'a> = BTreeMap<Vec<&'a str>, Vec<&'a (At<'a>, Route)>>;
 
-/// The services whose routes can tie, in the file's order. Only routes with `headers`, `query` or
-/// `path_regex` can: two others that match alike are an error.
+/// Returns, in file order, the services that have a route which could tie with another route. Two
+/// routes tie if they match a request equally well. Only routes with `headers`, `query` or
+/// `path_regex` can tie, because other routes would need identical conditions to do so, and that is
+/// an error.
 pub(crate) fn order(services: &Services<'_>) -> Vec<ServiceName> {
     let can_tie = |service: &ServiceRead<'_>| {
         service.routes.iter().any(|(_, route)| {
@@ -31,7 +37,7 @@ pub(crate) fn order(services: &Services<'_>) -> Vec<ServiceName> {
     order.into_iter().map(|(name, _)| name.clone()).collect()
 }
 
-/// Warns of each route that loses a tie.
+/// Warns about each route that loses requests to an equally specific route earlier in the file.
 pub(crate) fn warn(services: &Services<'_>, order: &[ServiceName]) {
     let mut earlier: HashMap<_, Rivals<'_>> = HashMap::new();
     for placed @ (at, route) in order.iter().flat_map(|name| &services[name].routes) {
@@ -60,8 +66,8 @@ pub(crate) fn warn(services: &Services<'_>, order: &[ServiceName]) {
         }
         if let Some((first, _)) = winner {
             at.warn(format_args!(
-                "ties with {}, which gets the requests that match both, as it comes first \
-                 in the file",
+                "ties with {}: requests that match both routes go to that route, because it \
+                 comes first in the file",
                 first.place()
             ));
         }
@@ -78,7 +84,8 @@ fn overlap(one: &Route, other: &Route) -> bool {
         && !contradict(&one.query, &other.query)
 }
 
-/// Whether two lists of conditions want different values for one name.
+/// Returns whether two routes' lists of header or query conditions require different values for the
+/// same name, in which case the routes are taken not to overlap.
 pub(crate) fn contradict(one: &[(String, String)], other: &[(String, String)]) -> bool {
     one.iter()
         .any(|(name, value)| other.iter().any(|(n, v)| n == name && v != value))

@@ -1,7 +1,8 @@
-//! Who agents, replicas and people are.
+//! The identities of agents, control plane replicas and people: certificates, tokens and TLS.
 //!
-//! A fleet has one authority. Its certificates name their holder in a URI, and its signature
-//! makes tokens that any replica can check without the store.
+//! A fleet has one certificate authority (CA). Each certificate from the CA names its holder in a
+//! URI. The CA also signs tokens, so any replica can verify a token without reading the control
+//! plane's shared store.
 
 mod authority;
 mod certificate;

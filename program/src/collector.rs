@@ -1,5 +1,5 @@
-//! Sends a program's metrics to an OpenTelemetry collector, OTLP over gRPC. Names and labels are those of
-//! `/metrics`.
+//! Sends a program's metrics to an OpenTelemetry collector, using OTLP over gRPC. Names and labels
+//! are the same as in `/metrics`.
 
 pub mod messages;
 mod otlp;
@@ -25,19 +25,21 @@ use messages::{
     ResourceMetrics, Scope, ScopeMetrics,
 };
 
-/// Between two exports.
+/// The interval at which metrics are exported to the OpenTelemetry collector.
 const EVERY: Duration = Duration::from_secs(30);
 
-/// Values in one call: one or two MiB, where collectors take four.
+/// The maximum number of metric data points in one export call. A full call takes 1 to 2 MiB, which
+/// is safely below the 4 MiB that collectors accept.
 const POINTS: usize = 4000;
 
-/// Limit for one call.
+/// The timeout for one export call.
 const CALL: Duration = Duration::from_secs(10);
 
-/// Limit for the export of a program that stops.
+/// The timeout for the final export of metrics, which happens when the program stops.
 const LAST_EXPORT: Duration = Duration::from_secs(1);
 
-/// A collector's address, `http://HOST:PORT`.
+/// The address of the OpenTelemetry collector that receives the metrics, in the form
+/// `http://HOST:PORT`.
 #[derive(Debug, Clone)]
 pub struct Collector(Endpoint);
 
@@ -48,26 +50,26 @@ impl FromStr for Collector {
         let endpoint = Endpoint::from_shared(url.to_owned()).ok();
         let endpoint = endpoint.filter(|endpoint| endpoint.uri().scheme_str() == Some("http"));
         let endpoint = endpoint.ok_or_else(|| {
-            "use http://HOST:PORT, for example http://127.0.0.1:4317; for TLS run a collector on \
-             this host"
+            "use http://HOST:PORT, for example http://127.0.0.1:4317; TLS is not supported, so \
+             run a collector on this host to forward over TLS"
                 .to_owned()
         })?;
         Ok(Self(endpoint.connect_timeout(CALL)))
     }
 }
 
-/// Who sends metrics.
+/// The identity of the program that sends metrics.
 #[derive(Debug, Clone)]
 pub struct Sender {
     /// The program's name.
     pub program: &'static str,
-    /// Its name among others of this program.
+    /// The name that distinguishes this instance from other instances of the program.
     pub instance: String,
 }
 
 impl Collector {
-    /// Sends what `read` returns every 30 s until `stop`, and then a last time. What the collector does not take
-    /// is not repeated, as the next export has newer sums.
+    /// Exports the metrics from `read` every 30 s until `stop` completes, and then one last time. A
+    /// failed export is not retried, because the next one carries newer cumulative values.
     pub async fn send_until(
         self,
         sender: Sender,
@@ -78,14 +80,17 @@ impl Collector {
             .await;
     }
 
-    /// As [`Self::send_until`], for a page in Prometheus' text format. Never ends.
+    /// Exports metrics periodically like [`Self::send_until`], but never returns. `page` supplies
+    /// the metrics as text in the Prometheus format.
     pub async fn send(self, sender: Sender, page: impl Fn() -> String) {
         let read = |times| released::metrics(&page(), times);
         self.send_every(EVERY, sender, read, std::future::pending())
             .await;
     }
 
-    /// `read` gets the times of the start and of now.
+    /// Exports metrics to the collector at the interval `every`, until `stop` completes. `read`
+    /// returns the metrics, given the time when exporting started and the current time, both in
+    /// Unix nanoseconds.
     async fn send_every(
         self,
         every: Duration,
@@ -112,9 +117,9 @@ impl Collector {
             match (&called, fails) {
                 (Err(status), false) => {
                     let (code, why) = (status.code(), status.message());
-                    tracing::warn!("the collector does not take metrics: {code:?}: {why}");
+                    tracing::warn!("cannot export metrics to the collector: {code:?}: {why}");
                 }
-                (Ok(()), true) => tracing::info!("the collector takes metrics again"),
+                (Ok(()), true) => tracing::info!("exporting metrics to the collector works again"),
                 _ => {}
             }
             fails = called.is_err();
@@ -122,7 +127,7 @@ impl Collector {
         let metrics = read((start, now()));
         let last = timeout(LAST_EXPORT, export(&mut client, &sender, metrics)).await;
         if !matches!(last, Ok(Ok(()))) {
-            tracing::warn!("the collector did not take the last metrics");
+            tracing::warn!("could not export the final metrics to the collector");
         }
     }
 }
@@ -134,7 +139,7 @@ async fn export(
 ) -> Result<(), Status> {
     for part in otlp::in_parts(metrics, POINTS) {
         let called = timeout(CALL, call(client, request(sender, part))).await;
-        called.map_err(|_| Status::deadline_exceeded("no answer"))??;
+        called.map_err(|_| Status::deadline_exceeded("no response"))??;
     }
     Ok(())
 }

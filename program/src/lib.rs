@@ -1,6 +1,6 @@
-//! What the programs share as processes of a host: how they read their command line and
-//! environment, how many files they may open, whether their log has colours, how systemd learns that
-//! they serve, what they use of the host, where their metrics go.
+//! Process-level code that all Rampmeter programs share: parsing the command line and environment,
+//! raising the open-file limit, log formatting, notifying systemd of readiness, process resource
+//! metrics, and exporting metrics.
 
 pub mod collector;
 pub mod log;
@@ -31,11 +31,11 @@ use clap::{
 use clap_mangen::Man;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// With the commit, where the build knew it.
+/// The version, including the commit if the build recorded one.
 const VERSION: &str = env!("RAMPMETER_VERSION");
 
-/// Reads the command line and the environment. `--version` also names the commit, and
-/// `--manual DIR` alone writes the program's manual pages, for packages.
+/// Parses the command line and the environment. `--version` also shows the commit. If the only
+/// arguments are `--manual DIR`, writes the program's man pages for packaging and exits.
 pub fn arguments(command: Command) -> ArgMatches {
     if let [_, flag, folder] = &*env::args_os().collect::<Vec<_>>()
         && flag == "--manual"
@@ -57,8 +57,9 @@ fn read(command: Command, arguments: Vec<OsString>) -> Result<ArgMatches, clap::
         }
     }
     match read {
-        // The usage below a mistake has what is given as if it were required. People did not
-        // type what comes from the environment.
+        // Parse again with the arguments from environment variables hidden, to get a clearer error.
+        // The usage line in clap's error lists every supplied argument as if it were required,
+        // including arguments that the user never typed.
         Err(error) if error.get(ContextKind::Usage).is_some() => {
             hide_given(command).try_get_matches_from(arguments)
         }
@@ -66,7 +67,8 @@ fn read(command: Command, arguments: Vec<OsString>) -> Result<ArgMatches, clap::
     }
 }
 
-/// Ignores environment variables whose arguments exclude one that was typed.
+/// Gives the command line precedence over the environment, by ignoring the environment variable of
+/// any argument that conflicts with an argument the user typed.
 fn prefer_typed(command: Command, given: &ArgMatches) -> Command {
     let is_typed =
         |arg: &&Arg| given.value_source(arg.get_id().as_str()) == Some(ValueSource::CommandLine);
@@ -91,7 +93,8 @@ fn prefer_typed(command: Command, given: &ArgMatches) -> Command {
     }
 }
 
-/// Hides arguments that an environment variable gives.
+/// Hides the arguments whose environment variable is set, so that the usage line of an error does
+/// not list arguments that the user never typed.
 fn hide_given(command: Command) -> Command {
     let hide = |arg: Arg| {
         let is_given = arg
@@ -116,7 +119,7 @@ fn write_manual(command: Command, folder: &Path) -> ! {
     })
 }
 
-/// One for the command, and one for each of its subcommands.
+/// Writes one man page for the command, and one for each visible subcommand.
 fn write_pages(command: &Command, folder: &Path) -> io::Result<()> {
     let source = concat!("Rampmeter ", env!("CARGO_PKG_VERSION"));
     Man::new(command.clone())
@@ -127,8 +130,9 @@ fn write_pages(command: &Command, folder: &Path) -> io::Result<()> {
     subcommands.try_for_each(|command| write_pages(command, folder))
 }
 
-/// The command line with its environment variables as people write them: `1`, `yes` and
-/// `on` set a flag, and an empty variable counts as none, as Compose and Helm leave it.
+/// Makes a command read its environment variables leniently. The values `1`, `yes` and `on` set a
+/// flag. An empty variable counts as unset, because Docker Compose and Helm often leave variables
+/// empty.
 pub fn with_environment(command: Command) -> Command {
     let all = |command: Command| command.mut_args(read_variable);
     let subcommands = |command: Command| command.mut_subcommands(with_environment);
@@ -148,8 +152,8 @@ fn read_variable(arg: Arg) -> Arg {
     }
 }
 
-/// Raises the limit of open files as far as that needs no permission, and returns it:
-/// services start with 1024, and may have many more. `None`: there is no limit.
+/// Raises the soft limit on open files to the hard limit, and returns the new limit, or `None` if
+/// it is unlimited. Services typically start with a soft limit of 1024, but are allowed many more.
 pub fn raise_open_files() -> Option<u64> {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     let all = Rlimit {
@@ -162,23 +166,23 @@ pub fn raise_open_files() -> Option<u64> {
     }
 }
 
-/// Tells systemd that this program serves, if its unit waits for that with `Type=notify`.
+/// Notifies systemd that this program is ready, if its unit has `Type=notify`.
 pub fn report_ready() {
     let Some(socket) = env::var_os("NOTIFY_SOCKET") else {
         return;
     };
-    // A name that begins with @ is in the kernel's own namespace.
+    // A name that begins with @ refers to a socket in Linux's abstract namespace.
     let to = match socket.as_bytes().strip_prefix(b"@") {
         Some(name) => SocketAddr::from_abstract_name(name),
         None => SocketAddr::from_pathname(&socket),
     };
     let sent = to.and_then(|to| UnixDatagram::unbound()?.send_to_addr(b"READY=1", &to));
     if let Err(error) = sent {
-        tracing::warn!(%error, ?socket, "systemd cannot be told that this program serves");
+        tracing::warn!(%error, ?socket, "cannot notify systemd that this program is ready");
     }
 }
 
-/// Whether what is written there is for a terminal that shows colours.
+/// Returns whether the output goes to a terminal and may use colours.
 pub fn has_colours(to: &impl IsTerminal) -> bool {
     let set = |name: &str| env::var_os(name).filter(|value| !value.is_empty());
     to.is_terminal() && set("NO_COLOR").is_none() && set("TERM").is_none_or(|term| term != "dumb")
@@ -197,7 +201,7 @@ mod tests {
 
     #[test]
     fn the_usage_below_a_mistake_has_nothing_from_the_environment() {
-        // A variable that every test has.
+        // Use a variable that cargo sets for every test.
         let plane = Arg::new("plane").long("plane").env("CARGO_MANIFEST_DIR");
         let reason = Arg::new("reason").long("reason").required(true);
         let command = Command::new("ctl")
@@ -220,7 +224,7 @@ mod tests {
 
     #[test]
     fn what_is_typed_wins_over_the_environment_and_excludes_only_what_is_typed() {
-        // Variables that every test has.
+        // Use variables that cargo sets for every test.
         let pop = Arg::new("pop").long("pop").env("CARGO_MANIFEST_DIR");
         let file = Arg::new("file").long("file").env("CARGO_PKG_NAME");
         let named = Arg::new("named").conflicts_with("pop");

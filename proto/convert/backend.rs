@@ -1,11 +1,12 @@
-//! A backend as readers see it.
+//! Builds the `Backend` message that the read-only API returns.
 
 use breaker_core::{BackendName, Breaker, BreakerPolicy, Circuit, Timestamp, TrialLease, explain};
 
 use super::{duration, timestamp};
 use crate::v1;
 
-/// A backend without traffic and endpoints, which the caller adds.
+/// Builds the API's `Backend` message from the state of the backend's breaker. The traffic
+/// statistics and the endpoints are left empty for the caller to fill in.
 pub fn backend(
     name: &BackendName,
     breaker: &Breaker,
@@ -47,7 +48,7 @@ pub fn backend(
     }
 }
 
-/// Since when a circuit is in its state.
+/// Returns the time at which a breaker entered its current state (closed, open or half-open).
 pub fn since(circuit: &Circuit) -> Timestamp {
     let (Circuit::Closed { since, .. }
     | Circuit::Open { since, .. }

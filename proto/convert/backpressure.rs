@@ -1,10 +1,12 @@
-//! Learned limits. Numbers from the wire are made finite and not negative.
+//! Converts to and from protobuf the messages through which the fleet learns and shares each
+//! backend's concurrency limit. Received numbers are clamped to be finite and not negative.
 
 use breaker_core::backpressure::{Demand, Grant, Memory, Sample, Step, speed};
 
 use crate::v1;
 
-/// More than any count, rate or time.
+/// The maximum to which numbers in received messages are clamped. It is above any realistic count,
+/// rate or time.
 const MOST: f64 = 1e7;
 
 fn number(wire: impl Into<f64>) -> f64 {
@@ -117,7 +119,8 @@ impl From<Grant> for v1::LimitGrant {
 }
 
 impl v1::LimitGrant {
-    /// `None`: the limit has ended.
+    /// Converts this message to a `Grant`, which is one agent's share of a backend's learned
+    /// concurrency limit. Returns `None` if the backend no longer has a limit.
     pub fn grant(&self) -> Option<Grant> {
         let mut grant = Grant::default();
         [grant.places, grant.probes, grant.reserve] =

@@ -1,5 +1,6 @@
-//! A breaker as agents obey it. All times on the wire are relative to the moment
-//! of sending; the receiver puts them on its own clock.
+//! Converts a breaker's state to and from the `Decision` message, in which the control plane tells
+//! agents how to treat a backend. Times in the message are relative to the moment of sending, and
+//! the receiver converts them to its own clock.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -12,39 +13,47 @@ use breaker_core::{
 use super::{WireError, duration, duration_up_to, steering::from_mix, words};
 use crate::v1;
 
-/// Longest relative time a decision may carry: a day, the longest override.
+/// How far in the future a time in a control plane's decision may lie. The limit is one day,
+/// because that is the longest that an operator's override can last.
 pub const MAX_AHEAD: Duration = Duration::from_secs(24 * 3600);
 
-/// Retry-After while HALF_OPEN: the next trial is due any moment.
+/// The `Retry-After` value while a breaker is HALF_OPEN. It is short because the next trial request
+/// is imminent.
 const HALF_OPEN_RETRY: Duration = Duration::from_secs(1);
 
-/// A decision on the receiver's clock.
+/// The control plane's decision about a backend's breaker, as received by an agent. Its times have
+/// been converted to the receiver's clock.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Decision {
-    /// The backend it is about.
+    /// The backend that the decision is about.
     pub backend: BackendName,
-    /// Its place in the order.
+    /// The decision's version, which tells the receiver whether this decision is newer than the one
+    /// it already has.
     pub version: Version,
-    /// The mode when it was sent; see [`Decision::mode`].
+    /// The breaker's mode when the decision was sent. An override may have expired in the meantime,
+    /// so use [`Decision::mode`] to get the current mode.
     pub mode: Mode,
-    /// For every POP without a circuit of its own.
+    /// The fleet-wide breaker state. It applies at every point of presence (POP) that has no entry
+    /// in `pops`.
     pub fleet: Circuit,
-    /// Circuits of scope POP.
+    /// The breaker states of individual points of presence (POPs). At such a POP, its own state
+    /// applies instead of the state in `fleet`.
     pub pops: BTreeMap<PopId, Circuit>,
-    /// Length of the ramp that will follow.
+    /// The time over which traffic is gradually increased after the backend recovers.
     pub ramp_duration: Duration,
-    /// The override behind `mode`, created when this was received; `None`: there is
-    /// none, or a control plane of an older version does not say.
+    /// The operator's override that set `mode`, or `None` if there is no override or an older
+    /// control plane did not send it. The override's `created` time is set to the time when the
+    /// decision was received.
     pub over: Option<Override>,
-    /// Overload is metered: share of requests let through, 0 to 1.
+    /// The share of requests to admit while the backend is overloaded, from 0 to 1.
     pub throttle: Option<f64>,
-    /// The demand's mix of priorities.
+    /// The share of the backend's requests that each priority accounts for.
     pub mix: Mix,
 }
 
 impl Decision {
-    /// The mode in force at `now`: `configured` once an override has ended, even without a
-    /// message about it.
+    /// Returns the breaker mode that applies at `now`. Once an override has expired, this is
+    /// `configured`, the mode from the fleet file, even if no newer decision has arrived.
     pub fn mode(&self, configured: Mode, now: Timestamp) -> Mode {
         match &self.over {
             Some(over) if over.expires <= now => configured,
@@ -52,14 +61,16 @@ impl Decision {
         }
     }
 
-    /// The part of it that concerns one POP.
+    /// Returns the breaker state and admission settings that this decision prescribes for agents at
+    /// the point of presence `pop`.
     pub fn for_pop(&self, pop: &PopId) -> PopDecision<'_> {
         let own = self.pops.get(pop);
         PopDecision::new(&self.fleet, own, self.throttle, self.ramp_duration)
     }
 }
 
-/// To the wire, as seen at `now`.
+/// Builds the `Decision` message that tells agents the state of a backend's breaker. Times in the
+/// message are relative to `now`.
 pub fn decision(
     backend: &BackendName,
     breaker: &Breaker,
@@ -113,7 +124,7 @@ fn ramp_of(circuit: &Circuit, now: Timestamp) -> Option<v1::Ramp> {
     })
 }
 
-/// From the wire, on the receiver's clock, which shows `now`.
+/// Converts a received `Decision` message. `now` is the current time on the receiver's clock.
 pub fn from_decision(wire: &v1::Decision, now: Timestamp) -> Result<Decision, WireError> {
     let version = wire.version.ok_or(WireError::Missing {
         field: "decision.version",
@@ -167,7 +178,8 @@ fn over(wire: &v1::Decision, now: Timestamp) -> Result<Option<Override>, WireErr
     }))
 }
 
-/// One circuit from the wire; what the wire does not carry starts at `now`.
+/// Converts a received `Circuit` message to a breaker state. The message does not say when the
+/// state began, so the start time is set to `now`.
 pub fn from_circuit(wire: &v1::Circuit, now: Timestamp) -> Result<Circuit, WireError> {
     let trips = wire.trips;
     Ok(match words::state("circuit.state", wire.state)? {

@@ -1,4 +1,5 @@
-//! The evidence of rollouts.
+//! Converts to and from protobuf the request statistics by which each stage of a configuration
+//! rollout is judged.
 
 use breaker_core::rollout::{Candidate, Counts, Evidence, Windows};
 
@@ -35,7 +36,8 @@ fn counts(wire: Option<v1::AnswerCounts>) -> Counts {
 }
 
 impl v1::StageAnswers {
-    /// Those of one service.
+    /// Builds the message that reports one service's request outcomes during a configuration
+    /// rollout: before the current stage, during the stage, and recently.
     pub fn new(service: &str, windows: Windows) -> Self {
         let [before, stage, recent] =
             [windows.before, windows.stage, windows.recent].map(|counts| Some(counts.into()));
@@ -47,7 +49,8 @@ impl v1::StageAnswers {
         }
     }
 
-    /// The reverse.
+    /// Converts the message back to the service's request counts for three periods: before the
+    /// current rollout stage, during the stage, and recently.
     pub fn windows(&self) -> Windows {
         let mut windows = Windows::default();
         [windows.before, windows.stage, windows.recent] =
@@ -109,7 +112,7 @@ impl From<v1::StageCandidate> for Candidate {
 }
 
 impl v1::Rollout {
-    /// Whether it runs or is paused.
+    /// Returns whether the rollout is still in progress, meaning running or paused.
     pub fn is_open(&self) -> bool {
         matches!(
             self.state(),

@@ -1,4 +1,5 @@
-//! One function for each command: ask, then print.
+//! Runs the commands. Each command has one function, which calls the control plane and prints the
+//! result. All output goes through `Io`, so that tests and `rampctl top` can capture it.
 
 mod apply;
 mod config;
@@ -30,24 +31,27 @@ use crate::{
     view::Eye,
 };
 
-/// Resolves when the command is interrupted.
+/// A future that completes when the user interrupts the command.
 pub type Interrupt = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// The outputs of a command.
+/// The output streams and the interrupt signal of a command.
 pub struct Io<'a> {
-    /// The command's result.
+    /// The stream for the command's result, normally standard output.
     pub out: &'a mut dyn Write,
-    /// Remarks that must not get into a pipe.
+    /// The stream for warnings and hints, normally standard error, so that they stay out of piped
+    /// output.
     pub notes: &'a mut dyn Write,
-    /// Whether `out` shows colour.
+    /// Whether output written to `out` may use colours.
     pub colour: bool,
-    /// Ctrl-C; used only by commands that must clean up.
+    /// A future that completes when the user presses Ctrl-C. Only commands that must clean up
+    /// before exiting, such as a drill, wait for this future.
     pub interrupt: Interrupt,
 }
 
 impl Io<'_> {
     pub(crate) fn eye(&self) -> Eye {
-        // Only a terminal shows colour.
+        // Limit lines to the terminal's width only if colours are on, because colours indicate
+        // that the output goes to a terminal. Without colours, lines may have any length.
         let size = rustix::termios::tcgetwinsize(std::io::stdout()).ok();
         let size = size.filter(|size| self.colour && size.ws_col > 0);
         Eye {
@@ -57,13 +61,13 @@ impl Io<'_> {
         }
     }
 
-    /// Prints and flushes: a stream's lines must not wait for more.
+    /// Prints `text` and flushes it, so that streamed lines appear immediately.
     pub(crate) fn print(&mut self, text: &str) -> Result<(), Failure> {
         self.out.write_all(text.as_bytes())?;
         Ok(self.out.flush()?)
     }
 
-    /// Prints a warning on one line.
+    /// Prints `warning` as one line on the `notes` stream, which is normally standard error.
     pub(crate) fn warn(&mut self, warning: &str) -> Result<(), Failure> {
         Ok(writeln!(
             self.notes,
@@ -72,17 +76,17 @@ impl Io<'_> {
         )?)
     }
 
-    /// Prints a message as a JSON document.
+    /// Prints a protobuf message as an indented JSON document.
     fn json<M: Named>(&mut self, message: &M) -> Result<(), Failure> {
         self.print(&json::text(message, true)?)
     }
 
-    /// Prints a message as one line of JSON.
+    /// Prints a protobuf message as one line of JSON, for commands that stream their output.
     pub(crate) fn json_line<M: Named>(&mut self, message: &M) -> Result<(), Failure> {
         self.print(&json::text(message, false)?)
     }
 
-    /// Prints in either way.
+    /// Prints `message` in the requested format: as JSON, or as the text that `view` renders.
     pub(crate) fn answer<M: Named>(
         &mut self,
         output: Output,
@@ -100,10 +104,12 @@ impl Io<'_> {
 }
 
 impl Invocation {
-    /// Runs its command to its end.
+    /// Runs the parsed command to completion and writes its output to `io`.
     ///
     /// # Errors
-    /// Why it did not succeed; see [`Failure::exit_code`].
+    ///
+    /// Returns the reason why the command failed, which [`Failure::exit_code`] maps to the exit
+    /// code.
     pub async fn run(self, io: &mut Io<'_>) -> Result<(), Failure> {
         let Self {
             mut cli,
@@ -146,10 +152,12 @@ impl Invocation {
     }
 }
 
-/// Runs a released command to its end.
+/// Runs the command in `cli` to completion. `Cli` lacks the commands that were added after its
+/// release, so use `Invocation::run` for those commands.
 ///
 /// # Errors
-/// Why it did not succeed; see [`Failure::exit_code`].
+///
+/// Returns the reason why the command failed, which [`Failure::exit_code`] maps to the exit code.
 pub async fn run(cli: Cli, io: &mut Io<'_>) -> Result<(), Failure> {
     run_with(cli, AddedFlags::default(), io).await
 }
@@ -191,8 +199,8 @@ async fn run_with(cli: Cli, flags: AddedFlags, io: &mut Io<'_>) -> Result<(), Fa
     match cli.command {
         Command::Logout => {
             let said = match Login::forget()? {
-                true => "the token is forgotten\n",
-                false => "there was no token to forget\n",
+                true => "deleted the saved token\n",
+                false => "there is no saved token to delete\n",
             };
             return io.print(said);
         }

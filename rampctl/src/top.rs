@@ -1,7 +1,9 @@
-//! `rampctl top`: the fleet live in a terminal.
+//! Implements `rampctl top`, a live view of the fleet in the terminal.
 //!
-//! [`feed`] hears the control plane, [`terminal`] the keyboard. Everything else is pure: news and
-//! keys change [`fleet`] and [`screen`], and [`draw`] makes a picture of both.
+//! Only two modules do I/O: [`feed`] reads from the control plane, and [`terminal`] reads the
+//! keyboard. Their updates and key presses change the state in [`fleet`] and [`screen`], which
+//! [`draw`] renders. All other modules can therefore be tested without a terminal or a control
+//! plane.
 
 mod condition;
 mod draw;
@@ -43,22 +45,24 @@ use crate::{
     view::Eye,
 };
 
-/// Least time between two pictures.
+/// The minimum time between two redraws of the screen.
 const PAUSE: Duration = Duration::from_millis(40);
 
-/// Ages count on while nothing happens.
+/// The interval between redraws when nothing happens, which keeps the displayed ages up to date.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// The answer to a change, on its way.
+/// A future for the control plane's response to a change that the user made, such as an override or
+/// a drain. It yields the output or error message to show.
 type Answer = Pin<Box<dyn Future<Output = Result<String, String>>>>;
 
-/// Shows the fleet until the operator leaves.
+/// Runs the live view until the user quits.
 pub(crate) async fn show(
     client: Client,
     io: &mut Io<'_>,
     actor: Option<String>,
 ) -> Result<(), Failure> {
-    // What is wrong from the start is said as by every other command.
+    // Query the fleet before taking over the terminal, so that connection errors are reported as in
+    // every other command.
     let all = read::fleet(&client).await?;
     let colour = io.colour;
     let (news, mut heard) = mpsc::unbounded_channel();
@@ -105,7 +109,8 @@ pub(crate) async fn show(
                         None => {}
                     }
                     if open.borrow().as_ref() != screen.topic() {
-                        // What was printed of it earlier is out of date.
+                        // The user opened a different page, so discard the cached page text, which
+                        // may be stale.
                         fleet.printed = None;
                         open.send_replace(screen.topic().cloned());
                     }
@@ -129,7 +134,8 @@ pub(crate) async fn show(
     }
 }
 
-/// Waits for the answer to a change; for ever, if none was made.
+/// Waits for the control plane's response to the user's pending change, such as an override or a
+/// drain. Never completes if no change is pending.
 async fn until_answered(answer: &mut Option<Answer>) -> Result<String, String> {
     match answer {
         Some(answer) => answer.await,
@@ -137,7 +143,8 @@ async fn until_answered(answer: &mut Option<Answer>) -> Result<String, String> {
     }
 }
 
-/// Makes a change as the command of its name does, and returns what that says.
+/// Applies the user's override, drain or undrain by running the corresponding rampctl command, and
+/// returns that command's output or error message.
 async fn make(client: Client, change: Change) -> Result<String, String> {
     let command = async |io: &mut Io<'_>| match change {
         Change::Override(over) if over.clear => {
@@ -149,12 +156,13 @@ async fn make(client: Client, change: Change) -> Result<String, String> {
     };
     let said = printed(false, command).await;
     said.map_err(|failure| match failure {
-        Failure::Unreachable { .. } => format!("no control plane answers: {}", reason(failure)),
+        Failure::Unreachable { .. } => format!("cannot reach a control plane: {}", reason(failure)),
         other => reason(other),
     })
 }
 
-/// Why something failed, on one line, without the advice for those who start a command.
+/// Formats a failure as one line for display in `rampctl top`, without the usual advice about
+/// command-line flags.
 fn reason(failure: Failure) -> String {
     let why = match failure {
         Failure::Unreachable { reason, .. } => reason,
@@ -163,7 +171,8 @@ fn reason(failure: Failure) -> String {
     why.replace('\n', " ")
 }
 
-/// What a command prints.
+/// Runs a rampctl command and returns its output as a string instead of printing it, so that
+/// `rampctl top` can display the output.
 async fn printed(
     colour: bool,
     command: impl AsyncFnOnce(&mut Io<'_>) -> Result<(), Failure>,

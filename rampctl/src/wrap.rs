@@ -1,8 +1,8 @@
-//! Breaks long lines for a terminal.
+//! Wraps long lines of styled text to the terminal's width.
 
 use crate::style::{self, Tone, Word};
 
-/// Breaks each line of a view's text.
+/// Wraps each line of rendered text to `width` columns, preserving its colours.
 pub(crate) fn text(text: &str, width: usize, colour: bool) -> String {
     let mut out = String::new();
     for line in text
@@ -17,7 +17,8 @@ pub(crate) fn text(text: &str, width: usize, colour: bool) -> String {
     out
 }
 
-/// As [`wrap`], in `most` lines. If more would follow, the last ends with an ellipsis.
+/// Wraps a line like [`wrap`], but returns at most `most` lines. Truncated text ends with an
+/// ellipsis.
 pub(crate) fn cut(line: &[Word], width: usize, most: usize) -> Vec<Vec<Word>> {
     let mut lines = wrap(line, width);
     if lines.len() > most {
@@ -30,8 +31,9 @@ pub(crate) fn cut(line: &[Word], width: usize, most: usize) -> Vec<Vec<Word>> {
     lines
 }
 
-/// Breaks a line between words. What follows is indented as the line's second column, or as the
-/// line, so that tables stay readable.
+/// Wraps a line at spaces to fit `width` columns. In a table row, continuation lines are indented
+/// to the row's second column, so that the table stays readable. In other text, continuation lines
+/// keep the original line's indent.
 pub(crate) fn wrap(line: &[Word], width: usize) -> Vec<Vec<Word>> {
     let chars = line
         .iter()
@@ -49,7 +51,7 @@ pub(crate) fn wrap(line: &[Word], width: usize) -> Vec<Vec<Word>> {
             return lines;
         }
         let space = rest[..=room].iter().rposition(|(char, _)| *char == ' ');
-        // A column's padding is no place to break before.
+        // Do not break within leading spaces, which would produce a blank line.
         let is_text = |at: &usize| rest[..*at].iter().any(|(char, _)| *char != ' ');
         let end = space.filter(is_text).unwrap_or(room);
         lines.push(words(start.iter().chain(&rest[..end])));
@@ -59,7 +61,9 @@ pub(crate) fn wrap(line: &[Word], width: usize) -> Vec<Vec<Word>> {
     }
 }
 
-/// After the first two spaces that follow a text, or where the text begins.
+/// Returns the indent for the continuation lines of a wrapped `line`. A gap of two spaces marks a
+/// table row, and the indent is then the start of the second column. Without such a gap, the indent
+/// is the position of the first non-space character.
 fn hanging(line: &[(char, Tone)]) -> Option<usize> {
     let is_space = |at: usize| line.get(at).is_some_and(|(char, _)| *char == ' ');
     let text = (0..line.len()).find(|at| !is_space(*at))?;

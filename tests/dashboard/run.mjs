@@ -7,6 +7,7 @@ import { join } from 'node:path';
 
 import { measureCost } from './cost.mjs';
 import { startFleet } from './fleet.mjs';
+import { checkRegionOutages } from './regions.mjs';
 
 const tools = createRequire(join(process.env.HOME_OF_TOOLS, 'x.js'));
 const { chromium } = tools('playwright-core');
@@ -85,9 +86,9 @@ try {
     const { services } = await fleet.call('FleetService/ListServices');
     return services.length > 0 && services.every(({ traffic }) => traffic.succeededPerSecond > 5);
   });
-  await test('it shows a fleet that is well', async () => {
+  await test('it shows a healthy fleet', async () => {
     await page.goto(fleet.url);
-    await page.waitForSelector('h1:has-text("take traffic")', { timeout: 60_000 });
+    await page.waitForSelector('h1:has-text("backends healthy")', { timeout: 60_000 });
     await page.waitForSelector('.ribbon');
     await picture('well', '#/');
   });
@@ -101,7 +102,7 @@ try {
     assert(took < 1000, `${took} ms`);
     return `${took} ms after the decision`;
   });
-  await test('it says why', async () => {
+  await test('it explains the cause', async () => {
     await picture('broken', '#/');
     await at('#/');
     await page.click(`.card:has-text("${BACKEND}") >> text=Explain`);
@@ -120,7 +121,7 @@ try {
     const started = await fleet.call('OperatorService/StartDrill', drill);
     assert(started.drill, JSON.stringify(started));
     await picture('drill', '#/');
-    const stop = page.locator('.card:has-text("ada rehearses") button:has-text("Stop")');
+    const stop = page.locator('.card:has-text("drill by ada") button:has-text("Stop")');
     await stop.click();
     await page.fill('[name=reason]', 'seen');
     await page.fill('[name=actor]', 'ana');
@@ -146,7 +147,7 @@ try {
     await picture('by-hand', '#/by-hand');
     await picture('agents', '#/agents');
   });
-  await test('it survives a restart of the control plane, and says how old its picture is', async () => {
+  await test('it survives a restart of the control plane, and shows how old its data is', async () => {
     await at('#/');
     await page.evaluate(() => { globalThis.isSamePage = true; });
     isRestarting = true;
@@ -159,7 +160,7 @@ try {
     isRestarting = false;
     // Agents hand the override back to a control plane that lost everything.
     await page.waitForSelector(`.card:has-text("${REASON}")`, { timeout: 60_000 });
-    assert(await page.evaluate(() => globalThis.isSamePage), 'it was loaded again');
+    assert(await page.evaluate(() => globalThis.isSamePage), 'the page was reloaded');
   });
   await test('the console has no error', async () => assert.deepEqual(errors, []));
 } catch (error) {
@@ -168,8 +169,9 @@ try {
 } finally {
   fleet.stop();
 }
+await test('a region outage is the headline', () => checkRegionOutages(browser));
 if (!process.argv.includes('--pictures')) {
-  await test('a large fleet costs little', async () => JSON.stringify(await measureCost(browser)));
+  await test('the page stays fast with a large fleet', async () => JSON.stringify(await measureCost(browser)));
 }
 await browser.close();
 console.log(`pictures are in ${PICTURES}`);

@@ -1,4 +1,5 @@
-//! Counts the outcome of one admitted call, exactly once. Dropping it means that its caller gave up.
+//! Records the outcome of each call that the layer sends to a backend, exactly once. If a `Call` is
+//! dropped without an outcome, the application is assumed to have cancelled it.
 
 use std::{error::Error, io, sync::Arc, time::Instant};
 
@@ -21,7 +22,8 @@ pub(crate) struct Call {
 }
 
 impl Call {
-    /// Takes in the response's header. Returns the call if its body decides.
+    /// Records that the response headers have arrived. Returns `Some(self)` if the call's outcome
+    /// depends on the body or trailers, and `None` if nothing remains to be recorded.
     pub(crate) fn answered(mut self, status: StatusCode, headers: &HeaderMap) -> Option<Self> {
         let (now, grpc) = (clock::instant(), self.grpc);
         let waited = now.saturating_duration_since(self.sent);
@@ -47,13 +49,14 @@ impl Call {
         None
     }
 
-    /// The body has ended as it should.
+    /// Records the outcome of a call whose response body ended normally.
     pub(crate) fn ended(self, status: StatusCode, trailers: Option<&HeaderMap>) {
         let verdict = classify::at_end(self.grpc, status, trailers);
         self.finish(verdict);
     }
 
-    /// The client returned an error. It says nothing about the backend if the caller made it, or left too little time.
+    /// Records that the wrapped client returned an error for this call. The error does not count
+    /// against the backend if the application caused the error or set too short a timeout.
     pub(crate) fn failed(mut self, error: &(dyn Error + 'static)) {
         let waited = clock::elapsed(self.sent);
         match failure(error) {
@@ -87,12 +90,14 @@ impl Call {
     }
 }
 
-/// Whether the backend gave up at the caller's deadline.
+/// Returns whether the response has the gRPC status DEADLINE_EXCEEDED.
 fn is_deadline(headers: &HeaderMap) -> bool {
     headers.get("grpc-status").is_some_and(|code| code == "4")
 }
 
-/// `None`: the caller's own mistake or limit.
+/// Returns the kind of backend failure that an error from the wrapped client represents. Returns
+/// `None` if the backend is not at fault, because the application made a mistake or hit one of its
+/// own limits.
 fn failure(error: &(dyn Error + 'static)) -> Option<FailureKind> {
     use io::ErrorKind::{ConnectionRefused, HostUnreachable, NetworkUnreachable, TimedOut};
     for cause in causes(error) {

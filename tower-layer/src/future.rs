@@ -1,4 +1,5 @@
-//! Waits for a response's header, and counts a call that is overdue while it still waits.
+//! Defines the future that waits for a call's response headers. A call that takes too long is
+//! counted as slow even before it completes, so that a hanging backend is detected.
 
 use std::{
     pin::Pin,
@@ -16,10 +17,11 @@ use crate::{Refusal, ResponseBody, call::Call};
 pub(crate) type Outcome<B> = Result<Response<ResponseBody<B>>, BoxError>;
 
 pin_project! {
-    /// The response of a [`FleetService`](crate::FleetService).
+    /// The response future of a [`FleetService`](crate::FleetService).
     ///
-    /// Dropping it is no failure of the backend. It counts as a slow call if it had waited for a second, and much longer
-    /// than such calls usually do.
+    /// Dropping the future does not count as a backend failure. However, a dropped call counts as
+    /// slow if it had waited for at least a second and for much longer than similar calls normally
+    /// take.
     pub struct ResponseFuture<F, B> {
         #[pin]
         state: State<F, B>,
@@ -32,13 +34,16 @@ pin_project! {
         Sent {
             #[pin]
             inner: F,
-            // `None`: it passed unchanged.
+            // The handle for recording the call's outcome, or `None` if the request was passed
+            // through unchanged and is not tracked.
             call: Option<Call>,
-            // Runs out when the call may be overdue.
+            // A timer that fires when it is time to check whether the unanswered call should count
+            // as slow.
             #[pin]
             overdue: Option<Sleep>,
         },
-        // It waits before it is sent, which is rare.
+        // The call has not been sent yet, because it is queued or a drill delays it. This state is
+        // rare, so boxing its future costs little.
         Waiting { rest: Pin<Box<dyn Future<Output = Outcome<B>> + Send>> },
         Refused { refusal: Option<BoxError> },
     }

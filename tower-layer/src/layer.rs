@@ -1,4 +1,5 @@
-//! Admits a call to a region, and sends it there.
+//! Defines the tower layer and service, which pick a region that can accept each call and send the
+//! call to that region.
 
 use std::{
     sync::{
@@ -27,15 +28,17 @@ use crate::{
     route::Route,
 };
 
-/// Makes a client of one service obey the fleet. See [`Fleet::layer`].
+/// A layer that applies the fleet's circuit breaking and failover to a client of one service.
+/// Create it with [`Fleet::layer`].
 ///
-/// Put time-outs inside it, so that they count as the backend's failures, and retries outside it, so that each attempt
-/// is admitted.
+/// Put timeouts inside this layer, so that they count as backend failures. Put retries outside this
+/// layer, so that the breaker can admit or reject each attempt.
 #[derive(Debug, Clone)]
 pub struct FleetLayer(Arc<Shared>);
 
-/// A client that obeys the fleet. Its errors are a [`Refusal`] or those of the inner client. Calls need a tokio runtime
-/// with timers.
+/// A client wrapper that applies the fleet's circuit breaking and failover. A call fails with a
+/// [`Refusal`] if it is rejected without being sent, or with the wrapped client's error. Calls need
+/// a tokio runtime with timers enabled.
 #[derive(Debug, Clone)]
 pub struct FleetService<S> {
     inner: S,
@@ -49,7 +52,7 @@ struct Shared {
     routed: ArcSwap<Routed>,
 }
 
-/// The service in one configuration.
+/// The service's routing data, cached for one version of the configuration.
 #[derive(Debug)]
 struct Routed {
     table: Arc<Snapshot>,
@@ -86,7 +89,7 @@ impl Routed {
         if route.is_none() && table.config.is_some() {
             tracing::warn!(
                 service,
-                "the fleet file lacks this service: its calls pass unchanged"
+                "the service is not in the fleet file, so its calls are passed through unchanged"
             );
         }
         Self { table, route }
@@ -94,7 +97,9 @@ impl Routed {
 }
 
 impl Shared {
-    /// This thread's gate. Its counters are atomic, so threads may share one, and a call may end on another thread.
+    /// Returns the gate, which admits and counts calls, that is assigned to the current thread. A
+    /// gate's counters are atomic, so threads can share a gate and a call can finish on another
+    /// thread.
     fn gate(&self) -> &CoreGate {
         static THREADS: AtomicUsize = AtomicUsize::new(0);
         thread_local!(static THREAD: usize = THREADS.fetch_add(1, Relaxed));
@@ -139,7 +144,9 @@ where
                 send(&mut self.inner, route, (request, grpc), permit, now)
             }
             admitted @ (Ok(_) | Err(Denied::Full(_))) => {
-                // The client that is ready goes with the call.
+                // The call will be sent later from a future. Move the inner client into that
+                // future, because only this instance was made ready by `poll_ready`, and keep a
+                // clone for later calls.
                 let clone = self.inner.clone();
                 let ready = std::mem::replace(&mut self.inner, clone);
                 ResponseFuture::waiting(wait_and_send(
@@ -159,7 +166,8 @@ where
     }
 }
 
-/// Frees what a client has reserved in `poll_ready` for a call that it does not get.
+/// Replaces the inner client with a clone, to release whatever the client reserved in `poll_ready`.
+/// This is needed when a call is rejected instead of sent.
 fn release<S: Clone>(inner: &mut S) {
     *inner = inner.clone();
 }
@@ -190,7 +198,8 @@ fn send<S: Service<Request<RequestBody>> + Clone, RequestBody, B>(
     )
 }
 
-/// For a call that the gate holds, or that a drill affects.
+/// Handles a call that cannot be sent immediately. Waits in the queue if necessary, applies any
+/// delay or failure that a drill injects, and then sends the call unless it was rejected or failed.
 async fn wait_and_send<S, RequestBody, B>(
     mut inner: S,
     gate: CoreGate,
@@ -212,7 +221,8 @@ where
                 .and_then(|value| classify::grpc_timeout(value.to_str().ok()?));
             let deadline =
                 timeout.and_then(|timeout| tokio::time::Instant::now().checked_add(timeout));
-            // Its body is the caller's own memory.
+            // Queue the request with a body size of 0, so that its body does not count towards the
+            // queue's byte limit. The application holds the body in memory anyway.
             let waiter = Waiter::new(&route.service, &info, deadline).with_request(&head, Some(0));
             let waited = gate.wait_in_queue(waiter, full, &|_| false).await;
             waited.map_err(|denied| Refusal::of(denied, route.service.name.as_str()))?
@@ -231,7 +241,10 @@ where
                 FailureKind::Http5xx
             };
             permit.finish(OutcomeClass::Failure(kind), None);
-            let why = format!("a drill fails this call to {}", route.service.name);
+            let why = format!(
+                "a drill injected a failure into this call to {}",
+                route.service.name
+            );
             return Err(Refusal::new(Reason::Drill, Duration::from_secs(1), why).into());
         }
     }

@@ -1,52 +1,56 @@
-//! The error of a call that was not sent.
+//! The error returned for a call that the layer rejects without sending it.
 
 use std::{error::Error, fmt, time::Duration};
 
 use fleet_client::admit::refusal::{Denied, RefusalReason};
 use tonic::Status;
 
-/// When to come back to a service that this POP has no region for: after a change of the fleet file.
+/// The retry delay suggested to the application when a service has no backend in any of this POP's
+/// regions. The delay is long because only a change to the fleet file can fix the problem.
 const WITHOUT_REGION: Duration = Duration::from_secs(10);
 
-/// A call that the layer did not send. tonic's clients report it as `UNAVAILABLE`, or as `RESOURCE_EXHAUSTED` if it is
-/// over a quota.
+/// The error for a call that the layer rejected without sending it. tonic clients report it as
+/// `UNAVAILABLE`, or as `RESOURCE_EXHAUSTED` if a quota was exceeded.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Refusal {
-    /// Why.
+    /// The reason why the call was rejected.
     pub reason: Reason,
-    /// When to try again: a second at least, and different for each call.
+    /// The time to wait before retrying. It is at least one second, and varies between calls.
     pub retry_after: Duration,
-    /// tonic looks for it among an error's sources.
+    /// The gRPC status for this rejection. The status is exposed through `Error::source`, because
+    /// tonic searches an error's sources for a status.
     status: Status,
 }
 
-/// Why a call was not sent.
+/// The reason why the layer rejected a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Reason {
-    /// A breaker is open, the fleet's or this process's, and no other region has room.
+    /// The fleet's breaker or this process's local breaker is open, and no other region has spare
+    /// capacity.
     Open,
-    /// The backend is recovering, and takes only a share.
+    /// The backend is recovering, and admits only a share of calls.
     Ramp,
-    /// The backend is overloaded, and takes only a share.
+    /// The backend is overloaded, and admits only a share of calls.
     Throttle,
-    /// No region has room by the plan.
+    /// The failover plan has no capacity for the call in any region.
     Shed,
-    /// The service's quota is used up.
+    /// The service's quota is exceeded.
     Quota,
-    /// Too many calls are in flight.
+    /// The limit on concurrent calls to the backend is reached.
     Limit,
     /// An operator has forced the breaker open.
     Override,
-    /// The service is in none of this POP's regions.
+    /// The service has no backend in any of this POP's regions.
     NoRegion,
-    /// A drill has failed it.
+    /// A drill, which injects faults to test failover, made the call fail deliberately.
     Drill,
 }
 
 impl Refusal {
-    /// The refusal that an error is, or was caused by.
+    /// Searches `error` and its chain of sources for a `Refusal`, and returns the first one found.
+    /// Use this to tell a call that the layer rejected from other errors.
     pub fn find<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a Self> {
         causes(error).find_map(|cause| cause.downcast_ref())
     }
@@ -76,7 +80,7 @@ impl Refusal {
                     RefusalReason::Override => Reason::Override,
                 };
                 let why = format!(
-                    "{} admits no call now: {}",
+                    "{} is not admitting calls (reason: {})",
                     refusal.backend,
                     refusal.reason.as_str()
                 );
@@ -85,17 +89,17 @@ impl Refusal {
             Denied::Shed(shed) => Self::new(
                 Reason::Shed,
                 shed.retry_after,
-                format!("no region of {service} has room"),
+                format!("no region of {service} has spare capacity"),
             ),
             Denied::OverQuota(over) => Self::new(
                 Reason::Quota,
                 over.retry_after,
-                format!("the quota of {service} is used up"),
+                format!("the quota of {service} is exceeded"),
             ),
             Denied::NoRegion => Self::new(
                 Reason::NoRegion,
                 WITHOUT_REGION,
-                format!("{service} is in no region of this POP"),
+                format!("{service} has no backend in any of the regions that this POP uses"),
             ),
         }
     }
@@ -118,7 +122,7 @@ impl Error for Refusal {
     }
 }
 
-/// An error, and then its sources.
+/// Iterates over an error and its chain of sources.
 pub(crate) fn causes<'a>(
     error: &'a (dyn Error + 'static),
 ) -> impl Iterator<Item = &'a (dyn Error + 'static)> {

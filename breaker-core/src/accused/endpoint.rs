@@ -1,5 +1,8 @@
-//! An endpoint as a witness. Its failures travel as those of a caller with a marked hash, so that older control planes
-//! store them, pass them on, and open nothing for them either.
+//! Detects when a single endpoint causes a backend's failures, so that the breaker stays closed.
+//!
+//! For compatibility, agents report a failing endpoint in the same format as a failing client, with
+//! a marker in its hash. An older control plane treats the entry as a failing client, so it still
+//! stores and forwards the entry and keeps the breaker closed.
 
 use super::{Accused, AccusedKind, Blamed, LEAST_SHARED};
 use crate::{
@@ -9,15 +12,20 @@ use crate::{
     window::{SLOT, Window},
 };
 
-/// The upper half of an endpoint's hash.
+/// The marker that distinguishes a failing endpoint from a failing client, because agents report
+/// both in the same format. It is stored in the upper 32 bits of the endpoint's hash.
 const MARK: u64 = u32::from_be_bytes(*b"endp") as u64;
 
-/// Siblings share an endpoint's trouble from so many failures on, and from one for so many of its own.
+/// Thresholds for deciding that a whole backend is failing, and not just one of its endpoints. The
+/// remaining endpoints together must have at least `SIBLINGS_FAIL` failures. They must also have
+/// one failure for every `OWN_FOR_ONE` failures of the worst endpoint: for example, 5 if the worst
+/// endpoint has 20.
 const SIBLINGS_FAIL: u64 = 2;
 const OWN_FOR_ONE: u64 = 4;
 
 impl Accused {
-    /// The `failures` of an endpoint that has siblings. Its `key` is the same at every agent.
+    /// Creates an entry that tracks one endpoint's `failures`, to check whether that endpoint alone
+    /// causes the backend's failures. `key` identifies the endpoint and is the same at every agent.
     pub fn endpoint(key: ShedKey, failures: Window) -> Self {
         Self {
             kind: AccusedKind::Caller,
@@ -34,13 +42,16 @@ impl Accused {
 }
 
 impl Blamed {
-    /// Whether it is an endpoint, of which only failures are counted.
+    /// Returns whether a backend's failures are blamed on one endpoint, as opposed to a URL or
+    /// client. `requests` is 0 for an endpoint, because only an endpoint's failures are counted,
+    /// not its requests.
     pub(crate) const fn is_endpoint(&self) -> bool {
         self.requests == 0
     }
 }
 
-/// The endpoint that has nearly all bad requests since their onset. `seen` holds all of the backend's outcomes.
+/// Returns the endpoint that accounts for nearly all failed requests since the failures began, if
+/// there is one. `seen` holds all of the backend's outcomes.
 pub(crate) fn blame_endpoint(
     rule: &Rule,
     seen: &Window,

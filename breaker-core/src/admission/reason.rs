@@ -1,28 +1,32 @@
-//! The reasons for which a gateway refuses a request to a backend.
+//! The reasons why an agent rejects a request instead of forwarding it to a backend.
 
-/// Why a backend's gate refuses.
+/// The reason why an agent rejected a request instead of forwarding it to a backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum RefusalReason {
-    /// The fleet's or the POP's breaker is OPEN.
+    /// The backend's breaker is OPEN, either for the whole fleet or for this point of presence
+    /// (POP).
     Open,
-    /// It is HALF_OPEN and this request holds no trial lease.
+    /// The breaker is HALF_OPEN, and this request is not one of the trial requests that test for
+    /// recovery.
     HalfOpen,
-    /// Over the ramp's admission.
+    /// Traffic is being restored gradually after a recovery, and this request is outside the share
+    /// admitted so far.
     Ramp,
-    /// This agent's own breaker.
+    /// The agent's local breaker rejected the request.
     Local,
-    /// `limits.max_concurrency` requests are in flight.
+    /// The backend already has the maximum number of requests in flight (`limits.max_concurrency`).
     Limit,
-    /// It waited for `limits.queue_timeout` without a free slot.
+    /// The request waited for `limits.queue_timeout` without getting a concurrency slot.
     QueueTimeout,
-    /// An operator's override.
+    /// An operator's override blocks the backend.
     Override,
-    /// The fleet's throttle.
+    /// The backend is being throttled because it is overloaded, and this request is outside the
+    /// admitted share.
     Throttle,
 }
 
 impl RefusalReason {
-    /// The reason in metrics, headers and problem bodies.
+    /// Returns the reason code used in metrics, headers and error response bodies.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Open => "open",

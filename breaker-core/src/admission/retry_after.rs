@@ -1,32 +1,40 @@
-//! The Retry-After of a refused request. Callers are spread over the time in which room returns,
-//! so that they do not come back together. `dice` is uniform in [0, 1).
+//! Computes the `Retry-After` of a rejected request.
+//!
+//! Values are spread over the period in which capacity returns, so that clients do not all retry
+//! together. In every function, `dice` is a uniform random number in [0, 1).
 
 use std::time::Duration;
 
 use super::{RefusalReason, Shares};
 use crate::{breaker::Ramp, time::Timestamp};
 
-/// The spread where there is no ramp.
+/// The minimum period over which `Retry-After` values are randomly spread, so that rejected clients
+/// do not all retry together.
 const SPREAD: Duration = Duration::from_secs(1);
 
-/// The least Retry-After.
+/// The shortest delay that a `Retry-After` header asks a client to wait.
 const LEAST: Duration = Duration::from_secs(1);
 
-/// Time from 0 to full admission where the control plane admits 10 % more a second, as the
-/// throttle and returning traffic do.
+/// The assumed time for the admitted share of requests to rise from 0 to 100 %, used to compute
+/// `Retry-After`. The value corresponds to 10 % per second, which is how fast a throttle is relaxed
+/// and how fast traffic returns after a failover.
 const RISE: Duration = Duration::from_secs(10);
 
-/// For a request that may find room any moment.
+/// Returns a short `Retry-After` delay, for a rejected request whose retry could be admitted at any
+/// moment.
 pub fn soon(dice: f64) -> Duration {
     spread(Duration::ZERO, dice).max(LEAST)
 }
 
-/// For a request of the `refused` share of the demand, 0 to 1, that has no room.
+/// Returns the `Retry-After` for a request rejected for lack of capacity. `refused` is the share of
+/// the demand being rejected, from 0 to 1.
 pub fn without_room(refused: f64, dice: f64) -> Duration {
     spread(RISE.mul_f64(refused.clamp(0.0, 1.0)), dice).max(LEAST)
 }
 
-/// For a request that one of these shares refuses for `reason`.
+/// Returns the `Retry-After` for a request that was rejected because only a share of traffic is
+/// admitted. This happens while an overloaded backend is throttled, and while traffic is gradually
+/// restored after a recovery.
 pub fn over_share(shares: &Shares, reason: RefusalReason, now: Timestamp, dice: f64) -> Duration {
     if reason == RefusalReason::Throttle {
         return without_room(1.0 - shares.throttle.unwrap_or(1.0), dice);
@@ -36,18 +44,20 @@ pub fn over_share(shares: &Shares, reason: RefusalReason, now: Timestamp, dice: 
     spread(longest.unwrap_or_default(), dice).max(LEAST)
 }
 
-/// For a request to a backend that takes only trials: the time until the next trial, and the
-/// caller's place in the ramp behind it.
+/// Returns the `Retry-After` for a request to a blocked backend. The delay is `until_trial`, the
+/// time until the backend is next tested for recovery, plus a random part of `ramp`, the period
+/// over which traffic is then restored.
 pub fn while_shut(until_trial: Duration, ramp: Duration, dice: f64) -> Duration {
     (until_trial + spread(ramp, dice)).max(LEAST)
 }
 
-/// Spreads callers evenly over `wait`.
+/// Returns a random delay for `Retry-After`, so that rejected clients do not all retry together.
+/// The delay is between zero and `wait` plus `SPREAD`. `dice` is a random number in [0, 1).
 fn spread(wait: Duration, dice: f64) -> Duration {
     (wait + SPREAD).mul_f64(dice)
 }
 
-/// Time until a ramp reaches full admission.
+/// Returns the time left until `ramp`, a gradual increase of traffic, admits all requests.
 fn left(ramp: &Ramp, now: Timestamp) -> Duration {
     let rise = ramp.duration.mul_f64((1.0 - ramp.from).clamp(0.0, 1.0));
     now.until(ramp.from_at + rise)

@@ -1,43 +1,57 @@
-//! How often agents talk, by how many there are: what each of thousands does at once keeps the control
-//! plane from telling the others.
+//! Scales the intervals for reports, acknowledgements and heartbeats with the number of agents.
+//!
+//! If thousands of agents all sent messages at once, the control plane would be slow to deliver
+//! decisions to the others.
 
 use std::time::Duration;
 
 use crate::reporting;
 
-/// Agents report this often in calm times.
+/// The interval between an agent's reports to the control plane while there is no fault.
 pub const CALM_REPORTS: Duration = reporting::CALM;
 
-/// And this often when something is wrong,
+/// The shortest interval between an agent's reports during a fault.
 const HOT_REPORTS: Duration = reporting::HOT;
 
-/// but so much apart for each agent there is: a breaker that opens makes all of them report.
+/// The time that each agent in the fleet adds to the interval between reports during a fault. The
+/// interval grows with the fleet because all agents report to the control plane when a breaker
+/// opens.
 const HOT_FOR_EACH: Duration = Duration::from_micros(500);
 
-/// Fewer agents may acknowledge decisions at once.
+/// With at least this many agents, their acknowledgements of a decision are spread over time, so
+/// that they do not all reach the control plane at once. In smaller fleets, agents acknowledge
+/// immediately.
 const PACED_FROM_AGENTS: u32 = 100;
 
-/// More of them take so much time for each.
+/// The time that each agent in the fleet adds to the deadline for acknowledging a control-plane
+/// decision. For example, a fleet of 5,000 agents is allowed 1 s.
 const ACKNOWLEDGE_FOR_EACH: Duration = Duration::from_micros(200);
 
-/// At least this, as the first agents are told before the others have connected.
+/// The minimum time that agents in a large fleet are allowed for acknowledging a control-plane
+/// decision. The allowed time grows with the number of connected agents, so without a minimum the
+/// first agents to connect would get too little.
 const ACKNOWLEDGE_LEAST: Duration = Duration::from_millis(200);
 
-/// Agents accept no longer time.
+/// The longest time that agents may be given to acknowledge a decision of the control plane. Agents
+/// do not accept a longer value.
 const ACKNOWLEDGE_MOST: Duration = Duration::from_secs(5);
 
-/// An agent that reports sends heartbeats once it has heard nothing for so long for each agent there is,
-/// between these limits.
+/// These constants set how long a reporting agent waits for a message from the control plane before
+/// sending a heartbeat. The timeout is `HEARTBEAT_FOR_EACH` times the number of agents, clamped
+/// between `HEARTBEAT_LEAST` and `HEARTBEAT_MOST`.
 const HEARTBEAT_FOR_EACH: Duration = Duration::from_millis(1);
 const HEARTBEAT_LEAST: Duration = Duration::from_millis(2500);
 const HEARTBEAT_MOST: Duration = Duration::from_secs(8);
 
-/// How often agents report when something is wrong.
+/// Returns the interval between an agent's reports during a fault. The interval grows with the
+/// number of `agents`, so that a large fleet does not flood the control plane.
 pub fn hot_reports(agents: usize) -> Duration {
     for_each(HOT_FOR_EACH, agents).clamp(HOT_REPORTS, CALM_REPORTS)
 }
 
-/// The first half of this time is for telling all agents, the second for their acknowledgements.
+/// Returns the time allowed for a fleet of this size to acknowledge a control-plane decision. The
+/// first half is reserved for sending the decision to all agents, and the second half for their
+/// acknowledgements.
 pub fn acknowledge_within(agents: usize) -> Duration {
     match agents < PACED_FROM_AGENTS as usize {
         true => Duration::ZERO,
@@ -45,7 +59,8 @@ pub fn acknowledge_within(agents: usize) -> Duration {
     }
 }
 
-/// How long an agent that reports waits for a word before it sends a heartbeat.
+/// Returns how long an agent that is reporting waits for a message from the control plane before it
+/// sends a heartbeat.
 pub fn heartbeat_after(agents: usize) -> Duration {
     for_each(HEARTBEAT_FOR_EACH, agents).clamp(HEARTBEAT_LEAST, HEARTBEAT_MOST)
 }

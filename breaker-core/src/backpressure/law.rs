@@ -1,7 +1,10 @@
-//! Finds the limit: the requests in flight at which a backend is busy and its own queue is short.
+//! The limit algorithm. Finds the concurrency at which a backend is fully busy while its internal
+//! queue stays short.
 //!
-//! In calm times it is generous: twice what the backend works on, and a second's requests. Once answers are late it
-//! follows the [model](super::model): the backend's workers, and what they serve within the allowed delay.
+//! In steady state the limit is generous: twice the number of requests that the backend is working
+//! on, plus the number that it serves in one second. Once latency rises, a [model](super::model)
+//! estimates how many requests the backend can process in parallel (its workers). The limit is then
+//! that number, plus a queue short enough to clear within the allowed queueing delay.
 
 use super::{
     Demand, Limit, NO_QUEUE_IN_FLIGHT, Step, blend,
@@ -11,93 +14,131 @@ use super::{
     usual::Usual,
 };
 
-/// The allowed delay: this share of the base latency, and so many seconds.
+/// A request may queue inside a backend for `DELAY` seconds plus `DELAY_SHARE` of the base latency
+/// (the latency without queueing). For example, a base latency of 1 s allows 0.9 s of queueing.
 const DELAY_SHARE: f64 = 0.5;
 const DELAY: f64 = 0.4;
 
-/// Less than this share of the base latency would leave workers idle, whatever callers prefer.
+/// The minimum queueing delay allowed inside a backend, as a share of its latency without queueing.
+/// This applies even if clients want faster responses, because a shorter queue would leave the
+/// backend's workers idle.
 const LEAST_DELAY_SHARE: f64 = 0.2;
 
-/// Seconds of requests that may pile up in a backend which has shown no queue yet.
+/// The spare room in the concurrency limit of a backend that has not shown any queueing yet, in
+/// seconds of traffic. For example, 1 s at 100 requests per second allows 100 extra requests in
+/// flight.
 const SPARE: f64 = 1.0;
 
-/// Requests reach a limit from this share of it on.
+/// The share of the concurrency limit that must be in use for the limit to count as reached.
 const NEAR: f64 = 0.8;
 
-/// A limit ends when it was not needed for so many seconds.
+/// The concurrency limit is lifted after it has not been needed for this many seconds.
 const STAYS: f64 = 5.0;
 
-/// It also ends when callers bear a silence of so many seconds, before the first are refused: they may be long polls.
+/// If a backend sends no response for this many seconds and its clients keep waiting, the requests
+/// may be long polls, so the concurrency limit is lifted. The value is shorter than the agents'
+/// queue timeout, so that the limit is lifted before it rejects requests.
 const LONG_POLL: f64 = 9.0;
 
-/// Seconds until agents keep a new limit.
+/// The assumed delay, in seconds, between deciding on a new concurrency limit and agents enforcing
+/// that limit.
 const TAKES_EFFECT: f64 = 0.3;
 
-/// The rate of answers lags behind a rising limit by up to this factor.
+/// An allowance for underestimating a backend's throughput: the real value may be up to this factor
+/// above the measured response rate. The allowance is needed because the measurement lags behind
+/// while the concurrency limit rises.
 const RATE_LAG: f64 = 1.3;
 
-/// The limit stays between these quantiles of the model's, so it moves only when the model is fairly sure.
+/// The tolerance range within which the concurrency limit is left unchanged, so that it does not
+/// follow uncertain estimates. The ideal limit is estimated as a probability distribution, and the
+/// range lies between these two quantiles of that distribution.
 const BETWEEN: [f32; 2] = [0.4, 0.7];
 
-/// One cohort moves the limit to at most so many times its requests in flight, or that part of them.
+/// The maximum factor for one adjustment of the concurrency limit. The new limit may be at most
+/// this many times higher or lower than the number of requests just measured in flight.
 const MOST_CHANGE: f64 = 4.0;
 
-/// After a queue, the limit rises within about so many seconds.
+/// After a backend has shown queueing, its concurrency limit rises gradually towards a higher
+/// estimate. This is the time constant of that rise, in seconds.
 const RISES_WITHIN: f64 = 4.0;
 
-/// A delay below this share of the allowed one is none.
+/// Responses count as fast if they queued in the backend for less than this share of the allowed
+/// queueing delay.
 const QUICK: f64 = 1.0 / 3.0;
 
-/// While the base latency is unusual, the backend's queue is longer by this share in every other stretch of so many
-/// latencies; in a mild overload, the whole limit is. At a steady limit the model could not see that it is too low.
+/// These constants control a test of whether an unusually slow backend has spare capacity. The test
+/// periodically raises the concurrency limit, because a constant limit would never reveal spare
+/// capacity.
+///
+/// The limit is raised for about `SWINGS_EVERY` response times, and then restored for just as long.
+/// In a mild overload, the increase is `SWING` times the limit. In a heavier overload, it is
+/// `SWING` times the part of the limit that exceeds what the backend can process in parallel.
 const SWING: f64 = 0.5;
 const SWINGS_EVERY: f64 = 3.0;
 
-/// It is also tested about once in so many latencies, with this share of the workers.
+/// Controls a periodic test of how many requests a backend can process in parallel. The test
+/// briefly lowers the concurrency limit to `TESTED_WITH` times the estimated number. The interval
+/// between tests is about `TESTED_EVERY` times as long as a request takes.
 const TESTED_EVERY: f64 = 40.0;
 const TESTED_WITH: f64 = 0.6;
 
-/// A silent backend gets so many requests beyond its limit in each stretch as long as its silence.
+/// Sets the rate of probe requests, which detect when an unresponsive backend recovers. Probes are
+/// sent in addition to the concurrency limit. Their rate is this constant divided by the seconds
+/// without a response: for example, 2 per second after 2 s.
 const PROBES: f64 = 4.0;
 
-/// What a [`Law`] has learned. Another one can go on from it.
+/// What the limit algorithm ([`Law`]) has learned about a backend. Another replica or agent can
+/// resume from this state instead of starting over.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 #[non_exhaustive]
 pub struct Memory {
-    /// The limit on requests in flight; 0: nothing is known yet.
+    /// The concurrency limit, or 0 if nothing has been learned yet.
     pub places: f64,
-    /// The latency without a queue.
+    /// The backend's latency without queueing, in seconds.
     pub base: f64,
-    /// The limit is in force.
+    /// Whether the concurrency limit is being enforced.
     pub is_limiting: bool,
 }
 
-/// What a limit depends on beside the requests.
+/// The inputs for computing a backend's concurrency limit, such as demand and the latency target.
+/// Measurements of individual requests are supplied separately.
 #[derive(Debug, Clone, Copy, Default)]
 #[non_exhaustive]
 pub struct Terms {
-    /// The demand of the agents whose steps are recorded.
+    /// The demand for the backend from the agents whose requests this replica or agent measures
+    /// itself.
     pub own: Demand,
-    /// That of other replicas' agents.
+    /// The demand for the backend from the agents that are connected to other control-plane
+    /// replicas.
     pub others: Demand,
-    /// Seconds for which reports may be outstanding.
+    /// The longest time, in seconds, that agents take to report a request. Newer requests are not
+    /// evaluated yet, because their reports may still be missing.
     pub lag: f64,
-    /// The longest recent wait that two agents saw, if there are two: one broken path is no queue.
+    /// The longest recent latency that at least two agents have seen, or `None` if fewer than two
+    /// agents use the backend. Measured latencies are capped at this value, so that one agent's
+    /// broken network path does not look like a queue in the backend.
     pub confirmed: Option<f64>,
-    /// The service's `breaker.latency_target`.
+    /// The latency, in seconds, that responses should stay below (the service's
+    /// `breaker.latency_target`), if one is configured.
     pub target: Option<f64>,
-    /// When most callers have left, if they were seen to.
+    /// The time after which most clients give up, in seconds, if that has been observed.
     pub patience: Option<f64>,
-    /// Unix time, by which laws that share a backend test their limits together.
+    /// The current Unix time in seconds. Replicas and agents test a backend's capacity by briefly
+    /// changing their concurrency limits, and this shared clock makes them all do so at the same
+    /// time.
     pub unix: f64,
-    /// Other agents may use the backend, of which nothing is known.
+    /// Whether the backend may also get requests from agents whose traffic is not reported to this
+    /// replica or agent.
     pub is_partial: bool,
-    /// Another law decides, and this one only keeps up.
+    /// A concurrency limit that was decided elsewhere, such as by another replica. If set, that
+    /// limit is adopted instead of computing a new one.
     pub leader: Option<Memory>,
 }
 
 impl Terms {
-    /// The delay that requests may have in a backend with this base latency: at most half of what callers can spare.
+    /// Returns how long requests may queue inside a backend whose latency without queueing is
+    /// `base`. Queueing may normally use at most half of the time between `base` and the client
+    /// timeout or latency target.
     fn allowed(&self, base: f64) -> f64 {
         let longest = self
             .target
@@ -110,43 +151,52 @@ impl Terms {
     }
 }
 
-/// One backend's law.
+/// The algorithm that learns one backend's concurrency limit.
 #[derive(Debug, Clone, Default)]
 pub struct Law {
     cohorts: Cohorts,
     usual: Usual,
-    /// `None` in calm times, and while another law decides.
+    /// The model of the backend's capacity. `None` while the backend is in steady state, or while
+    /// the limit is adopted from another replica or the control plane.
     model: Option<Box<Model>>,
     backend: Estimate,
     overload: Overload,
-    /// The newest that is judged.
+    /// The most recently measured cohort (a group of consecutively sent requests), which gives the
+    /// backend's current latency.
     last: Cohort,
     places: f64,
-    /// When the limit was last needed; `None`: it is not in force.
+    /// The last time, in seconds, at which the backend needed a concurrency limit. `None` if no
+    /// limit is active.
     needed_at: Option<f64>,
-    /// When the backend last showed a queue; `None`: not under this limit.
+    /// The last time at which requests were seen queueing inside the backend. `None` if no queueing
+    /// has been seen while the current concurrency limit has been active.
     queued_at: Option<f64>,
-    /// The base latency before the last test of this limit.
+    /// The estimate of the backend's latency without queueing, as it stood when the last capacity
+    /// test began. Such a test briefly lowers the concurrency limit to check this estimate.
     tested_base: Option<f64>,
-    /// Since when a test holds requests below the limit.
+    /// The start of the current test, which briefly lowers the concurrency limit to check the
+    /// capacity estimate. `None` if no test is running.
     test_since: Option<f64>,
-    /// The limit is raised by its swing.
+    /// Whether the limit is temporarily raised to look for spare capacity.
     is_swung: bool,
-    /// When it last answered or owed nothing; `None`: since the last decision.
+    /// The time since which the backend has had pending requests without sending any response.
+    /// `None` if nothing is pending, or if a response has arrived after the last call to `decide`.
     answered_at: Option<f64>,
-    /// Of the last decision.
+    /// The time, in seconds, at which the concurrency limit was last computed by `decide`.
     at: f64,
     unix: f64,
 }
 
 impl Law {
-    /// Adds to the step with this number: milliseconds / [`STEP_MS`](super::STEP_MS).
+    /// Records counts of sent and completed requests, from which the backend's latency is measured.
+    /// `at` identifies their time step: it is the time in milliseconds divided by
+    /// [`STEP_MS`](super::STEP_MS).
     pub fn record(&mut self, at: u64, step: Step) {
         self.answered_at.take_if(|_| step.answered > 0.0);
         self.cohorts.record(at, step);
     }
 
-    /// What it has learned.
+    /// Returns what the algorithm has learned, so that another replica or agent can resume from it.
     pub fn memory(&self) -> Memory {
         let tested = self.test_since.map_or(f64::INFINITY, |_| {
             (TESTED_WITH * self.backend.workers).max(NO_QUEUE_IN_FLIGHT)
@@ -158,7 +208,8 @@ impl Law {
         }
     }
 
-    /// The limit, if one must be in force. Call it in every step while that may be so.
+    /// Returns the concurrency limit, or `None` if no limit is needed. Call this once per time step
+    /// while a limit may be needed.
     pub fn decide(&mut self, terms: &Terms, now: f64) -> Option<Limit> {
         let passed = (now - std::mem::replace(&mut self.at, now)).clamp(0.0, 1.0);
         let unix_before = std::mem::replace(&mut self.unix, terms.unix);
@@ -191,7 +242,8 @@ impl Law {
             {
                 self.needed_at = None;
             }
-            // It may go on from a part of less than one place.
+            // Keep the concurrency limit at 1 or more. The limit may have been initialised from one
+            // agent's share of the fleet's limit, and that share can be less than 1.
             None if self.is_needed(latency, &all, terms) => {
                 (self.needed_at, self.places) = (Some(now), self.places.max(1.0));
             }
@@ -239,12 +291,16 @@ impl Law {
         terms.allowed(self.backend.base)
     }
 
-    /// The rate at which the last cohort was served. Long polls in flight add nothing to it.
+    /// Returns the requests per second that the backend recently served, estimated as requests in
+    /// flight divided by latency. The estimate is capped near the measured response rate, so that
+    /// long polls in flight do not inflate it.
     fn rate(&self, all: &Demand) -> f64 {
         (self.last.in_flight / self.last.latency).min(RATE_LAG * all.answered)
     }
 
-    /// A limit begins when requests are late and pile up, and holds while they reach it.
+    /// Returns whether a concurrency limit is needed. A limit starts when requests are slow and
+    /// accumulate. It stays active while requests are queued or the number in flight is close to
+    /// the limit.
     fn is_needed(&self, latency: f64, all: &Demand, terms: &Terms) -> bool {
         let is_late = self.places > 0.0 && latency > self.backend.base + self.allowed(terms) / 2.0;
         let piles_up = all.in_flight > self.places / 2.0
@@ -253,7 +309,8 @@ impl Law {
         (is_late && piles_up) || (self.needed_at.is_some() && is_reached)
     }
 
-    /// Whether the last cohort took longer than its callers or its owner allow.
+    /// Returns whether the most recently measured requests were too slow: either most of their
+    /// clients got no response, or their latency exceeded the configured target.
     fn is_too_late(&self, terms: &Terms) -> bool {
         self.last.in_vain > 0.5
             || terms
@@ -261,12 +318,16 @@ impl Law {
                 .is_some_and(|target| self.last.latency > target)
     }
 
-    /// Requests whose callers have left may keep all places. Half as many beside them show a recovery.
+    /// Returns how many extra requests per second may bypass the concurrency limit to detect a
+    /// recovery. The result is 0 unless almost all clients are giving up. In that case abandoned
+    /// requests may occupy every slot, so about 50 % more requests are sent.
     fn probes_while_wasted(&self) -> f64 {
         f64::from(self.last.is_wasted()) * self.places / 2.0 / self.last.latency.max(SPARE)
     }
 
-    /// At a steady limit, fewer workers look like slower ones. Only fewer requests tell them apart.
+    /// Returns whether to lower the concurrency limit briefly to check the capacity estimate. At a
+    /// constant limit, a backend that lost workers looks the same as one whose workers slowed down.
+    /// Lowering the limit tells them apart, because latency falls only in the first case.
     fn needs_test(&self, unix_before: f64, terms: &Terms) -> bool {
         let Estimate { base, workers } = self.backend;
         let is_doubtful = self
@@ -279,14 +340,21 @@ impl Law {
         is_due && is_settled && self.is_exploring() && TESTED_WITH * workers > NO_QUEUE_IN_FLIGHT
     }
 
-    /// Whether it refuses requests by a base latency that calm times have not shown.
+    /// Returns whether to vary the concurrency limit in order to test the estimate of the backend's
+    /// capacity. Both of these must hold:
+    ///
+    /// - The backend is in a sustained overload.
+    /// - Its estimated latency without queueing is well above normal, or its normal latency is not
+    ///   known yet.
     fn is_exploring(&self) -> bool {
         let is_unusual = !self.usual.is_known()
             || self.backend.base + NOISE > 1.4 * (self.usual.latency + NOISE);
         is_unusual && self.overload.is_lasting && self.model.is_some()
     }
 
-    /// A mild overload may be the limit's own doing, so each swing then tests for idle workers.
+    /// Starts or ends a test for spare capacity, which periodically raises the backend's
+    /// concurrency limit. In a mild overload, each test also makes the capacity model less certain
+    /// that the backend is full, because the limit itself may be causing the overload.
     fn follow_swing(&mut self) {
         let is_up = self.is_exploring() && self.turn(SWINGS_EVERY, self.unix).is_multiple_of(2);
         let was_up = std::mem::replace(&mut self.is_swung, is_up);
@@ -308,7 +376,10 @@ impl Law {
         f64::from(self.is_swung) * SWING * (self.places - steady).max(0.0)
     }
 
-    /// Numbers the stretches of so many latencies, or up to twice that, alike for all laws of a backend.
+    /// Divides Unix time into equal periods, and returns the index of the period that contains
+    /// `unix`. A period is about `latencies` times the backend's latency without queueing. Its
+    /// length is rounded up to a power of two, so that replicas and agents with slightly different
+    /// estimates use the same periods.
     fn turn(&self, latencies: f64, unix: f64) -> u64 {
         (unix
             / (latencies * (self.backend.base + NOISE))
@@ -347,7 +418,9 @@ impl Law {
             blend(&mut self.places, generous, 1.0 - NEAR);
             self.places = self.places.max(generous);
         } else if cohort.is_wasted() {
-            // Its latency shows only how long callers wait.
+            // Almost all clients gave up, so the measured latency reflects their timeout and not
+            // the backend. Assume that the backend has a queue, and lower the concurrency limit
+            // without using that latency.
             self.queued_at = Some(self.at);
             self.places = self.places.min(
                 (cohort.in_flight / 2.0)
@@ -359,16 +432,19 @@ impl Law {
         }
     }
 
-    /// Whether the last cohort was about as quick as usual, without a limit.
+    /// Returns whether the backend is in steady state: no concurrency limit is active, and the
+    /// latest measured latency is close to normal.
     fn is_calm(&self, terms: &Terms) -> bool {
         let delay = self.last.latency - self.usual.latency;
-        // A queue that grows slowly must not become usual.
+        // Tolerate less extra latency when more requests are in flight than normal. Otherwise the
+        // delay from a slowly growing queue would be learned as the backend's normal latency.
         let may_queue = self.last.in_flight > 1.5 * self.usual.in_flight;
         let share = if may_queue { QUICK } else { 1.0 };
         self.needed_at.is_none() && delay <= share * terms.allowed(self.usual.latency)
     }
 
-    /// Twice what the backend works on, and a second's requests.
+    /// Returns the concurrency limit for a healthy backend: twice the number of requests that it is
+    /// working on, plus the number that it serves in one second.
     fn generous(&self, all: &Demand, terms: &Terms) -> f64 {
         let Cohort {
             in_flight, latency, ..
@@ -383,8 +459,10 @@ impl Law {
             + NO_QUEUE_IN_FLIGHT
     }
 
-    /// Requests in flight that the last cohort has not waited for, as they are more than arrive within its latency.
-    /// They may be in another queue, so they show no workers.
+    /// Estimates how many long-running requests, such as long polls, are in flight while newer
+    /// requests complete. The estimate is the number of requests in flight beyond what the request
+    /// rate and latency explain. Such requests may be waiting in a different queue, so they are
+    /// left out when estimating the backend's capacity.
     fn overtaken(&self, all: &Demand) -> f64 {
         let ahead = 2.0 * all.rate().max(all.answered) * self.last.latency;
         (self.last.in_flight - self.usual.in_flight.max(1.0) - ahead).max(0.0)
@@ -406,13 +484,22 @@ impl Law {
         let [least, most] = model.places(BETWEEN, |base| terms.allowed(base));
 
         let has_queue = in_flight > self.backend.workers;
-        // A queue does no harm while the backend keeps up below the limit.
+        // A queue inside the backend is a reason to lower the concurrency limit if at least one of
+        // these holds:
+        //
+        // - Harmful queueing was already seen under the current limit.
+        // - The limit is nearly reached.
+        // - Requests arrive faster than the backend serves them.
+        // - Responses are too late for clients or for the latency target.
         let is_harmful = has_queue
             && (self.queued_at.is_some()
                 || in_flight > NEAR * self.places
                 || all.rate() * cohort.latency > RATE_LAG * in_flight
                 || self.is_too_late(terms));
-        // While it keeps up, requests in flight also rise with its latency if there is no queue. The cut will tell.
+        // Make the capacity model less certain that the backend has a queue. The backend still
+        // serves most of the demand, so it may just have slowed down, which also raises the number
+        // of requests in flight. The latency measured after the concurrency limit is lowered will
+        // show whether there is a queue.
         if is_harmful
             && all.answered > NEAR * all.rate()
             && most < NEAR * self.places
@@ -432,7 +519,9 @@ impl Law {
                 .max(NO_QUEUE_IN_FLIGHT);
         } else {
             let wanted = (2.0 * all.rate() * self.backend.base).min(MOST_CHANGE * in_flight);
-            // Only a quick answer shows that those requests are in nobody's way, as long polls are.
+            // Raise the concurrency limit by the number of long-running requests, such as long
+            // polls. Do so only if recent responses were fast, which shows that the long-running
+            // requests are not delaying other requests.
             let is_quick = cohort.latency < self.backend.base + QUICK * self.allowed(terms);
             let higher = (least + f64::from(is_quick && !has_queue) * overtaken)
                 .min(wanted.max(self.generous(all, terms)))

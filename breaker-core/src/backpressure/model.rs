@@ -1,88 +1,124 @@
-//! Estimates a backend's workers and base latency from `latency = base × max(1, requests in flight / workers)`.
+//! Estimates how many requests a backend processes in parallel (its workers), and its latency
+//! without queueing (its base latency). The model is `latency = base × max(1, requests in flight /
+//! workers)`.
 //!
-//! One late cohort fits a queue as well as a slowdown; cohorts with different requests in flight tell them apart. So the
-//! model keeps the probability of every pair on a grid, and updates it with each cohort by Bayes' rule. Between cohorts
-//! either figure may change, the base latency more often: a slow database leaves the workers as they are.
+//! One high latency measurement can mean either queueing or slower processing. Only measurements at
+//! different concurrency levels distinguish the two. The model therefore keeps a probability for
+//! every (workers, base latency) pair on a grid, and updates it with each measurement by Bayes'
+//! rule.
+//!
+//! Either value may change between measurements. The base latency changes more often: for example,
+//! a slow database does not change the number of workers.
 
 use super::{
     cohorts::{Cohort, NOISE},
     usual::Usual,
 };
 
-/// The grid is logarithmic with steps of 15 %: from 5 ms to 80 s, and from half a worker to a million. It takes 29 KB.
+/// The spacing of the grid of candidate values from which a backend's capacity is estimated. The
+/// spacing is logarithmic, about 15 % per step. One axis is the latency without queueing (5 ms to
+/// 80 s), and the other is the number of parallel workers (half a worker to a million). The grid
+/// takes 29 KB.
 const STEP: f64 = 0.14;
 pub(super) const LEAST_BASE: f64 = 0.005;
 const BASES: usize = 70;
 const LEAST_WORKERS: f64 = 0.5;
 const WORKERS: usize = 104;
 
-/// Latencies are predicted in so many parts of a step.
+/// The number of parts into which each step of the capacity model's latency grid is divided.
+/// Predicted latencies are computed at this finer resolution.
 const PARTS: usize = 4;
 
-/// The chances that within one latency the base latency takes any new value, and each neighbouring one.
+/// How likely the capacity model considers a change in a backend's latency without queueing, per
+/// response time. `BASE_JUMPS` is the probability of a sudden change to any value. `BASE_DRIFTS` is
+/// the probability of a small change, to the next higher or next lower candidate value.
 const BASE_JUMPS: f32 = 0.03;
 const BASE_DRIFTS: f32 = 0.05;
 
-/// What else changes within one latency.
+/// The model's assumptions about how likely a backend is to change during one response time.
 pub(super) struct Changes {
-    /// As for the base latency.
+    /// How likely a change is in the number of requests that the backend can process in parallel.
+    /// `workers_jump` is the probability of a sudden change to any value. `workers_drift` is the
+    /// probability of a small change, to the next higher or next lower candidate value.
     workers_jump: f32,
     workers_drift: f32,
-    /// Slowdowns end: each step of base latency loses this share of its probability. At a steady limit nothing else
-    /// would keep the estimate from wandering upwards.
+    /// The strength of the capacity model's assumption that slowdowns end. Without this bias
+    /// towards lower latencies, the latency estimate would drift upwards while the concurrency
+    /// limit is constant.
+    ///
+    /// The model keeps a probability for each candidate latency, in ascending order. Each update
+    /// reduces that probability by this share times the candidate's index, so higher latencies lose
+    /// more.
     fades: f32,
 }
 
-/// The law sees all requests.
+/// How likely a backend's capacity is assumed to change when the concurrency-limit algorithm sees
+/// all of the backend's requests.
 pub(super) const WHOLE: Changes = Changes {
     workers_jump: 0.0015,
     workers_drift: 0.02,
     fades: 0.0015,
 };
 
-/// It shares a queue with requests that it does not see. They take workers, and their queue looks like a slowdown.
+/// The assumptions used when the backend also gets requests that the limit algorithm cannot see.
+/// That traffic takes up a varying part of the backend's capacity, so the model expects larger and
+/// more frequent changes.
 pub(super) const SHARED: Changes = Changes {
     workers_jump: 0.03,
     workers_drift: 0.3,
     fades: 0.008,
 };
 
-/// The chance that a base latency which has just changed does so again: a slowdown spans several cohorts.
+/// The probability that the backend's latency changes again right after a sudden change. The value
+/// is high because a slowdown usually develops over several measurements.
 const CHANGES_AGAIN: f32 = 0.3;
 
-/// Requests begin to wait before all workers are busy. A higher power gives a sharper bend.
+/// The exponent that sets how sharply the modelled latency starts to rise as a backend fills up. A
+/// higher exponent gives a sharper bend. The rise is gradual because requests start to wait before
+/// all of the backend's workers are busy.
 const BEND: i32 = 4;
 
-/// The relative error of a prediction however large the cohort is, and the degrees of freedom of its t distribution.
+/// Describe how far a measured latency may differ from the model's prediction. `ERROR` is the
+/// relative error that remains even with many samples. `FREEDOM` is the degrees of freedom of the
+/// Student's t distribution that the error is assumed to follow.
 const ERROR: f64 = 0.12;
 const FREEDOM: f64 = 8.0;
 
-/// A backend as the model sees it.
+/// The model's estimate of a backend's latency without queueing, and of how many requests the
+/// backend can process in parallel.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Estimate {
-    /// The latency without a queue.
+    /// The backend's latency without queueing, in seconds.
     pub(super) base: f64,
-    /// Requests that it works on side by side; 0: not known.
+    /// The number of requests that the backend processes in parallel, or 0 if unknown.
     pub(super) workers: f64,
 }
 
 #[derive(Debug, Clone)]
 pub(super) struct Model {
-    /// Probabilities by workers and base latency.
+    /// The probability of each combination of worker count and latency that the backend might have.
+    /// The outer index selects the number of parallel workers, and the inner index selects the
+    /// latency without queueing.
     cells: Vec<[f32; BASES]>,
-    /// Where each figure lands if it jumps.
+    /// How likely each candidate value is after a sudden change in the backend: `new_base` for the
+    /// latency without queueing, and `new_workers` for the number of parallel workers.
     new_base: [f32; BASES],
     new_workers: [f32; WORKERS],
-    /// The probability that the base latency jumped before the last cohort.
+    /// The probability that the backend's latency without queueing changed suddenly just before the
+    /// latest measurement.
     has_jumped: f32,
     variance: f64,
 }
 
 impl Model {
-    /// Starts from an `estimate` if its workers are known, else from the end of a calm time with this `rate` of requests.
+    /// Creates a model of a backend's capacity. The model starts from `estimate` if that includes
+    /// the number of parallel workers. Otherwise it starts from the backend's normal behaviour
+    /// (`usual`) and the current request `rate`.
     pub(super) fn new(usual: &Usual, estimate: Estimate, rate: f64) -> Self {
         let latency = usual.latency.max(LEAST_BASE);
-        // The weight of a backend that is quicker or smaller than its calm times allow.
+        // Choose the weight for capacity estimates that contradict the backend's normal behaviour,
+        // by assuming a lower latency or fewer parallel workers. Such estimates count as unlikely
+        // once the normal behaviour is known.
         let unlikely = if usual.is_known() { 0.03 } else { 1.0 };
         let new_base = distribution(|at| {
             let times = base_at(at) / latency;
@@ -91,10 +127,12 @@ impl Model {
             } else {
                 unlikely * times.sqrt()
             };
-            // Many changes are recoveries.
+            // Make the backend's normal latency an especially likely result of a sudden latency
+            // change, because such a change is often a return to normal.
             any + 4.0 * near_one(times)
         });
-        // A backend with n workers has even chances of having 4 n.
+        // Make large worker counts gradually less likely: a backend with at least n workers has a
+        // 50 % chance of having at least 4n.
         let any_workers = |fewer: f64| {
             distribution::<WORKERS>(|at| {
                 let times = workers_at(at) / usual.least_workers(rate);
@@ -127,7 +165,8 @@ impl Model {
         }
     }
 
-    /// Learns from a cohort that was sent so many `seconds` after the last one.
+    /// Updates the model's probabilities by Bayes' rule from the latency measured for `cohort`, a
+    /// group of requests. `seconds` is the time between the previous group and this one.
     pub(super) fn learn(&mut self, cohort: &Cohort, seconds: f64, changes: &Changes) {
         let latencies = (seconds / (cohort.latency + NOISE)).clamp(0.1, 1.0) as f32;
         let base_jumps = latencies * BASE_JUMPS + CHANGES_AGAIN * self.has_jumped;
@@ -162,7 +201,8 @@ impl Model {
             .for_each(|cell| *cell /= total);
     }
 
-    /// Gives a tenth of the probability back to a backend that has served this cohort without a queue.
+    /// Makes the model less certain that the backend is full. A tenth of the probability moves to
+    /// the hypothesis that the measured group of requests (`cohort`) was served without queueing.
     pub(super) fn doubt_queue(&mut self, mut usual: Usual, cohort: &Cohort) {
         (usual.latency, usual.in_flight) = (cohort.latency, cohort.in_flight);
         let other = Self::new(&usual, Estimate::default(), 0.0).cells;
@@ -171,7 +211,8 @@ impl Model {
         }
     }
 
-    /// The medians.
+    /// Returns the model's median estimates of the backend's latency without queueing and of its
+    /// number of parallel workers.
     pub(super) fn estimate(&self) -> Estimate {
         Estimate {
             base: base_at(quantile(self.by_base(), 0.5)),
@@ -179,7 +220,9 @@ impl Model {
         }
     }
 
-    /// Quantiles of the requests in flight that wait for the `allowed` delay of each base latency.
+    /// Estimates the ideal concurrency limit, at which requests queue for exactly the allowed
+    /// delay. Returns the two given quantiles of that estimate. `allowed` computes the allowed
+    /// delay from the latency without queueing.
     pub(super) fn places(&self, quantiles: [f32; 2], allowed: impl Fn(f64) -> f64) -> [f64; 2] {
         let mut shares = [0.0; WORKERS + BASES];
         for b in 0..BASES {
@@ -192,12 +235,15 @@ impl Model {
         }
         quantiles.map(|share| {
             let places = workers_at(quantile(shares, share));
-            // Few workers with uneven work need spare requests to stay busy.
+            // Add a margin to the concurrency limit (`places`). A backend with few workers and
+            // variable request costs needs extra queued requests to stay busy.
             places + (places * self.variance / 2.0).sqrt()
         })
     }
 
-    /// The mean work over the base latency, which follows quick answers. A waiting request waits for the mean.
+    /// Returns the ratio of the backend's mean processing time to its modelled latency without
+    /// queueing. The modelled latency mostly reflects fast requests, so it must be scaled by this
+    /// ratio to predict how long a queue takes to clear.
     fn unevenness(&self) -> f64 {
         self.variance.exp().min(2.0)
     }
@@ -206,7 +252,10 @@ impl Model {
         std::array::from_fn(|b| self.cells.iter().map(|row| row[b]).sum())
     }
 
-    /// The likelihood of a cohort for each predicted latency, up to four times the longest base.
+    /// Returns a lookup table that rates how well each possible predicted latency explains a
+    /// measurement. Each entry is the likelihood of the latency measured for the group of requests
+    /// `cohort`. To allow for queueing, the table extends to four times the model's largest latency
+    /// without queueing.
     fn fits(&self, cohort: &Cohort) -> [f32; (BASES + 10) * PARTS] {
         let variance = self.variance / cohort.count.max(1.0) + ERROR * ERROR;
         std::array::from_fn(|at| {
@@ -225,19 +274,22 @@ fn workers_at(index: f64) -> f64 {
     LEAST_WORKERS * (STEP * index).exp()
 }
 
-/// A bell curve as wide as a step.
+/// Returns a weight that is 1 when `ratio` is 1 and falls off on both sides as a bell curve, one
+/// step of the model's grid wide. Used to concentrate probability around an expected value.
 fn near_one(ratio: f64) -> f64 {
     (-0.5 * (ratio.ln() / STEP).powi(2)).exp()
 }
 
-/// Probabilities by the weight of each index. None is 0.
+/// Returns a probability distribution over `N` indices, each in proportion to `weight(index)`. No
+/// probability is exactly 0, so that no value is ruled out for good.
 fn distribution<const N: usize>(weight: impl Fn(f64) -> f64) -> [f32; N] {
     let weights: [f64; N] = std::array::from_fn(|at| weight(at as f64).max(1e-9));
     let sum: f64 = weights.iter().sum();
     weights.map(|weight| (weight / sum) as f32)
 }
 
-/// The fractional index below which so much of the probability is.
+/// Returns a quantile of the probability distribution `shares`: the fractional index at which the
+/// cumulative probability reaches `below`.
 fn quantile(shares: impl IntoIterator<Item = f32>, mut below: f32) -> f64 {
     let mut index = -0.5;
     for share in shares {

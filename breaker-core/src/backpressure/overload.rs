@@ -1,39 +1,54 @@
-//! Tells a lasting overload, in which waiting is of no use, from a burst or a stall.
+//! Distinguishes a sustained overload from a burst or a stall. Queueing helps requests through a
+//! burst or stall, but only adds delay in a sustained overload.
 
 use super::{Demand, NO_QUEUE_IN_FLIGHT, blend};
 
-/// An overload lasts once a backlog has stood for so many seconds beyond the usual latency, at twice the capacity or
-/// more. A milder one takes up to twice as long. It ends after that time without a backlog.
+/// The time, in seconds, that requests must keep queueing before an overload counts as sustained.
+/// The backend's normal latency is added to this time. If demand is less than twice the capacity,
+/// the queueing must last up to twice as long.
+///
+/// A sustained overload ends once there has been no backlog for this many seconds plus the normal
+/// latency.
 const LASTS_AFTER: f64 = 4.0;
 
-/// A backlog of more requests at each agent takes much memory, and stands for as little as a second.
+/// The queue length per agent above which an overload is declared sustained sooner than usual,
+/// because such a queue uses a lot of memory. The longer the queue, the sooner this happens, but it
+/// takes at least about a second.
 const LARGE: f64 = 250.0;
 
-/// A backlog shrinks, and a priority is sure to be served, below this share of the capacity.
+/// The share of a backend's throughput that is treated as safe capacity. While demand stays below
+/// the safe capacity, any backlog shrinks. During an overload, the most important requests are
+/// certain to be served, up to the safe capacity.
 const FITS: f64 = 0.9;
 
-/// A backlog also stands while this share of the demand is refused or given up in it.
+/// The share of lost requests above which even a short queue is a sign of overload. A request is
+/// lost if it is rejected or abandoned after queueing. With that many losses, the queue is short
+/// only because requests keep dropping out of it.
 const SOME: f64 = 0.03;
 
-/// Rates are those of so many answers.
+/// During a sustained overload, request and response rates are averaged over about this many
+/// responses.
 const ANSWERS: f64 = 20.0;
 
-/// The served share changes in steps of this size, as each one is a decision for the fleet.
+/// The smallest change in an overloaded backend's share of served requests that is worth
+/// publishing. Smaller changes are skipped because every update must be sent to the whole fleet.
 const SHARE_STEP: f64 = 0.1;
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct Overload {
-    /// Seconds for which the backlog has stood.
+    /// How long, in seconds, agents have had a backlog of requests for the backend. This determines
+    /// whether the overload counts as sustained.
     stood: f64,
     pub(super) is_lasting: bool,
-    /// With steadier rates while it lasts.
+    /// The current demand, with rates smoothed further during a sustained overload.
     pub(super) demand: Demand,
     /// The share of the demand that is not served.
     pub(super) unserved: f64,
 }
 
 impl Overload {
-    /// `is_busy`: the backend answers, and has a queue. `usual` is its latency of calm times.
+    /// Updates the overload state after `passed` seconds. `is_busy` is true if the backend is
+    /// responding and has a queue. `usual` is the backend's baseline latency.
     pub(super) fn follow(&mut self, now: &Demand, is_busy: bool, usual: f64, passed: f64) {
         let loses = |share: f64| now.unserved > share * now.rate();
         let has_backlog =
@@ -59,7 +74,8 @@ impl Overload {
                 blend(rate, before, kept);
             }
         }
-        // Callers who give up during a stall are not served either.
+        // Even without a sustained overload, report part of the demand as unserved if many requests
+        // are rejected or abandoned. This happens when clients give up on a stalled backend.
         let is_losing = self.is_lasting
             || (loses(if self.unserved > 0.0 {
                 SHARE_STEP
@@ -75,12 +91,14 @@ impl Overload {
         }
     }
 
-    /// Whether more than half of the demand is served.
+    /// Returns whether the overload is mild, meaning that the backend serves more than half of the
+    /// demand.
     pub(super) fn is_mild(&self) -> bool {
         self.demand.rate() < 2.0 * self.demand.answered
     }
 
-    /// The rate that is sure to be served.
+    /// Returns the requests per second that are certain to be served, or infinity outside a
+    /// sustained overload.
     pub(super) fn capacity(&self) -> f64 {
         if self.is_lasting {
             FITS * self.demand.answered

@@ -1,4 +1,4 @@
-//! Inputs and results of a breaker's step.
+//! The inputs to the breaker's state machine, and the events and results that it produces.
 
 use std::time::Duration;
 
@@ -11,167 +11,197 @@ use crate::{
     vantage::Verdict,
 };
 
-/// How a trial ended.
+/// The outcome of a trial request, which is sent while a breaker is half-open to test whether the
+/// backend has recovered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TrialOutcome {
-    /// The backend served it.
+    /// The backend served the trial request.
     Succeeded,
-    /// The backend failed it.
+    /// The trial request failed.
     Failed,
-    /// It was never sent, or its client went away.
+    /// The trial request has no result, because it was never sent or its client disconnected. The
+    /// permission to send it is given back.
     Returned,
 }
 
 /// An input that may change a breaker.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Input<'a> {
-    /// Time passed, or evidence changed.
+    /// Re-evaluates the breaker, because time has passed or new request outcomes have been
+    /// reported.
     Tick {
-        /// The verdict on the evidence.
+        /// The assessment of whether the backend's recent request outcomes justify opening the
+        /// breaker.
         verdict: &'a Verdict,
-        /// The backend's own Retry-After, at most 300 s.
+        /// The `Retry-After` delay that the backend itself sent, if any, capped at 300 s.
         retry_after: Option<Duration>,
-        /// Uniform in [0, 1): spreads open periods.
+        /// A uniform random number in [0, 1), used to vary how long the breaker stays open.
         jitter: f64,
-        /// The blast-radius limit allows another trip now.
+        /// Whether this breaker may open without exceeding the cap on how many breakers open per
+        /// minute.
         may_open: bool,
-        /// Requests that gateways wanted to send and the backend took; `None`: not known, the
-        /// throttle stays as it is.
+        /// The demand for the backend and the number of requests it accepted. If `None`, the
+        /// throttle stays unchanged.
         load: Option<&'a Load>,
     },
-    /// Grant this lease; the caller picked an agent with
-    /// [`choose_trial`](crate::trial::choose_trial).
+    /// Gives one agent permission (a lease) to send a trial request. The calling code selects the
+    /// agent with [`choose_trial`](crate::trial::choose_trial).
     Grant {
-        /// The circuit: `None` for the fleet's.
+        /// The point of presence (POP) whose breaker the trial request tests, or `None` for the
+        /// fleet-wide breaker.
         pop: Option<PopId>,
-        /// The lease.
+        /// The permission to send one trial request, which names the agent and an expiry time.
         lease: TrialLease,
     },
-    /// A trial ended.
+    /// A trial request has ended.
     Trial {
-        /// The lease's id.
+        /// The ID of the permission (lease) under which the trial request was sent.
         lease: &'a str,
-        /// How it ended.
+        /// The outcome of the trial request.
         outcome: TrialOutcome,
-        /// The backend's own Retry-After, if it failed with one.
+        /// The `Retry-After` that the backend sent with a failed response, if any.
         retry_after: Option<Duration>,
-        /// Uniform in [0, 1).
+        /// A uniform random number in [0, 1), used to vary how long the breaker stays open if the
+        /// trial failed.
         jitter: f64,
     },
-    /// A trial was served, but took much longer than usual. It fails if the backend was opened
-    /// for slowness.
+    /// A trial request was served, but much more slowly than is normal for the backend. This counts
+    /// as a failure if the breaker opened because of latency.
     SlowTrial {
-        /// The lease's id.
+        /// The ID of the permission (lease) under which the trial request was sent.
         lease: &'a str,
-        /// Uniform in [0, 1).
+        /// A uniform random number in [0, 1), used to vary how long the breaker stays open if it
+        /// reopens.
         jitter: f64,
     },
-    /// No agent has had a request for it since it became HALF_OPEN. It closes, so that the next
-    /// request is not refused; real traffic then shows how it is.
+    /// Closes a HALF_OPEN breaker because no agent has had a request with which to test the
+    /// backend. The next request is then forwarded instead of rejected, and shows whether the
+    /// backend has recovered.
     Unwanted {
-        /// The circuit: `None` for the fleet's.
+        /// The point of presence (POP) whose breaker is to close, or `None` for the fleet-wide
+        /// breaker.
         pop: Option<PopId>,
     },
-    /// It is slow because of load: let this share of the demand through.
+    /// The backend is slow because it is overloaded, so only a share of its requests should be let
+    /// through.
     Meter {
-        /// Share of the demand, 0 to 1.
+        /// The share of the demand to admit, from 0 to 1.
         admission: f64,
-        /// Demand for the backend, and what it served.
+        /// The recent demand for the backend, and how many of those requests the backend served.
         load: &'a Load,
     },
-    /// A health check succeeded while no agent has a request. It counts as a trial, once for
-    /// each `interval` since HALF_OPEN began.
+    /// A health check succeeded while no agent had a client request with which to test the backend
+    /// for recovery. The check counts as a successful trial request. At most one check counts per
+    /// `interval`, measured from when the breaker became HALF_OPEN.
     Probe {
-        /// The circuit: `None` for the fleet's.
+        /// The point of presence (POP) whose breaker the health check counts for, or `None` for the
+        /// fleet-wide breaker.
         pop: Option<PopId>,
-        /// When it succeeded.
+        /// The time at which the health check succeeded.
         succeeded: Timestamp,
-        /// How often the backend's endpoints are probed.
+        /// The interval between health checks of the backend's endpoints.
         interval: Duration,
     },
     /// An operator sets or clears the override.
     Override(Option<Override>),
-    /// A drill ended: close every circuit, since the failure was ours.
+    /// Closes the breaker for the fleet and for every point of presence. Used, for example, after a
+    /// drill, whose failures were injected on purpose.
     Reset,
 }
 
-/// An event of a step.
+/// An event produced by one step of the breaker's state machine.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Happening {
-    /// A state changed.
+    /// The breaker moved between the closed, open and half-open states.
     Transition {
-        /// `None` for the fleet.
+        /// The point of presence (POP) whose breaker changed state, or `None` for the fleet-wide
+        /// breaker.
         pop: Option<PopId>,
-        /// Before.
+        /// The state before the transition.
         from: StateName,
-        /// After.
+        /// The state after the transition.
         to: StateName,
-        /// Why it opened.
+        /// The reason why the breaker opened, if this transition opened it.
         reason: Option<TripReason>,
-        /// The evidence that opened it.
+        /// The failure statistics that caused the breaker to open, if any.
         evidence: Option<Evidence>,
-        /// When it changes next by itself.
+        /// The time of the breaker's next scheduled change, such as the end of the open period.
         next: Option<Timestamp>,
     },
-    /// A lease was granted.
+    /// An agent was given permission (a lease) to send a trial request, which tests whether the
+    /// backend has recovered.
     TrialGranted(TrialLease),
-    /// A lease ended.
+    /// A trial request ended. Holds the permission (lease) under which it was sent, and its
+    /// outcome.
     TrialEnded(TrialLease, TrialOutcome),
-    /// A lease ran out.
+    /// An agent's permission (lease) to send a trial request expired before a result was reported.
     TrialLost(TrialLease),
-    /// A health check stood in for a trial.
+    /// A successful health check was counted as evidence that the backend has recovered, in place
+    /// of a trial request.
     ProbeSucceeded {
-        /// `None` for the fleet.
+        /// The point of presence (POP) whose breaker the health check counted for, or `None` for
+        /// the fleet-wide breaker.
         pop: Option<PopId>,
     },
-    /// Admission was cut during a ramp.
+    /// The share of admitted requests was reduced, because new failures occurred while traffic was
+    /// being gradually restored after a recovery.
     RampCut {
-        /// `None` for the fleet.
+        /// The point of presence (POP) whose recovering traffic was reduced, or `None` for the
+        /// whole fleet.
         pop: Option<PopId>,
-        /// To this share.
+        /// The new share of admitted requests, from 0 to 1.
         admission: f64,
     },
-    /// Full admission.
+    /// The gradual increase of traffic (ramp) after a recovery finished, so all requests are
+    /// admitted again.
     RampFinished {
-        /// `None` for the fleet.
+        /// The point of presence (POP) whose traffic is fully restored, or `None` for the whole
+        /// fleet.
         pop: Option<PopId>,
     },
-    /// It would have opened without SHADOW mode or the blast-radius limit.
+    /// The breaker would have opened, but was kept closed either by SHADOW mode (a dry run) or by
+    /// the cap on how many breakers may open per minute.
     ShadowTrip {
-        /// `None` for the fleet.
+        /// The point of presence (POP) whose breaker would have opened, or `None` for the
+        /// fleet-wide breaker.
         pop: Option<PopId>,
-        /// Why.
+        /// The reason why the breaker would have opened.
         reason: TripReason,
-        /// The evidence that would have opened it.
+        /// The failure statistics that would have opened the breaker.
         evidence: Evidence,
-        /// The blast-radius limit held it back, not the mode.
+        /// True if the breaker was kept closed by the cap on how many breakers may open per minute.
+        /// False if it was kept closed by SHADOW mode.
         limited: bool,
     },
-    /// The throttle was set, or changed notably.
+    /// Throttling of an overloaded backend began, or the share of requests that the throttle admits
+    /// changed significantly.
     ThrottleSet {
-        /// Share of the demand let through, 0 to 1.
+        /// The share of requests that the throttle lets through to the backend, from 0 to 1.
         admission: f64,
-        /// Requests a second that the backend took.
+        /// The requests per second that the backend accepted.
         accepted: f64,
-        /// Requests a second that gateways wanted to send.
+        /// The requests per second that agents wanted to send to the backend.
         wanted: f64,
     },
-    /// The throttle was removed, after this time.
+    /// The throttle was removed after being active for the given duration.
     ThrottleEnded(Duration),
-    /// The override was set.
+    /// An operator set a manual override of the breaker's mode.
     OverrideSet(Override),
-    /// The override was cleared (`false`) or ran out (`true`).
+    /// The override ended. The flag is true if it expired, and false if an operator cleared it.
     OverrideEnded(Override, bool),
 }
 
-/// The result of a step.
+/// The result of applying one input to a breaker.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Step {
-    /// The breaker to commit, its revision one higher; `None` if nothing that
-    /// agents or replicas must know has changed.
+    /// The new state to commit, with its revision incremented. `None` if nothing changed that
+    /// agents or replicas need to know.
     pub next: Option<Breaker>,
-    /// The step's events in order; empty if `next` is `None`, except shadow trips.
+    /// The events that the input caused, in order. If the breaker did not change (`next` is
+    /// `None`), the only possible event is `ShadowTrip`, which reports that the breaker would have
+    /// opened but was kept closed.
     pub happenings: Vec<Happening>,
-    /// When to step again at the latest, even without new evidence.
+    /// The deadline by which the breaker must be evaluated again, even if no new request outcomes
+    /// arrive.
     pub wake_at: Option<Timestamp>,
 }

@@ -1,5 +1,8 @@
-//! How many requests were in flight lately. Errors come at once and answers late, so the requests that
-//! have ended say little about those that were sent.
+//! Tracks the recent number of requests in flight.
+//!
+//! Errors return immediately while successful responses take longer. Counting only completed
+//! requests would therefore overstate the error rate, so the requests in flight are used to correct
+//! it.
 
 use std::collections::VecDeque;
 
@@ -9,10 +12,12 @@ use crate::{
     time::Timestamp,
 };
 
-/// Requests in flight over the longest span of a load.
+/// A history of the number of requests in flight, covering the longest period over which load is
+/// measured.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct InFlight {
-    /// Oldest first, and [`HOT`] or more apart.
+    /// Past samples of the number of requests in flight, each with its time. The samples are oldest
+    /// first and at least [`HOT`] apart.
     earlier: VecDeque<(Timestamp, u32)>,
     latest: u32,
 }
@@ -20,7 +25,8 @@ pub(super) struct InFlight {
 impl InFlight {
     pub(super) fn record(&mut self, requests: u64, now: Timestamp) {
         self.latest = requests.try_into().unwrap_or(u32::MAX);
-        // The clock may have jumped back.
+        // Drop samples that are too old, and samples dated in the future, which exist if the clock
+        // has jumped back.
         self.earlier
             .retain(|(at, _)| *at <= now && now.since(*at) <= LONGEST);
         let is_due = |(at, _): &(Timestamp, u32)| now.since(*at) >= HOT;
@@ -29,13 +35,16 @@ impl InFlight {
         }
     }
 
-    /// How many more they are than at this time; negative: fewer.
+    /// Returns the change in the number of requests in flight since `from`. The result is negative
+    /// if the number fell.
     pub(super) fn grown_since(&self, from: Timestamp) -> i64 {
         let first = self.earlier.iter().find(|(at, _)| *at + HOT >= from);
         first.map_or(0, |(_, before)| i64::from(self.latest) - i64::from(*before))
     }
 
-    /// The load by requests that were sent, from those that have `ended`.
+    /// Adjusts load statistics that count only completed requests, so that they cover all requests
+    /// sent. Any growth in the number of requests in flight is counted as accepted by the backend,
+    /// because rejections return immediately.
     pub(super) fn as_sent(&self, ended: Load, now: Timestamp) -> Load {
         let grown = self.grown_since(now - ended.span);
         let accepted = ended.accepted.saturating_add_signed(grown);

@@ -1,4 +1,5 @@
-//! One look at a backend: the order of the rules, and what is tried again after a lost race.
+//! Runs one evaluation (a `Look`) of a backend. Defines the order of the rules, and what is retried
+//! when another replica commits first.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -22,24 +23,29 @@ use crate::{
     },
 };
 
-/// Attempts when another replica commits first. Each lost one means that the other made progress.
+/// The maximum number of attempts to commit a decision when other replicas keep committing first.
+/// Giving up is safe, because each conflict means that another replica has updated the breaker.
 pub const ATTEMPTS: usize = 4;
 
-/// A share that differs by less than one part in so many stays as it is.
+/// A throttle update is skipped if it would change the admitted share by less than 1/`SHARE_PARTS`
+/// of its current value (5 %).
 const SHARE_PARTS: f64 = 20.0;
 
-/// A look in progress: see the [module](super) for the loop that drives it.
+/// An evaluation of one backend that is in progress. See the [module](super) for the loop that
+/// drives it.
 #[derive(Debug)]
 pub struct Look<'a> {
     controller: &'a mut Controller,
     observed: &'a Observations<'a>,
     policy: &'a BreakerPolicy,
     stage: Stage,
-    /// Inputs that this stage may still propose.
+    /// The number of breaker changes that may still be proposed before the evaluation moves on to
+    /// its next stage. Retries after a conflict with another replica count too.
     attempts_left: usize,
-    /// Circuits that this stage has yet to visit, once each.
+    /// The breakers that the current step of the evaluation has yet to process, once each. An entry
+    /// names a point of presence (POP), or is `None` for the fleet-wide breaker.
     circuits: VecDeque<Option<PopId>>,
-    /// The share of the demand that the queue has room for.
+    /// The share of the demand that can be admitted without overloading the backend's queue.
     share: f64,
     verdict: Option<Verdict>,
     load: Option<Load>,
@@ -47,33 +53,36 @@ pub struct Look<'a> {
     wanted_reports: bool,
 }
 
-/// The next thing for the driver to do.
+/// A change that the controller proposes, for the calling code to apply and commit.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Decision<'a> {
-    /// Step the breaker with this, and commit what changes.
+    /// The input to apply to the breaker. The calling code commits any resulting change.
     pub input: Input<'a>,
-    /// Ask agents for reports first: the backend opens if they have served nothing meanwhile.
+    /// Whether to ask agents for immediate reports before applying this decision. The backend is
+    /// failing, and its breaker will open if those reports show no recent successes.
     pub wants_reports: bool,
 }
 
-/// The result of a look.
+/// The result of one evaluation of a backend.
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub struct Conclusion {
-    /// The verdict on the evidence. Slow calls of a crowd or a pause convict nobody.
+    /// Whether the recent request outcomes justify opening the breaker. Slow calls caused by a
+    /// traffic spike or a brief pause do not count as a reason to open.
     pub verdict: Verdict,
-    /// When the breaker changes next by time alone.
+    /// The time of the breaker's next scheduled change, such as the end of the open period.
     pub wake_at: Option<Timestamp>,
-    /// Time until the next look, unless trouble is reported sooner.
+    /// The time until the next evaluation, unless a failure is reported sooner.
     pub next_look: Duration,
-    /// The next report may open it, so that look should not wait for [`SPACING`](super::SPACING).
+    /// Whether the next report from an agent may be enough to open the breaker. If so, the next
+    /// evaluation should not wait for the usual minimum interval ([`SPACING`](super::SPACING)).
     pub is_about_to_open: bool,
-    /// A [`Decision`] of this look wanted reports.
+    /// Whether any [`Decision`] in this evaluation asked for immediate reports from agents.
     pub wanted_reports: bool,
 }
 
-/// The stages of a look, in their order.
+/// The stages of one evaluation of a backend's breaker, in the order in which they run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
     Reset,
@@ -86,7 +95,8 @@ enum Stage {
     Done,
 }
 
-/// An input, without what it borrows from the look.
+/// A proposed change to a backend's breaker. It is later turned into an `Input` for the breaker's
+/// state machine, by adding references to data that the running evaluation owns.
 enum Proposal {
     Input(Input<'static>),
     EndTrial,
@@ -115,8 +125,10 @@ impl<'a> Look<'a> {
         }
     }
 
-    /// The next decision about the breaker as it is now; `None` when the look is over. A decision
-    /// that was not [`applied`](Self::applied) counts as a lost race, and is made again.
+    /// Returns the next proposed change to the breaker, or `None` when the evaluation is finished.
+    /// Call [`applied`](Self::applied) after committing each change. Without that call, this method
+    /// assumes that another replica committed first, and makes the previous decision again from the
+    /// breaker's current state.
     pub fn next(
         &mut self,
         breaker: &Breaker,
@@ -135,7 +147,8 @@ impl<'a> Look<'a> {
         None
     }
 
-    /// Takes the step of the last decision, which was committed or changed nothing.
+    /// Tells the evaluation that its last decision was committed or changed nothing, so that the
+    /// decision is not retried. `step` is the result of applying the decision to the breaker.
     pub fn applied(&mut self, step: &Step) {
         match self.stage {
             Stage::EndTrials => {
@@ -156,7 +169,8 @@ impl<'a> Look<'a> {
         }
     }
 
-    /// Ends the look: learns from it, and says when to look again.
+    /// Finishes the evaluation of a backend and updates its learned normal failure rates. Returns
+    /// whether the backend is failing and when to evaluate it next.
     pub fn finish(mut self, breaker: &Breaker, now: Timestamp) -> Conclusion {
         let verdict = self.verdict.take();
         let verdict = verdict.unwrap_or_else(|| self.judge(breaker, &(), now));
@@ -165,7 +179,8 @@ impl<'a> Look<'a> {
         if let (Some(second), Some(own)) = (second, self.observed.own_view) {
             self.controller.learn(own, breaker, evidence, second);
         }
-        // A queue often returns when its limit ends.
+        // Keep evaluating the backend frequently for a while after an overload, because its queue
+        // often builds up again once traffic is no longer limited.
         let is_full =
             self.controller.queue().is_full || self.controller.limiter.was_overloaded(now);
         let interval = schedule::interval(breaker, evidence, is_full, self.observed);
@@ -178,7 +193,9 @@ impl<'a> Look<'a> {
         }
     }
 
-    /// The whole look, for a breaker that nobody else changes. Returns what happened to it as well.
+    /// Evaluates the backend and applies all resulting changes to the breaker in one call. Use this
+    /// only for a breaker that no other replica changes. Returns the evaluation's conclusion and
+    /// the events that it produced.
     pub fn run(
         mut self,
         breaker: &mut Breaker,
@@ -235,13 +252,16 @@ impl<'a> Look<'a> {
         };
     }
 
-    /// Gives each of these circuits one attempt; after a lost race the next look does the rest.
+    /// Sets the breakers (fleet-wide or per point of presence) that the current step of the
+    /// evaluation will process, with one commit attempt each. If another replica commits first, the
+    /// change waits for the next evaluation.
     fn visit(&mut self, circuits: Vec<Option<PopId>>) {
         self.attempts_left = circuits.len();
         self.circuits = circuits.into();
     }
 
-    /// `None` ends the stage.
+    /// Returns the next change that the current step of the evaluation proposes for the breaker, or
+    /// `None` if that step has nothing more to propose.
     fn propose(
         &mut self,
         breaker: &Breaker,
@@ -261,7 +281,9 @@ impl<'a> Look<'a> {
                 let share = share_to_commit(self.share, breaker);
                 let admission = share.filter(|_| around.meters())?;
                 let mut load = self.observed.load(&[], breaker.evidence_since(), now)?;
-                // For the event: requests that are still in the queue have no outcome.
+                // Correct the demand figure in the throttle event that operators see. Demand
+                // counted from request outcomes omits requests that are still queued, so use the
+                // demand from the queue measurements if that is higher.
                 let wanted = self.queue().wanted * load.span.as_secs_f64();
                 load.wanted = load.wanted.max(wanted as u64);
                 self.load = Some(load);
@@ -314,7 +336,8 @@ impl<'a> Look<'a> {
         self.observed.queue.unwrap_or(self.controller.queue())
     }
 
-    /// Returns the share of the demand that the queue has room for.
+    /// Updates the queue measurements, and returns the share of the demand that the backend has
+    /// capacity for.
     fn measure_queue(&mut self, breaker: &Breaker, now: Timestamp) -> f64 {
         let Controller {
             queue,
@@ -351,7 +374,8 @@ impl<'a> Look<'a> {
             .min(self.observed.served_share)
     }
 
-    /// The load by which the throttle follows the backend's refusals.
+    /// Returns the load statistics from which the throttle is adjusted to the backend's overload
+    /// responses.
     fn load(&mut self, breaker: &Breaker, verdict: &Verdict, now: Timestamp) -> Option<Load> {
         let suspects = &verdict.evidence.suspects;
         let load = self
@@ -389,7 +413,9 @@ impl<'a> Look<'a> {
         };
         self.verdict = Some(verdict);
         self.wanted_reports |= wants_reports;
-        // If every race is lost, the next look goes on at once from what the others decided.
+        // Schedule an immediate re-evaluation of the backend in case this change cannot be
+        // committed. A successful commit overwrites `wake_at`, so this only takes effect if every
+        // attempt conflicts with another replica's commit.
         self.wake_at = Some(now);
         Proposal::Tick {
             may_open: !opens || around.may_open(now),
@@ -422,7 +448,8 @@ impl<'a> Look<'a> {
     }
 }
 
-/// The queue's `share`, if it is worth a commit that every agent gets. 1 ends the limit.
+/// Returns `share`, the new share of requests to admit, if it differs enough from the current
+/// throttle to justify an update to every agent. A share of 1 removes the throttle.
 fn share_to_commit(share: f64, breaker: &Breaker) -> Option<f64> {
     let held = breaker.throttle.map_or(1.0, |held| held.admission);
     let differs = (share - held).abs() >= held / SHARE_PARTS;

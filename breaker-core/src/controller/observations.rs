@@ -1,4 +1,5 @@
-//! What a driver tells the controller: figures for every look, and answers to occasional questions.
+//! The controller's inputs: statistics supplied for every evaluation, and a trait for facts that
+//! are too expensive to supply every time.
 
 use std::time::Duration;
 
@@ -15,53 +16,67 @@ use crate::{
     window::Window,
 };
 
-/// Agents with demand that one replica lists; enough to prefer a POP that has not tried yet.
+/// The maximum number of agents that one replica lists as able to send a trial request, which tests
+/// a backend for recovery. This many are enough to find an agent in a point of presence (POP) that
+/// has not sent a trial yet.
 pub const CANDIDATES_TOLD: usize = 8;
 
-/// One backend's figures, over all agents that the driver knows of.
+/// The statistics from which the controller makes decisions about one backend, combined over all
+/// known agents.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Observations<'a> {
-    /// Outcomes of requests.
+    /// The backend's recent request outcomes, grouped by point of presence (POP).
     pub view: &'a FleetView,
-    /// Uniform in [0, 1): spreads open periods.
+    /// A uniform random number in [0, 1), used to vary how long the breaker stays open.
     pub jitter: f64,
-    /// The part of `view` from the driver's own agents; `None`: no baseline is learned.
+    /// The request outcomes reported by this replica's own agents, from which the backend's normal
+    /// failure rates are learned. If `None`, nothing is learned.
     pub own_view: Option<&'a FleetView>,
-    /// Requests refused by the throttle, the ramp and agents' limits, as for [`Load::of`]; `None`:
-    /// nothing is metered.
+    /// The requests that agents rejected themselves because of the throttle, a recovery ramp or
+    /// their own limits. [`Load::of`] needs these to compute the full demand. If `None`, the
+    /// backend is never throttled.
     pub metered: Option<&'a Window>,
-    /// Demand that the plan sent here, requests a second.
+    /// The demand that the failover plan sends to this backend, in requests per second.
     pub directed: ByPriority,
-    /// Requests a second that want the backend; `None`: not known, so only trials close it.
+    /// The requests per second destined for the backend. If unknown (`None`), an open breaker can
+    /// only be closed by successful trial requests, never because of a lack of traffic.
     pub demand: Option<f64>,
-    /// Agents with demand, at most [`CANDIDATES_TOLD`] of each replica.
+    /// The agents that have requests for the backend and could therefore send a trial request. Each
+    /// replica lists at most [`CANDIDATES_TOLD`] agents.
     pub wanting: &'a [TrialCandidate],
-    /// The largest Retry-After that an agent saw, and the largest that another one did.
+    /// The two longest `Retry-After` delays that the backend sent, longest first, each reported by
+    /// a different agent. The second is used to confirm the first, because a single agent's value
+    /// may be wrong.
     pub retry_after: [Option<Duration>; 2],
-    /// Agents whose local breakers are open.
+    /// The number of agents whose local breakers are open.
     pub open_locally: u32,
-    /// How long requests have waited since the last look; `None`: the queue is not measured.
+    /// The request latencies observed since the last evaluation, or `None` if the queue is not
+    /// measured.
     pub waits: Option<&'a Waits>,
-    /// Instead of `waits`: the queue as another controller measures it.
+    /// The state of the backend's queue, if it has already been measured elsewhere. Supply either
+    /// this or the raw latencies in `waits`.
     pub queue: Option<QueueState>,
-    /// Requests that would wait longer are refused; `None`: callers show how long they wait.
+    /// The latency that the backend should stay below. Requests are rejected as needed to meet this
+    /// target. If `None`, the target is learned from how long clients wait before giving up.
     pub latency_target: Option<Duration>,
-    /// The share of the demand that is served under a [learned limit](crate::backpressure).
+    /// The share of requests that the backend serves under its [learned concurrency
+    /// limit](crate::backpressure), from 0 to 1.
     pub served_share: f64,
-    /// Some agents keep no learned limit, so a share of the demand must keep their part of the queue short.
+    /// Whether some agents do not support the learned concurrency limit. Those agents need a
+    /// throttle to keep the backend's queue short.
     pub needs_share: bool,
-    /// The service's other regions.
+    /// The state of the service's other regions, to which this backend's traffic could fail over.
     pub elsewhere: Elsewhere,
-    /// How often endpoints are probed; `None` without health checks.
+    /// The interval between health checks of the endpoints, or `None` without health checks.
     pub check_interval: Option<Duration>,
-    /// Set while no agent uses or wants the backend: the time between looks then. A report must wake
-    /// the driver.
+    /// The interval between evaluations, set only while no agent has requests for the backend. The
+    /// calling code must then start an evaluation when a report arrives.
     pub idle_interval: Option<Duration>,
 }
 
 impl<'a> Observations<'a> {
-    /// Outcomes, and nothing else.
+    /// Creates observations that contain only request outcomes.
     pub fn new(view: &'a FleetView, jitter: f64) -> Self {
         Self {
             view,
@@ -84,17 +99,19 @@ impl<'a> Observations<'a> {
         }
     }
 
-    /// The Retry-After to go by. One agent's value may be wrong: it counts where another saw as
-    /// much, or where no other uses the backend.
+    /// Returns the backend's `Retry-After`, if it can be trusted. One agent's value may be wrong,
+    /// so this is the longest delay that at least two agents have seen. If only one agent uses the
+    /// backend, its value is used.
     pub fn believed_retry_after(&self) -> Option<Duration> {
         let [largest, confirmed] = self.retry_after;
         let served: u32 = self.view.pops.iter().map(|pop| pop.agents).sum();
-        // While it is open no request is served, but others still want it.
+        // Check whether at most one agent uses the backend. Check the agents that want to send
+        // requests as well as those that did, because no agent sends any while the breaker is open.
         let is_only_user = served <= 1 && self.wanting.len() <= 1;
         if is_only_user { largest } else { confirmed }
     }
 
-    /// Whether it is known that no request wants the backend.
+    /// Returns whether the demand for the backend is known to be zero.
     pub(super) fn has_no_demand(&self) -> bool {
         self.demand.is_some_and(|demand| demand <= 0.0)
     }
@@ -110,63 +127,74 @@ impl<'a> Observations<'a> {
     }
 }
 
-/// Facts that a look seldom needs and that may cost a pass over all agents or backends, so the
-/// controller asks for them. `()` is a driver without agents and without other backends.
+/// Facts about agents and other backends that the breaker's controller queries only when needed,
+/// because they are rarely used and can be expensive to compute. The implementation for `()` has no
+/// agents and no other backends.
 pub trait Surroundings {
-    /// The driver's own agents that want the backend and can be sent a lease. Those that wanted it
-    /// some seconds ago have a demand of 0.
+    /// Returns the connected agents that could be chosen to send a trial request, because they have
+    /// requests for the backend. An agent whose last request was several seconds ago is listed with
+    /// a demand of 0.
     fn trial_candidates(&self, now: Timestamp) -> Vec<TrialCandidate>;
 
-    /// An id that no other lease has.
+    /// Returns a unique ID for a new lease, which is a permission to send one trial request.
     fn lease_id(&self) -> String;
 
-    /// For how long after `since` an agent has reported that none of its requests is in flight.
+    /// Returns how long the agent has been reporting no requests in flight, counting only the time
+    /// after `since`. Used to withdraw permission to send a trial request from an idle agent.
     fn idle_for(&self, _agent: &AgentId, _since: Timestamp) -> Duration {
         Duration::ZERO
     }
 
-    /// When a health check last succeeded, at a POP or anywhere.
+    /// Returns when a health check of the backend last succeeded at the given point of presence
+    /// (POP). If `_pop` is `None`, checks at any POP count.
     fn probe_succeeded(&self, _pop: Option<&PopId>) -> Option<Timestamp> {
         None
     }
 
-    /// Whether health checks find every endpoint unhealthy for a POP.
+    /// Returns whether the health checks at the given point of presence (POP) find every endpoint
+    /// of the backend unhealthy.
     fn is_unhealthy_at(&self, _pop: &PopId) -> bool {
         false
     }
 
-    /// Whether the [blast-radius limit](crate::blast) lets one more backend open.
+    /// Returns whether one more breaker may open without exceeding the [cap on recently opened
+    /// breakers](crate::blast).
     fn may_open(&self, _now: Timestamp) -> bool {
         true
     }
 
-    /// Whether so many other services are down in the backend's [region](crate::region) that it is down itself.
+    /// Returns whether so many other services are down in the backend's [region](crate::region)
+    /// that the whole region counts as down.
     fn is_region_down(&self, _now: Timestamp) -> bool {
         false
     }
 
-    /// Whether its endpoints were [replaced](crate::endpoints::are_replaced) since the last look.
+    /// Returns whether the backend's endpoints were [replaced](crate::endpoints::are_replaced)
+    /// since the last evaluation.
     fn has_new_endpoints(&self) -> bool {
         false
     }
 
-    /// Whether a drill that has ended left the breaker as it is.
+    /// Returns whether the breaker's current state was caused by a drill (an exercise with injected
+    /// faults) that has now ended. Such a breaker is reset.
     fn is_left_by_drill(&self, _breaker: &Breaker, _now: Timestamp) -> bool {
         false
     }
 
-    /// Whether nothing could be decided until a moment ago, so that agents went on by themselves.
+    /// Returns whether the control plane has only just resumed making decisions. Agents were
+    /// relying on their local breakers until then, so the stored breaker may be out of date.
     fn has_been_away(&self) -> bool {
         false
     }
 
-    /// Whether agents can be asked for reports.
+    /// Returns whether the controller can ask agents to report their request outcomes immediately,
+    /// without waiting for their next regular report.
     fn can_ask(&self) -> bool {
         false
     }
 
-    /// Whether this driver sets the throttle. Only one of several replicas may, or
-    /// they would keep correcting each other.
+    /// Returns whether this replica is the one that sets the backend's throttle. Only one replica
+    /// may set it, because several would keep undoing each other's changes.
     fn meters(&self) -> bool {
         true
     }

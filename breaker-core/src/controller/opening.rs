@@ -1,4 +1,5 @@
-//! Whether opening a backend helps its callers. Evidence that convicts it does not say so yet.
+//! Decides whether opening a breaker would help clients. Strong evidence of failure is not enough:
+//! for example, opening is useless if the backend has already recovered or is only overloaded.
 
 use std::time::Duration;
 
@@ -11,24 +12,27 @@ use crate::{
     vantage::{FleetView, Verdict},
 };
 
-/// Calls that are slower than usual for less time may be a pause.
+/// A slowdown shorter than this may be a brief pause, and does not open the breaker.
 const PAUSE: Duration = Duration::from_millis(1500);
 
-/// So many requests without a failure in the last second show that a backend serves again.
+/// A backend counts as recovered if it served at least this many requests in the last second
+/// without a failure.
 const SERVED_AGAIN: u64 = 3;
 
-/// What is known of a backend beside its outcomes.
+/// The context needed to decide whether opening a backend's breaker would help its clients.
 pub(super) struct Opening<'a> {
     pub(super) policy: &'a BreakerPolicy,
     pub(super) view: &'a FleetView,
     pub(super) queue: QueueState,
     pub(super) in_flight: &'a InFlight,
-    /// The outcomes are the fleet's, not one agent's.
+    /// Whether the request outcomes being judged come from the whole fleet, as opposed to a single
+    /// agent.
     pub(super) sees_fleet: bool,
 }
 
 impl Opening<'_> {
-    /// The verdict without the openings that would help nobody.
+    /// Filters `verdict`, which says which breakers should open, and keeps only the openings that
+    /// would help clients. For example, opening does not help if the backend has already recovered.
     pub(super) fn restrict(&self, mut verdict: Verdict, now: Timestamp) -> Verdict {
         let (for_fleet, for_pops) = match verdict.evidence.rule {
             TripReason::SlowCallRate => self.if_slow(&verdict.evidence, now),
@@ -42,13 +46,20 @@ impl Opening<'_> {
         verdict
     }
 
-    /// Whether a slow backend may open for the fleet, and for POPs. A crowd would follow to the next
-    /// region, and a pause ends by itself: the throttle moves only what would wait meanwhile. The agents
-    /// of one POP leave a region that is slower than usual by themselves.
+    /// Returns two flags: the first says whether slow calls may open the fleet-wide breaker, and
+    /// the second whether they may open the breaker of a single point of presence (POP).
+    ///
+    /// Opening does not help in a traffic spike, which would overload the next region too, or in a
+    /// brief pause, which ends by itself. Throttling handles spikes and pauses better, because it
+    /// moves only the requests that would have to wait.
+    ///
+    /// A single POP's breaker opens only if `slow_call_duration` is configured. Without that
+    /// setting, the POP's agents avoid the slow region on their own.
     fn if_slow(&self, evidence: &Evidence, now: Timestamp) -> (bool, bool) {
         let is_learned = self.policy.slow_call_duration.is_none();
         let may_be_pause = is_learned && now.since(evidence.overall.onset) < PAUSE;
-        // A crowd delays answers; it does not stop them.
+        // Attribute the slowness to a traffic spike only if the backend still responds. A spike
+        // delays responses but does not stop them.
         let is_answering = self
             .view
             .pops
@@ -59,27 +70,38 @@ impl Opening<'_> {
         (!is_crowded && !may_be_pause, !is_crowded && !is_learned)
     }
 
-    /// The same for a failing backend whose callers have nowhere else to go: it must be down now.
+    /// Decides whether the breaker may open when no other region can serve. Returns two flags: the
+    /// first for the fleet-wide breaker, and the second for the breakers of single points of
+    /// presence. With no other region, an open breaker rejects clients, so both flags require that
+    /// the backend is down right now.
     fn if_alone(&self, verdict: &Verdict) -> (bool, bool) {
         let evidence = &verdict.evidence;
         let is_down = !self.takes_requests(evidence) && !self.is_undecided(verdict);
         if evidence.rule != TripReason::OverloadRate || !self.policy.overload_throttle {
-            // Of several POPs that get errors, one has a long run of them by chance.
+            // Open the breaker of one point of presence (POP) only if the other POPs are healthy.
+            // When several POPs get errors, one of them will have many consecutive failures by
+            // chance.
             let is_path = evidence.is_calm_without_worst_witness();
             return (is_down && !fails_in_part(verdict), is_down && is_path);
         }
-        // Opening for a part of the fleet, such as the gateway of one heavy caller, would refuse its
-        // other callers and move nobody.
+        // Let overload responses open only the fleet-wide breaker, never that of one point of
+        // presence or agent. The responses may be aimed at one heavy client. Opening the breaker at
+        // that client's agent would also reject the agent's other clients, which have no other
+        // region to go to.
         (is_down && self.sees_fleet, false)
     }
 
-    /// Whether it refuses requests because its queue is full. A file's threshold still moves its
-    /// callers to another region.
+    /// Returns whether to throttle the backend instead of opening its breaker. Throttling is
+    /// preferred when the backend rejects requests because its queue is full. However, the result
+    /// is always false if another region can serve and the operator has configured a non-default
+    /// `overload_rate_threshold`.
     fn throttle_is_enough(&self) -> bool {
         let policy = self.policy;
         let default = BreakerPolicy::default().overload_rate_threshold;
         let is_overloaded = match (policy.is_alone, policy.overload_rate_threshold == default) {
-            // Its queue may still be full of requests whose callers have left.
+            // Treat the backend as overloaded even if its queue was only recently full. It may
+            // still be working on requests whose clients have disconnected, and agents no longer
+            // see those requests.
             (true, true) => self.queue.was_full,
             (true, false) | (false, true) => self.is_busy(),
             (false, false) => false,
@@ -87,8 +109,9 @@ impl Opening<'_> {
         policy.overload_throttle && is_overloaded
     }
 
-    /// Whether failures reach their threshold only among the requests that got a response, as errors come
-    /// at once and answers late, or after their callers have left.
+    /// Returns whether the backend accepts enough requests for its breaker to stay closed. Pending
+    /// and abandoned requests count as accepted. Counting only completed requests would overstate
+    /// the failure rate, because errors return immediately while successes take longer.
     fn takes_requests(&self, evidence: &Evidence) -> bool {
         let score = &evidence.overall;
         let grown = self.in_flight.grown_since(score.onset).max(0);
@@ -103,12 +126,20 @@ impl Opening<'_> {
         self.queue.is_full && self.queue.waiting > 0.0
     }
 
-    /// Whether most failures are errors of the last second, and more requests still wait. When a
-    /// backend goes on after a stall, errors are known before answers. Time-outs show that it has not.
+    /// Returns whether to wait for pending requests before opening the breaker. A backend that
+    /// resumes after a stall returns its errors before its successes, so it briefly looks dead.
+    ///
+    /// The backend is assumed to be resuming if all of these hold:
+    ///
+    /// - Its queue is full, and pending requests outnumber the failures.
+    /// - Most failures are from the last second.
+    /// - At most half of the failures are timeouts or connection errors.
     fn is_undecided(&self, verdict: &Verdict) -> bool {
         let bad = verdict.evidence.overall.bad as f64;
         let kinds = &verdict.evidence.failures;
-        // A local breaker knows no kinds.
+        // Check that the backend is responding, meaning that error responses are at least as common
+        // as timeouts and connection errors. This always passes for an agent's local breaker, where
+        // all of these counts are 0.
         let goes_on = kinds.http_5xx + kinds.grpc + kinds.reset >= kinds.timeout + kinds.connect;
         goes_on
             && self.is_busy()
@@ -117,13 +148,16 @@ impl Opening<'_> {
     }
 }
 
-/// Whether most failures of the last second came before the onset, so that the evidence is only one of
-/// several runs of failures.
+/// Returns whether the backend fails in intermittent bursts instead of continuously. The failures
+/// count as intermittent if most of those in the last second happened before the current run of
+/// failures began.
 const fn fails_in_part(verdict: &Verdict) -> bool {
     verdict.recent.failures > verdict.evidence.overall.bad.saturating_mul(2)
 }
 
-/// Evidence may convict late, as when another region recovers from the same outage and the thresholds fall.
+/// Returns whether the backend has already recovered, so that its earlier failures should not open
+/// the breaker. Old failures can cross the threshold after a recovery, because the threshold drops
+/// as soon as another region is able to serve.
 fn serves_again(verdict: &Verdict) -> bool {
     let recent = verdict.recent;
     recent.requests >= SERVED_AGAIN && recent.failures + recent.overloads == 0

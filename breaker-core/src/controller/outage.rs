@@ -1,5 +1,7 @@
-//! The policy in force. While another region serves its callers, a backend stays open as long as its
-//! settings say. While they are refused or late, it is tried soon.
+//! Adapts the breaker policy during an outage.
+//!
+//! While another region serves the clients, a breaker stays open for as long as its settings say.
+//! While clients have no alternative, trial requests are sent much sooner.
 
 use std::{borrow::Cow, time::Duration};
 
@@ -12,22 +14,30 @@ use crate::{
     window::Counts,
 };
 
-/// The pause before the first trial.
+/// The delay before an open breaker first tests the backend for recovery, when no other region can
+/// serve the clients.
 const FIRST_PAUSE: Duration = Duration::from_millis(500);
 
-/// The pause between two trials grows by one part in so many of the outage's age.
+/// Sets how quickly recovery tests (trial requests) become less frequent when no other region can
+/// serve. The delay between tests grows by the outage's duration divided by this number. For
+/// example, the delay is 2 s longer after 100 s.
 const AGE_PARTS: u32 = 50;
 
-/// Requests that open a backend again which has just served a trial. One that fails 60 % of its
-/// requests fails eight in a row every few seconds, and its callers gain nothing by an opening.
+/// The minimum number of requests needed to reopen a breaker that has just closed, when no other
+/// region can serve. The value is high so that a partly working backend stays in use. For example,
+/// one that fails 60 % of requests has eight consecutive failures every few seconds, but still
+/// serves the other 40 %.
 const RELAPSE_VOLUME: u32 = 32;
 
-/// So many requests within this time, with one bad one in so many at most, show that an outage is over.
+/// An outage counts as over once the backend has handled at least `SERVED_REQUESTS` requests within
+/// `SERVED_WITHIN`. At most one in `SERVED_REQUESTS` (10 %) of them may have failed or been slow.
 const SERVED_REQUESTS: u64 = 10;
 const SERVED_WITHIN: Duration = Duration::from_secs(5);
 
 impl Controller {
-    /// The policy for the next look. `is_alone`: see [`is_alone`](crate::health::is_alone).
+    /// Returns the breaker policy for the next evaluation, adjusted for any current outage.
+    /// `is_alone` is true if no other region can serve (see [`is_alone`](crate::health::is_alone)),
+    /// in which case trial requests are sent sooner.
     pub fn policy<'a>(
         &mut self,
         (configured, tuning): (&'a BreakerPolicy, Tuning),
@@ -50,8 +60,9 @@ impl Controller {
     }
 }
 
-/// Whether agents that went on by themselves have returned to a backend that is still shut for the fleet,
-/// and are served there. One of several agents does not show that.
+/// Returns whether agents are using the backend successfully again although its fleet-wide breaker
+/// is still open. Agents may do so while they cannot reach the control plane. If the fleet has
+/// several agents, at least two must be using the backend.
 pub(super) fn is_over_for_agents(
     breaker: &Breaker,
     view: &FleetView,
@@ -75,13 +86,16 @@ pub(super) fn is_over_for_agents(
         && bad <= seen.requests / SERVED_REQUESTS
 }
 
-/// Whether it has closed, and requests have been failing ever since.
+/// Returns whether the breaker has closed after an outage, but no period of successful traffic has
+/// confirmed the recovery yet.
 fn is_unproven(circuit: &Circuit) -> bool {
     matches!(circuit, Circuit::Closed { trips: 1.., served, .. } if served.is_zero())
 }
 
 impl BreakerPolicy {
-    /// The policy [in force](Self::in_force) for an outage of this age. What the file sets stays.
+    /// Returns the [active policy](Self::in_force) for an outage that has lasted `age`. If no other
+    /// region can serve (`is_alone`), the default settings are adjusted to detect a recovery
+    /// sooner. Settings that the operator made in the fleet's configuration file are never changed.
     pub fn during_outage(&self, tuning: Tuning, is_alone: bool, age: Duration) -> Cow<'_, Self> {
         if !is_alone {
             return Cow::Borrowed(self);
@@ -94,7 +108,9 @@ impl BreakerPolicy {
         if !tuning.fixed_trials {
             policy.half_open_max_trials = Self::SIDE_BY_SIDE;
         }
-        // An owner who sets the pause prefers a proven recovery to a quick one.
+        // Close the breaker after one successful trial request, unless the operator configured the
+        // number of successes or the open duration. Configuring either one suggests that the
+        // operator prefers a proven recovery to a quick one.
         if !tuning.fixed_successes && !tuning.fixed_open_duration {
             policy.half_open_successes = 1;
         }

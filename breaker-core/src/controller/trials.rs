@@ -1,8 +1,10 @@
-//! How a HALF_OPEN circuit is tried: by a leased request, by health checks where there is no request,
-//! or not at all where there is neither.
+//! Tests whether a backend has recovered while its breaker is HALF_OPEN. One agent gets a lease,
+//! which is permission to send a trial request. If no agent has requests, health checks are used
+//! instead, where configured.
 //!
-//! Leases are part of the committed breaker, so the policy's limit holds whatever crashes. Each
-//! replica grants them to its own agents, and one commit wins.
+//! Leases are stored with the breaker, so the policy's limit on trials holds even if a process
+//! crashes. Each replica grants leases to its own agents. If two replicas grant a lease at once,
+//! only one commit succeeds.
 
 use std::time::Duration;
 
@@ -16,13 +18,17 @@ use crate::{
     trial::choose_among,
 };
 
-/// Time with no request in flight after which an agent loses its lease.
+/// An agent loses its permission (lease) to send a trial request after this long without any
+/// request in flight, so that an idle agent does not keep the breaker open.
 pub const IDLE_FOR: Duration = Duration::from_secs(5);
 
-/// Requests a second of the agents that hold leases while callers wait for a recovery.
+/// The combined traffic, in requests per second, that the agents chosen to test a backend for
+/// recovery should have. When no other region can serve, more agents are permitted to send a trial
+/// request until this rate is reached, so that a trial is sent soon.
 const TRIAL_DEMAND: f64 = 3.0;
 
-/// How a trial ended.
+/// The result of a trial request, with the ID of the permission (lease) under which the request was
+/// sent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TrialResult {
     lease: String,
@@ -31,7 +37,8 @@ pub struct TrialResult {
 }
 
 impl TrialResult {
-    /// The result for the lease with this id. `slow`: it took much longer than usual.
+    /// Creates the result of a trial request. `lease` is the ID of the permission under which the
+    /// request was sent. `slow` is true if the request took much longer than normal.
     pub const fn new(lease: String, outcome: TrialOutcome, slow: bool) -> Self {
         Self {
             lease,
@@ -54,8 +61,9 @@ impl TrialResult {
     }
 }
 
-/// Takes leases back from agents that do not use them, which would keep a recovered backend open
-/// until the lease expires.
+/// Withdraws the permissions (leases) to send a trial request from idle agents, by returning a
+/// `Returned` result for each. An unused lease would keep a recovered backend's breaker open until
+/// the lease expires.
 pub(super) fn unused_leases(
     breaker: &Breaker,
     around: &impl Surroundings,
@@ -71,8 +79,9 @@ pub(super) fn unused_leases(
     leases.filter(is_unused).map(returned).collect()
 }
 
-/// A trial that has waited much longer than failures take was accepted. While callers are refused,
-/// they need not wait for its answer.
+/// Counts a pending trial request as successful once it has waited much longer than this backend's
+/// failures take. The backend has evidently accepted the request, so the breaker can close without
+/// waiting for the response.
 pub(super) fn accepted(
     breaker: &Breaker,
     queue: &QueueState,
@@ -81,11 +90,13 @@ pub(super) fn accepted(
 ) -> Option<TrialResult> {
     let may_close = policy.tries_side_by_side() && policy.half_open_successes == 1 && !breaker.slow;
     let waited = queue.outlasts_failures.filter(|_| may_close)?;
-    // The queue does not show which POP a request is from.
+    // Count a pending request as a successful trial only for the fleet-wide breaker, because the
+    // queue statistics do not show which point of presence a request came from.
     let Circuit::HalfOpen { since, leases, .. } = &breaker.fleet else {
         return None;
     };
-    // An older request was sent before the breaker opened.
+    // Ignore a pending request that was sent before the breaker became HALF_OPEN, because it cannot
+    // be the trial request.
     let lease = leases
         .first()
         .filter(|_| waited < now.since(*since).as_secs_f64())?;
@@ -93,7 +104,8 @@ pub(super) fn accepted(
     Some(TrialResult::new(lease.id.clone(), outcome, false))
 }
 
-/// One more lease, if a circuit wants a trial and an agent can send it.
+/// Returns a breaker input that permits one more agent to send a trial request, or `None` if no
+/// trial is needed or no agent can send one.
 pub(super) fn grant(
     breaker: &Breaker,
     around: &impl Surroundings,
@@ -123,8 +135,9 @@ pub(super) fn grant(
     })
 }
 
-/// The agent for one more trial, if the leases that are out have taken a whole pause without a
-/// result, or if their agents see too few requests to use them soon.
+/// Chooses an additional agent to send a trial request while other agents still hold permissions
+/// (leases) to send one. Returns `None` if the agents with recent leases have enough traffic to
+/// send their trials soon. A lease counts as recent for as long as the breaker normally stays open.
 fn beside_others<'a>(
     breaker: &Breaker,
     pop: Option<&PopId>,
@@ -144,8 +157,10 @@ fn beside_others<'a>(
     (demand < TRIAL_DEMAND).then(|| choose_among(breaker, pop, candidates, |c| !holds(c)))?
 }
 
-/// Whether agents for which all endpoints are unhealthy are spared a trial. After the longest open
-/// period they are not, so that a broken check does not keep a backend open for ever.
+/// Returns whether to skip agents with failing health checks when choosing who sends a trial
+/// request. An agent is skipped if its checks fail for all of the backend's endpoints. Skipping
+/// ends after `max_open_duration`, so that a broken health check cannot keep a breaker open
+/// forever.
 fn spares_unhealthy(circuit: &Circuit, policy: &BreakerPolicy, now: Timestamp) -> bool {
     match circuit {
         Circuit::HalfOpen { since, .. } => now.since(*since) < policy.max_open_duration,
@@ -153,7 +168,8 @@ fn spares_unhealthy(circuit: &Circuit, policy: &BreakerPolicy, now: Timestamp) -
     }
 }
 
-/// A circuit's last successful probe, as a trial.
+/// Returns a breaker input that counts the last successful health check as a trial request, or
+/// `None` if no check has succeeded.
 pub(super) fn probe_as_trial(
     pop: Option<PopId>,
     interval: Duration,

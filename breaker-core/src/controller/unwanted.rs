@@ -1,5 +1,9 @@
-//! HALF_OPEN circuits with too little demand for leases: nobody knows which agent gets the next request. Health checks try
-//! them instead. Without checks they close, and the next request is the trial: its failure opens them again.
+//! Handles HALF_OPEN breakers whose backends get too little traffic for trial requests. The code
+//! calls these breakers "unwanted".
+//!
+//! With little traffic, nobody can predict which agent gets the next request. Health checks then
+//! serve as trials. Without health checks the breaker closes, and the next request acts as the
+//! trial: if that request fails, the breaker opens again.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -12,15 +16,19 @@ use crate::{
     vantage::run::QUIET,
 };
 
-/// Leases get at least this time to decide, while agents report.
+/// How long a HALF_OPEN breaker with little traffic waits for a trial request. After this time,
+/// health checks count as trials. If the backend has no health checks, the breaker closes instead.
+/// The time only counts while at least half of the agents are reporting.
 const UNWANTED_FOR: Duration = Duration::from_secs(10);
 
-/// Since when each circuit has been unwanted; `None` is the fleet's.
+/// For each HALF_OPEN breaker with too little traffic for trial requests, the time at which that
+/// shortage began. The key is the point of presence (POP), or `None` for the fleet-wide breaker.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct Unwanted(BTreeMap<Option<PopId>, Timestamp>);
 
 impl Unwanted {
-    /// Missing reports, as after a start, do not count as little demand.
+    /// Updates which HALF_OPEN breakers have too little traffic for trial requests. Missing reports
+    /// from agents, for example after a restart, do not count as low traffic.
     pub(super) fn update(
         &mut self,
         breaker: &Breaker,
@@ -42,7 +50,9 @@ impl Unwanted {
             .collect();
     }
 
-    /// Circuits for which successful probes count as trials. Requests are preferred, as a passing check does not prove that they succeed.
+    /// Returns the breakers that have so little traffic that successful health checks count as
+    /// trial requests. Real requests are preferred where possible, because a passing check does not
+    /// prove that requests succeed.
     pub(super) fn tried_by_probes(
         &self,
         breaker: &Breaker,
@@ -57,7 +67,8 @@ impl Unwanted {
         }
     }
 
-    /// Circuits that close without a trial.
+    /// Returns the HALF_OPEN breakers that should close without a trial request, because they have
+    /// too little traffic and no health checks.
     pub(super) fn to_close(
         &self,
         breaker: &Breaker,
@@ -87,7 +98,12 @@ impl Unwanted {
     }
 }
 
-/// A POP's circuit also counts as unwanted while none of its agents has demand. A full list of agents may lack some.
+/// Returns whether a HALF_OPEN breaker gets enough traffic to test the backend with a trial request
+/// soon.
+///
+/// For the breaker of a point of presence (POP), an agent in that POP must also have requests. Such
+/// an agent is assumed to exist if the list of agents with requests is full, because the agent may
+/// have been left out.
 fn is_wanted(pop: Option<&PopId>, observed: &Observations<'_>) -> bool {
     let wanting = observed.wanting;
     let is_among =

@@ -1,5 +1,5 @@
-//! The choice of an endpoint for a request. Nothing here allocates but [`Usable::of`], which is
-//! called when endpoints change.
+//! Chooses the endpoint for a request. Only [`Usable::of`] allocates, and it is called when
+//! endpoints change, not for each request.
 
 use std::time::Duration;
 
@@ -10,16 +10,20 @@ use crate::shed::ShedKey;
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Usable {
-    /// Their places among all endpoints.
+    /// The indexes of the usable endpoints in the backend's full list.
     pub indexes: Vec<usize>,
-    /// Time until an ejection ends and changes the answer; `None`: time does not change it.
+    /// The time until an ejected endpoint may get requests again, at which point the list of usable
+    /// endpoints must be recomputed. `None` if no endpoint is due to return.
     pub holds_for: Option<Duration>,
 }
 
 impl Usable {
-    /// The healthy ones that are neither ejected nor waiting for their first health check, else
-    /// all healthy ones, else all. Whether the backend gets requests at all is its breaker's
-    /// decision. `ejected_for` returns the rest of an endpoint's ejection.
+    /// Selects the endpoints that may get requests: those that are healthy, not ejected, and not
+    /// awaiting their first health check.
+    ///
+    /// If no endpoint qualifies, selects all healthy endpoints. If no endpoint is healthy, selects
+    /// all endpoints. The list is never left empty, because only the breaker may cut off a whole
+    /// backend. `ejected_for` returns an endpoint's remaining ejection time.
     pub fn of<T>(
         endpoints: &[T],
         is_healthy: impl Fn(&T) -> bool,
@@ -42,7 +46,8 @@ impl Usable {
     }
 }
 
-/// The cheaper of two different candidates drawn at random ("the power of two choices").
+/// Draws two different candidates at random and returns the one with the lower cost ("the power of
+/// two choices").
 #[inline]
 pub fn cheaper_of_two<T>(candidates: &[T], cost: impl Fn(&T) -> Cost, roll: u64) -> Option<&T> {
     let count = candidates.len() as u64;
@@ -52,7 +57,9 @@ pub fn cheaper_of_two<T>(candidates: &[T], cost: impl Fn(&T) -> Cost, roll: u64)
     let first = roll % count;
     let second = (first + 1 + (roll >> 32) % (count - 1)) % count;
     let (first, second) = (&candidates[first as usize], &candidates[second as usize]);
-    // These bits hardly decide which two were drawn.
+    // Take a second random number from the middle bits of `roll`, for choosing between the two
+    // candidates. These bits barely affected which candidates were drawn, so the number is nearly
+    // independent of the draw.
     let luck = f64::from((roll >> 16) as u16) / 65536.0;
     Some(match cost(first).wins(cost(second), luck) {
         true => first,
@@ -60,8 +67,9 @@ pub fn cheaper_of_two<T>(candidates: &[T], cost: impl Fn(&T) -> Cost, roll: u64)
     })
 }
 
-/// The candidate for a key, the same at every agent (rendezvous hashing). The key moves only when
-/// its candidate leaves or a new one takes it. `salt` identifies a candidate.
+/// Picks one of `candidates` for `key` by rendezvous hashing, so that every agent picks the same
+/// one. The choice for a key changes only when the chosen candidate is removed or a new candidate
+/// outranks it. `salt` returns the value that identifies a candidate in the hash.
 #[inline]
 pub fn for_key<T>(candidates: &[T], salt: impl Fn(&T) -> ShedKey, key: ShedKey) -> Option<&T> {
     let place = |candidate: &T| key.place(salt(candidate), 0);
@@ -70,8 +78,9 @@ pub fn for_key<T>(candidates: &[T], salt: impl Fn(&T) -> ShedKey, key: ShedKey) 
         .max_by(|a, b| place(a).total_cmp(&place(b)))
 }
 
-/// An endpoint for a retry, drawn at random among those not tried: a usable one, else any, since
-/// an ejected one may have recovered. `usable` are places among `endpoints`.
+/// Picks a random untried endpoint for a retry. Prefers the endpoints whose indexes are in
+/// `usable`, but falls back to the remaining endpoints, because an ejected endpoint may have
+/// recovered.
 pub fn untried<'a, T>(
     endpoints: &'a [T],
     usable: &[usize],
@@ -94,7 +103,7 @@ mod tests {
 
     #[test]
     fn ejected_endpoints_are_used_before_unhealthy_ones_and_those_before_none() {
-        // Whether each is healthy, and the seconds left of its ejection.
+        // Each endpoint is given as (is healthy, remaining seconds of ejection).
         let usable = |endpoints: &[(bool, Option<u64>)]| {
             let left = |e: &(bool, Option<u64>)| e.1.map(Duration::from_secs);
             let usable = Usable::of(endpoints, |e| e.0, |_| false, left);
@@ -116,7 +125,7 @@ mod tests {
             let ejected = |e: &char| (*e == 'e').then_some(Duration::from_secs(1));
             Usable::of(endpoints, |e| *e != 's', |e| *e == 'n', ejected).indexes
         };
-        // Good, new, sick and ejected ones.
+        // The letters stand for good, new, sick (unhealthy) and ejected endpoints.
         assert_eq!(usable(&['g', 'n']), [0]);
         assert_eq!(usable(&['s', 'n']), [1]);
         assert_eq!(usable(&['e', 'n']), [0, 1]);

@@ -1,32 +1,39 @@
-//! An endpoint's latency, and how it compares with another's.
+//! Tracks an endpoint's latency and compares it with another endpoint's.
 //!
-//! It is an average that decays with time, not with requests, and jumps to a worse value at once
-//! ("peak EWMA", as in Finagle and linkerd). So an endpoint that becomes slow is avoided after
-//! its first slow answer. As a measurement ages, the endpoint is taken to be like the one it is
-//! compared with: it is tried again, but never preferred because nothing is known of it.
+//! The latency is a time-decayed average that jumps up immediately after a slower response ("peak
+//! EWMA", as in Finagle and linkerd). An endpoint that becomes slow is therefore avoided after its
+//! first slow response.
+//!
+//! When two endpoints are compared, the older measurement is moved towards the newer one according
+//! to its age. A slow endpoint is thus eventually tried again, but is never preferred just because
+//! it has no recent data.
 
 use std::time::Duration;
 
 use super::SLOWER;
 
-/// Time after which a measurement weighs a third: long enough to remember a slow endpoint
-/// between two requests, short enough to notice its recovery soon.
+/// How long a latency measurement influences an endpoint's moving average. After this time, the
+/// measurement has about a third of its original weight. This is long enough to remember a slow
+/// endpoint between two requests, and short enough to notice its recovery soon.
 const DECAY: Duration = Duration::from_secs(5);
 
-/// Lower bound of measured latencies.
+/// Measured latencies below this value are rounded up to it before they enter an endpoint's
+/// average.
 const FLOOR: Duration = Duration::from_millis(1);
 
-/// The latency of one endpoint, as one balancer sees it. The default knows nothing.
+/// The latency of one endpoint, as measured by one load balancer. The default value has no
+/// measurements.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct PeakEwma {
-    /// 0: not known.
+    /// The average latency in seconds, or 0 if unknown.
     seconds: f64,
     at: Duration,
 }
 
 impl PeakEwma {
-    /// Adds a good answer whose header came at `at`, after `waited`. Ignored if a later one is
-    /// known.
+    /// Updates the endpoint's average latency with a successful response. The response's headers
+    /// arrived at time `at`, with a latency of `waited`. The response is ignored if a later one was
+    /// already recorded.
     #[inline]
     #[must_use]
     pub fn with(self, waited: Duration, at: Duration) -> Self {
@@ -41,7 +48,8 @@ impl PeakEwma {
         Self { seconds, at }
     }
 
-    /// Adds a wait that may yet end in an error. It can only make a known latency worse.
+    /// Records how long a request has waited without a successful response. This can only raise an
+    /// existing latency estimate, so that an endpoint does not look fast by failing quickly.
     #[inline]
     #[must_use]
     pub fn at_least(self, waited: Duration, at: Duration) -> Self {
@@ -52,12 +60,14 @@ impl PeakEwma {
         }
     }
 
-    /// How many times as long it takes as the `other`, if one of them is much slower; else 1.
-    /// Small differences are ignored, or one slow answer would move all traffic.
+    /// Returns the ratio of this endpoint's latency to that of `other`, or 1 if neither is much
+    /// slower. Small differences are ignored, because a single slow response would otherwise move
+    /// all traffic.
     #[inline]
     pub(super) fn times(self, other: Self) -> f64 {
         let differ = |a: f64, b: f64| a > SLOWER * b || b > SLOWER * a;
-        // True for most, and avoids the exponential.
+        // Usually a latency is unknown or the two latencies are similar. Return early in that case,
+        // to avoid computing an exponential.
         if self.seconds == 0.0 || other.seconds == 0.0 || !differ(self.seconds, other.seconds) {
             return 1.0;
         }
@@ -69,7 +79,10 @@ impl PeakEwma {
         }
     }
 
-    /// Its seconds, nearer to the other's the older they are than those.
+    /// Returns this endpoint's latency in seconds, adjusted for the age of its measurement. The
+    /// older the measurement is compared with that of the endpoint `other`, the closer the result
+    /// is to the latency of `other`. This ensures that a once-slow endpoint is eventually tried
+    /// again.
     fn aged_beside(self, other: Self) -> f64 {
         let weight = weight(other.at.saturating_sub(self.at));
         self.seconds * weight + other.seconds * (1.0 - weight)

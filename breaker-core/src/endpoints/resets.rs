@@ -1,32 +1,39 @@
-//! Whether a region's connections keep breaking.
+//! Detects a region whose connections keep breaking, so that agents can prefer another.
 //!
-//! An error status may be the request's fault and come from any region. A broken connection is the
-//! region's, and its request often cannot be sent again. A plain proxy leaves an endpoint after the
-//! first, long before a breaker with few requests has its evidence.
+//! Broken connections are treated more strictly than error statuses. An error status may be caused
+//! by the request itself. A broken connection is the region's fault, and its request often cannot
+//! be retried. At low traffic, the breaker would take much longer to react than a plain proxy,
+//! which avoids an endpoint after one broken connection.
 
 use std::time::Duration;
 
-/// Other regions are asked first for this long: nginx's `fail_timeout`.
+/// The time for which other regions are preferred once a region's connections keep breaking. This
+/// matches nginx's `fail_timeout`.
 pub const AVOIDED_FOR: Duration = Duration::from_secs(10);
 
-/// Answers that make up for one broken connection, and for any number of them.
+/// The number of responses that an endpoint must send before its broken connections stop counting
+/// against it. Each broken connection requires `ANSWERS_PER_RESET` responses, up to a total of
+/// `MAX_ANSWERS_OWED`.
 const ANSWERS_PER_RESET: u8 = 6;
 const MAX_ANSWERS_OWED: u8 = 18;
 
-/// Connections must break for this long. A restart breaks many at once, and with many requests the
-/// breaker decides sooner.
+/// The minimum time for which connections must keep breaking before a region is avoided. The delay
+/// prevents a reaction to a restart, which breaks many connections in one instant. Under heavy
+/// traffic, the breaker reacts to a real fault sooner than this anyway.
 const LASTING: Duration = Duration::from_secs(1);
 
-/// One endpoint's broken connections that its answers have not made up for.
+/// Tracks one endpoint's recently broken connections. They are forgotten once the endpoint has sent
+/// enough responses.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Resets {
     answers_due: u8,
-    /// When the first of them broke.
+    /// The time at which the first of the endpoint's recently broken connections broke. It shows
+    /// for how long connections have kept breaking.
     since: Duration,
 }
 
 impl Resets {
-    /// After a connection broke before its response began.
+    /// Records a connection that broke before its response began.
     #[must_use]
     pub fn broke(self, now: Duration) -> Self {
         Self {
@@ -35,7 +42,8 @@ impl Resets {
         }
     }
 
-    /// After a response of any status.
+    /// Records that the endpoint sent a response, with any status code. Enough responses cause its
+    /// earlier broken connections to be forgotten.
     #[inline]
     #[must_use]
     pub const fn answered(mut self) -> Self {
@@ -48,7 +56,8 @@ impl Resets {
     }
 }
 
-/// Whether connections break at all of a backend's usable `endpoints`, and not only for a moment.
+/// Returns whether connections have kept breaking for more than a moment at all of a backend's
+/// usable `endpoints`. If so, agents prefer another region.
 pub fn keep_breaking(mut endpoints: impl Iterator<Item = Resets>, now: Duration) -> bool {
     let first = endpoints.try_fold(now, |first, resets| Some(first.min(resets.first()?)));
     first.is_some_and(|first| now - first >= LASTING)
@@ -58,7 +67,8 @@ pub fn keep_breaking(mut endpoints: impl Iterator<Item = Resets>, now: Duration)
 mod tests {
     use super::*;
 
-    /// Whether they keep breaking after these requests, `x` for a reset, so many milliseconds apart.
+    /// Returns whether connections count as breaking after the given requests, sent `apart`
+    /// milliseconds apart. An `x` is a connection reset.
     fn after(endpoints: &[&str], apart: u64) -> bool {
         let at = |nth: usize| Duration::from_millis(apart * nth as u64);
         let resets = endpoints.iter().map(|requests| {

@@ -1,21 +1,30 @@
-//! Tells a change of the failure rate from a run of failures by chance.
+//! Distinguishes a real change in the failure rate from consecutive failures that occur by chance.
+//! Without this check, a backend that always fails a share of its requests would eventually trip
+//! its breaker.
 
 use std::time::Duration;
 
 use super::{Rule, Score};
 use crate::window::slot_start;
 
-/// The least time before an onset that is compared, and its least
-/// requests. In less time, the late answers of a dead backend look like a partial failure.
+/// The minimum duration (`SHORT_SPAN`) and request count (`SHORT_VOLUME`) of the traffic sample
+/// before a suspected fault. The sample shows whether the failure rate has really changed. A
+/// smaller sample could consist of a dying backend's last responses, and make it seem that the
+/// backend had always failed some requests.
 const SHORT_SPAN: Duration = Duration::from_millis(500);
 const SHORT_VOLUME: u64 = 8;
 
-/// Nats against the threshold itself that convict whatever came before: 8 failures in a row at 50 %.
+/// The evidence, in nats, needed to conclude that the failure rate is clearly above the configured
+/// threshold. The breaker may then open even if the rate did not change suddenly. At a threshold of
+/// 50 %, 8 consecutive failures are enough.
 const BEYOND_THRESHOLD: f64 = 5.5;
 
 impl Rule {
-    /// The strongest onset at which the failure rate changed; `best` is the strongest of all
-    /// onsets. `sums` holds requests and bad requests since each slot, newest first.
+    /// Tries every time slot as the start of a fault, and returns the strongest evidence score. A
+    /// score counts as failing only if the failure rate really changed at its start time.
+    ///
+    /// `best` is the strongest score without that condition. For each time slot, newest first,
+    /// `sums` holds the numbers of all requests and of failed requests from that slot until now.
     pub(super) fn strongest_change(
         &self,
         best: Score,
@@ -42,11 +51,14 @@ impl Rule {
         })
     }
 
-    /// Whether the failure rate changed at this onset. A backend that always fails a part of
-    /// its requests has runs of failures by chance, which score many nats against a healthy
-    /// baseline. So no time right before the onset may explain them as well, unless they are clearly
-    /// beyond the threshold, as after a slow rise. `sums` holds requests and bad requests since each
-    /// slot, newest first.
+    /// Returns whether the failure rate really changed at `found.onset`.
+    ///
+    /// A backend that always fails some requests will sometimes fail several in a row by chance.
+    /// Such failures count only in two cases. Either they are much more frequent than just before,
+    /// or their rate is clearly above the threshold, which catches a slow rise.
+    ///
+    /// For each time slot, newest first, `sums` holds the numbers of all requests and of failed
+    /// requests from that slot until now.
     fn is_change(&self, found: &Score, sums: &[(u64, (u64, u64))], bar: f64) -> bool {
         let since = (found.requests, found.bad);
         if nats_against(since, self.intolerable.min(0.999)) >= BEYOND_THRESHOLD {
@@ -77,7 +89,7 @@ impl Rule {
     }
 }
 
-/// Requests in the [`SHORT_SPAN`] before an onset.
+/// Returns the number of requests in the [`SHORT_SPAN`] before the suspected start of the fault.
 fn shortly_before(found: &Score, sums: &[(u64, (u64, u64))]) -> u64 {
     let from = found.onset - SHORT_SPAN;
     let within = sums
@@ -87,8 +99,8 @@ fn shortly_before(found: &Score, sums: &[(u64, (u64, u64))]) -> u64 {
     requests.saturating_sub(found.requests)
 }
 
-/// Nats against the hypothesis that these bad requests come from the rate `theirs` and not from
-/// their own.
+/// Returns how strongly `bad` failures out of `requests` contradict the assumed failure rate
+/// `theirs`. The result is a log-likelihood ratio in nats.
 fn nats_against((requests, bad): (u64, u64), theirs: f64) -> f64 {
     let share = |part: u64, rate: f64| match part {
         0 => 0.0,

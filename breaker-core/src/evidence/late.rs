@@ -1,4 +1,5 @@
-//! Whether a backend that refuses requests is down, or only overloaded.
+//! Determines whether a backend that rejects requests is down or only overloaded. A backend that is
+//! down gets its breaker opened, while an overloaded one is throttled.
 
 use std::time::Duration;
 
@@ -9,44 +10,57 @@ use crate::{
     window::{SLOT, slot_start},
 };
 
-/// Requests needed where one of [`HEARD_SHARE`] agents without failures has reported. None of them has
-/// served a request in 0.3 % of cases, if the backend takes every other request.
+/// The number of overload responses that lets the breaker open before all agents have reported
+/// their successes. Reports from one in [`HEARD_SHARE`] of the agents without failures are then
+/// enough. A backend that accepts half of its requests has only a 0.3 % chance of looking dead in
+/// such a sample.
 const PARTLY_HEARD_VOLUME: u64 = 20;
 
-/// How far back to look for the first bad request; further if there are fewer requests than
-/// [`LATE_VOLUME`].
+/// How far back to search for the first failed or rejected request of a fault. At low traffic, the
+/// search continues further back until it has covered [`LATE_VOLUME`] requests.
 const LATE: Duration = Duration::from_millis(1500);
 
-/// Slots that the first bad requests of two agents may be apart.
+/// The number of time slots by which two agents' first failures may differ and still count as
+/// simultaneous.
 const APART: u64 = 2;
 
-/// Further slots allowed for successes that are reported late. Each one needs one more refusal
-/// to convict: the slot doubles the chance that a backend which takes every other request
-/// counts as dead, and the refusal halves it again.
+/// The maximum number of extra time slots allowed for successes that agents report late. A backend
+/// can still count as down if successes appear in these slots after its first overload response.
+///
+/// Each extra slot requires one more overload response to open the breaker. For a backend that
+/// accepts half of its requests, the extra slot doubles the risk of opening wrongly, and the extra
+/// response halves that risk again.
 const LATER: u64 = 3;
 
-/// A refusal before so many served requests has nothing to do with the later ones. A backend that
-/// takes every other request serves as many in a row in one of 65,000 cases.
+/// A rejection is treated as isolated noise if more than this many requests were served after it. A
+/// backend that is really rejecting half of its requests has only a 1 in 65,000 chance of serving
+/// this many in a row.
 const STRAY: u64 = 16;
 
-/// So many refusals in a row are not stray: a backend that takes a number of requests each second
-/// refuses all others until the next one.
+/// A series of at least this many consecutive rejections is never dismissed as noise, even if many
+/// successes follow. That pattern is typical of a rate-limited backend, which rejects everything
+/// for the rest of each second.
 const ROW: u64 = 2;
 
-/// A row has no more served requests in between, and in each slot one refusal of so many requests.
+/// The limits within which a backend's overload responses count as one consecutive series. At most
+/// `ROW_SERVED` requests may be served between two overload responses. Each time slot of the series
+/// must also have more than one in `ROW_SHARE` of its requests rejected.
 const ROW_SERVED: u64 = 4;
 const ROW_SHARE: u64 = 5;
 
-/// Requests needed to distinguish a rate of 50 % from one of 90 %.
+/// The number of requests needed to tell a backend that rejects 50 % of them (overloaded) from one
+/// that rejects 90 % (down).
 const LATE_VOLUME: u64 = 50;
 
-/// Recent outcomes since the first bad one that is no [`STRAY`]. They distinguish a backend that is
-/// down from one that still serves a part, which the throttle meters.
+/// Counts a backend's request outcomes from the start of its current failures. The counts show
+/// whether the backend is down, or still serves some requests and should only be throttled.
+/// Isolated earlier failures are ignored (see [`STRAY`]).
 #[derive(Default)]
 pub(super) struct Late {
     forgives: bool,
     newest: Option<u64>,
-    /// Bad requests in a row, and those that were served before them.
+    /// Two counts that track a series of failures: first the number of consecutive failed requests,
+    /// then the number of requests served just before the series.
     row: (u64, u64),
     onset: u64,
     requests: u64,
@@ -61,7 +75,9 @@ impl Late {
         }
     }
 
-    /// Adds a slot, newest first, with its requests and those that were bad; the first ones are newer.
+    /// Adds one time slot's request outcomes to the counts that show whether the backend is down.
+    /// Slots must be added newest first. `(here, bad_here)` are this slot's numbers of all requests
+    /// and of failed requests, and `(requests, bad)` are the totals of all newer slots.
     pub(super) fn add(
         &mut self,
         index: u64,
@@ -70,7 +86,8 @@ impl Late {
     ) {
         let newest = *self.newest.get_or_insert(index);
         let late = requests < LATE_VOLUME || newest - index < slots(LATE);
-        // Sums of replicas that claim too much are cut.
+        // Subtract with saturation, because inconsistent counts from other replicas could otherwise
+        // underflow.
         let served = (requests - bad).saturating_sub(self.requests - self.bad);
         let in_row = self.in_row(here, bad_here);
         let is_stray = self.forgives
@@ -84,7 +101,9 @@ impl Late {
         }
     }
 
-    /// How many bad requests there are in a row, from this slot on.
+    /// Extends the current series of consecutive failures backwards by one time slot, which has
+    /// `here` requests of which `bad_here` failed. Returns the length of the series, or 0 if this
+    /// slot is not part of a series.
     fn in_row(&mut self, here: u64, bad_here: u64) -> u64 {
         if bad_here == 0 {
             self.row.1 = self.row.1.saturating_add(here);
@@ -102,10 +121,16 @@ impl Late {
         bad
     }
 
-    /// Whether enough agents have reported since the first bad request and hardly any request was
-    /// served since: for [`SILENCE`], or from the onset on with `spare` requests more than
-    /// needed. At a threshold of 100 % only the former counts, as a backend may refuse
-    /// everything for a moment while it adapts to a load.
+    /// Returns whether the backend is down, as opposed to overloaded. Enough agents must have
+    /// reported since the first failure, and one of these must hold:
+    ///
+    /// * Almost nothing has been served for [`SILENCE`].
+    /// * The backend failed abruptly: `onset`, the estimated start of the fault, is within a few
+    ///   time slots of the first failure. `spare` is the number of requests beyond the required
+    ///   minimum, and allows a few more slots.
+    ///
+    /// The second case does not apply if the threshold is 100 %, because a backend may briefly
+    /// reject everything while it adapts to a load.
     pub(super) fn is_down(&self, rule: &Rule, onset: Timestamp, spare: u64) -> bool {
         let intolerable = rule.intolerable;
         let first = slot_start(self.onset);

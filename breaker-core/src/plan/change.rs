@@ -1,55 +1,65 @@
-//! When a new plan is worth committing: hysteresis.
+//! Decides whether a new failover plan differs enough to be committed. The thresholds provide
+//! hysteresis, because every committed plan is sent to all agents.
 
 use std::collections::BTreeMap;
 
 use super::{OriginPlan, Plan, RISE};
 use crate::ids::RegionName;
 
-/// Share of an origin's demand that must move outward, or begin to be shed.
+/// A new failover plan is committed if it moves at least this share of the demand to less preferred
+/// regions, or starts to shed that much.
 const OUTWARD: f64 = 0.03;
 
-/// Share that must return, or no longer be shed. Less than outward, as returns are limited in
-/// speed and falling demand is held, so this cannot oscillate.
+/// The minimum share of the demand that must return to preferred regions, or stop being shed, to
+/// justify a new failover plan. This is lower than the threshold for moving traffic away
+/// (`OUTWARD`). Plans still do not oscillate, because traffic returns at a limited rate and small
+/// drops in demand take effect only after a delay.
 const INWARD: f64 = 0.01;
 
-/// By how much a headroom must shrink.
+/// A new failover plan is committed if a region's spare capacity falls by at least this share of
+/// the demand.
 const LESS_ROOM: f64 = 0.05;
 
-/// By how much it must grow.
+/// A new failover plan is committed if a region's spare capacity grows by at least this share of
+/// the demand.
 const MORE_ROOM: f64 = 0.1;
 
-/// Factor by which demand must differ. Operators see a plan with the demand it was made for.
+/// The factor by which demand must change to justify a new plan. Operators see the demand that a
+/// plan was computed for, so it should stay roughly current.
 const OTHER_DEMAND: f64 = 1.5;
 
-/// It must differ by so many standard deviations of both as well: a few requests a second vary by
-/// half all the time, and a new plan is made when they are unusually many or few.
+/// A change in demand justifies a new plan only if it also exceeds this many standard deviations of
+/// random variation. At a few requests per second, demand often varies by 50 % by chance, which
+/// would otherwise cause constant replanning.
 const BY_CHANCE: f64 = 3.0;
 
-/// Demand is measured over so many seconds.
+/// The period over which demand is measured, in seconds. Used to estimate how much the measured
+/// demand varies by chance.
 const MEASURED_OVER: f64 = 3.0;
 
-/// How a new plan differs from the one in force.
+/// How much a new failover plan differs from the active one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Change {
-    /// Too small to commit.
+    /// The difference is too small to commit.
     None,
-    /// In headrooms only.
+    /// Only the regions' spare capacity or the total demand differs, so no traffic moves.
     Headroom,
-    /// Traffic moves, or shares consist of other requests. It may wait for a moment.
+    /// The new failover plan moves traffic or changes the mix of request priorities. The change is
+    /// not urgent, so committing the plan can wait briefly.
     Gradual,
-    /// A region admits nothing any more or would be overfilled, or some agents have no plan
-    /// yet.
+    /// The new plan must be committed immediately, because a region has stopped admitting requests,
+    /// a region would be overloaded, or some agents have no plan yet.
     Urgent,
 }
 
 impl Plan {
-    /// Whether `next` differs enough from this plan, which is in force, to be
-    /// committed.
+    /// Returns whether the new failover plan `next` differs enough from this active plan to be
+    /// committed and sent to all agents.
     pub fn differs(&self, next: &Self, target_utilization: f64) -> bool {
         self.change(next, target_utilization) > Change::None
     }
 
-    /// How `next` differs from this plan, which is in force.
+    /// Classifies how much `next` differs from this active plan.
     pub fn change(&self, next: &Self, target_utilization: f64) -> Change {
         if self.lost_a_region(next) || self.overfills(next, target_utilization) {
             return Change::Urgent;
@@ -68,7 +78,8 @@ impl Plan {
         change
     }
 
-    /// Whether both send all requests to their first region: only demand and headrooms differ.
+    /// Returns whether both plans send all requests to their first-choice region, so that they can
+    /// differ only in demand and spare capacity.
     pub fn only_figures_differ(&self, next: &Self) -> bool {
         self.all_home()
             && next.all_home()
@@ -76,7 +87,8 @@ impl Plan {
             && !self.regions_changed(next)
     }
 
-    /// Whether an origin has clearly more or less headroom in `next`.
+    /// Returns whether the spare capacity available to any group of POPs is significantly different
+    /// in `next`.
     pub fn headroom_differs(&self, next: &Self) -> bool {
         next.origins.iter().any(|(order, new)| {
             let old = self.origins.get(order);
@@ -84,7 +96,7 @@ impl Plan {
         })
     }
 
-    /// Whether `next` only sends more requests to the regions that come first.
+    /// Returns whether the only change in `next` is traffic returning to more preferred regions.
     pub fn only_returns(&self, next: &Self) -> bool {
         let origins = || self.origins.iter().zip(&next.origins);
         self.origins.len() == next.origins.len()
@@ -94,8 +106,9 @@ impl Plan {
             })
     }
 
-    /// Whether the change to `next` deserves an event. The steps of a ramp or a return do not, nor do shares that
-    /// follow the demand.
+    /// Returns whether the change from this failover plan to `next` should be reported as an event.
+    /// Single steps of a gradual return of traffic are not reported, nor are adjustments to
+    /// changing demand.
     pub(crate) fn deserves_event(&self, next: &Self) -> bool {
         let outward = |(order, origin): (_, &OriginPlan)| {
             let current = self.origins.get(order);
@@ -132,7 +145,8 @@ impl Plan {
         regions.filter_map(|(name, new)| Some((self.regions.get(name)?, new)))
     }
 
-    /// Whether this plan would overfill a region with the demand of `next`.
+    /// Returns whether keeping this failover plan would overload a region, given the more recent
+    /// demand in the plan `next`.
     fn overfills(&self, next: &Self, target_utilization: f64) -> bool {
         let mut loads: BTreeMap<&RegionName, f64> = BTreeMap::new();
         let mut homes: BTreeMap<&RegionName, f64> = BTreeMap::new();
@@ -181,13 +195,15 @@ impl OriginPlan {
         pairs.any(|(old, new)| old - new >= LESS_ROOM || new - old >= MORE_ROOM)
     }
 
-    /// Whether `next` is the first to need a further region, or to shed.
+    /// Returns whether the failover plan `next` uses a region that this plan does not, or starts to
+    /// shed requests.
     fn goes_further(&self, next: &Self) -> bool {
         let mut pairs = self.reach().zip(next.reach());
         pairs.any(|(old, new)| old > 1.0 - OUTWARD && new <= 1.0 - OUTWARD)
     }
 
-    /// Share of the demand that moves outward, or begins to be shed.
+    /// Returns the share of the demand that `next` moves to less preferred regions or starts to
+    /// shed.
     pub(crate) fn outward(&self, next: &Self) -> f64 {
         let pairs = self.reach().zip(next.reach());
         pairs.map(|(old, new)| old - new).fold(0.0, f64::max)

@@ -1,7 +1,10 @@
-//! Where requests may go at once when their own region refuses them: the room that a plan
-//! leaves, divided so that all origins can use their part at the same time. Without it,
-//! requests would overrun the next region in the moments between a breaker's opening and its
-//! plan, or when a local breaker opens.
+//! Computes headroom: the spare capacity that requests may use immediately when their planned
+//! region rejects them.
+//!
+//! The capacity that a failover plan leaves unused is divided so that all groups of points of
+//! presence can use their shares at the same time. Without this division, rejected requests would
+//! overload the next region when a breaker opens before the plan is updated, or when an agent's
+//! local breaker opens.
 
 use std::collections::BTreeMap;
 
@@ -11,11 +14,11 @@ use super::{
 };
 use crate::ids::RegionName;
 
-/// For each origin and each region of its order: the further share of its demand that fits
-/// there.
+/// Returns the spare capacity that each group of points of presence may use in each of its regions.
+/// Each value is a share of the group's demand.
 ///
-/// A region's room is divided in proportion to the demand that is not there yet, so its own
-/// clients need none of it.
+/// A region's spare capacity is divided among the groups in proportion to their demand that goes
+/// elsewhere. No capacity is therefore set aside for traffic that the region already serves.
 pub(super) fn headrooms(water: &Waterfall<'_>) -> Vec<Vec<f64>> {
     let mut could_come: BTreeMap<&RegionName, f64> = BTreeMap::new();
     for flow in &water.flows {
@@ -40,9 +43,10 @@ pub(super) fn headrooms(water: &Waterfall<'_>) -> Vec<Vec<f64>> {
 }
 
 impl Plan {
-    /// Gives an origin's headroom to the POPs that cannot reach their own region; `cut_off` has
-    /// their share of its demand. The other POPs are served by their own region and do not need
-    /// it.
+    /// Gives spare failover capacity only to the points of presence (POPs) that cannot reach their
+    /// preferred region. This is done within each group of POPs, because the group's other POPs are
+    /// served normally and need no spare capacity. `cut_off` holds the share of each group's demand
+    /// that comes from the affected POPs.
     pub(crate) fn give_room_to(&mut self, cut_off: &BTreeMap<RegionOrder, f64>) {
         for (order, part) in cut_off {
             let Some(origin) = self.origins.get_mut(order).filter(|_| *part > 0.0) else {
@@ -56,7 +60,8 @@ impl Plan {
     }
 }
 
-/// Further share of an origin's demand that a region's breaker would admit.
+/// Returns how much more traffic a region's breaker would admit from one group of points of
+/// presence, as a share of the group's demand.
 fn further(outlet: &Outlet) -> f64 {
     (outlet.most - outlet.share).max(0.0)
 }

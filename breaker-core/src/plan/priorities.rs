@@ -1,12 +1,14 @@
-//! Priorities across origins: no CRITICAL request is shed while a less important one is served
-//! by a region that it could have used.
+//! Enforces priorities across origins (groups of POPs with the same region order). No CRITICAL
+//! request is shed while a region that it could use serves a less important request.
 //!
-//! An origin's shares decide which of its requests are where: the nearest region gets the most
-//! important ones, and the least important are shed. If everything fits, nothing moves.
-//! Otherwise less important requests are displaced one for one, first those of other regions
-//! and then a region's own. A displaced request moves to a region further out, displaces an
-//! even less important one, or is shed. A region never gets more load than before: requests
-//! move in only as far as they and all that stays fit below the target.
+//! Within an origin, the most preferred region gets the most important requests, and the least
+//! important are shed. If everything fits, this module changes nothing. Otherwise less important
+//! requests are displaced one for one, failover traffic before a region's normal traffic. A
+//! displaced request moves to a less preferred region, displaces an even less important request, or
+//! is shed.
+//!
+//! A region's load never increases: requests move in only while they and the remaining traffic fit
+//! below the target utilization.
 
 use super::{
     NOTHING,
@@ -17,8 +19,9 @@ use crate::{
     shed::Priority::{self, Critical, High, Low, Normal},
 };
 
-/// Which priority displaces which: the most important first, and the least important are
-/// displaced first.
+/// Lists which request priorities may displace which others from a full region. In each pair, the
+/// first priority displaces the second. The pairs are processed in this order, so that the most
+/// important requests get capacity first and the least important lose it first.
 const PAIRS: [(Priority, Priority); 6] = [
     (Critical, Low),
     (Critical, Normal),
@@ -28,17 +31,21 @@ const PAIRS: [(Priority, Priority); 6] = [
     (Normal, Low),
 ];
 
-/// Few are needed: more than one only if a displaced request displaces another.
+/// The maximum number of rounds in which important requests displace less important ones from full
+/// regions. More than one round is needed only if a displaced request displaces another.
 const ROUNDS: usize = 64;
 
-/// An exchange of requests in one region.
+/// An exchange of less important requests for more important ones in one region.
 struct Swap<'a> {
     region: &'a RegionName,
-    /// Requests a second that want to move in, all origins together.
+    /// The requests per second of important traffic that need room in this region, summed over all
+    /// groups of points of presence.
     wanted: f64,
-    /// Requests a second that are exchanged.
+    /// The requests per second of less important traffic that are actually displaced to make room
+    /// for important traffic.
     swapped: f64,
-    /// Requests a second that each origin could give up.
+    /// For each group of points of presence, the requests per second of less important traffic that
+    /// could be displaced from this region.
     offers: Vec<f64>,
 }
 
@@ -52,7 +59,9 @@ impl<'a> Waterfall<'a> {
                     moved |= !swaps.is_empty();
                     swaps.iter().for_each(|swap| self.swap(swap, lacks, ring));
                 }
-                // Displaced traffic goes where it was before, not home ahead of its return.
+                // Find new regions for the displaced traffic in two passes. The first pass respects
+                // the limit on how fast traffic may fail back, so that the traffic does not return
+                // to its preferred region ahead of schedule.
                 self.pour(true);
                 self.pour(false);
             }
@@ -62,8 +71,10 @@ impl<'a> Waterfall<'a> {
         }
     }
 
-    /// Exchanges by which origins with unserved `lacks` requests displace requests of at most
-    /// priority `yields`, in the regions of this ring of their order.
+    /// Returns the exchanges that make room in full regions for unserved requests of priority
+    /// `lacks`. Each exchange displaces requests of priority `yields` or lower. `ring` selects
+    /// which region each group of points of presence tries: 0 for its first choice, 1 for its
+    /// second, and so on.
     fn swaps(&self, lacks: Priority, yields: Priority, ring: usize) -> Vec<Swap<'a>> {
         let of_region = |name: &&'a RegionName| {
             let region = *name;
@@ -116,17 +127,21 @@ impl Flow<'_> {
         self.order().get(ring) == Some(region)
     }
 
-    /// Requests a second that are more important than a priority.
+    /// Returns the rate of requests that are more important than `priority`, in requests per
+    /// second. Covers one group of points of presence.
     fn begin(&self, priority: Priority) -> f64 {
         self.mix.position(priority, 0.0) * self.demand
     }
 
-    /// Requests a second up to a priority.
+    /// Returns the rate of requests that are at least as important as `priority`, in requests per
+    /// second. Covers one group of points of presence.
     fn end(&self, priority: Priority) -> f64 {
         self.mix.position(priority, 1.0) * self.demand
     }
 
-    /// Requests a second in `region` that rank below the first `first` requests a second.
+    /// Returns how much less important traffic this group of points of presence sends to `region`,
+    /// in requests per second. The group's most important `first` requests per second are not
+    /// counted.
     fn behind(&self, first: f64, region: &RegionName) -> f64 {
         let mut reach = 0.0;
         for (name, outlet) in self.order().iter().zip(&self.outlets) {
@@ -138,11 +153,13 @@ impl Flow<'_> {
         0.0
     }
 
-    /// Unserved requests a second of at least this priority that the region in this ring may
-    /// take.
+    /// Returns how much unserved important traffic could move to one region, in requests per
+    /// second. Only requests of `priority` or higher count. `ring` is the region's index in the
+    /// order of preference.
     fn lacks(&self, priority: Priority, ring: usize) -> f64 {
         let lacks = self.end(priority) - (self.demand - self.left);
-        // Smaller values are rounding errors.
+        // Treat a tiny amount of unserved traffic as zero, because it can only be a floating-point
+        // rounding error.
         match lacks > NOTHING * self.demand {
             true => lacks.min(self.want(ring, false)),
             false => 0.0,

@@ -1,26 +1,32 @@
-//! How the gateways with one order of regions choose among them, by a service's decision.
+//! Derives how an agent chooses among a service's regions, based on the service's failover plan and
+//! on which regions are drained.
 
 use super::{OriginPlan, bands::Bands};
 use crate::{steering::Steering, time::Timestamp};
 
-/// The choice of regions for requests.
+/// The way an agent chooses the region for each request.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Strategy {
-    /// There is no plan: the first of these that takes it.
+    /// There is no failover plan. The list holds region indexes in order of preference, and a
+    /// request goes to the first region that admits it.
     InOrder(Box<[usize]>),
-    /// Regions as planned.
+    /// Requests are distributed according to the failover plan.
     Planned(Bands),
-    /// The plan is stale: the home region first, the others within their last shares.
+    /// The failover plan is stale, because the control plane has not confirmed it recently.
+    /// Requests go to the preferred region first, and other regions accept at most their last
+    /// planned shares.
     Stale {
-        /// The first region that is not drained.
+        /// The index of the region that requests try first: the most preferred region that is not
+        /// drained.
         home: usize,
-        /// The shares of all regions.
+        /// The share of the requests that each region accepts while the failover plan is stale.
         bands: Bands,
     },
 }
 
 impl Steering {
-    /// The strategy for these regions, in a POP's order. `fresh`: the decision is recent enough to apply.
+    /// Returns the strategy for a POP that prefers `regions` in the given order. `fresh` is true if
+    /// the control plane confirmed the plan recently.
     pub fn strategy(&self, regions: &[&str], fresh: bool, now: Timestamp) -> Strategy {
         let order = self.undrained(regions, now);
         let Some(plan) = self.origin_plan(regions) else {
@@ -37,7 +43,8 @@ impl Steering {
         }
     }
 
-    /// The plan for gateways with this order of regions.
+    /// Returns the part of the failover plan that applies to agents whose order of preferred
+    /// regions is exactly `regions`. Returns `None` if the plan does not cover that order.
     pub fn origin_plan(&self, regions: &[&str]) -> Option<&OriginPlan> {
         let mut origins = self.plan.iter().flat_map(|plan| &plan.origins);
         let found = origins.find(|(order, plan)| {
@@ -47,7 +54,8 @@ impl Steering {
         found.map(|(_, plan)| plan)
     }
 
-    /// The places of those regions that are not drained; of all if every one is.
+    /// Returns the indexes of the regions that are not drained, or of all regions if every one is
+    /// drained.
     pub fn undrained(&self, regions: &[&str], now: Timestamp) -> Vec<usize> {
         let all = 0..regions.len();
         let left = Vec::from_iter(all.clone().filter(|at| !self.is_drained(regions[*at], now)));

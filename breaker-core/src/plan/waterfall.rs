@@ -1,4 +1,7 @@
-//! Distributes demand outward, ring by ring, regardless of priority.
+//! Distributes demand over regions in order of preference, ignoring priorities.
+//!
+//! Each group of POPs (a `Flow`) first fills its first-choice region (a `Basin`), then its second
+//! choice, and so on. A `ring` is an index into that order of preference.
 
 use std::collections::BTreeMap;
 
@@ -12,27 +15,33 @@ use crate::{
     time::Timestamp,
 };
 
-/// Constraints on a new plan from earlier ones.
+/// The constraints that earlier failover plans place on a new one.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Bounds<'a> {
-    /// The plan whose demand and mix are held.
+    /// An earlier failover plan whose demand and mix of request priorities the new plan reuses, so
+    /// that plans do not follow noise. Values that have changed significantly are not reused.
     pub(crate) held: Option<&'a Plan>,
-    /// The plan from which traffic returns gradually; `None`: at once.
+    /// The earlier failover plan that is the starting point for moving traffic gradually back to
+    /// its preferred regions. If `None`, traffic moves back immediately.
     pub(crate) back: Option<&'a Plan>,
-    /// Into this region, and those further out, traffic returns at once.
+    /// A region to which traffic may fail back all at once instead of gradually. Traffic may also
+    /// fail back at once to every less preferred region.
     pub(crate) at_once: Option<&'a str>,
-    /// Regions that an origin may use, by its order; `None`: all.
+    /// The regions that the new plan may use: for each order of preference, one flag per region. If
+    /// `None`, all regions may be used.
     pub(crate) within: Option<&'a BTreeMap<RegionOrder, Vec<bool>>>,
 }
 
-/// A plan, and whether another follows.
+/// A computed failover plan, with a flag that says whether more traffic will return to its
+/// preferred regions in a later plan.
 pub(crate) struct Planned {
     pub(crate) plan: Plan,
-    /// More traffic will return later.
+    /// Whether the gradual failback is incomplete, so that more traffic will return in a later
+    /// plan.
     pub(crate) held_back: bool,
 }
 
-/// Works out a plan.
+/// Computes a failover plan within the constraints of `bounds`.
 pub(crate) fn work_out(input: &PlanInput, bounds: Bounds<'_>, now: Timestamp) -> Planned {
     let mut water = Waterfall::new(input, bounds, now);
     let held_back = water.pour(true);
@@ -50,36 +59,39 @@ pub(super) struct Waterfall<'a> {
     pub(super) flows: Vec<Flow<'a>>,
 }
 
-/// A region while it is filled.
+/// A region's limits and assigned load while a plan is being computed.
 pub(super) struct Basin {
     figures: RegionFigures,
-    /// Limit in requests a second with traffic of other regions; infinite if its capacity is
-    /// not known.
+    /// The load up to which the region accepts failover traffic, in requests per second. Infinite
+    /// if its capacity is unknown.
     limit: f64,
-    /// The limit for its own origins.
+    /// The load up to which the region accepts traffic that has it as first choice, in requests per
+    /// second.
     home_limit: f64,
     pub(super) load: f64,
 }
 
-/// One origin's demand while it is distributed.
+/// The demand of one group of POPs while it is being distributed over regions.
 pub(super) struct Flow<'a> {
     order: &'a RegionOrder,
-    /// Requests a second.
+    /// The total demand of this group of POPs, in requests per second.
     pub(super) demand: f64,
     pub(super) mix: Mix,
     pub(super) left: f64,
     pub(super) outlets: Vec<Outlet>,
 }
 
-/// One region of an origin's order.
+/// The traffic from one group of POPs to one of its regions.
 pub(super) struct Outlet {
-    /// Requests a second.
+    /// The load assigned to the region, in requests per second.
     pub(super) load: f64,
     pub(super) share: f64,
-    /// Largest share by admission alone.
+    /// The largest share of the POP group's demand that the region's breaker admits, regardless of
+    /// the region's capacity.
     pub(super) most: f64,
-    /// Limit in requests a second for this region and nearer ones together, while traffic
-    /// returns gradually.
+    /// A cap on load, in requests per second, that keeps the return of traffic gradual after a
+    /// failover. The cap covers the traffic from one group of points of presence to this region and
+    /// all more preferred regions together.
     reach: f64,
 }
 
@@ -109,8 +121,9 @@ impl<'a> Waterfall<'a> {
         }
     }
 
-    /// Distributes the remaining demand. Returns whether `slowly` has kept traffic from
-    /// returning.
+    /// Distributes the still unassigned demand over the regions. If `slowly` is true, traffic may
+    /// return to its preferred region only at the gradual failback rate. Returns whether that rate
+    /// limit kept any traffic from returning.
     pub(super) fn pour(&mut self, slowly: bool) -> bool {
         let mut held_back = false;
         for ring in 0..self.rings() {
@@ -132,12 +145,14 @@ impl<'a> Waterfall<'a> {
         held_back
     }
 
-    /// Number of regions in the longest order.
+    /// Returns the number of regions in the longest order of preference of any POP group.
+    /// Distributing the demand takes one round for each position in that order.
     pub(super) fn rings(&self) -> usize {
         self.flows.iter().map(|f| f.order.len()).max().unwrap_or(0)
     }
 
-    /// Gives origins without demand their first region that admits requests.
+    /// Gives a region to each group of POPs that currently has no demand. The group gets its most
+    /// preferred region that admits requests, favouring regions with spare capacity.
     fn place_idle(&mut self) {
         for flow in self.flows.iter_mut().filter(|flow| flow.demand <= 0.0) {
             let open = |at: &usize| flow.outlets.get(*at).is_some_and(|o| o.most > 0.0);
@@ -201,12 +216,16 @@ impl Basin {
         }
     }
 
-    /// Room left for origins that have it in this ring of their order.
+    /// Returns the region's spare capacity in requests per second. The result depends on `ring`,
+    /// the region's rank in the traffic's order of preference. First-choice traffic (`ring` 0) may
+    /// fill the region further than failover traffic.
     pub(super) fn room(&self, ring: usize) -> f64 {
         self.room_beside(self.load, ring)
     }
 
-    /// Room for them beside a load of `load`.
+    /// Returns the spare capacity that the region would have at the given `load`, in requests per
+    /// second. `ring` is the region's rank in the traffic's order of preference. First-choice
+    /// traffic (`ring` 0) may fill the region further than failover traffic.
     pub(super) fn room_beside(&self, load: f64, ring: usize) -> f64 {
         let limit = match ring {
             0 => self.home_limit,
@@ -236,7 +255,7 @@ impl<'a> Flow<'a> {
             let allowed = within.is_none_or(|within| within.get(at).copied().unwrap_or(false));
             let region = input.regions.get(name).filter(|r| allowed && r.takes());
             let most = match region {
-                // Its capacity is not known: as much as its breaker admits.
+                // Without a configured capacity, only the breaker limits the region's share.
                 Some(region) if region.capacity.is_none() || !region.configured => {
                     share(region.admission)
                 }
@@ -259,7 +278,8 @@ impl<'a> Flow<'a> {
         }
     }
 
-    /// Requests a second it would still send to the region in this ring.
+    /// Returns how many more requests per second this group of points of presence would send to one
+    /// region. `ring` is the region's index in the group's order of preference.
     pub(super) fn want(&self, ring: usize, slowly: bool) -> f64 {
         let Some(outlet) = self.outlets.get(ring) else {
             return 0.0;
@@ -292,8 +312,9 @@ impl<'a> Flow<'a> {
     }
 }
 
-/// For each region, the share of an origin's demand that may be there or nearer while it
-/// returns gradually. The last region has no such limit, as nothing returns to it.
+/// Returns the caps that keep a failback gradual, one per region in order of preference. Each is
+/// the maximum share of the demand for that region and all more preferred ones combined. The last
+/// region has no cap, because no traffic fails back to it.
 fn reach(input: &PlanInput, bounds: Bounds<'_>, order: &RegionOrder, now: Timestamp) -> Vec<f64> {
     let bounding = bounds
         .back
@@ -316,7 +337,7 @@ fn reach(input: &PlanInput, bounds: Bounds<'_>, order: &RegionOrder, now: Timest
 }
 
 fn positive(value: f64) -> f64 {
-    // Not a number counts as none.
+    // Treat NaN and infinity as 0, so that the result is always a finite, non-negative number.
     if value.is_finite() {
         value.max(0.0)
     } else {

@@ -1,8 +1,8 @@
-//! The share of a backend's demand that it can answer in time.
+//! Computes the share of a backend's demand that it can serve before clients time out.
 //!
-//! The backend gets as many requests as it serves, and as many more or fewer as bring its queue to
-//! the longest wait that is still of use. So it is always busy, and the limit ends by itself when
-//! the queue shrinks.
+//! Requests are admitted at about the rate at which the backend serves them. That rate is adjusted
+//! up or down so that queued requests are served just before their clients would give up. The
+//! backend therefore stays busy, and the limit lifts by itself when the queue shrinks.
 
 use std::time::Duration;
 
@@ -13,55 +13,70 @@ use crate::{
     waits::Waits,
 };
 
-/// Seconds beyond three times the usual latency that callers are assumed to wait until some leave:
-/// a plain proxy waits as long.
+/// The base of the client timeout that is assumed until clients are seen to give up, in seconds.
+/// Three times the backend's baseline latency is added. A plain proxy waits about as long.
 const DEFAULT_PATIENCE: f64 = 60.0;
 
-/// The share of callers' patience that is kept as a reserve, and its most seconds.
+/// The safety margin between the longest allowed queueing time and the client timeout. The margin
+/// is `RESERVE_SHARE` of the timeout, but at most `MAX_RESERVE_SECONDS`.
 const RESERVE_SHARE: f64 = 0.2;
 const MAX_RESERVE_SECONDS: f64 = 2.0;
 
-/// Behind a long queue even quick answers take this multiple of the usual mean latency.
+/// The slowdown that indicates a long queue, as a multiple of the backend's normal mean latency.
+/// Even the backend's fastest responses must be slower than this.
 const QUEUED: f64 = 1.2;
 
-/// Requests of priority LOW may wait for this share of the time.
+/// The queueing time allowed for LOW priority requests, as a share of the time allowed for other
+/// requests. The shorter time causes LOW requests to be shed first.
 const LOW_WAITS: f64 = 0.75;
 
-/// Seconds that a request must save to be sent to another region.
+/// The minimum time, in seconds, that a request must save to be worth sending to another region.
 const WORTH_MOVING: f64 = 1.0;
 
-/// A backend with a long queue that serves this share of its usual rate lacks workers, not speed.
+/// A backend with a long queue counts as overloaded only if it still serves at least this share of
+/// its baseline rate. With lower throughput, it has probably slowed down or stalled instead.
 const WORKING: f64 = 0.5;
 
-/// Seconds over which the rate of answers counts as its capacity.
+/// The period, in seconds, over which a backend's response rate is averaged to estimate its
+/// capacity.
 const CAPACITY_SPAN: f64 = 1.5;
 
-/// So many requests may always be in flight.
+/// The number of requests that may always be in flight to a backend, however tightly the backend is
+/// limited.
 const MIN_IN_FLIGHT: f64 = 2.0;
 
-/// A backend that answers gets at least this share of what it serves: the first while no caller leaves,
-/// the second in any case, so that a fifth of its answers shows how long new requests take.
+/// Lower bounds on the traffic sent to a backend that is still responding, as shares of its current
+/// throughput. `MIN_SHARE_WHILE_ALL_WAIT` applies while no client gives up, and the bound falls
+/// towards `MIN_SHARE` as more do. `MIN_SHARE` ensures enough new requests to measure the current
+/// latency, which is taken from the fastest fifth of responses.
 const MIN_SHARE_WHILE_ALL_WAIT: f64 = 0.9;
 const MIN_SHARE: f64 = 0.3;
 
-/// A silent backend gets so many requests a second, or this share of its usual rate if that is less.
+/// The small request rate that is still sent to a backend that is not responding, to notice its
+/// recovery. The rate is `TRICKLE_RATE` requests per second, or `TRICKLE_SHARE` of the backend's
+/// baseline rate if that is less.
 const TRICKLE_RATE: f64 = 1.0;
 const TRICKLE_SHARE: f64 = 0.4;
 
-/// The least share: its answers show when the backend has room again.
+/// The minimum share of the demand to admit. The responses to these requests show when the backend
+/// has capacity again.
 const FLOOR: f64 = 0.02;
 
-/// Limits one backend's queue.
+/// Keeps one backend's queue short by admitting only a share of its demand.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Limiter {
     state: State,
-    /// Requests a second that it served while callers got its answers.
+    /// The backend's estimated capacity: the requests per second that it served while most clients
+    /// still waited for its responses.
     capacity: f64,
-    /// A wait in seconds that less load did not shorten.
+    /// The latency, in seconds, below which the backend's traffic is not limited. The value is
+    /// raised when reducing the backend's load has failed to make it faster.
     tolerated: f64,
-    /// Since when most callers leave.
+    /// When the share of clients that give up rose above one half, or `None` if the share is not
+    /// that high now.
     leaving_since: Option<Timestamp>,
-    /// When its answers last showed a long queue, or one drained.
+    /// When the backend was last seen to be overloaded: either its responses showed a long queue,
+    /// or it finished working through abandoned requests.
     overloaded_at: Option<Timestamp>,
     at: Timestamp,
 }
@@ -72,29 +87,33 @@ enum State {
     Free,
     Limited {
         since: Timestamp,
-        /// Requests a second that it served then.
+        /// The requests per second that the backend served when limiting began. Used to detect a
+        /// limit that only lowers throughput.
         served: f64,
-        /// When its answers last showed a queue.
+        /// The last time that the backend's responses showed a queue.
         queued_at: Timestamp,
     },
-    /// It works on requests whose callers have left, so no answer shows how far it is.
+    /// The backend is working through requests whose clients have disconnected, so no response
+    /// shows its progress.
     Draining { abandoned: f64 },
 }
 
-/// What a limit depends on beside the queue.
+/// The inputs to the queue limiter other than the queue measurements.
 #[derive(Debug, Clone, Copy, Default)]
 #[non_exhaustive]
 pub struct Terms {
-    /// Its service's `breaker.latency_target`.
+    /// The latency to keep the backend within, if the service sets `breaker.latency_target`.
     pub latency_target: Option<Duration>,
-    /// Its service's other regions.
+    /// The state of the service's other regions.
     pub elsewhere: Elsewhere,
-    /// The priorities of its requests.
+    /// The mix of priorities among the backend's requests.
     pub mix: Mix,
 }
 
 impl Limiter {
-    /// The share of the demand to let through, up to 1. `monitor` has just observed `waits`.
+    /// Returns the share of the backend's demand to admit so that its queue stays short, up to 1.
+    /// The caller must record the latest request measurements (`waits`) in `monitor` just before
+    /// this call.
     pub fn share(
         &mut self,
         monitor: &mut QueueMonitor,
@@ -107,7 +126,9 @@ impl Limiter {
         let limit = longest_wait(&queue, patience, terms.latency_target);
         self.follow(&queue, now);
         let limit = limit.max(self.tolerated);
-        // Beyond the limit some requests are late, beyond this most are.
+        // Compute `late`, the queueing time at which most responses would arrive after their
+        // clients have given up. At the allowed queueing time (`limit`), only some responses would
+        // arrive too late.
         let late = match (terms.latency_target, terms.mix.shares()[Priority::Low]) {
             (None, 0.0) => limit.max(patience_of(&queue, patience) - queue.usual),
             _ => limit,
@@ -120,7 +141,9 @@ impl Limiter {
         if is_late && answers_queued {
             self.overloaded_at = Some(now);
         }
-        // Another region's callers are a crowd, too.
+        // Decide whether the backend is slow without having a queue. Never conclude this while it
+        // may be receiving another region's failover traffic, because such traffic can hide a queue
+        // just as a traffic spike can.
         let has_no_queue = queue.is_slow_without_queue() && !terms.elsewhere.sends_callers;
         self.state = match self.state {
             _ if has_no_queue && terms.latency_target.is_none() => State::Free,
@@ -136,14 +159,16 @@ impl Limiter {
                 served,
                 queued_at,
             } => self.check_effect(&queue, limit, since, served, queued_at, now),
-            // It answers with errors instead, such as a maintenance page.
+            // Stop waiting for the backend's queue to drain if the backend returns errors (a
+            // maintenance page, for example) instead of hanging.
             State::Draining { .. } if waits.answered.is_empty() && queue.leaving <= 0.5 => {
                 State::Free
             }
             State::Draining { abandoned } if waits.answered.is_empty() => State::Draining {
                 abandoned: abandoned + waits.left.total() as f64,
             },
-            // All that was sent before an answered request is done.
+            // A response arrived, so every request sent before it has been processed and the queue
+            // has drained.
             State::Draining { .. } => {
                 let recovery = match self.was_overloaded(now) {
                     true => 0.0,
@@ -156,7 +181,8 @@ impl Limiter {
         };
         let queue = monitor.state();
         let least = kept_busy(&queue, terms.latency_target);
-        // Without a queue it serves what it gets, so only more requests show its capacity.
+        // Allow a longer queueing time just after a stall. The backend's capacity can only be
+        // measured by sending it more than it can serve immediately.
         let limit = match terms.latency_target {
             None if monitor.is_recovering() && !queue.is_slow() => limit.max(queue.recovery()),
             _ => limit,
@@ -164,7 +190,9 @@ impl Limiter {
         let in_time = match self.state {
             State::Free => 1.0,
             State::Limited { .. } => by_priority(&queue, limit, terms.mix).max(least),
-            // More requests would lengthen the drain, fewer would show its end later.
+            // Send very few requests while the backend works through requests that clients have
+            // abandoned. More requests would add to its backlog, and fewer would delay noticing
+            // that it has caught up.
             State::Draining { abandoned } => {
                 let least = TRICKLE_RATE.min(TRICKLE_SHARE * queue.usual_rate);
                 least.max(self.capacity / (MIN_IN_FLIGHT + abandoned).sqrt()) / queue.wanted
@@ -187,7 +215,8 @@ impl Limiter {
             self.capacity = self.capacity * kept + queue.served * (1.0 - kept);
         }
         self.tolerated = match queue.leaving > NEARLY_ALL {
-            // Another try costs hardly anybody an answer.
+            // Almost all clients are giving up, so stop tolerating the backend's high latency and
+            // let limiting start again. There is little left to lose.
             true => 0.0,
             false => self.tolerated.min(2.0 * queue.latency),
         };
@@ -202,20 +231,24 @@ impl Limiter {
         }
     }
 
-    /// Whether its capacity may be less than its usual rate.
+    /// Returns whether the backend was overloaded recently. If so, its capacity may be lower than
+    /// the rate that it normally serves.
     pub(crate) fn was_overloaded(&self, now: Timestamp) -> bool {
         self.overloaded_at
             .is_some_and(|at| now.since(at) < FULL_FOR)
     }
 
-    /// Whether a few answers that are due are missing.
+    /// Returns whether the backend has stopped responding. This is so if the time since its last
+    /// response is long enough for several responses at its estimated capacity.
     fn is_silent(&self, monitor: &QueueMonitor) -> bool {
         monitor.silent_for() * self.capacity > 2.0 * MIN_IN_FLIGHT && !monitor.is_recovering()
     }
 
-    /// Whether a long wait means that new requests will be late. A backend that serves little or
-    /// stands still may have idle workers, and may be well again before their callers leave: it is
-    /// limited only when hardly anybody has been served for as long as callers wait.
+    /// Returns whether a long queue justifies limiting the backend. It does if the backend is
+    /// overloaded, or if a latency target is set.
+    ///
+    /// A backend that has stalled or serves very little may instead recover before its clients give
+    /// up. It is limited only after almost no client has been served for a whole client timeout.
     fn is_late(
         &self,
         queue: &QueueState,
@@ -233,7 +266,8 @@ impl Limiter {
         (queue.is_slow() && (starved || is_by_load)) || terms.latency_target.is_some()
     }
 
-    /// Ends a limit that shortens no wait, or that has no queue to shorten.
+    /// Returns the next state of a backend that is being limited. The limit is lifted if it has
+    /// failed to reduce latency, or if the backend's queue is gone.
     fn check_effect(
         &mut self,
         queue: &QueueState,
@@ -246,8 +280,10 @@ impl Limiter {
         let is_queued = queue.delay > limit / 2.0;
         let shows =
             |from: Timestamp| now.since(from).as_secs_f64() > queue.latency.max(limit) + 1.0;
-        // Silence proves nothing: it may have got too few requests to answer any. And it works on
-        // requests whose callers leave, too.
+        // Lift the rate limit if it has lowered the backend's throughput without removing the
+        // delay. Require recent responses, because a silent backend may simply have been sent too
+        // few requests. Count abandoned requests as throughput, because the backend works on those
+        // too.
         if is_queued && queue.is_answering && shows(since) && queue.outflow() < 0.6 * served {
             self.tolerated = 1.5 * queue.latency;
             return State::Free;
@@ -267,19 +303,23 @@ fn patience_of(queue: &QueueState, learned: Option<f64>) -> f64 {
     learned.unwrap_or(DEFAULT_PATIENCE + 3.0 * queue.usual)
 }
 
-/// The longest wait that is of use to callers, in seconds.
+/// Returns the longest time, in seconds, that a request can queue and still be served before its
+/// client gives up. The result is capped at the latency `target`, if there is one.
 fn longest_wait(queue: &QueueState, patience: Option<f64>, target: Option<Duration>) -> f64 {
     let patience = patience_of(queue, patience);
-    // Some requests take longer than the mean.
+    // Keep a safety margin below the client timeout, because some requests take longer than the
+    // mean.
     let reserve = (RESERVE_SHARE * patience).min(MAX_RESERVE_SECONDS) + 1.5 * queue.usual;
-    // A limit near the usual latency would leave workers idle.
+    // Keep the allowed queueing time above the backend's baseline latency, because a time close to
+    // the baseline would leave the backend's workers idle.
     let least = (1.5 * queue.usual).min(patience.midpoint(queue.usual));
     let longest = (patience - reserve).max(patience / 2.0).max(least);
     target.map_or(longest, |target| longest.min(target.as_secs_f64()))
 }
 
-/// The least share of the demand that is neither moved nor refused. A predicted wait may be wrong, so
-/// the cut is deep only as far as callers leave.
+/// Returns the minimum share of the demand to send to this backend, however long its queue appears.
+/// The predicted queueing time may be wrong, so the minimum stays near the backend's throughput and
+/// falls only as clients actually give up.
 fn kept_busy(queue: &QueueState, target: Option<Duration>) -> f64 {
     queue.share_to_serve(match target {
         Some(_) => MIN_SHARE,
@@ -287,10 +327,13 @@ fn kept_busy(queue: &QueueState, target: Option<Duration>) -> f64 {
     })
 }
 
-/// Requests a second that bring the wait to `limit`.
+/// Returns the requests per second to admit so that the time spent in the backend's queue
+/// approaches `limit` seconds.
 fn rate_for(queue: &QueueState, limit: f64) -> f64 {
     let room = (queue.outflow() * limit).max(MIN_IN_FLIGHT) - queue.ahead();
-    // Without a crowd, callers that leave are the rest of an earlier trouble, and make room.
+    // Count abandoned requests as part of the backend's throughput, except during a traffic spike.
+    // Such requests are left over from an earlier fault, so each one that leaves the queue makes
+    // room for a new request.
     let steady = match queue.is_in_demand {
         true => queue.served,
         false => queue.outflow(),
@@ -298,7 +341,8 @@ fn rate_for(queue: &QueueState, limit: f64) -> f64 {
     steady + room / (limit / 2.0).max(1.0)
 }
 
-/// The same as a share of the demand; above 1 if there is room for more.
+/// Returns the share of the demand to admit so that requests queue at the backend for `limit`
+/// seconds. The result exceeds 1 if there is spare capacity.
 fn share_for(queue: &QueueState, limit: f64) -> f64 {
     rate_for(queue, limit) / queue.wanted
 }
@@ -310,27 +354,31 @@ fn by_priority(queue: &QueueState, limit: f64, mix: Mix) -> f64 {
 }
 
 impl QueueState {
-    /// A wait in seconds that is not worth moving a request for.
+    /// Returns the longest queueing time, in seconds, that is acceptable at this backend. A longer
+    /// time justifies moving requests to another region.
     pub(super) fn short_wait(&self) -> f64 {
         2.0 * self.usual + WORTH_MOVING
     }
 
-    /// Requests a second that it takes without a longer wait, its own callers' included. Only a queue
-    /// shows that: it is infinite unless the backend was full lately.
+    /// Returns the total requests per second that the backend can take without building a long
+    /// queue. The total includes its normal traffic. Only a queue reveals this rate, so the result
+    /// is infinite unless the backend was at capacity recently.
     pub fn room(&self) -> f64 {
         let served = match (self.is_full, self.was_full) {
             (true, _) => self.served,
             (false, true) => self.served.max(self.usual_rate),
             (false, false) => return f64::INFINITY,
         };
-        // Callers that leave make no room for others.
+        // Estimate the spare capacity as if no client gave up, so that abandoned requests do not
+        // count as freeing capacity.
         let mut queue = *self;
         (queue.served, queue.leaving) = (served, 0.0);
         rate_for(&queue, self.short_wait())
     }
 }
 
-/// The share that stays when the rest would be answered sooner in another region.
+/// Returns the share of the demand to keep in this region. The share is below 1 if this backend's
+/// queue is so long that another region would serve the excess requests sooner.
 fn kept_home(queue: &QueueState, elsewhere: Elsewhere) -> f64 {
     let limit = queue.short_wait() + elsewhere.excess;
     match elsewhere.room > 0.0 && queue.is_slow() && queue.delay > limit / 2.0 {

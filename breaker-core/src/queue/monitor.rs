@@ -1,4 +1,5 @@
-//! Measures a backend's queue from the waits of its requests, and learns what is usual.
+//! Measures a backend's queue from the latencies of its requests, and learns the baseline to
+//! compare them with.
 
 use std::time::Duration;
 
@@ -12,32 +13,45 @@ use crate::{
     waits::{Ages, BUCKETS, Waits, middle},
 };
 
-/// The share of the latest answers that count as its quick ones.
+/// The quantile of recent latencies that is taken as the latency of a backend's fast responses. A
+/// queue delays even the fast responses.
 const QUICK: f32 = 0.2;
 
-/// A delay is unusual at the latest when it takes this share of the time that callers have to spare.
+/// The share of a backend's latency margin that may be used before its latency always counts as
+/// abnormal. The margin is the client timeout minus the baseline latency. For example, a baseline
+/// of 2 s and a timeout of 4 s give a margin of 2 s, so 0.6 s of extra latency is abnormal.
 const SPARE: f64 = 0.3;
 
-/// Seconds after which a changed rate or latency is the usual one, by two thirds.
+/// How slowly a backend's baseline rate and latency adapt. After this many seconds, the baseline
+/// has moved about two thirds of the way to a new value.
 const USUAL_AFTER: f64 = 120.0;
 
-/// How much a time with a queue counts for what is usual.
+/// The weight of a measurement in a backend's baseline while the backend has a queue. The weight is
+/// far below the normal 1, so that an overload is not quickly learned as normal.
 const WHILE_FULL: f64 = 0.05;
 
-/// Requests in flight that chance explains.
+/// The number of extra requests in flight that random variation can explain. Only a larger excess
+/// over the backend's normal number suggests a queue.
 const BY_CHANCE: f64 = 5.0;
 
-/// A standby is loaded at this multiple of the latency in other regions, or if this share of its callers leaves.
+/// A failover region counts as busy, so that other failover regions should take some of its
+/// traffic, if at least one of these holds:
+///
+/// - Its latency exceeds `LOADED_LATENCY_FACTOR` times that of other regions.
+/// - More than `LOADED_LEAVING_SHARE` of its clients give up.
 const LOADED_LATENCY_FACTOR: f64 = 1.3;
 const LOADED_LEAVING_SHARE: f64 = 0.1;
 
-/// A crowd's queue shows within this time.
+/// A queue is attributed to a traffic spike if it appears within this time after the spike.
 const CROWDED_FOR: Duration = Duration::from_secs(2);
 
-/// A request is overtaken if an answered one is younger than this share of its age. Ages are not exact.
+/// The age ratio for deciding that a served request has overtaken one that is still waiting. The
+/// served request's age must be below this share of the waiting request's age. The share is below 1
+/// to allow for imprecise timing.
 const YOUNGER: f64 = 0.9;
 
-/// While a smaller share of callers leaves, their retries make no crowd.
+/// A rise in demand counts as a real traffic spike only while less than this share of clients gives
+/// up. Above that share, the rise could be those clients' retries.
 const FEW_LEAVE: f64 = 0.2;
 
 /// Measures one backend's queue.
@@ -50,25 +64,31 @@ pub struct QueueMonitor {
     leaving: Mean,
     lost: Mean,
     overtaken: Mean,
-    /// When the newest answered request was sent.
+    /// The time at which the newest answered request was sent. Older requests that are still
+    /// waiting have been overtaken, and so are probably not in a queue.
     newest_answered: Timestamp,
-    /// Waits of the latest answers.
+    /// A decaying histogram of the latencies of recent responses.
     latest: [f32; BUCKETS],
-    /// The weight in `latest` of the instant answer that [`restart`](Self::restart) assumes.
+    /// The weight that one artificial response still has in the `latest` latency histogram.
+    /// [`restart`](Self::restart) adds that response with zero latency. The weight is tracked so
+    /// that the artificial latency is not learned as the baseline.
     assumed_answer: f32,
     patience: Patience,
-    /// The longest wait of the latest failures.
+    /// The longest time that a recent request took to fail, in seconds. A request that is pending
+    /// for much longer shows that the backend is accepting work.
     fails_within: Option<f64>,
-    /// When a request was last served, or none waited.
+    /// The last time that the backend served a request or had none pending. The backend's silence
+    /// is measured from this time.
     served_at: Timestamp,
-    /// The wait of its quick answers while there is no queue.
+    /// The baseline latency of the backend's fast responses, in seconds.
     usual_quick: Option<f64>,
     usual_latency: Mean,
     usual_rate: Mean,
     usual_stay: Mean,
-    /// The stay in another region.
+    /// The mean time that a request stays in flight in another region, in seconds.
     expected_stay: f64,
-    /// Requests a second that it counts as serving at least, until `recovered_at`.
+    /// The minimum throughput assumed for the backend just after its queue has drained, in requests
+    /// per second. The assumption lasts until `recovered_at`.
     assumed_capacity: f64,
     recovered_at: Timestamp,
     used_at: Timestamp,
@@ -78,7 +98,7 @@ pub struct QueueMonitor {
 }
 
 impl QueueMonitor {
-    /// Nothing is known.
+    /// Creates a monitor without any measurements.
     pub fn new(now: Timestamp) -> Self {
         Self {
             state: QueueState::default(),
@@ -108,18 +128,21 @@ impl QueueMonitor {
         }
     }
 
-    /// The queue as of the last sample.
+    /// Returns the state of the queue as of the last sample.
     pub const fn state(&self) -> QueueState {
         self.state
     }
 
-    /// Sets how long requests [`stay`](QueueState::stay) in another region: a standby gets many at
-    /// once, before anything is known of it.
+    /// Sets the mean time, in seconds, that requests [`stay`](QueueState::stay) in flight in the
+    /// service's other regions. A failover region uses this time as its baseline, because it gets
+    /// many requests before it can learn a baseline of its own.
     pub const fn expect(&mut self, stay: f64) {
         self.expected_stay = stay;
     }
 
-    /// What [`expect`](Self::expect) has set, or else its own stay; 0: not known.
+    /// Returns the normal time, in seconds, that a request is in flight. Uses the value from other
+    /// regions if [`expect`](Self::expect) set one, and otherwise this backend's own. Returns 0 if
+    /// neither is known.
     pub(super) fn expected(&self) -> f64 {
         match self.expected_stay > 0.0 {
             true => self.expected_stay,
@@ -127,29 +150,36 @@ impl QueueMonitor {
         }
     }
 
-    /// Whether a standby should share its requests with other standbys. That refuses nobody, so it takes
-    /// less evidence than a queue does. Other regions are the measure: a standby that is overrun from its
-    /// first request on learns its queue as usual.
+    /// Returns whether a failover region is busy enough that other failover regions should take
+    /// some of its traffic. The thresholds are lower than for detecting a queue, because spreading
+    /// traffic rejects no requests.
+    ///
+    /// Latency is compared with that of other regions. A region that was overloaded from its first
+    /// request would have learned the overload as its own baseline.
     pub fn is_loaded(&self) -> bool {
         let is_slower = self.state.latency > (LOADED_LATENCY_FACTOR * self.expected()).max(NOISE);
         self.state.was_full || is_slower || self.state.leaving > LOADED_LEAVING_SHARE
     }
 
-    /// Seconds without an answer while requests waited, as of the last sample.
+    /// Returns for how many seconds the backend has sent no response although requests were
+    /// pending. The time is measured up to the latest sample.
     pub(super) fn silent_for(&self) -> f64 {
         self.at.since(self.served_at).as_secs_f64()
     }
 
-    /// Adds what happened since the last call. Call it every 100 ms while the backend is slow.
+    /// Records `waits`, the backend's request counts and latencies since the last call, and returns
+    /// the updated state of its queue. Call this every 100 ms while the backend is slow.
     pub fn observe(&mut self, waits: &Waits, now: Timestamp) -> QueueState {
         let passed = now.since(self.at).as_secs_f64();
         self.at = now;
-        // A caller that does not wait for the usual latency says nothing about the backend.
+        // Ignore clients that gave up sooner than the backend normally responds, because they say
+        // nothing about the backend.
         let mut gave_up = waits.left.longer_than(self.usual_latency.get());
         let (answered, left) = (waits.answered.total() as f64, gave_up.total() as f64);
         self.wanted
             .add_rate(waits.wanted as f64, passed, SAMPLE_SECONDS);
-        // A long queue changes slowly, and its length needs a precise rate.
+        // Average the response rate over a longer period if the backend's queue is long. A long
+        // queue changes slowly, and estimating the queueing time needs a precise rate.
         let span = SAMPLE_SECONDS.max(self.state.delay / 2.0);
         if answered > 0.0 && self.has_stalled() {
             self.served = Mean::of_rate(self.state.usual_rate);
@@ -157,7 +187,9 @@ impl QueueMonitor {
         self.served.add_rate(answered, passed, span);
         let latest = (SAMPLE_REQUESTS / 2.0).max(SAMPLE_SECONDS * self.served.get());
         let failed = waits.failed.total() as f64;
-        // Errors say nothing about a queue, unless no other request waits: then it has gone.
+        // Count failed requests as completed only if no other request is still waiting. Failures
+        // then show that the backend's queue is gone. While requests are waiting, failures say
+        // nothing about the queue.
         let errors = match waits.waiting.longer_than(NOISE).is_empty() {
             true => failed,
             false => 0.0,
@@ -190,7 +222,8 @@ impl QueueMonitor {
         self.state
     }
 
-    /// Counts the requests that were given up although a later one was answered.
+    /// Counts the requests in `gave_up` that were abandoned although a request sent later got a
+    /// response. Such requests were probably not stuck in a queue.
     fn count_overtaken(&mut self, gave_up: &Ages, waits: &Waits) -> f64 {
         if let Some(wait) = waits.answered.shortest() {
             let sent = waits.answered_at.unwrap_or(self.at) - Duration::from_secs_f64(wait);
@@ -200,8 +233,9 @@ impl QueueMonitor {
         gave_up.longer_than(age / YOUNGER).total() as f64
     }
 
-    /// Whether it has answered nobody for so long that its rate of answers says nothing about how
-    /// quickly it goes on.
+    /// Returns whether the backend has stalled, meaning that it has sent no response for a long
+    /// time. Its measured response rate then says nothing about how fast it will be when it
+    /// resumes.
     fn has_stalled(&self) -> bool {
         let (queue, silent) = (&self.state, self.silent_for());
         queue.is_slow()
@@ -217,14 +251,18 @@ impl QueueMonitor {
         let patience = self.patience.seconds(&waits.waiting);
         let excess = match (quick, self.usual_quick) {
             (Some(quick), Some(usual_quick)) => {
-                // Callers may leave before answers take twice as long.
+                // Lower the threshold for abnormal latency if the client timeout is short. The
+                // normal threshold is twice the baseline latency, but clients with a short timeout
+                // would give up before that.
                 let spare =
                     patience.map_or(f64::INFINITY, |all| SPARE * (all - usual_quick) - NOISE);
                 (quick - usual_quick - spare.min(usual_quick).max(0.0)).max(silent - 3.0 * usual)
             }
             _ => 0.0,
         };
-        // No wait is longer than callers' patience, which may be little more than the usual latency.
+        // Also count the backend as slow if most clients give up. Latency alone can miss this case,
+        // because measured latencies never exceed the client timeout, which may be barely above the
+        // baseline latency.
         let in_vain = patience.filter(|all| *all < LONG_POLL && self.leaving.get() > NEARLY_ALL);
         let excess = in_vain.map_or(excess, |wait| excess.max(wait.min(confirmed) - usual));
         let is_used = waits.in_flight > 0 || self.wanted.sum >= 1.0;
@@ -237,7 +275,8 @@ impl QueueMonitor {
             waiting: waits.in_flight as f64,
             held: waits.held as f64,
             leaving: self.leaving.get(),
-            // One or two that leave prove nothing.
+            // Compute the share of requests that got no response. Leave out the first two such
+            // requests, because so few prove nothing.
             lost: (self.lost.sum - 2.0).max(0.0) / self.lost.weight.max(1.0),
             overtaken: self.overtaken.sum / (self.overtaken.weight + 1.0),
             latency: mean(self.latest.iter().copied()).max(silent),
@@ -292,8 +331,9 @@ impl QueueMonitor {
         self.state = state;
     }
 
-    /// Learns what is usual. A time with a queue counts little, but a backend that is slower for
-    /// good is not full for ever.
+    /// Updates the backend's baseline latency and request rate from the latest responses. Periods
+    /// with a queue still count, with a small weight, so that a backend that has become permanently
+    /// slower does not count as full forever.
     fn learn(&mut self, answered: &Ages, passed: f64) {
         if self.state.wanted <= 0.0 {
             return;
@@ -302,13 +342,15 @@ impl QueueMonitor {
         let (count, passed) = (weight * answered.total() as f64, weight * passed);
         let kept = (-passed / USUAL_AFTER).exp();
         let counts = answered.counts().iter().map(|count| *count as f32);
-        // Waits of many seconds would outweigh all others.
+        // While the backend has a queue, cap the latency that enters its baseline, because waits of
+        // many seconds would outweigh all other samples.
         let latency = match self.state.is_full && self.usual_latency.weight >= SAMPLE_REQUESTS {
             true => mean(counts).min(self.state.short_wait()),
             false => mean(counts),
         };
         self.usual_latency.add(latency * count, count, kept);
-        // Neither does the time before its first answer count, nor a time without demand.
+        // Update the baseline request rate only after the first response and while there is demand,
+        // so that idle periods do not lower it.
         if self.usual_quick.is_some() && self.wanted.sum >= 1.0 {
             self.usual_rate.add(count, passed, kept);
             let (waiting, wanted) = (self.state.waiting, self.state.wanted);
@@ -321,14 +363,16 @@ impl QueueMonitor {
         }
     }
 
-    /// Requests a second that are usually meant for it: more than it serves, as some fail or are given up.
+    /// Returns the baseline demand in requests per second. This exceeds the baseline throughput,
+    /// because some requests fail or are abandoned.
     fn usual_demand(&self) -> f64 {
         let (wanted, seconds) = (self.usual_stay.weight, self.usual_rate.weight);
-        // Before its first answer that is 0 / 0, which `max` ignores.
+        // Before the first response, the division is 0 / 0. The resulting NaN is harmless, because
+        // `max` ignores it.
         (wanted / seconds).max(self.usual_rate.get())
     }
 
-    /// The wait of the quick ones among the latest answers.
+    /// Returns the latency of the fastest fifth of recent responses, in seconds.
     pub(super) fn quick(&self) -> Option<f64> {
         let mut left = QUICK * self.latest.iter().sum::<f32>();
         let found = self.latest.iter().position(|count| {
@@ -338,13 +382,16 @@ impl QueueMonitor {
         found.map(middle)
     }
 
-    /// Whether its queue has drained so lately that most answers are still to come.
+    /// Returns whether the backend's queue drained so recently that most requests sent afterwards
+    /// have not had a response yet.
     pub(super) fn is_recovering(&self) -> bool {
         self.at < self.recovered_at
     }
 
-    /// The queue has drained: forgets the answers that waited in it, and assumes this capacity until
-    /// answers show it. For `recovery` seconds, missing answers do not lower it.
+    /// Resets the measurements after the backend's queue has drained, discarding the latencies of
+    /// the requests that were in it. The throughput is assumed to be `capacity` until new responses
+    /// show the real value. During the next `recovery` seconds, a lack of responses does not lower
+    /// that assumption.
     pub(super) fn restart(&mut self, capacity: f64, recovery: f64) {
         self.assumed_capacity = capacity;
         self.recovered_at = self.at + Duration::from_secs_f64(recovery);

@@ -1,28 +1,34 @@
-//! How long callers wait before they leave.
+//! Estimates the client timeout: how long clients wait before they give up.
 //!
-//! Of the requests that waited up to some time, a share was given up then. The product of the shares
-//! that stayed is the share of callers that wait longer (Kaplan and Meier, 1958). So a few impatient
-//! callers do not speak for the others, and a quick answer says nothing about how long its caller
-//! would have waited.
+//! This uses the Kaplan–Meier survival estimator (1958). For each waiting time, it computes the
+//! share of the clients still waiting that did not give up then. Multiplying these shares gives the
+//! share of clients willing to wait at least that long.
+//!
+//! A few clients with short timeouts therefore do not determine the result. Nor do fast responses,
+//! which do not show how long their clients would have waited.
 
 use super::mean::add;
 use crate::waits::{Ages, BUCKETS, middle};
 
-/// Seconds after which a request weighs a third.
+/// How long past requests influence the estimate of the client timeout. After this many seconds, a
+/// request has about a third of its original weight.
 pub(super) const REMEMBERED: f64 = 600.0;
 
-/// Callers that are assumed to stay at any time, so that one or two who leave prove nothing.
+/// The number of imaginary clients that never give up, added to each waiting-time range when the
+/// client timeout is estimated. They keep one or two real clients that give up from determining the
+/// estimate.
 const DOUBT: f32 = 1.25;
 
-/// The share of requests that outlast callers' patience. It is less than half, as impatient callers
-/// who retry leave several times.
+/// The share of clients that are still waiting at the estimated client timeout. The share is below
+/// a half because clients with short timeouts retry, and so are overrepresented.
 const STAYING: f32 = 1.0 / 3.0;
 
-/// Requests that have ended, by how long they waited.
+/// Histograms of completed requests by how long they waited, used to estimate the client timeout.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Patience {
     ended: [f32; BUCKETS],
-    /// Of those, the ones that were given up.
+    /// A histogram of the requests whose clients gave up, by how long they waited. These requests
+    /// are also counted in `ended`.
     left: [f32; BUCKETS],
 }
 
@@ -36,7 +42,8 @@ impl Default for Patience {
 }
 
 impl Patience {
-    /// Adds the requests that ended in the last `passed` seconds.
+    /// Records the requests that were served (`answered`) or abandoned (`left`) in the last
+    /// `passed` seconds, and reduces the weight of older requests.
     pub(super) fn add(&mut self, answered: &Ages, left: &Ages, passed: f64) {
         let kept = (-passed / REMEMBERED).exp() as f32;
         for counts in [&mut self.ended, &mut self.left] {
@@ -47,13 +54,17 @@ impl Patience {
         add(&mut self.left, left);
     }
 
-    /// Seconds after which two of three callers have left; `None`: they were not seen to.
+    /// Returns the estimated client timeout: the seconds after which two thirds of clients have
+    /// given up. Returns `None` if too few clients have been seen to give up.
     pub(super) fn seconds(&self, waiting: &Ages) -> Option<f64> {
         let mut reached = self.ended;
         add(&mut reached, waiting);
         let mut beyond = 0.0;
         for (here, left) in reached.iter_mut().zip(self.left).rev() {
-            // Most of the others in a bucket ended just before those who left.
+            // Count the requests whose clients could have given up at this waiting time: all that
+            // waited longer, and all that were abandoned at this time. Add only a quarter of those
+            // that ended at this time for another reason, because most of them ended before any
+            // client's timeout.
             let at_risk = beyond + left + (*here - left) / 4.0;
             beyond += std::mem::replace(here, at_risk);
         }
@@ -107,7 +118,7 @@ mod tests {
 
     #[test]
     fn impatient_callers_who_retry_do_not_outvote_the_others() {
-        // 30 callers of 100 make four attempts each.
+        // Of 100 clients, 30 have a short timeout and make four attempts each.
         assert_eq!(learned(&[], &[(1000, 120)], &[(4000, 70)]), None);
     }
 

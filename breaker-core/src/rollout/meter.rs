@@ -1,4 +1,5 @@
-//! What one agent's callers of one service get. A request belongs to the service that the file in force routes it to.
+//! Measures the responses that one service's clients get at one agent, for evaluating rollouts. A
+//! request is attributed to the service that the active fleet file routes it to.
 
 use std::{array, ops::AddAssign, time::Duration};
 
@@ -7,17 +8,21 @@ use crate::{
     comparison::{sane, slow_from},
 };
 
-/// Two for each doubling, from 128 µs to over a minute.
+/// The number of buckets in the latency histogram that is used to evaluate rollouts. There are two
+/// buckets per doubling of latency, from 128 µs to over a minute.
 pub const LATENCY_BUCKETS: usize = 42;
 
-/// Seconds in which the time before fades, and the latest moments.
+/// How far back, in seconds, the request counts for evaluating a rollout reach. `BEFORE` applies to
+/// the counts from before the rollout, and `RECENT` to the most recent counts. Each is the time
+/// constant of an exponential decay.
 const BEFORE: f64 = 60.0;
 const RECENT: f64 = 2.0;
 
-/// Answers that show the usual latency. Without them nothing counts as slow.
+/// The number of responses needed to establish a baseline latency. Until then, no request counts as
+/// slow.
 const KNOWN_FROM: f64 = 10.0;
 
-/// The bucket of a latency.
+/// Returns the index of the histogram bucket for a latency.
 #[inline]
 pub fn bucket_of(took: Duration) -> usize {
     let steps = (took.as_micros() as u64 / 64).max(2);
@@ -25,12 +30,13 @@ pub fn bucket_of(took: Duration) -> usize {
     (2 * doublings as usize + (steps >> doublings & 1) as usize).min(LATENCY_BUCKETS - 1)
 }
 
-/// The least latency in a bucket.
+/// Returns the lowest latency in a histogram bucket.
 pub const fn bucket_start(bucket: usize) -> Duration {
     Duration::from_micros((64 * (2 + bucket as u64 % 2)) << (bucket / 2))
 }
 
-/// The latency within which this share of the counted answers came.
+/// Returns a quantile of the latency histogram `buckets`: the latency within which the given
+/// `share` of the responses arrived.
 pub fn quantile(buckets: &[f64], share: f64) -> Duration {
     let mut left = share * buckets.iter().sum::<f64>();
     let within = buckets.iter().take(LATENCY_BUCKETS).position(|count| {
@@ -40,31 +46,31 @@ pub fn quantile(buckets: &[f64], share: f64) -> Duration {
     bucket_start(within.map_or(LATENCY_BUCKETS, |bucket| bucket + 1))
 }
 
-/// What a caller got, by the answer's header.
+/// The result that a client got, classified by the response headers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Answer {
-    /// Any other.
+    /// The client got a normal response: not a 4xx, a 5xx or a rejection by the agent.
     Served,
-    /// A 4xx, or a gRPC error of that kind.
+    /// A 4xx response, or a gRPC status that indicates a client error.
     ClientError,
-    /// A 5xx, or none before the caller left.
+    /// A 5xx, or no response before the client disconnected.
     Failed,
-    /// The gateway refused it: a breaker, a limit or a quota.
+    /// The agent rejected the request because of a breaker, a limit or a quota.
     Refused,
     /// No route matched.
     Unrouted,
 }
 
-/// Requests since an agent took its file.
+/// Cumulative request counts since an agent loaded its current fleet file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Totals {
-    /// Also those in flight.
+    /// The number of requests started, including those still in flight.
     pub started: u64,
-    /// By [`Answer`].
+    /// The number of completed requests, indexed by [`Answer`].
     pub answers: [u64; 5],
-    /// Of those that were served.
+    /// A latency histogram of the requests that were served.
     pub latencies: [u64; LATENCY_BUCKETS],
 }
 
@@ -79,7 +85,8 @@ impl Default for Totals {
 }
 
 impl Totals {
-    /// Combines each count with the other's.
+    /// Returns new totals in which each count is `combine` applied to that count in `self` and in
+    /// `other`. For example, subtraction gives the requests between two readings.
     #[must_use]
     pub fn with(&self, other: &Self, combine: fn(u64, u64) -> u64) -> Self {
         Self {
@@ -90,26 +97,29 @@ impl Totals {
     }
 }
 
-/// Requests by what their callers got.
+/// Request counts by the result that the client got.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 #[non_exhaustive]
 pub struct Counts {
-    /// All of them.
+    /// The total number of requests.
     pub requests: f64,
-    /// See [`Answer`].
+    /// The number of requests that got a 4xx response, or a gRPC status that indicates a client
+    /// error. See [`Answer`].
     pub client_errors: f64,
-    /// See [`Answer`].
+    /// The number of requests that got a 5xx or no response. See [`Answer`].
     pub failed: f64,
-    /// See [`Answer`].
+    /// The number of requests that the agent rejected because of a breaker, a limit or a quota
+    /// ([`Answer`] `Refused`).
     pub refused: f64,
-    /// See [`Answer`].
+    /// The number of requests that matched no route. See [`Answer`].
     pub unrouted: f64,
-    /// Those that took three times as long as was usual at their agent, or still wait after that time.
+    /// The number of slow requests. A request is slow once it has taken at least three times the
+    /// baseline latency at its agent, even if it is still pending.
     pub slow: f64,
 }
 
 impl Counts {
-    /// In the order of its fields.
+    /// Returns the counts as an array, in field order.
     pub fn figures(self) -> [f64; 6] {
         [
             self.requests,
@@ -121,7 +131,7 @@ impl Counts {
         ]
     }
 
-    /// The reverse.
+    /// Creates counts from an array in field order, as returned by `figures`.
     pub fn of(figures: [f64; 6]) -> Self {
         let [requests, client_errors, failed, refused, unrouted, slow] = figures.map(sane);
         Self {
@@ -146,36 +156,43 @@ impl AddAssign for Counts {
     }
 }
 
-/// Counts over three spans of time.
+/// Request counts over the three periods that a rollout compares.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 #[non_exhaustive]
 pub struct Windows {
-    /// About the last minute under the file in force.
+    /// The request counts for about the last minute before the new fleet file was applied.
     pub before: Counts,
-    /// Since the stage began.
+    /// The counts since the rollout stage began.
     pub stage: Counts,
-    /// About its last two seconds.
+    /// The counts for about the last two seconds of the stage.
     pub recent: Counts,
 }
 
-/// Turns one service's totals into windows.
+/// Turns one service's cumulative request totals into counts for the three periods that a rollout
+/// compares: before the stage, during the stage, and the last few seconds.
 #[derive(Debug, Clone, Default)]
 pub struct Meter {
     windows: Windows,
-    /// `windows.before` as it goes on during a stage.
+    /// The decaying request counts from outside any rollout. When a rollout stage begins, they
+    /// become its baseline (`windows.before`).
     history: Counts,
     usual: Vec<f64>,
     read: Totals,
     read_at: Timestamp,
-    /// So many requests had started at this time.
+    /// A checkpoint for detecting slow requests that are still pending. It holds the total number
+    /// of requests started, and the time at which that total was read. If fewer requests than that
+    /// have completed by now, the remainder have been pending since the checkpoint.
     mark: (u64, Timestamp),
-    /// At least so many are slow and have not ended: now, and as the stage began.
+    /// Lower bounds on the number of slow requests still pending: now (`overdue`), and when the
+    /// stage began (`overdue_before`).
     overdue: f64,
     overdue_before: f64,
 }
 
 impl Meter {
-    /// `is_staged`: a rollout's file may have shaped the new requests.
+    /// Records the requests that were added to `totals` since the last call. `is_staged` is true if
+    /// the fleet file being rolled out may have affected these requests, in which case they are
+    /// left out of the baseline.
     pub fn observe(&mut self, totals: &Totals, is_staged: bool, now: Timestamp) {
         let new = totals.with(
             &std::mem::replace(&mut self.read, *totals),
@@ -221,12 +238,13 @@ impl Meter {
         }
     }
 
-    /// The totals begin at 0 again.
+    /// Records that the agent's cumulative request totals have been reset to 0, so that the next
+    /// reading is counted from zero.
     pub fn restart(&mut self) {
         (self.read, self.mark, self.overdue) = Default::default();
     }
 
-    /// A stage begins.
+    /// Starts a new rollout stage, using the counts so far as its baseline.
     pub fn begin_stage(&mut self) {
         self.windows = Windows {
             before: self.history,
@@ -235,7 +253,8 @@ impl Meter {
         self.overdue_before = self.overdue;
     }
 
-    /// As of the last observation.
+    /// Returns the request counts from before and during the rollout stage, as of the last
+    /// observation. Requests that have been pending for too long are counted as slow.
     pub fn windows(&self) -> Windows {
         let (mut windows, overdue) = (self.windows, (self.overdue - self.overdue_before).max(0.0));
         for counts in [&mut windows.stage, &mut windows.recent] {

@@ -1,37 +1,42 @@
-//! Chooses agents that show what a change does, and that have few callers to hurt.
+//! Chooses the agents for each stage of a rollout. A chosen agent must handle enough requests
+//! affected by the change to reveal a problem. It should also have few clients, so that a problem
+//! does little harm.
 
 use std::collections::BTreeMap;
 
-/// The first stage has one agent in so many, and at most so many.
+/// The size of the first rollout stage: one agent out of every `ONE_IN`, but at most `MOST_AGENTS`
+/// agents.
 const ONE_IN: usize = 20;
 const MOST_AGENTS: usize = 10;
 
-/// An agent that can try a file.
+/// An agent that could take part in a rollout stage.
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct Candidate {
-    /// Its name.
+    /// The agent's name.
     pub name: String,
-    /// Its POP.
+    /// The POP that the agent belongs to.
     pub pop: String,
-    /// Its recent requests,
+    /// The number of requests that the agent handled recently.
     pub requests: f64,
-    /// and those of them that the change is about.
+    /// The number of those recent `requests` that the configuration change affects.
     pub affected: f64,
 }
 
-/// Who gets the file before all do.
+/// The agents that get a new fleet file before the whole fleet does.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Stages {
-    /// The first stage.
+    /// The names of the agents in the first stage.
     pub agents: Vec<String>,
-    /// The POP that the second adds; `None` if the fleet has no other.
+    /// The POP whose agents get the new fleet file in the second stage, or `None` if the fleet has
+    /// only one POP.
     pub pop: Option<String>,
 }
 
 impl Stages {
-    /// The first agents are of different POPs where that is possible.
+    /// Chooses the stages of a rollout. The agents of the first stage come from different POPs
+    /// where possible.
     pub fn choose(candidates: &[Candidate]) -> Self {
         let mut pops = BTreeMap::<&str, Candidate>::new();
         for agent in candidates {
@@ -59,7 +64,9 @@ impl Stages {
     }
 }
 
-/// Those with at least half the median of affected requests, where there are any; the least busy first.
+/// Returns the candidates that are suitable for a rollout stage, least busy first. A candidate
+/// needs enough requests affected by the change for a problem to show: at least half as many as the
+/// median candidate has. If no requests are affected, all candidates are suitable.
 fn fitting(all: &[Candidate]) -> Vec<&Candidate> {
     let mut affected = Vec::from_iter(
         all.iter()

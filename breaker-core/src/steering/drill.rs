@@ -1,23 +1,27 @@
-//! Judges a drill by the outcomes for callers.
+//! Evaluates a failure drill by the outcomes that clients see, and aborts it if they cross its
+//! safety limits.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use super::{Callers, Drill, DrillObservation, DrillReport, DrillState};
 use crate::{explain, ids::RegionName, plan::Plan, time::Timestamp};
 
-/// Least requests in a second for a success rate.
+/// A drill is aborted for a low success rate only if the last second had at least this many
+/// requests. A smaller sample would be unreliable.
 const JUDGED_FROM: f64 = 5.0;
 
-/// A region's traffic has moved once no more than this share is left: requests in flight and
-/// trials.
+/// During a drill, traffic counts as having failed over once the region gets at most this share of
+/// its earlier request rate. The rate need not reach zero, because of requests in flight and trial
+/// requests.
 const STAYS: f64 = 0.1;
 
-/// Factor by which a new highest p99 must exceed the last one to be committed.
+/// A drill's worst p99 latency is updated in the store only when a new measurement exceeds it by
+/// this factor.
 const WORSE: f64 = 1.1;
 
 impl Drill {
-    /// The report up to `now`. The committed one may be older, as it is committed only when
-    /// something happens.
+    /// Returns the drill's report, updated with the traffic `seen` up to `now`. The stored report
+    /// may be older, because it is saved only on significant changes.
     pub fn report_with(
         &self,
         seen: &DrillObservation,
@@ -29,14 +33,16 @@ impl Drill {
         let region = self.backend.region();
         let planned = plan.and_then(|plan| plan.regions.get(region));
         if report.before.is_empty() {
-            // The last second, nearly all of which was before the drill.
+            // Take the baseline request rates from the drill's first measurement. That measurement
+            // covers the preceding second, nearly all of which was before the drill started.
             report.before.clone_from(&seen.rates);
         }
         if seen.open || planned.is_some_and(|figures| figures.admission <= 0.0) {
             report.detected_after.get_or_insert(elapsed);
         }
         if report.detected_after.is_some() && self.moved(&report, seen) {
-            // Rates are of a whole second, which began at `by`.
+            // Request rates are measured over a whole second, so record the failover as having
+            // happened at the start of that second.
             let by = seen.rates_since.unwrap_or(now).since(self.started);
             let moved = by.max(report.detected_after.unwrap_or_default());
             report.moved_after.get_or_insert(moved);
@@ -50,7 +56,8 @@ impl Drill {
         report
     }
 
-    /// The region has lost its traffic and callers are served, so other regions have it.
+    /// Returns whether the traffic has failed over: the drilled region has lost its traffic, and
+    /// clients are still served.
     fn moved(&self, report: &DrillReport, seen: &DrillObservation) -> bool {
         let rate = |rates: &BTreeMap<RegionName, f64>| {
             let own = rates
@@ -58,13 +65,15 @@ impl Drill {
                 .find(|(name, _)| name.as_str() == self.backend.region());
             own.map_or(0.0, |(_, rate)| *rate)
         };
-        // The other POPs' traffic stays there.
+        // Skip the check that the region has lost its traffic if the drill covers only some POPs,
+        // because the other POPs keep using the region.
         let left = !self.pops.is_empty() || rate(&seen.rates) <= STAYS * rate(&report.before);
         left && recent(seen).is_some_and(|rate| rate >= self.success_rate)
     }
 }
 
-/// The drill to commit if it ended or its report changed.
+/// Evaluates a running failure drill. Returns the updated drill if it has ended or its report has
+/// changed enough to be worth storing, and `None` if nothing needs to be stored.
 pub(super) fn judge(
     drill: &Drill,
     seen: &DrillObservation,
@@ -92,7 +101,7 @@ pub(super) fn judge(
     }
 }
 
-/// The drill, ended from outside.
+/// Returns the drill marked as ended by an external request, such as an operator's.
 pub(super) fn ended(drill: Drill, state: DrillState, now: Timestamp) -> Drill {
     end(drill, state, "", now)
 }
@@ -113,7 +122,7 @@ fn guard(drill: &Drill, seen: &DrillObservation, now: Timestamp) -> Option<(Dril
     let rate = seen.recent.success_rate()?;
     if rate < guard.min_success_rate {
         let why = format!(
-            "{:.1} % of requests succeeded in the last second, the guard needs {:.1} %",
+            "{:.1} % of requests succeeded in the last second, below the minimum of {:.1} %",
             rate * 100.0,
             guard.min_success_rate * 100.0
         );
@@ -123,7 +132,7 @@ fn guard(drill: &Drill, seen: &DrillObservation, now: Timestamp) -> Option<(Dril
     seen.latency_p99.filter(too_slow).map(|p99| {
         let max = guard.max_latency_p99.unwrap_or_default();
         let why = format!(
-            "p99 was {} ms in the last second, the guard allows {} ms",
+            "p99 latency was {} ms in the last second, above the maximum of {} ms",
             p99.as_millis(),
             max.as_millis()
         );
@@ -141,32 +150,34 @@ fn time_is_up(
         return None;
     }
     let Some(rate) = served(seen) else {
-        let why = "nobody sent a request, so it showed nothing".to_owned();
+        let why = "the service received no requests, so the drill showed nothing".to_owned();
         return Some((DrillState::Failed, why));
     };
     let figures = format!(
-        "{:.1} % of requests succeeded at the end, {:.1} % were needed",
+        "{:.1} % of requests succeeded at the end, and {:.1} % were required",
         rate * 100.0,
         drill.success_rate * 100.0
     );
     Some(match report.detected_after {
         None => (
             DrillState::Failed,
-            format!("the failure was not noticed; {figures}"),
+            format!("the injected fault was not detected; {figures}"),
         ),
         Some(_) if rate >= drill.success_rate => (DrillState::Passed, figures),
         Some(_) => (DrillState::Failed, figures),
     })
 }
 
-/// Success rate of the last second; without requests in it, of the whole drill.
+/// Returns the success rate of the last second, or of the whole drill if that second had no
+/// requests.
 fn served(seen: &DrillObservation) -> Option<f64> {
     let recent = recent(seen);
     recent.or_else(|| seen.total.success_rate())
 }
 
-/// Success rate of the last second, without a trial request: the drill fails it by design, and
-/// among few requests it would decide.
+/// Returns the success rate of the last second of a drill, ignoring a single failure. A drill makes
+/// the breaker's trial requests fail by design, and at low traffic one failed trial would decide
+/// the drill's result.
 fn recent(seen: &DrillObservation) -> Option<f64> {
     let Callers {
         succeeded, failed, ..

@@ -1,4 +1,5 @@
-//! Failover mode `manual`: plans that an operator has to approve.
+//! Implements failover mode `manual`, in which an operator must approve any plan that sends traffic
+//! to an additional region.
 
 use std::collections::BTreeMap;
 
@@ -8,14 +9,17 @@ use crate::{
     plan::{self, Bounds, Change, OriginPlan, Plan, PlanInput, RegionOrder, work_out},
 };
 
-/// A region with at most this share of an origin's demand is not used by it.
+/// A region counts as unused by a group of POPs if it gets at most this share of the group's
+/// demand. In mode `manual`, sending traffic to an unused region needs an operator's approval.
 const UNUSED: f64 = 1e-6;
 
-/// Share of a full region that an origin keeps while it is shed, so that it still counts as
-/// using the region and may return.
+/// The tiny share of traffic that keeps a full region counted as in use. A group of POPs keeps
+/// sending this share there while the group's requests are being shed. The group can then send more
+/// to the region later without an operator's approval.
 const FOOTHOLD: f64 = 2.0 * UNUSED;
 
-/// Least share of an origin's demand for which another region is proposed.
+/// An operator is asked to approve an additional region only if it would get at least this share of
+/// a POP group's demand.
 const WORTH_ASKING: f64 = 0.01;
 
 type Within = BTreeMap<RegionOrder, Vec<bool>>;
@@ -39,8 +43,9 @@ impl Stepping<'_> {
         self.propose(input);
     }
 
-    /// Proposes the plan of mode `automatic` after its gradual return, if it needs regions that
-    /// the plan in force does not use.
+    /// Asks an operator to approve a new failover plan, if the best plan needs regions that the
+    /// active plan does not use. The best plan is the one that mode `automatic` would reach after
+    /// any gradual failback.
     fn propose(&mut self, input: &PlanInput) {
         let bounds = Bounds {
             held: self.next.proposed.as_ref().or(self.next.plan.as_ref()),
@@ -92,8 +97,9 @@ impl Stepping<'_> {
     }
 }
 
-/// Regions that each origin may use without asking: those that it uses, and its
-/// first one before it uses any. All, if those are drained.
+/// Returns the regions that each group of POPs may use without an operator's approval. These are
+/// the regions that the group already uses, or its first choice if it uses no region yet. If all of
+/// these regions are drained, the group may use any region.
 fn within(current: Option<&Plan>, input: &PlanInput) -> Within {
     let drained = |name: &RegionName| input.regions.get(name).is_some_and(|r| r.drained);
     let of = |order: &RegionOrder| {
@@ -113,8 +119,13 @@ fn within(current: Option<&Plan>, input: &PlanInput) -> Within {
     orders.map(|order| (order.clone(), of(order))).collect()
 }
 
-/// An origin whose regions admit nothing keeps them: their breakers refuse its requests and say
-/// why. An origin that is shed keeps a minimal share of full regions.
+/// Adjusts a new failover plan so that no group of POPs loses the regions that an operator approved
+/// for it:
+///
+/// - If none of the group's regions admits requests, the group keeps its previous shares. Clients
+///   are then rejected with the breaker's reason instead of being shed.
+/// - If the group's regions are full, the group keeps a tiny share in each, so that they still
+///   count as in use.
 fn stay(plan: &mut Plan, current: Option<&Plan>, used: &Within) {
     let regions = &plan.regions;
     for (order, origin) in &mut plan.origins {
@@ -145,7 +156,8 @@ fn stay(plan: &mut Plan, current: Option<&Plan>, used: &Within) {
     seal(plan);
 }
 
-/// Removes headrooms, so that no request moves without approval.
+/// Sets the plan's spare capacity (headroom) to zero, so that agents cannot move rejected requests
+/// to an unapproved region.
 fn seal(plan: &mut Plan) {
     for origin in plan.origins.values_mut() {
         origin.headrooms.fill(0.0);
@@ -161,8 +173,9 @@ fn needs_more(wanted: &Plan, used: &Within) -> bool {
     })
 }
 
-/// Makes an approved plan the first step of a gradual return: origins that return from regions
-/// which still admit them start with `part` of their demand.
+/// Makes a newly approved failback start gradually, by adjusting `plan` so that only the share
+/// `part` of the demand moves at first. If the traffic's current region no longer admits requests,
+/// all of the traffic moves at once.
 fn begin(plan: &mut Plan, current: &Plan, part: f64) {
     let regions = &plan.regions;
     for (order, origin) in &mut plan.origins {

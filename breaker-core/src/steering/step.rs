@@ -1,4 +1,5 @@
-//! Changes of a service's record: one pure step for each input.
+//! The state machine for a service's failover plan, drains and drill. Each input is handled by one
+//! pure step, whose result the calling code commits.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -8,22 +9,28 @@ use super::{
 };
 use crate::{ids::RegionName, plan, shed::ByPriority, time::Timestamp};
 
-/// Interval at which a running drill is judged: its guard must abort it within a second.
+/// The interval at which a running drill is evaluated. A drill that crosses its safety limits must
+/// be aborted within a second.
 const DRILL_LOOK: Duration = Duration::from_millis(100);
 
-/// For this long after a drill, traffic returns to its region at once: enough time for a
-/// replica to close the breaker, even if the one that ended the drill died.
+/// For this long after a failure drill ends, traffic may return to the drill's target region all at
+/// once instead of gradually. The period leaves time for another replica to close the breaker, in
+/// case the replica that ended the drill has died.
 const AFTER_DRILL: Duration = Duration::from_secs(10);
 
-/// A learned capacity is committed when it grew by this factor.
+/// A region's stored capacity is raised only once the newly learned capacity exceeds it by this
+/// factor, so that small changes are not committed.
 const LEARNED_MORE: f64 = 1.05;
 
-/// Or shrank to this share, so that replicas with slightly different figures do not overwrite
-/// each other.
+/// A region's stored capacity is lowered only once the newly learned capacity falls below this
+/// share of it. The wide margin keeps replicas with slightly different measurements from repeatedly
+/// overwriting each other.
 const LEARNED_LESS: f64 = 0.8;
 
 impl Steering {
-    /// Takes one step. Pure: the caller commits `next`, or drops it.
+    /// Computes the service's next failover plan, drains and drill from one input, without
+    /// modifying `self`. The calling code commits or discards the new state, which is in the
+    /// result's `next` field.
     pub fn step(
         &self,
         input: SteeringInput<'_>,
@@ -49,8 +56,9 @@ impl Steering {
         stepping.finish()
     }
 
-    /// The region of a drill that ended a moment ago. It was healthy all the time, so traffic
-    /// need not return slowly.
+    /// Returns the region that a failure drill targeted, if the drill has just ended. Traffic may
+    /// return to that region at once instead of gradually, because the region was never really
+    /// unhealthy.
     pub(super) fn rehearsed(&self, now: Timestamp) -> Option<&str> {
         let ended = |drill: &&Drill| {
             drill.state != DrillState::Running && now.since(drill.ends) < AFTER_DRILL
@@ -59,14 +67,14 @@ impl Steering {
         Some(drill.backend.region())
     }
 
-    /// The drill, if one runs.
+    /// Returns the running drill, if there is one.
     pub fn running_drill(&self) -> Option<&Drill> {
         let running = |drill: &&Drill| drill.state == DrillState::Running;
         self.drill.as_ref().filter(running)
     }
 }
 
-/// A step while it is computed.
+/// The working state while one input is applied to a service's failover plan, drains and drill.
 pub(super) struct Stepping<'a> {
     pub(super) next: Steering,
     pub(super) settings: &'a SteeringSettings,
@@ -139,7 +147,8 @@ impl Stepping<'_> {
         }
     }
 
-    /// Updates learned capacities and removes regions that are gone.
+    /// Stores each region's learned capacity if it has changed significantly, and forgets the
+    /// capacities of regions that the service no longer has.
     fn learn(&mut self, learned: &BTreeMap<RegionName, f64>, seen: &Observed) {
         let before = self.next.learned.clone();
         let known = &mut self.next.learned;

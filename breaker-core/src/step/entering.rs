@@ -1,4 +1,5 @@
-//! Enters a state and records the transition.
+//! Moves a breaker into a new state, fleet-wide or for one POP, and records the transition as an
+//! event.
 
 use std::time::Duration;
 
@@ -20,13 +21,15 @@ impl Stepping<'_> {
         opening: Opening,
     ) {
         let before = self.next.circuit(pop).map_or(0, Circuit::trips);
-        // Without another region, trials cost nothing, so failed ones do not lengthen the open
-        // period.
+        // A failed trial request normally keeps the breaker open for longer the next time. Skip
+        // that increase if no other region can serve, because a trial then costs nothing: the
+        // request would have been rejected anyway.
         let again = self.policy.is_alone && reason == TripReason::TrialFailed;
         let trips = before.saturating_sub(u32::from(again));
         let mut until = self.now + opening.duration(self.policy, trips);
         if !self.policy.tries_side_by_side() {
-            // Outstanding trials must have ended before the next round.
+            // Keep the breaker open until every permission to send a trial request (lease) has
+            // expired, so that one round of trials does not overlap the next.
             let circuits = self.next.circuits();
             let out = circuits.flat_map(|(_, circuit)| circuit.leases());
             until = out.map(|lease| lease.expires).fold(until, Timestamp::max);
@@ -61,7 +64,9 @@ impl Stepping<'_> {
         self.next.slow = false;
         let closed = Circuit::Closed {
             since: self.now,
-            // Stays at the floor until a ramp from zero would have reached it.
+            // The recovery ramp admits the share `RAMP_FLOOR` from the start. Hold it there for as
+            // long as rising from zero would have taken, so that the whole ramp still lasts
+            // `duration`.
             ramp: (!duration.is_zero()).then(|| Ramp {
                 from: RAMP_FLOOR,
                 from_at: self.now + duration.mul_f64(RAMP_FLOOR),

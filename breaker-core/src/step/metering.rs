@@ -1,4 +1,5 @@
-//! Updates the throttle and the mix of priorities.
+//! Updates a backend's throttle, and the stored share of its requests that each priority has. These
+//! shares determine which requests the throttle rejects.
 
 use super::Stepping;
 use crate::{
@@ -27,15 +28,16 @@ impl Stepping<'_> {
         }
     }
 
-    /// Removes a throttle for refusals. That for a queue would be set again at once.
+    /// Removes the backend's throttle if overload responses caused it. A throttle caused by
+    /// queueing at the backend is kept, because it would be set again immediately.
     pub(super) fn unmeter(&mut self) {
         if !self.next.is_metered_for_slowness() {
             self.set_throttle(None, None);
         }
     }
 
-    /// As [`meter`](Self::meter), for a backend that queues excess requests instead of refusing
-    /// them.
+    /// Throttles a backend to the share `admission` of its demand. This is the counterpart of
+    /// [`meter`](Self::meter) for a backend that queues excess requests instead of rejecting them.
     pub(super) fn meter_slow(&mut self, admission: f64, load: &Load) {
         let acts = matches!(self.next.mode(self.policy), Mode::Enforce | Mode::Shadow);
         let closed = self.next.fleet.state() == StateName::Closed;
@@ -59,7 +61,8 @@ impl Stepping<'_> {
                     wanted: load.per_second(load.wanted),
                 });
             }
-            // If it opened instead, the transition says so.
+            // Record an event for the end of the throttle only if the breaker is closed. If the
+            // throttle ended because the breaker opened, the event for the opening is enough.
             (Some(before), None) if self.next.state(self.policy, None) == StateName::Closed => {
                 let lasted = self.now.since(before.since);
                 self.happened(Happening::ThrottleEnded(lasted));

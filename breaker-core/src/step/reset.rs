@@ -1,5 +1,6 @@
-//! Resets the breaker of a backend that is known to be healthy or new: after a drill, after agents have returned
-//! to it by themselves, or when its endpoints are replaced.
+//! Resets the breaker of a backend that is known to be healthy or new. This happens after a failure
+//! drill, after agents have resumed using the backend by themselves, or when the backend's
+//! endpoints are replaced.
 
 use std::time::Duration;
 
@@ -10,9 +11,10 @@ use crate::{
 };
 
 impl Stepping<'_> {
-    /// Closes every circuit at once, without a ramp, and ignores all evidence so far. Trips are
-    /// forgotten, also earlier ones, which are not recorded apart; an override stays.
-    /// Outstanding trials are dropped.
+    /// Closes the breaker immediately, fleet-wide and at every POP, without a recovery ramp. All
+    /// evidence and outstanding trial requests are discarded. The trip count is set to zero,
+    /// including trips that predate the reason for the reset. An operator's override stays in
+    /// place.
     pub(super) fn reset(&mut self) {
         let before: Vec<(Option<PopId>, StateName, bool)> = self
             .next

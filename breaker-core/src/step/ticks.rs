@@ -1,4 +1,5 @@
-//! Changes by time and evidence.
+//! Advances a breaker as time passes and evidence changes: opens it, ends its open periods, and
+//! ramps traffic back up after it closes.
 
 use std::time::Duration;
 
@@ -12,15 +13,18 @@ use crate::{
     vantage::Verdict,
 };
 
-/// After a cut, a ramp holds for a tenth of its length and at least this long, so that the next
-/// cut is based on new evidence.
+/// The minimum time for which a backend's recovery ramp pauses after failures have cut its admitted
+/// share of traffic. The pause ensures that any further cut is based on new request outcomes. It
+/// normally lasts a tenth of the ramp's duration.
 const MIN_HOLD: Duration = Duration::from_secs(1);
 
-/// Healthy time is committed in this many parts of the last open period, since each commit is
-/// sent to every agent.
+/// The number of steps in which a closed breaker records how long its requests have been
+/// succeeding. Once that time equals the last open period, the breaker's trip count is cleared. The
+/// number is small because each step is sent to every agent.
 const SERVED_PARTS: u32 = 8;
 
-/// Least such part.
+/// The minimum interval between stored updates of how long requests have succeeded since a breaker
+/// closed.
 const MIN_SERVED_PART: Duration = Duration::from_secs(1);
 
 impl Stepping<'_> {
@@ -35,7 +39,8 @@ impl Stepping<'_> {
         let learned = self.policy.slow_call_duration.is_none();
         let shut = self.next.fleet.state() != StateName::Closed;
         if self.next.slow && shut && self.policy.is_alone && learned {
-            // Slow is better than nothing.
+            // If the breaker opened because of slow calls and no other region can serve any more,
+            // close it. A slow backend is better than no backend.
             self.close_within(None, Duration::ZERO);
             return;
         }
@@ -53,15 +58,20 @@ impl Stepping<'_> {
         }
     }
 
-    /// The backend refuses everything with a Retry-After, or did a moment ago, and no other
-    /// region can serve: most likely a maintenance page. It helps callers more than our own
-    /// answer and costs the backend hardly anything, so it is passed on.
+    /// Returns whether the breaker should stay closed because the backend appears to be serving a
+    /// maintenance page. Both of these must hold:
+    ///
+    /// - The backend rejects every request with a `Retry-After`, or did so until a moment ago.
+    /// - No other region can serve.
+    ///
+    /// The maintenance page is then more useful to clients than a rejection by the agent, and is
+    /// cheap to serve.
     pub(super) fn has_own_answer(&self, verdict: &Verdict, opening: Opening) -> bool {
         let (seen, recent) = (&verdict.evidence, verdict.recent);
         let all = &seen.overall;
-        // A backend that serves a few requests all the time is overloaded. A few successes are
-        // allowed for: from before the maintenance in its first slot, and from after it in the
-        // last second.
+        // A backend that keeps serving some requests is overloaded, not in maintenance. For this
+        // check, ignore a few successes that may predate the maintenance. Also ignore the last
+        // second's successes, because the maintenance may just have ended.
         let taken = recent.requests - recent.overloads.min(recent.requests);
         let steadily_serves = all.requests - all.bad > taken + recent.requests / 10 + 1;
         let refuses = seen.rule == TripReason::OverloadRate
@@ -101,7 +111,9 @@ impl Stepping<'_> {
         }
     }
 
-    /// Whether it is closed for long enough that all replicas judge new evidence.
+    /// Returns whether the breaker may open now for `pop`, or fleet-wide if `pop` is `None`. After
+    /// an earlier trip, the breaker must have been closed long enough for all replicas to be
+    /// evaluating new evidence.
     fn may_trip(&self, pop: Option<&PopId>) -> bool {
         match self.next.circuit(pop) {
             None => true,
@@ -126,8 +138,9 @@ impl Stepping<'_> {
         }
     }
 
-    /// Whether a POP's circuit equals the fleet's and can be removed. It is kept for a window
-    /// after closing, because its `since` excludes older evidence.
+    /// Returns whether a POP's own breaker state can be removed because the backend has fully
+    /// recovered for that POP. After the POP's breaker closes, the state is kept for the policy's
+    /// `window`, so that failures from before the closing do not count as evidence again.
     fn healthy(&self, pop: &PopId) -> bool {
         match self.next.pops.get(pop) {
             Some(Circuit::Closed {
@@ -149,7 +162,8 @@ impl Stepping<'_> {
             Some(Circuit::Open { until, .. }) if now < *until && !self.is_long_open(pop) => {}
             Some(Circuit::HalfOpen { leases, .. }) if !leases.is_empty() => {}
             Some(Circuit::Open { .. } | Circuit::HalfOpen { .. }) if shadow => {
-                // In SHADOW mode all traffic flows, so it replaces the trials.
+                // In SHADOW mode, requests are forwarded even while the breaker is open. Use their
+                // outcomes instead of trial requests to decide whether the breaker closes.
                 if bad_lately(verdict, self.policy) {
                     let evidence = &verdict.evidence;
                     self.reopen(pop, evidence.rule, Some(evidence), opening);
@@ -165,7 +179,9 @@ impl Stepping<'_> {
         }
     }
 
-    /// Other regions could serve when it opened, so its open period is long; now none can.
+    /// Returns whether trial requests should start before the breaker's open period ends. This
+    /// happens if a long period was set while other regions could serve, and no other region can
+    /// serve now.
     fn is_long_open(&self, pop: Option<&PopId>) -> bool {
         let circuit = self.next.circuit(pop);
         let tried = circuit.and_then(|circuit| circuit.tried_at(self.policy));
@@ -177,11 +193,13 @@ impl Stepping<'_> {
         let hold = (self.policy.ramp_duration / 10).max(MIN_HOLD);
         let bad_recently = Rule::new(verdict.evidence.rule, self.policy, Baseline::default())
             .is_some_and(|rule| rule.bad_of(verdict.recent) > 0);
-        // The throttle limits it already.
+        // Overload responses must not slow down the recovery ramp, because the throttle already
+        // reduces traffic in response to them.
         let metered =
             self.policy.overload_throttle && verdict.evidence.rule == TripReason::OverloadRate;
         let cut = bad_recently && !metered && nats >= TROUBLE_SCORE;
-        // It began while other regions could serve the rest.
+        // Skip the rest of the recovery ramp if no other region can serve any more, because the
+        // requests that the ramp holds back would be rejected.
         let is_needed = self.policy.is_alone && self.policy.ramp_duration.is_zero();
         let Some(Circuit::Closed { ramp, .. }) = self.next.circuit_mut(pop) else {
             return;
@@ -205,8 +223,9 @@ impl Stepping<'_> {
         }
     }
 
-    /// Counts the time for which real traffic succeeded, in a few parts. A part counts if there
-    /// was traffic and no sign of failure at its end.
+    /// Tracks how long requests have succeeded since the breaker closed, and clears the trip count
+    /// once that time equals the last open period. The time grows in a few large increments, and
+    /// only while the backend has traffic and shows no sign of failure.
     fn count_served(&mut self, pop: Option<&PopId>, verdict: &Verdict) {
         let now = self.now;
         let good = verdict.seen.requests > 0 && verdict.evidence.is_clean();
@@ -233,12 +252,15 @@ impl Stepping<'_> {
     }
 }
 
-/// Healthy time that one commit adds.
+/// Returns the step size in which a closed breaker records how long its requests have been
+/// succeeding. Once that time reaches `last_open`, the length of the last open period, the trip
+/// count is cleared. The step is a fraction of `last_open`.
 pub(crate) fn served_part(last_open: Duration) -> Duration {
     (last_open / SERVED_PARTS).max(MIN_SERVED_PART)
 }
 
-/// The last second still shows the intolerable rate.
+/// Returns whether the last second's rate of failed or slow requests is still at or above the
+/// threshold for opening the breaker.
 fn bad_lately(verdict: &Verdict, policy: &BreakerPolicy) -> bool {
     Rule::new(verdict.evidence.rule, policy, Baseline::default()).is_some_and(|rule| {
         let (requests, bad) = (verdict.recent.requests, rule.bad_of(verdict.recent));

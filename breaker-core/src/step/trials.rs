@@ -1,4 +1,5 @@
-//! Leases granted, lost and answered.
+//! Grants and expires trial leases (an agent's permission to send one trial request), and applies
+//! the results of trial requests to a breaker.
 
 use std::time::Duration;
 
@@ -10,8 +11,9 @@ use crate::{
     time::Timestamp,
 };
 
-/// Most agents remembered as having tried; the oldest is removed first. It bounds rounds that
-/// wait for demand.
+/// The maximum number of agents that a breaker remembers as having been chosen for a trial request.
+/// The oldest entry is dropped first. The limit bounds the list while the breaker stays HALF_OPEN
+/// for lack of requests.
 const MAX_TRIED: usize = 64;
 
 impl Stepping<'_> {
@@ -68,9 +70,12 @@ impl Stepping<'_> {
         }
     }
 
-    /// The n-th success must be later than n - 1 intervals after HALF_OPEN began. So the record
-    /// itself ensures that a probe counts once, whichever replica reports it, and that many
-    /// probers are no faster than one.
+    /// Counts a successful health check as a successful trial request, at most once per `interval`.
+    /// The first check may count as soon as the breaker is HALF_OPEN, the second after one
+    /// interval, and so on.
+    ///
+    /// A check that several replicas report therefore counts only once. The breaker also closes no
+    /// faster when many agents run health checks than when one agent does.
     pub(super) fn probe_as_trial(
         &mut self,
         pop: Option<PopId>,
@@ -88,14 +93,17 @@ impl Stepping<'_> {
             return;
         };
         let fresh = succeeded > *since + interval.saturating_mul(*successes);
-        // A leased request says more than a probe.
+        // Count a successful health check towards closing the breaker only if no trial request is
+        // outstanding, because a real request is better evidence.
         if wanted && fresh && leases.is_empty() {
             self.happened(Happening::ProbeSucceeded { pop: pop.clone() });
             self.trial_succeeded(pop.as_ref());
         }
     }
 
-    /// Waits for the length of a first open period, as a quiet service may still get a request.
+    /// Closes a HALF_OPEN breaker whose backend has too few requests to run trials. The breaker
+    /// must have been HALF_OPEN for `open_duration`, because a low-traffic service may still get a
+    /// request in that time.
     pub(super) fn close_unwanted(&mut self, pop: Option<&PopId>) {
         let wanted = self.next.wants_trial(self.policy, self.now);
         if let Some(Circuit::HalfOpen { since, leases, .. }) = self.next.circuit(pop)

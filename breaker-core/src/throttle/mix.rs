@@ -1,14 +1,18 @@
-//! When a new mix of priorities is committed.
+//! Decides when the shares of a backend's requests by priority have changed enough for the new
+//! shares to be stored.
 
 use super::LONGEST;
 use crate::shed::{ByPriority, Mix};
 
-/// Change of the mix that is committed: while nothing is shed, and while requests are shed.
+/// A priority's share of a backend's requests is stored again only if it has changed by at least
+/// this much. `MIX_STEP_CALM` applies normally, and `MIX_STEP_SHEDDING` while requests are being
+/// shed.
 const MIX_STEP_CALM: f64 = 0.05;
 const MIX_STEP_SHEDDING: f64 = 0.02;
 
-/// The mix to commit, if it changed by more than a few points and by more than chance explains
-/// for this many requests.
+/// Returns the backend's new mix of request priorities, or `None` if the stored mix (`held`) is
+/// still close enough. A priority's share must have changed by more than a few percentage points,
+/// and by more than chance explains at this request volume.
 pub(crate) fn next_mix(held: Mix, directed: ByPriority, admission: f64) -> Option<Mix> {
     let requests = directed.total() * LONGEST.as_secs_f64();
     if requests.is_nan() || requests < 1.0 {

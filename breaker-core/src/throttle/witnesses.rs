@@ -1,4 +1,5 @@
-//! Whose overloads count: one broken path must not throttle the others.
+//! Decides whose overload responses count for the throttle, so that one agent's broken network path
+//! does not throttle the others.
 
 use std::time::Duration;
 
@@ -10,15 +11,18 @@ use crate::{
     window::{Counts, Window},
 };
 
-/// Share of the requests that must be overloads without the witness that saw most, so that one
-/// broken path does not meter the others.
+/// A backend is throttled only if at least this share of its requests gets overload responses. The
+/// agent or POP with the most overload responses is not counted, so that one broken network path
+/// cannot throttle all other agents.
 const CONFIRMED: f64 = 0.02;
 
-/// Time for that share. Gateways that see only successes report once a second, so they might be
-/// missing in less.
+/// The period within which other agents must also see overload responses for an overload to count
+/// as confirmed. Agents that see only successes report once per second, so a shorter period could
+/// miss their reports.
 const CONFIRMED_WITHIN: Duration = Duration::from_millis(2500);
 
-/// A POP's counts without its suspects.
+/// Returns a POP's request outcomes since `from`, without those of the `suspects`: agents whose
+/// failures no other agent confirms.
 pub(super) fn trusted(pop: &PopView, suspects: &[Suspect], from: Timestamp) -> Counts {
     let mut counts = pop.total.total_since(from);
     for witness in &pop.worst {
@@ -30,8 +34,9 @@ pub(super) fn trusted(pop: &PopView, suspects: &[Suspect], from: Timestamp) -> C
     counts
 }
 
-/// Whether overloads remain without the witness that saw most. A witness that has been the only
-/// one for a while is believed.
+/// Returns whether more than one agent or POP sees that a backend is overloaded. The check ignores
+/// the worst agent or POP, and looks for overload responses among the others. No such confirmation
+/// is needed if one agent has been the backend's only user for a while.
 pub(super) fn confirmed(
     view: &FleetView,
     metered: &Window,
@@ -53,7 +58,8 @@ pub(super) fn confirmed(
     overloads > 0 && overloads as f64 >= CONFIRMED * tried as f64
 }
 
-/// Counts without the worst of several POPs, or without the worst agent of the only one.
+/// Sums the request outcomes since `from`, leaving out the POP with the most overload responses. If
+/// there is only one POP, leaves out its agent with the most overload responses instead.
 fn without_worst(pops: &[&PopView], from: Timestamp) -> Counts {
     let seen: Vec<Counts> = pops.iter().map(|p| p.total.total_since(from)).collect();
     let agents = |pop: &&PopView| -> Vec<Counts> {

@@ -1,5 +1,9 @@
-//! An unbroken run of bad requests. A witness can speak for a backend only by a request that it served, so a run needs no
-//! quorum: at a quiet backend most agents and POPs have sent nothing since it began.
+//! Opens a breaker after consecutive failed or slow requests (a `Run`), without waiting for a
+//! quorum of POPs.
+//!
+//! At a low-traffic backend, most agents have sent nothing since the fault began, so reaching a
+//! quorum would take too long. The failures are consecutive across the whole fleet, so no agent has
+//! any evidence that the backend is healthy.
 
 use std::time::Duration;
 
@@ -14,40 +18,55 @@ use crate::{
     window::{SLOT, Window, slot_start},
 };
 
-/// A backend is quiet up to so many requests a second.
+/// A backend counts as low-traffic up to this many requests per second. A series of consecutive
+/// failures is enough to open such a backend's breaker.
 pub(crate) const QUIET: f64 = 10.0;
 
-/// A request may be bad by chance this often, besides the rate before the run.
+/// The failure rate that is assumed for a backend that has never failed. For other backends, it is
+/// added to their earlier failure rate. The result is used to compute how likely a series of
+/// consecutive failures is to occur by chance.
 const CHANCE: f64 = 0.05;
 
-/// Nats that a run needs: 7 failures at a backend that had none, and 3 in a region that is down.
+/// How improbable a series of consecutive failures must be to open a breaker, as a negative natural
+/// logarithm of its probability.
+///
+/// `BY_ITSELF` normally applies, and corresponds to 7 failures at a previously healthy backend.
+/// `IN_A_REGION` applies if the backend's whole region is down, and corresponds to 3 failures.
 const BY_ITSELF: f64 = 20.0;
 const IN_A_REGION: f64 = 8.9;
 
-/// Bad requests that a run needs without its worst POP or agent.
+/// A series of consecutive failures opens a breaker only if at least this many of them come from
+/// outside the POP or agent with the most failures. One broken network path is then not enough.
 const CONFIRMING: u64 = 2;
 
-/// A younger run may be a burst, or lack the successes that are not reported yet.
+/// A series of consecutive failures must span at least this time to open a breaker. A shorter
+/// series may be just a burst, or may lack successes that agents have not reported yet.
 const LASTS: Duration = Duration::from_millis(500);
 
-/// Requests that the demand may lead one to expect beyond those of a run.
+/// The number of requests that may be missing from a series of consecutive failures for it to count
+/// as fully reported. The series is compared with the number of requests expected in the same time.
+/// A larger shortfall could hide successes that agents have not reported yet.
 const MISSING: f64 = 2.0;
 
-/// What is known beside a backend's outcomes.
+/// Facts about a backend, other than its outcomes, that affect how many consecutive failures open
+/// its breaker.
 pub(crate) struct Prior<'a> {
-    /// Requests a second that want it.
+    /// The requests per second destined for the backend.
     pub(crate) demand: f64,
-    /// It has closed after a trip, and does not ramp up.
+    /// Whether the breaker has closed after a recent trip and is not ramping up traffic. Such a
+    /// breaker reopens after fewer failures.
     pub(crate) is_on_probation: bool,
     pub(crate) is_region_down: &'a dyn Fn() -> bool,
 }
 
-/// The latest requests, if all were bad.
+/// An unbroken series of failed or slow requests that extends up to a backend's most recent
+/// request.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Run {
     pub(crate) bad: u64,
     pub(crate) onset: Timestamp,
-    /// Requests before it, and the bad ones among them.
+    /// The number of requests before the series of consecutive failures began (`earlier`), and how
+    /// many of those failed or were slow (`earlier_bad`).
     earlier: u64,
     earlier_bad: u64,
 }
@@ -70,7 +89,8 @@ impl Run {
         run
     }
 
-    /// The longest by any rule.
+    /// Returns the backend's current series of consecutive bad requests. Failures, overload
+    /// responses and slow calls each form their own series, and the longest one is returned.
     pub(crate) fn longest(view: &FleetView) -> Self {
         let outcomes = Window::sum(view.pops.iter().map(|pop| &pop.total));
         let rules = Rule::all(&BreakerPolicy::default(), Baseline::default());
@@ -80,14 +100,17 @@ impl Run {
         runs.max_by_key(|run| run.bad).unwrap_or_default()
     }
 
-    /// How unlikely it is by chance.
+    /// Returns how unlikely this many consecutive failures are by chance, as a negative
+    /// log-probability.
     fn nats(self) -> f64 {
         let usual = self.earlier_bad as f64 / (self.earlier + self.bad).max(1) as f64;
         -(self.bad as f64) * (CHANCE + usual).ln()
     }
 }
 
-/// The verdict, if a run since `since` convicts the backend. Only while another region can serve: else an error would refuse callers.
+/// Returns a verdict to open the breaker if the consecutive failures after `since` justify that.
+/// Returns `None` if no other region can serve, because opening the breaker by mistake would then
+/// reject clients.
 pub(crate) fn judge_run(
     view: &FleetView,
     policy: &BreakerPolicy,
@@ -111,7 +134,9 @@ pub(crate) fn judge_run(
             || prior.demand * (age + SLOT).as_secs_f64() <= run.bad as f64 + MISSING;
         let has_volume =
             volume == BreakerPolicy::default().min_request_volume || run.bad >= volume.into();
-        // One answer that came late, as after a time without requests, is no relapse.
+        // A single slow response, for example after an idle period, must not reopen a breaker that
+        // has just closed. Slow calls therefore reopen the breaker only if no request has completed
+        // at all.
         let is_unanswered =
             || rule.reason != TripReason::SlowCallRate || outcomes.total_since(since).requests == 0;
         let is_relapse = is_quiet && prior.is_on_probation && run.earlier == 0 && is_unanswered();
@@ -143,14 +168,15 @@ pub(crate) fn judge_run(
     })
 }
 
-/// Whom a run concerns.
+/// The part of the fleet that a series of consecutive failures affects.
 enum Scope<'a> {
     Fleet,
     Pop(&'a PopView),
 }
 
 impl<'a> Scope<'a> {
-    /// `None`: one agent.
+    /// Decides where a series of consecutive failures should open the breaker: fleet-wide or for
+    /// one POP. Returns `None` if nearly all of the failures come from one agent.
     fn of(rule: &Rule, run: Run, pops: &[&'a PopView]) -> Option<Self> {
         let bad = |window: &Window| rule.bad_of(rule.total(window, run.onset));
         let worst = *pops.iter().max_by_key(|pop| bad(&pop.total))?;

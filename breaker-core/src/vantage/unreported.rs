@@ -1,5 +1,5 @@
-//! Requests that no report has brought yet. Agents report failures at once and successes once a
-//! second, so the last second looks worse than it was.
+//! Estimates the successful requests that agents have not reported yet. Agents report failures
+//! immediately and successes once per second, so the last second looks worse than it was.
 
 use std::{ops::Range, time::Duration};
 
@@ -10,25 +10,28 @@ use crate::{
     window::{SLOT, first_slot, slot_start},
 };
 
-/// Every agent has reported a request after this time, the way here included.
+/// The maximum time until a request is reported to the control plane, including network delay.
 pub(super) const REPORTED_WITHIN: Duration = Duration::from_millis(1200);
 
-/// The rate of requests is measured over this time.
+/// The period over which a POP's request rate is measured, to estimate how many requests the POP
+/// has not reported yet.
 const MEASURED: Duration = Duration::from_secs(1);
 
-/// No more than this share of the estimated requests has to be bad: the estimate is too rough for
-/// higher thresholds.
+/// A cap on the failure-rate threshold for opening a breaker, used when unreported successes are
+/// estimated. The estimate is too rough to check against a higher configured threshold.
 const MOST_NEEDED: f64 = 0.5;
 
-/// The first failure may be so much later than its onset says, but no more than this share of the time
-/// since: both the agent and the control plane round it down to a slot.
+/// A correction added to the recorded time of a fault's first failure. That time can be up to
+/// `ROUNDING` too early, because both the agent and the control plane round it down to a time slot.
+/// The correction is at most `MAX_ROUNDING_SHARE` of the fault's duration so far.
 const ROUNDING: Duration = Duration::from_millis(25);
 const MAX_ROUNDING_SHARE: f64 = 0.7;
 
-/// Whether `score` would be below its threshold with the requests that the agents of `pops` have
-/// probably served and not reported.
+/// Returns whether the evidence in `score` would be too weak to open the breaker after adding the
+/// successes that the agents of `pops` have probably not reported yet.
 pub(super) fn may_outweigh(rule: &Rule, score: &Score, pops: &[&PopView], now: Timestamp) -> bool {
-    // The throttle asks agents, and needs no estimate.
+    // With the throttle enabled, there is no need to estimate unreported successes, because agents
+    // are asked to report them immediately.
     if rule.is_metered() {
         return false;
     }
@@ -44,8 +47,12 @@ pub(super) fn may_outweigh(rule: &Rule, score: &Score, pops: &[&PopView], now: T
         || rule.nats(requests, score.bad) < CONVICT_SCORE
 }
 
-/// When the failures of `score` began. Only the first failures of several POPs get the benefit of
-/// [`ROUNDING`]: among many POPs, or in a long time of failures, some slot is bad by chance.
+/// Estimates when the failures in `score` began. The recorded start time was rounded down, so this
+/// moves it later by up to [`ROUNDING`]. The correction applies only if several POPs have traffic
+/// and the failures are new.
+///
+/// If the backend was already failing some requests, the recorded start may just be a time slot
+/// that looks bad by chance, so it is not corrected.
 fn began(rule: &Rule, score: &Score, pops: &[&PopView], end: Timestamp) -> Timestamp {
     let bad = |pop: &&PopView| rule.bad_of(rule.total(&pop.total, score.onset - MEASURED));
     let before = pops.iter().map(bad).sum::<u64>().saturating_sub(score.bad);
@@ -61,8 +68,9 @@ fn began(rule: &Rule, score: &Score, pops: &[&PopView], end: Timestamp) -> Times
     }
 }
 
-/// Estimates the requests of one POP during the `failures` that are not among those since the `onset`,
-/// by its rate in the last second that is known.
+/// Estimates how many successful requests one POP has handled but not yet reported during the time
+/// range `failures`. The estimate is the number of requests expected at the POP's last fully
+/// reported rate, minus those already reported since the fault's start (`onset`).
 fn served(
     rule: &Rule,
     pop: &PopView,
@@ -76,18 +84,21 @@ fn served(
     let span = failures.end.since(known.max(failures.start));
     let expected = measured as f64 * span.div_duration_f64(MEASURED);
     let reported = since(known.max(onset));
-    // An agent with a failure has reported all that it served.
+    // Count unreported successes only for the estimated share of agents that saw no failure,
+    // because an agent that saw a failure has already reported all of its successes.
     let without_failure = (-(rule.bad_of(reported) as f64) / f64::from(pop.agents.max(1))).exp();
     (expected - reported.requests as f64) * without_failure
 }
 
-/// Whether reports about all of the time since `onset` may still come.
+/// Returns whether a fault's start time (`onset`) is so recent that some agents may not have
+/// reported any outcomes since then.
 pub(super) fn is_recent(onset: Timestamp, pops: &[&PopView], now: Timestamp) -> bool {
     now.since(onset) < REPORTED_WITHIN && pops.iter().any(|pop| pop.heard < now)
 }
 
-/// Whether traffic began so lately that POPs without failures may be missing from `active`, and would
-/// change the verdict: after a failover into a standby region, for example.
+/// Returns whether the backend's traffic began so recently that some POPs may not have reported
+/// yet, for example just after a failover. POPs that see only successes report later than those
+/// with failures, and could still change the verdict.
 pub(super) fn may_lack_pops(
     view: &FleetView,
     active: &[&PopView],

@@ -1,4 +1,5 @@
-//! What agents saw of one backend, by POP: sums, and the worst witnesses to leave out of them.
+//! Aggregates the outcomes that agents saw for one backend, by POP. The worst agents' outcomes are
+//! also kept separately, so that they can be subtracted from the totals.
 
 use super::HEARD_SHARE;
 use crate::{
@@ -11,48 +12,56 @@ use crate::{
     window::Window,
 };
 
-/// Agents of one POP that are left out in turn to find the worst witness: those that accuse most.
+/// The maximum number of agents per POP that are examined when searching for the POP's worst agent.
+/// Each examination evaluates the whole POP again without that agent, so only the agents with the
+/// worst results are examined.
 const COMPARED: usize = 16;
 
-/// One agent's own window, kept apart so that it can be left out of a sum.
+/// One agent's outcomes, kept separately so that they can be subtracted from a POP's total.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Witness {
-    /// The agent.
+    /// The agent that reported the outcomes.
     pub agent: AgentId,
-    /// The outcomes of its requests.
+    /// The outcomes of the agent's requests.
     pub window: Window,
 }
 
-/// One replica's counts for one backend in one POP. Views of replicas add up.
+/// One replica's outcome counts for one backend in one POP. Views from several replicas can be
+/// added together.
 ///
-/// `total` and the witnesses' windows have the same slots and are compacted together, so that a
-/// witness can be subtracted exactly.
+/// `total` and the windows in `worst` have the same time slots and are compacted together, so that
+/// an agent's outcomes can be subtracted exactly.
 #[derive(Debug, Clone, PartialEq)]
 pub struct PopView {
-    /// The POP.
+    /// The POP that this view covers.
     pub pop: PopId,
-    /// Agents with traffic in the window.
+    /// The number of the POP's agents that have recently sent requests to the backend.
     pub agents: u32,
-    /// Sum over all its agents.
+    /// The combined outcomes of all of the POP's agents.
     pub total: Window,
-    /// The worst agents by each rule, at most one for each rule and replica. An
-    /// agent that moved between replicas is one witness with both windows.
+    /// The agents with the most failed or slow requests, kept so that they can be excluded from
+    /// `total`. Each replica adds at most one agent per rule (failures, overload, slow calls). An
+    /// agent that moved between replicas has a single merged entry.
     pub worst: Vec<Witness>,
-    /// Four fifths of its agents have reported up to this time: see [`PopView::heard`].
+    /// The time up to which four fifths of the POP's agents have reported their outcomes. Later
+    /// counts may be incomplete. Set by [`PopView::heard`].
     pub heard: Timestamp,
-    /// A quarter of its agents without failures has: see [`PopView::partly_heard`].
+    /// The time up to which at least a quarter of the POP's failure-free agents have reported their
+    /// outcomes. That many reports are enough to show whether the backend still serves requests.
+    /// Set by [`PopView::partly_heard`].
     pub partly_heard: Timestamp,
-    /// Connected agents, with traffic or without; 0: not known.
+    /// The number of connected agents, with or without traffic, or 0 if unknown.
     pub connected: u32,
-    /// URLs and callers whose requests fail.
+    /// The URLs and clients whose requests are failing.
     pub accused: Vec<Accused>,
-    /// How requests failed over the last ten seconds.
+    /// The failures of the last ten seconds, by kind.
     pub failures: FailureCounts,
 }
 
 impl PopView {
-    /// Builds the view from every agent's window. The worst agents are picked by the evidence
-    /// since `since`, see `Breaker::evidence_since`.
+    /// Sums the request outcomes of a POP's agents, and keeps those of the worst agents separately
+    /// so that they can be excluded later. Only outcomes after `since` decide which agents are
+    /// worst (see `Breaker::evidence_since`).
     pub fn of_agents<'a>(
         pop: PopId,
         agents: impl Iterator<Item = (&'a AgentId, &'a Window)>,
@@ -65,8 +74,9 @@ impl PopView {
         Self::of_total(pop, total, agents.len(), &agents, policy, baseline, since)
     }
 
-    /// As [`Self::of_agents`], with the sum of the windows of all `count` agents with traffic. `agents`
-    /// need only be those with bad outcomes, or the only one.
+    /// Builds a POP's outcome summary like [`Self::of_agents`], but from a precomputed `total`.
+    /// `count` is the number of agents with traffic. `agents` needs to list only the agents with
+    /// failed or slow requests, or the sole agent if `count` is 1.
     pub fn of_total(
         pop: PopId,
         total: Window,
@@ -97,8 +107,9 @@ impl PopView {
             .collect();
         accused.sort_by_key(|(agent, _)| *agent);
         accused.dedup_by_key(|(agent, _)| *agent);
-        // A lone agent is named even without a bad outcome. After it moves to another replica,
-        // its successes there must not count as another witness's.
+        // Record a POP's only agent by name even if it has no failures. If the agent reconnects to
+        // another replica, the name lets its outcomes from both replicas be merged, instead of
+        // looking like those of two different agents.
         if let (1, &[alone]) = (count, agents) {
             accused = vec![alone];
         }
@@ -112,9 +123,10 @@ impl PopView {
         view
     }
 
-    /// Sets when its agents with traffic last reported; without this call the view counts as
-    /// complete. A fifth of them may be late, so that one agent that hangs does not delay the
-    /// verdict.
+    /// Records the time up to which the POP's request outcomes are complete. `times` holds the last
+    /// report time of each agent with traffic. The slowest fifth of the agents is ignored, so that
+    /// one hung agent does not delay the breaker's decision. Without this call, all outcomes count
+    /// as complete.
     #[must_use]
     pub fn heard(mut self, mut times: Vec<Timestamp>) -> Self {
         let late = times.len() / 5;
@@ -123,9 +135,10 @@ impl PopView {
         self
     }
 
-    /// Sets when its agents with traffic and without failures last reported. Failures are reported at
-    /// once, so a quarter of the others shows whether requests are still served. Call it after
-    /// [`heard`](Self::heard).
+    /// Records up to when enough successes have been reported to show whether the backend still
+    /// serves requests. `times` holds the last report times of the POP's agents that have traffic
+    /// but no failures. A quarter of these agents is enough, because failures are reported
+    /// immediately. Call this after [`heard`](Self::heard).
     #[must_use]
     pub fn partly_heard(mut self, mut times: Vec<Timestamp>) -> Self {
         let late = times.len() - times.len().div_ceil(HEARD_SHARE);
@@ -150,19 +163,22 @@ impl PopView {
         self.failures += other.failures;
     }
 
-    /// Only one of several connected agents has traffic.
+    /// Returns whether the POP has several connected agents, but only one of them sends requests to
+    /// the backend.
     pub(super) const fn has_lone_witness(&self) -> bool {
         self.agents == 1 && self.connected > 1
     }
 }
 
-/// The time that `earlier` others are before.
+/// Returns the timestamp that would be at index `earlier` if `times` were sorted in ascending
+/// order.
 fn nth(times: &mut [Timestamp], earlier: usize) -> Option<Timestamp> {
     (earlier < times.len()).then(|| *times.select_nth_unstable(earlier).1)
 }
 
-/// The agent without which the evidence is weakest; of equals the one that accuses most, then
-/// the first by name.
+/// Returns the agent that contributes most to the evidence that the backend is failing, found by
+/// scoring the POP without each agent in turn. Ties go to the agent with the worst results of its
+/// own, then to the first by name.
 fn worst_by<'a>(
     rule: &Rule,
     total: &Window,
@@ -189,21 +205,22 @@ fn worst_by<'a>(
         .map(|(_, _, agent, window)| (agent, window))
 }
 
-/// All evidence about one backend.
+/// The request outcomes that the whole fleet has reported for one backend, from which its breaker's
+/// decisions are made.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct FleetView {
-    /// One entry for each POP.
+    /// The outcomes reported by each POP.
     pub pops: Vec<PopView>,
-    /// Failure rates while healthy.
+    /// The backend's failure rates while healthy.
     pub baseline: Baseline,
-    /// Agents known in the last minute.
+    /// The number of agents seen in the last minute.
     pub agents_known: u32,
-    /// Of those, reporting.
+    /// The number of known agents that are currently reporting.
     pub agents_reporting: u32,
 }
 
 impl FleetView {
-    /// Whether any outcome since then was bad.
+    /// Returns whether any request after `since` failed, got an overload response or was slow.
     pub(crate) fn has_trouble_since(&self, since: Timestamp) -> bool {
         self.pops.iter().any(|pop| {
             let seen = pop.total.seen_since(since);
@@ -211,7 +228,8 @@ impl FleetView {
         })
     }
 
-    /// Adds another replica's view.
+    /// Adds the outcomes and agent counts that another control-plane replica has collected for the
+    /// same backend.
     pub fn merge(&mut self, other: &Self) {
         for view in &other.pops {
             match self.pops.iter_mut().find(|p| p.pop == view.pop) {

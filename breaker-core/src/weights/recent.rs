@@ -1,46 +1,55 @@
-//! What a backend's last outcomes at such proxies say, beside its breaker.
+//! Tracks a backend's recent outcomes at Envoy and HAProxy, to detect three states that its breaker
+//! does not show. The backend may be down (every request fails immediately), full (requests queue),
+//! or overrun (most clients give up waiting).
 
 use std::time::Duration;
 
 use crate::time::Timestamp;
 
-/// So many failures in a row, over this time, show that a backend serves nobody. One that is only overloaded serves
-/// some request in every second.
+/// A backend counts as completely down after `DOWN_FAILURES` consecutive failures spanning at least
+/// `DOWN_FOR`. A backend that is merely overloaded serves some requests every second.
 const DOWN_FAILURES: u64 = 20;
 const DOWN_FOR: Duration = Duration::from_secs(1);
 
-/// A sample of outcomes is judged once it has this size and this length.
+/// A backend's health is re-evaluated once the newly collected outcomes include `SAMPLE_SIZE`
+/// requests and span `SAMPLE_TIME`.
 const SAMPLE_SIZE: u64 = 5;
 const SAMPLE_TIME: Duration = Duration::from_secs(1);
 
-/// The share of a sample that a backend which is well serves.
+/// A backend counts as healthy if it served at least this share of the requests since its health
+/// was last evaluated.
 const WELL: f64 = 0.9;
 
-/// A backend is full if requests take so many times as long as usual, and so many seconds more.
+/// A backend counts as full, meaning that requests queue there, if its latency exceeds
+/// `FULL_FACTOR` times its baseline latency plus `FULL_EXTRA_SECONDS`.
 const FULL_FACTOR: f64 = 2.0;
 const FULL_EXTRA_SECONDS: f64 = 0.05;
 
-/// The part of its way to a sample's time that the usual time goes: downwards, and upwards.
+/// The weights of a new sample in the moving average that gives a backend's baseline latency.
+/// `USUAL_FALLS_BY` applies to a sample that is faster than the baseline, and `USUAL_RISES_BY` to a
+/// slower one. The baseline therefore falls quickly and rises slowly.
 const USUAL_FALLS_BY: f64 = 0.5;
 const USUAL_RISES_BY: f64 = 0.01;
 
-/// How much of its room an overrun backend regains in a second.
+/// A backend gets less failover traffic after most of its clients gave up waiting. The share that
+/// it may receive then rises again by this much per second.
 const ROOM_REGAINED: f64 = 0.05;
 
-/// A backend counts as full, or as overrun, for this time after its last such sample.
+/// How long a backend is still treated as overloaded after the last sample in which requests queued
+/// or most clients gave up.
 const REMEMBERED_FOR: Duration = Duration::from_secs(30);
 
-/// How the requests of one report ended.
+/// The outcomes of the requests in one report from a proxy.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 #[non_exhaustive]
 pub struct Ends {
-    /// With an answer that is no failure.
+    /// The number of requests that got a successful response.
     pub served: u64,
-    /// With a failure or an overload.
+    /// The number of requests that failed or got an overload response.
     pub failed: u64,
-    /// Their clients left first.
+    /// The number of requests whose clients disconnected before a response arrived.
     pub gone: u64,
-    /// The time that requests were in flight, all together.
+    /// The total time that all requests spent in flight.
     pub waited: Duration,
 }
 
@@ -52,25 +61,29 @@ impl Ends {
     }
 }
 
-/// A backend's recent outcomes.
+/// A backend's recent request outcomes at Envoy and HAProxy. They show whether the backend is down,
+/// is queueing requests, or is so slow that most clients give up.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Recent {
-    /// Since it last served a request, with the time of the first and of the last.
+    /// The number of failures since the last served request, with the times of the first and the
+    /// last.
     failures: (u64, Timestamp, Timestamp),
-    /// A trial has had to wait since then.
+    /// Whether a trial request has stayed pending, instead of failing immediately, since the
+    /// backend last served a request. If so, the backend does not count as completely down.
     keeps_waiting: bool,
-    /// Outcomes that are not judged yet, and the time of the first.
+    /// The outcomes that have not been evaluated yet, and the time of the first one.
     sample: (Ends, Timestamp),
     is_well: bool,
-    /// Seconds that a request usually takes.
+    /// The baseline latency, in seconds.
     usual: Option<f64>,
     full: Option<Timestamp>,
-    /// When most of its callers last left unanswered, and the room that it had then.
+    /// The last time that most clients gave up waiting, and the share of failover traffic that the
+    /// backend was allowed then.
     overrun: Option<(Timestamp, f64)>,
 }
 
 impl Recent {
-    /// Adds one report.
+    /// Records the outcomes from one proxy report.
     pub fn record(&mut self, ends: Ends, now: Timestamp) {
         let (count, first, _) = self.failures;
         if ends.served > 0 {
@@ -92,7 +105,8 @@ impl Recent {
         }
     }
 
-    /// Notes a trial that did not fail at once: requests may be served by now, or after a wait.
+    /// Records a trial request that did not fail immediately, which suggests that the backend may
+    /// be serving again, possibly slowly.
     pub fn record_waiting_trial(&mut self) {
         self.keeps_waiting = true;
     }
@@ -121,12 +135,13 @@ impl Recent {
         }
     }
 
-    /// Whether requests have lately waited there, so that it cannot replace another region for long.
+    /// Returns whether requests have recently queued at the backend. Such a backend cannot take
+    /// over another region's traffic for long.
     pub fn is_full(&self, now: Timestamp) -> bool {
         self.full.is_some_and(|at| now.since(at) < REMEMBERED_FOR)
     }
 
-    /// Whether it fails every request, and at once.
+    /// Returns whether the backend fails every request immediately.
     pub(super) fn is_down(&self) -> bool {
         let (count, first, last) = self.failures;
         count >= DOWN_FAILURES && last.since(first) >= DOWN_FOR && !self.keeps_waiting
@@ -141,7 +156,8 @@ impl Recent {
             .is_some_and(|(at, _)| now.since(at) < REMEMBERED_FOR)
     }
 
-    /// The share that it takes of the requests that would move to it.
+    /// Returns the share of its failover traffic that the backend should currently receive. The
+    /// share drops below 1 when most clients give up waiting, and then recovers gradually.
     pub(super) fn room(&self, now: Timestamp) -> f64 {
         self.overrun.map_or(1.0, |(at, room)| {
             (room + ROOM_REGAINED * now.since(at).as_secs_f64()).min(1.0)

@@ -1,17 +1,21 @@
-//! How far back evidence reaches: it ages by later requests, not by the clock alone.
+//! Determines how far back request outcomes count as evidence for opening a breaker. Outcomes
+//! expire when later requests replace them, not by time alone, so that low-traffic backends still
+//! have enough evidence.
 
 use std::time::Duration;
 
 use super::{Window, slot_start};
 use crate::time::Timestamp;
 
-/// So many of the latest requests are evidence, also beyond a policy's `window`.
+/// This many of a backend's most recent requests count as evidence for its breaker, even if they
+/// are older than the policy's `window`. A low-traffic backend then still has enough evidence.
 const LATEST: u64 = 40;
 
-/// None is for longer than this.
+/// The maximum age of a request outcome that still counts as evidence for opening a breaker.
 pub const LONGEST_REACH: Duration = Duration::from_hours(1);
 
-/// The age of the oldest evidence among these `outcomes` of one backend: `window` at least.
+/// Returns how far back a backend's `outcomes` count as evidence for its breaker. The result is
+/// `window`, or longer if the backend has too few requests within `window`.
 pub fn reach<'a>(
     outcomes: impl Iterator<Item = &'a Window> + Clone,
     window: Duration,

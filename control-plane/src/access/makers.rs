@@ -1,8 +1,11 @@
-//! Who made which token, so that revoking a person also revokes the tokens that the person made.
+//! Records who created each token, so that revoking a person also revokes the tokens that the
+//! person created.
 //!
-//! The record keeps this among its join tokens, as `made/ID` with a set of `SECONDS SUBJECT`: the
-//! maker's proofs, and when they were issued. Control planes of e8bd73a keep and merge such entries,
-//! and would drop a new field.
+//! Each token's creators are stored in the access record's map of join tokens, under the key
+//! `made/ID`. The value is a set of `SECONDS SUBJECT` strings, each giving the issue time and the
+//! subject of a creator's credential. The join token map is used instead of a new field for
+//! compatibility: control planes of release e8bd73a preserve and merge the map's entries, but would
+//! drop a field that they do not know.
 
 use std::{
     collections::BTreeMap,
@@ -14,13 +17,16 @@ use tonic::Status;
 use super::{Known, Subject, revoking::lockout};
 use crate::store::{AccessRecord, JoinTokenUse, Revocation};
 
-/// Begins the keys of these entries.
+/// The key prefix of the entries that record who created a token. These entries are stored in the
+/// access record's map of join tokens, and the prefix sets them apart from real join tokens.
 pub(crate) const PREFIX: &str = "made/";
 
-/// Most of them. The record would evict entries at 10,000.
+/// The maximum number of tokens whose creator is recorded. It stays below 10,000, at which the
+/// access record starts to evict entries.
 const MAX_TOKENS: usize = 9000;
 
-/// Notes that `maker`, under each of its names, makes a token.
+/// Records who created the token `id`, so that revoking the creator also revokes the token. `maker`
+/// holds the creator's credential once for each name that the creator has.
 pub(crate) fn note(
     record: &mut AccessRecord,
     maker: &[Known],
@@ -29,7 +35,9 @@ pub(crate) fn note(
 ) -> Result<(), Status> {
     if record.join_tokens.len() >= MAX_TOKENS {
         return Err(Status::resource_exhausted(format!(
-            "{MAX_TOKENS} tokens have not expired yet: use shorter lives, or rampctl token create --pki"
+            "the limit of {MAX_TOKENS} unexpired tokens has been reached: use shorter lifetimes \
+             so that tokens expire sooner, or run rampctl token create --pki, which is not \
+             subject to this limit"
         )));
     }
     let mut makers = BTreeMap::new();
@@ -39,7 +47,8 @@ pub(crate) fn note(
             .into_iter()
             .chain(token.map(Subject::Token));
         makers.extend(subjects.map(|subject| (subject.to_string(), known.made)));
-        // A token may outlive the one that made it.
+        // If the new token's creator logged in with a token, also record the people who created
+        // that login token, because the new token may outlive the login token.
         let parent = token.and_then(|id| record.join_tokens.get(&format!("{PREFIX}{id}")));
         makers.extend(
             parent
@@ -48,13 +57,14 @@ pub(crate) fn note(
                 .map(|(person, made)| (person.to_owned(), made)),
         );
     }
-    // The store may know more than this replica did when the call came.
+    // Check again that no creator of the token has been revoked. The record from the store may
+    // contain revocations that this replica did not know when it authorised the call.
     if let Some((maker, _)) = makers
         .iter()
         .find(|(maker, made)| revocation_of(record, maker, **made).is_some())
     {
         return Err(Status::permission_denied(format!(
-            "{maker} was revoked, and makes no tokens"
+            "{maker} was revoked and cannot create tokens"
         )));
     }
     let agents = makers.iter().map(|(subject, made)| {
@@ -74,15 +84,17 @@ pub(crate) fn note(
     Ok(())
 }
 
-/// Revokes the tokens of revoked makers. Revoking a token leaves those that it made, as a script
-/// replaces its own token that way.
+/// Revokes every token that was created by a person who is now revoked.
+///
+/// Revoking a token, unlike revoking a person, has no such effect. If token A was used to create
+/// token B, revoking A leaves B valid, so that a script can rotate its own token.
 pub(super) fn revoke_made(record: &mut AccessRecord) {
     let revoked = valid(record).filter_map(|(id, entry)| {
         let (person, revoked) = persons(entry)
             .find_map(|(person, made)| Some((person, revocation_of(record, person, made)?)))?;
         let revocation = Revocation {
             until: entry.until,
-            reason: format!("{person} made it, and was revoked"),
+            reason: format!("its creator {person} was revoked"),
             ..revoked.clone()
         };
         Some((Subject::Token(id).to_string(), revocation))
@@ -91,7 +103,8 @@ pub(super) fn revoke_made(record: &mut AccessRecord) {
     record.revocations.extend(revoked);
 }
 
-/// The revocation that ends what a person made with a proof from then.
+/// Returns the revocation, if any, that invalidates a credential of `person`. `made` is the time at
+/// which the credential was issued.
 fn revocation_of<'r>(
     record: &'r AccessRecord,
     person: &str,
@@ -101,7 +114,8 @@ fn revocation_of<'r>(
     revoked.or_else(|| Some(lockout(record, person)?.1))
 }
 
-/// The ids of the tokens that a person or a token made, and that are not revoked.
+/// Returns the IDs of the tokens that were created by `subject` and have not been revoked.
+/// `subject` names either a person or the token that the creator logged in with.
 pub(crate) fn made_by(record: &AccessRecord, subject: &str) -> Vec<String> {
     let made = valid(record).filter(|(_, entry)| makers(entry).any(|(maker, _)| maker == subject));
     made.map(|(id, _)| id.to_owned()).collect()

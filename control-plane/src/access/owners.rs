@@ -1,5 +1,9 @@
-//! Roles that hold for some owners' services only. Their holder is a viewer to the rest of the code, so a call stays
-//! closed to it unless `rules.rs` lists it, and its handler then checks [`OnlyOwners`].
+//! Implements roles that apply only to the services of certain owners (teams).
+//!
+//! The rest of the code treats a client with such a role as a viewer, so the client cannot change
+//! anything by default. The client may make a call that needs a higher role only if `rules.rs`
+//! lists the call as open to owners. The call's handler must then restrict the client to the owners
+//! in [`OnlyOwners`].
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,23 +20,28 @@ use super::{
     rules::{Need, VIEWERS_CALL, is_open_to_owners, need},
 };
 
-/// A caller's roles, by owner.
+/// Maps the name of each owner (a team that owns services) to the role that the client has on that
+/// owner's services.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct OwnerRoles(pub(crate) BTreeMap<String, Role>);
 
-/// In a request that may only touch the services of these owners.
+/// A request extension that tells a call's handler to let the client act only on the services of
+/// these owners (teams).
 #[derive(Debug, Clone)]
 pub(crate) struct OnlyOwners(pub(crate) BTreeSet<String>);
 
 impl OnlyOwners {
     pub(crate) fn refusal(&self, why: impl std::fmt::Display) -> Status {
         let names = Vec::from_iter(self.0.iter().map(String::as_str)).join(", ");
-        Status::permission_denied(format!("this token acts only for {names}: {why}"))
+        Status::permission_denied(format!(
+            "this token is limited to the services of {names}: {why}"
+        ))
     }
 }
 
 impl Access {
-    /// As [`authorise`](Self::authorise), also for those who have the role for some owners only.
+    /// Authorises a call like [`authorise`](Self::authorise), but also admits a client that has the
+    /// required role only on the services of certain owners (teams).
     pub(super) fn authorise_with_owners(
         &self,
         path: &str,
@@ -57,7 +66,7 @@ impl Access {
         );
         match (owners.0.is_empty(), is_open_to_owners(path)) {
             (true, _) => Err(denied),
-            (false, false) => Err(owners.refusal("this call is about the whole fleet")),
+            (false, false) => Err(owners.refusal("this call affects the whole fleet")),
             (false, true) => Ok((
                 self.authorise(VIEWERS_CALL, headers, peer, now)?,
                 roles,
@@ -66,7 +75,9 @@ impl Access {
         }
     }
 
-    /// What a token says. Only [`authorise`](Self::authorise) checks it.
+    /// Returns the roles that the request's token grants on the services of individual owners
+    /// (teams). This function does not verify the token, so the request must also pass
+    /// [`authorise`](Self::authorise).
     fn owner_roles(&self, headers: &HeaderMap) -> OwnerRoles {
         let token = bearer(headers).unwrap_or_default();
         OwnerRoles(match OwnerToken::unchecked(token) {

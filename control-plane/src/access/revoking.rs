@@ -1,4 +1,6 @@
-//! Shares revocations with the other replicas.
+//! Shares the list of revoked credentials between replicas through the store. Each replica merges
+//! the stored list with its own copy and writes the result back, so the list is restored if the
+//! store loses its data.
 
 use std::{
     collections::BTreeSet,
@@ -18,21 +20,27 @@ use crate::{
     store::{AccessRecord, Revocation, codec},
 };
 
-/// How often a replica looks for what others have revoked.
+/// The interval at which a replica polls the store for other replicas' revocations.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
 
-/// Attempts to be the first with a change.
+/// How many times a replica tries to write a change to the access record (the list of revoked
+/// credentials) before giving up. An attempt fails if the stored record was changed concurrently.
 const ATTEMPTS: usize = 20;
 
-/// Revocations are kept until what was issued before them has expired, and can no more be renewed.
+/// How long a revocation is kept. After this time, every credential that was issued before the
+/// revocation has expired and can no longer be renewed.
 pub(crate) const REVOKED_FOR: Duration = Duration::from_hours(500 * 24);
 
-/// The end of a revocation that also refuses what others issue later: the year 9999.
+/// Returns a special expiry time, in the year 9999, that marks a revocation as indefinite. An
+/// indefinite revocation lasts until it is lifted, and also rejects credentials that external
+/// issuers create later.
 pub(crate) fn until_lifted() -> SystemTime {
     UNIX_EPOCH + Duration::from_secs(253_370_764_800)
 }
 
-/// Such a revocation of a subject, with its name in the record. E-mail addresses have no case.
+/// Looks up an indefinite revocation (one that lasts until an admin lifts it) of `subject`. Returns
+/// the revocation's key in `record` and the revocation itself. E-mail addresses are compared
+/// case-insensitively.
 pub(super) fn lockout<'r>(
     record: &'r AccessRecord,
     subject: &str,
@@ -49,20 +57,23 @@ pub(super) fn lockout<'r>(
         .find(|(name, _)| name.eq_ignore_ascii_case(subject))
 }
 
-/// Lets what was issued after such a revocation count. Returns whether there was one.
+/// Lifts an indefinite revocation of `subject`, and returns whether there was one. Credentials
+/// issued after the time of the revocation are then accepted, while older ones stay revoked.
 pub(crate) fn lift(record: &mut AccessRecord, subject: &str) -> bool {
     let revoked = record.revocations.get_mut(subject);
     let Some(revoked) = revoked.filter(|revoked| revoked.until == until_lifted()) else {
         return false;
     };
-    // The later one wins when records are merged.
+    // Move the revocation's time forward slightly. The later revocation wins when replicas merge
+    // their records, so the lifted revocation then replaces the indefinite one.
     revoked.at += Duration::from_millis(1);
     revoked.until = SystemTime::now() + REVOKED_FOR;
-    revoked.reason += " (lifted since)";
+    revoked.reason += " (since lifted)";
     true
 }
 
-/// What can be revoked, as the record names it.
+/// An agent, person or token whose access can be revoked. Its `Display` form is the key under which
+/// the revocation is stored in the access record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Subject<'a> {
     /// All certificates of an agent.
@@ -74,7 +85,8 @@ pub enum Subject<'a> {
 }
 
 impl<'a> Subject<'a> {
-    /// Whose proofs can be revoked at once.
+    /// Returns the subject to revoke in order to invalidate all credentials of `holder`. Returns
+    /// `None` for a control plane replica, because replicas cannot be revoked.
     pub fn of(holder: &'a Holder) -> Option<Self> {
         match holder {
             Holder::Agent { agent, .. } => Some(Self::Agent(agent.as_str())),
@@ -83,8 +95,10 @@ impl<'a> Subject<'a> {
         }
     }
 
-    /// The revocation that ends a proof of it that was `made` then. A token that is revoked by its id
-    /// stays so, whatever the clock of the replica that made it said.
+    /// Returns the revocation, if any, that invalidates a credential issued to this subject at the
+    /// time `made`. Normally, a revocation applies only to credentials issued before it. A token
+    /// that was revoked by its ID is invalid regardless of `made`, because the issuing replica's
+    /// clock may have been wrong.
     pub(crate) fn revocation(self, record: &AccessRecord, made: SystemTime) -> Option<&Revocation> {
         let revoked = record.revoked(&self.to_string());
         revoked.filter(|revoked| matches!(self, Self::Token(_)) || made <= revoked.at)
@@ -101,7 +115,7 @@ impl fmt::Display for Subject<'_> {
     }
 }
 
-/// Keeps certificates and revocations current until the process ends.
+/// Keeps certificates, provider keys and revocations up to date until the process shuts down.
 pub async fn run(plane: &Plane) {
     if let Some(pki) = &plane.access.pki {
         let provider = async {
@@ -119,7 +133,7 @@ pub async fn run(plane: &Plane) {
     }
 }
 
-/// Follows what other replicas revoke, and gives a store back what it has lost.
+/// Polls the store for other replicas' revocations, and writes back any that the store has lost.
 async fn follow(plane: &Plane) {
     loop {
         sync(plane).await;
@@ -133,7 +147,8 @@ async fn follow(plane: &Plane) {
     }
 }
 
-/// Merges what this replica and the store know.
+/// Synchronises the list of revoked credentials with the store. Revocations that only the store has
+/// are applied on this replica, and those that only this replica has are written to the store.
 pub(crate) async fn sync(plane: &Plane) {
     let Ok(stored) = plane.look("access", plane.store.access()).await else {
         return;
@@ -146,17 +161,20 @@ pub(crate) async fn sync(plane: &Plane) {
     ours.merge(&stored);
     makers::revoke_made(&mut ours);
     if stored.merge(&ours) {
-        // If that fails it is tried again.
+        // Write the revocations that the store lacks, by making an empty change. A failure is
+        // ignored, because the next sync tries again.
         let _ = change(plane, |_| Ok(())).await;
     } else {
         take(plane, ours);
     }
 }
 
-/// Changes what is revoked, for all replicas.
+/// Applies `edit` to the access record (the list of revoked credentials) in the store, which makes
+/// the change visible to all replicas.
 ///
 /// # Errors
-/// The store is away, or `edit` refuses.
+///
+/// Fails if the store is unreachable or `edit` returns an error.
 pub async fn change<T>(
     plane: &Plane,
     mut edit: impl FnMut(&mut AccessRecord) -> Result<T, Status>,
@@ -171,7 +189,8 @@ pub async fn change<T>(
         let edited = edit(&mut next)?;
         makers::revoke_made(&mut next);
         next.revision = stored.revision + 1;
-        // As the store returns it: its times are in milliseconds.
+        // Encode and decode the record so that its times are rounded to milliseconds, as in the
+        // store.
         let next = codec::decode_access(&codec::encode_access(&next)).unwrap_or(next);
         let put = plane.store.put_access(stored.revision, next.clone());
         let put = plane.ask("put_access", put).await;
@@ -183,7 +202,9 @@ pub async fn change<T>(
     Err(status::too_fast("the list of revocations"))
 }
 
-/// Changes this replica's record, which goes to the store when that is back.
+/// Applies `edit` only to this replica's copy of the access record (the list of revoked
+/// credentials), for use while the store is unreachable. The change is written to the store when
+/// the store is reachable again.
 pub(crate) fn change_here(
     plane: &Plane,
     edit: impl FnOnce(&mut AccessRecord) -> Result<(), Status>,
@@ -194,7 +215,8 @@ pub(crate) fn change_here(
     Ok(())
 }
 
-/// Merges a copy from a backup.
+/// Restores revocations from an agent's backup, by merging the backed-up access record `copy` into
+/// this replica's record.
 pub(crate) async fn restore(plane: &Plane, copy: &AccessRecord) {
     let mut next = (**plane.access.record.borrow()).clone();
     if next.merge(copy) {
@@ -204,12 +226,14 @@ pub(crate) async fn restore(plane: &Plane, copy: &AccessRecord) {
     }
 }
 
-/// Puts a record in force here: agents that it newly revokes are sent away.
+/// Makes `next` this replica's active access record (the list of revoked credentials), and
+/// disconnects any agents that are newly revoked in it.
 fn take(plane: &Plane, mut next: AccessRecord) {
     let access = &plane.access;
     let mut revoked = BTreeSet::new();
     let changed = access.record.send_if_modified(|record| {
-        // Another change may have come meanwhile.
+        // Merge the active record into the new one, so that no revocation is lost if another change
+        // was applied after the new record was built.
         next.merge(record);
         next.expire(SystemTime::now());
         let newly = next.revocations.iter().filter(|(subject, revocation)| {
@@ -225,11 +249,11 @@ fn take(plane: &Plane, mut next: AccessRecord) {
         return;
     }
     if let Some(Err(error)) = access.pki.as_ref().map(|pki| pki.keep(&next)) {
-        tracing::debug!(%error, "the store alone keeps revocations");
+        tracing::debug!(%error, "cannot save revocations in the --pki directory; only the store keeps them");
     }
     for session in plane.agents.connected() {
         if revoked.contains(&Subject::Agent(session.who.agent.as_str()).to_string()) {
-            session.dismiss("its certificate was revoked");
+            session.dismiss("the agent's certificate was revoked");
         }
     }
 }

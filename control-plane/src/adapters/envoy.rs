@@ -1,7 +1,10 @@
-//! Envoy reports by `LoadReportingService`, and obeys by `RuntimeDiscoveryService`.
+//! The Envoy adapter. An Envoy reports its request counts through `LoadReportingService`. It
+//! receives decisions through `RuntimeDiscoveryService`, as a runtime layer (a set of Envoy
+//! settings).
 //!
-//! Only the reports name an Envoy's clusters. So the stream of reports computes the runtime layer, and hands it to the
-//! other stream of the same Envoy. Both must end at the same replica, as they do on one connection.
+//! The names of an Envoy's clusters appear only in its load reports. The load report stream
+//! therefore computes the runtime layer, and passes the layer to the same Envoy's runtime stream.
+//! Both streams must reach the same replica, which is guaranteed when they share a connection.
 
 mod clusters;
 mod layer;
@@ -38,36 +41,40 @@ use crate::{
     plane::{Plane, until_set},
 };
 
-/// Largest message: a report on some 10,000 clusters.
+/// The maximum size of an Envoy message in bytes, enough for a report on about 10,000 clusters.
 const MESSAGE_LIMIT: usize = 1 << 20;
 
-/// Messages a second on one stream: twice what is asked for during a trial.
+/// The maximum number of messages per second that an Envoy may send on one stream. This is twice
+/// the highest rate at which the control plane ever asks an Envoy to report.
 const MESSAGES_A_SECOND: u32 = 200;
 
-/// Messages that wait for an Envoy to read them.
+/// The maximum number of outgoing messages that are queued for one Envoy.
 const WAITING: usize = 8;
 
-/// The Envoys of a replica.
+/// The Envoys that are connected to this replica.
 #[derive(Debug, Default)]
 pub(crate) struct Envoys {
-    /// The shortest time between two reports of one; `None`: the default.
+    /// The minimum interval between an Envoy's load reports, or `None` for the default.
     pub(crate) report_interval: Option<Duration>,
-    /// How many report.
+    /// The number of Envoys with an open load report stream.
     reporting: AtomicUsize,
-    /// By their node's id and their address.
+    /// The state shared by each Envoy's two streams (load reports and runtime), keyed by the
+    /// Envoy's node ID and IP address.
     pairs: Mutex<HashMap<PairKey, Vec<Weak<Pair>>>>,
 }
 
 type PairKey = (String, Option<IpAddr>);
 
-/// What the two streams of one Envoy share.
+/// The state that one Envoy's load report stream and runtime stream share.
 #[derive(Debug, Default)]
 struct Pair {
-    /// The connection of the first.
+    /// The remote address of whichever Envoy stream opened first (load reports or runtime). When
+    /// the second stream opens, it is preferably paired with a stream from this same address.
     connection: Option<SocketAddr>,
-    /// By [`Role`].
+    /// Whether the Envoy's load report stream and its runtime stream are open, indexed by [`Role`].
     is_open: [AtomicBool; 2],
-    /// `None`: not known, so the Envoy keeps what it has until that expires.
+    /// The runtime layer (the weights and limits) to send to the Envoy. While this is `None`,
+    /// nothing is sent, and the Envoy keeps its previous layer until that layer expires.
     layer: watch::Sender<Option<Layer>>,
 }
 
@@ -77,14 +84,18 @@ enum Role {
     Runtime,
 }
 
-/// One stream's part of a [`Pair`].
+/// A handle to the [`Pair`] that an Envoy's load report stream and runtime stream share. Each
+/// stream holds one handle, and dropping the handle marks that stream as closed.
 struct Paired(Arc<Pair>, Role);
 
 impl Envoys {
-    /// Pairs a stream with the other one of its Envoy: on the same connection, else from the same address.
+    /// Links a newly opened stream to the same Envoy's other stream, so that the load report stream
+    /// and the runtime stream share their state. The two streams must have the same node ID and IP
+    /// address. If several streams qualify, one on the same connection is preferred.
     fn pair(&self, id: &str, connection: Option<SocketAddr>, role: Role) -> Paired {
         let mut pairs = self.pairs.lock().unwrap_or_else(PoisonError::into_inner);
-        // Before the map would grow.
+        // When the map is at capacity, remove the entries of Envoys whose streams have closed, so
+        // that stale entries do not make the map grow.
         if pairs.len() == pairs.capacity() {
             pairs.retain(|_, known| known.iter().any(|pair| pair.strong_count() > 0));
         }
@@ -129,11 +140,11 @@ impl Drop for Paired {
     }
 }
 
-/// The other end of a stream.
+/// The client at the other end of an Envoy stream.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Caller {
     pub(crate) peer: Option<Peer>,
-    /// By its token or certificate.
+    /// The identity proved by the client's token or certificate, if it presented one.
     pub(crate) known: Option<Known>,
 }
 
@@ -143,7 +154,7 @@ impl Caller {
     }
 }
 
-/// An Envoy's messages, within their limits.
+/// The incoming messages of an Envoy stream, subject to size and rate limits.
 struct Inbound<S> {
     plane: Arc<Plane>,
     messages: S,
@@ -159,14 +170,16 @@ impl<S: Stream<Item = Result<Bytes, Status>> + Unpin> Inbound<S> {
         }
     }
 
-    /// The next message, or why there is none. Cancel safe.
+    /// Receives and decodes the Envoy's next message. If the stream has closed, or the message is
+    /// invalid or exceeds a limit, returns the status with which to end the stream. Cancel safe.
     async fn next<M: prost::Message + Default>(&mut self) -> Result<M, Status> {
         let (result, message) = match self.messages.try_next().await {
             Ok(None) => return Err(Status::ok("")),
             Err(status) if status.code() == Code::OutOfRange => (Message::Oversized, Err(status)),
             Err(status) => return Err(status),
             Ok(Some(_)) if !self.limit.allows() => {
-                let why = format!("more than {MESSAGES_A_SECOND} messages a second");
+                let why =
+                    format!("the Envoy sent more than {MESSAGES_A_SECOND} messages per second");
                 (Message::Flooding, Err(Status::resource_exhausted(why)))
             }
             Ok(Some(bytes)) => match M::decode(bytes) {
@@ -182,7 +195,8 @@ impl<S: Stream<Item = Result<Bytes, Status>> + Unpin> Inbound<S> {
     }
 }
 
-/// Runs a stream in a task, until it ends, its Envoy has gone, or this replica ends.
+/// Runs a stream handler in a task until it fails, the Envoy disconnects, or this replica shuts
+/// down.
 fn spawn<F>(
     plane: Arc<Plane>,
     run: impl FnOnce(mpsc::Sender<Outbound>) -> F,
@@ -196,10 +210,11 @@ where
         let end = tokio::select! {
             biased;
             () = outbound.closed() => return,
-            () = until_set(&plane.ending) => Status::unavailable("this replica shuts down"),
+            () = until_set(&plane.ending) => Status::unavailable("this replica is shutting down"),
             Err(status) = running => status,
         };
-        // An Envoy that does not read needs no explanation.
+        // Send the final status to the Envoy. Ignore a full queue, because the Envoy is then not
+        // reading and would not see the status anyway.
         let _ = outbound.try_send(Err(end));
     });
     ReceiverStream::new(receiver)
@@ -207,10 +222,13 @@ where
 
 fn send(outbound: &mpsc::Sender<Outbound>, message: &impl prost::Message) -> Result<(), Status> {
     let sent = outbound.try_send(Ok(message.encode_to_vec().into()));
-    sent.map_err(|_| Status::unavailable("this Envoy does not read"))
+    sent.map_err(|_| {
+        Status::unavailable("the Envoy is not reading the messages sent on its stream")
+    })
 }
 
-/// One of the two services, as tonic routes it.
+/// Envoy's runtime discovery service or its load reporting service, in the form that tonic can
+/// route to.
 #[derive(Clone)]
 pub(crate) struct EnvoyServer<const IS_RUNTIME: bool>(pub(crate) Arc<Plane>);
 
@@ -249,7 +267,7 @@ fn answer(plane: Arc<Plane>, request: http::Request<Body>) -> Result<http::Respo
         STREAM_RUNTIME => runtime::serve(plane, caller, messages),
         _ => {
             return Err(Status::unimplemented(
-                "only StreamLoadStats and StreamRuntime are served: use api_type GRPC",
+                "only StreamLoadStats and StreamRuntime are supported: use api_type GRPC",
             ));
         }
     };

@@ -1,7 +1,9 @@
-//! HAProxy reports by log lines over UDP, and obeys by agent checks over TCP.
+//! The HAProxy adapter. HAProxy reports through log lines over UDP, and receives decisions through
+//! agent checks over TCP.
 //!
-//! Neither proves who sends. So the ports are off by default, and a list of addresses says who may send, and from which
-//! POP. Any replica can answer a check; an HAProxy is an agent of the one that gets its log.
+//! Neither protocol authenticates the sender. The ports are therefore closed by default, and an
+//! address list defines who may send and from which POP. Any replica can respond to an agent check,
+//! but an HAProxy registers as an agent with the replica that receives its log.
 
 mod changed;
 mod lines;
@@ -39,44 +41,56 @@ use crate::{
     plane::Plane,
 };
 
-/// Most HAProxys of one replica.
+/// The maximum number of HAProxys that one replica tracks.
 const HAPROXYS_LIMIT: usize = 2000;
 
-/// Log lines and checks a second of one HAProxy. More are dropped, which leaves a sample of its requests.
+/// The maximum number of log lines and agent checks per second that are accepted from one HAProxy.
+/// Further lines are dropped, so only a sample of that HAProxy's requests is counted.
 const LINES_A_SECOND: u32 = 50_000;
 
-/// Most unmapped names of one that are kept.
+/// The maximum number of unknown server names (names that match no backend) that are remembered for
+/// each HAProxy. `rampctl agents` lists these names.
 const UNMAPPED_KEPT: usize = 100;
 
-/// Log lines are added up over this time, and over the longer one while none is a failure.
+/// The intervals at which an HAProxy's log lines are aggregated into a report. `HOT_REPORT_EVERY`
+/// applies while requests are failing or a trial request is expected, and `CALM_REPORT_EVERY` at
+/// all other times.
 const HOT_REPORT_EVERY: Duration = Duration::from_millis(20);
 const CALM_REPORT_EVERY: Duration = Duration::from_millis(200);
 
-/// Interval of the looks at who has left, and at other replicas' agents.
+/// The interval at which a replica forgets HAProxys that have gone silent, and refreshes its list
+/// of the HAProxys that are registered with other replicas.
 const SWEEP_EVERY: Duration = Duration::from_secs(1);
 
-/// An HAProxy has a backend for this long after it last asked about it.
+/// How long an HAProxy is assumed to route requests to a backend after its last agent check (a
+/// status query) for that backend.
 const ASKED_FOR: Duration = Duration::from_secs(15);
 
-/// How long a redispatch is noted, and a silent HAProxy with changed weights is known.
+/// How long a replica keeps each of these:
+///
+/// * The warning that an HAProxy has retried (redispatched) a request at another server.
+/// * The state of an HAProxy that has gone silent after the control plane changed its weights.
 const REMEMBERED_FOR: Duration = Duration::from_hours(1);
 
-/// Requests a second that are assumed of an HAProxy whose log goes elsewhere.
+/// The request rate, in requests per second, that is assumed for an HAProxy whose real rate is
+/// unknown because its log goes to another replica.
 const ASSUMED_DEMAND: f64 = 100.0;
 
-/// The ports for HAProxys, and who may use them.
+/// The sockets on which a replica receives HAProxy log lines and agent checks, and the addresses
+/// that may send them.
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct HaProxyOptions {
-    /// For agent checks.
+    /// The TCP listener for agent checks.
     pub checks: Option<TcpListener>,
-    /// For log lines.
+    /// The UDP socket for log lines.
     pub log: Option<UdpSocket>,
-    /// The first that has an address decides its POP.
+    /// The address ranges from which HAProxys may send. An HAProxy belongs to the POP of the first
+    /// range that contains its address.
     pub senders: Vec<Sender>,
 }
 
-/// The addresses of one POP's HAProxys: `POP=ADDRESS/BITS`.
+/// The address range of one POP's HAProxys, written `POP=ADDRESS/BITS`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Sender {
     pop: PopId,
@@ -97,7 +111,7 @@ impl FromStr for Sender {
     }
 }
 
-/// The HAProxys of a replica.
+/// The HAProxys that send log lines or agent checks to this replica.
 pub(crate) struct HaProxys {
     plane: Arc<Plane>,
     senders: Vec<Sender>,
@@ -106,37 +120,44 @@ pub(crate) struct HaProxys {
 
 #[derive(Default)]
 struct State {
-    /// By their address, and the name that they give.
+    /// The known HAProxys, keyed by IP address and then by the name that they send.
     all: BTreeMap<IpAddr, BTreeMap<String, HaProxy>>,
     count: usize,
-    /// Agents of other replicas.
+    /// The HAProxys that are registered as agents with other replicas of the control plane.
     elsewhere: BTreeSet<AgentId>,
-    /// When a refusal was last logged.
+    /// When a warning about a rejected HAProxy log line or agent check was last logged. Used to
+    /// limit the rate of these warnings.
     logged: Option<Instant>,
 }
 
 struct HaProxy {
     who: Identity,
-    /// `None`: it is another replica's agent.
+    /// The agent that represents this HAProxy in the fleet, or `None` if the HAProxy is not
+    /// registered with this replica.
     proxy: Option<Proxy>,
     limit: RateLimit,
     heard: Instant,
-    /// When it was last refused as an agent.
+    /// When registering this HAProxy as an agent last failed because its name was in use. Used to
+    /// delay the next attempt.
     refused: Option<Instant>,
-    /// When it last asked about each backend.
+    /// When the HAProxy last sent an agent check for each backend.
     asked: BTreeMap<BackendName, Instant>,
     changed: changed::Changed,
     paces: pace::Paces,
     has_logged: bool,
-    /// When a line last showed a redispatch.
+    /// When a log line last showed that the HAProxy retried (redispatched) a request at another
+    /// server. Operators are warned about this, because the log does not name the server that
+    /// failed.
     redispatched: Option<Instant>,
     unmapped: BTreeSet<String>,
-    /// Outcomes since its last report, and when that was.
+    /// Each backend's request outcomes, collected from the HAProxy's log lines for the next report.
+    /// `reported` is the time of the previous report.
     counts: BTreeMap<BackendName, Outcomes>,
     reported: Instant,
 }
 
-/// A line that is not used, and why.
+/// The reason for rejecting an HAProxy log line or agent check: the category under which the
+/// metrics count it, and an explanation for the log.
 type Refused = (Message, String);
 
 impl HaProxys {
@@ -160,12 +181,13 @@ impl HaProxys {
         sender.map(|sender| &sender.pop).ok_or_else(|| {
             (
                 Message::Forbidden,
-                "its address is not in --haproxy-from".to_owned(),
+                "the sender's address is not in --haproxy-from".to_owned(),
             )
         })
     }
 
-    /// Takes in one log line.
+    /// Parses a log line from the HAProxy at `from`, and adds the outcome of the logged request to
+    /// that HAProxy's next report.
     pub(crate) fn log(&self, from: IpAddr, line: &[u8]) {
         let taken = self.pop_of(from).and_then(|pop| {
             let mut line = LogLine::parse(line)?;
@@ -178,7 +200,8 @@ impl HaProxys {
         self.count(from, taken);
     }
 
-    /// Answers one agent check. `None`: the server stays as it is.
+    /// Returns the response to an HAProxy's agent check, which asks for the state and weight of one
+    /// server. Returns `None` if HAProxy should leave the server unchanged.
     pub(crate) fn answer(&self, from: IpAddr, line: &[u8]) -> Option<String> {
         let answered = self.pop_of(from).and_then(|pop| {
             let question = Question::parse(line)?;
@@ -187,7 +210,9 @@ impl HaProxys {
                     haproxy.join(&self.plane, from);
                 }
                 let backend = haproxy.backend(fleet, question.server);
-                // A backend that has left the fleet file must not stay down.
+                // Respond to the agent check even if the HAProxy server matches no backend. Without
+                // a response, a server that the control plane marked as down would stay down after
+                // its backend is removed from the fleet file.
                 self.count(from, backend.as_ref().map(drop).map_err(Clone::clone));
                 let Ok(backend) = backend else {
                     return Ok(Some(question.answer(None, false)));
@@ -204,20 +229,22 @@ impl HaProxys {
         })
     }
 
-    /// Counts a line, and logs a refusal now and then.
+    /// Counts an HAProxy log line or agent check in the metrics, as accepted or rejected. Also logs
+    /// a warning about a rejection, at most once every 10 seconds.
     fn count(&self, from: IpAddr, result: Result<(), Refused>) {
         let Err((message, why)) = result else {
             return self.plane.adapters.count(Kind::HaProxy, Message::Taken);
         };
         self.plane.adapters.count(Kind::HaProxy, message);
-        // `rampctl agents` lists those.
+        // Do not log a warning about a server name that matches no backend, because
+        // `rampctl agents` already lists such names.
         if message == Message::Unmapped {
             return;
         }
         let logged = &mut self.lock().logged;
         if logged.is_none_or(|at| at.elapsed() >= Duration::from_secs(10)) {
             *logged = Some(Instant::now());
-            tracing::warn!(%from, "a line of an HAProxy is refused: {why}");
+            tracing::warn!(%from, "rejected a line from an HAProxy: {why}");
         }
     }
 
@@ -235,7 +262,7 @@ impl HaProxys {
         let fleet = fleet.ok_or_else(|| {
             (
                 Message::Forbidden,
-                format!("POP {pop} of --haproxy-from is not in the configuration"),
+                format!("POP {pop} in --haproxy-from is not in the configuration"),
             )
         })?;
         let State {
@@ -248,7 +275,7 @@ impl HaProxys {
             if *count >= HAPROXYS_LIMIT {
                 return Err((
                     Message::Flooding,
-                    format!("a replica takes {HAPROXYS_LIMIT} HAProxys"),
+                    format!("a replica accepts at most {HAPROXYS_LIMIT} HAProxys"),
                 ));
             }
             let new = HaProxy::new(from, pop, name)?;
@@ -260,14 +287,15 @@ impl HaProxys {
         let haproxy = haproxy.ok_or_else(|| {
             (
                 Message::Flooding,
-                format!("more than {LINES_A_SECOND} lines a second"),
+                format!("more than {LINES_A_SECOND} lines per second"),
             )
         })?;
         haproxy.heard = Instant::now();
         act(haproxy, &fleet, elsewhere)
     }
 
-    /// Reports the outcomes of log lines, for ever.
+    /// Periodically converts the request outcomes collected from each HAProxy's log lines into an
+    /// agent report. Never returns.
     pub(crate) async fn report(&self) {
         let mut swept = Instant::now();
         loop {
@@ -329,14 +357,15 @@ impl HaProxy {
         })
     }
 
-    /// Makes it an agent of this replica, unless it is one or was refused lately.
+    /// Registers the HAProxy as an agent of this replica, unless it is already registered or was
+    /// rejected recently.
     fn join(&mut self, plane: &Arc<Plane>, from: IpAddr) {
         if self.proxy.is_none() && self.refused.is_none_or(|at| at.elapsed() >= SILENCE) {
             self.proxy = Proxy::join(plane, self.who.clone(), Some(from)).ok();
             (self.refused, self.reported) =
                 (self.proxy.is_none().then(Instant::now), Instant::now());
             if self.proxy.is_none() {
-                tracing::warn!(agent = %self.who.agent, %from, "two agents use one id: this HAProxy's log is not used");
+                tracing::warn!(agent = %self.who.agent, %from, "ignoring this HAProxy's log, because another agent has the same ID");
             }
         }
         if let Some(proxy) = &self.proxy {
@@ -373,7 +402,9 @@ impl HaProxy {
         Ok(())
     }
 
-    /// A backend's weight, if its service has weights. `None`: not known yet.
+    /// Returns the routing weight that this HAProxy should give to `backend`. Returns `None` if the
+    /// weight is not known yet. Returns `Some(None)` if the control plane sets no weights for the
+    /// service, so that HAProxy's own configuration applies.
     fn weight(
         &mut self,
         plane: &Plane,
@@ -391,7 +422,9 @@ impl HaProxy {
             has: &has,
         };
         let mut steering = Steering::of(plane, fleet, service, &asker);
-        // After a restart, it has not asked about its other regions yet.
+        // Send no weight just after a restart, or on the HAProxy's first agent check for this
+        // backend. The weights depend on which regions the HAProxy routes to. Those regions are
+        // learned from its agent checks, so some may still be missing.
         if !*plane.settled.borrow() || (is_new && steering.is_some()) {
             return None;
         }
@@ -431,7 +464,8 @@ impl HaProxy {
         }
     }
 
-    /// Returns whether it is still there.
+    /// Removes this HAProxy's expired state, and updates the warnings that `rampctl agents` shows
+    /// for it. Returns `false` if the HAProxy has been silent for long enough to be forgotten.
     fn sweep(&mut self, fleet: &Fleet) -> bool {
         self.asked.retain(|_, at| at.elapsed() < ASKED_FOR);
         self.paces.sweep(Instant::now());
@@ -444,11 +478,17 @@ impl HaProxy {
         if let Some(proxy) = &mut self.proxy {
             proxy.set_steerable(self.asked.keys().cloned().collect());
             let notes = [
-                (!self.has_logged).then(|| "no log line has come".to_owned()),
+                (!self.has_logged).then(|| "no log line has been received".to_owned()),
                 self.asked
                     .is_empty()
-                    .then(|| "no agent check has come".to_owned()),
-                self.redispatched.filter(|at| at.elapsed() < REMEMBERED_FOR).map(|_| "it redispatches requests, and its log does not name the servers that failed them".to_owned()),
+                    .then(|| "no agent check has been received".to_owned()),
+                self.redispatched
+                    .filter(|at| at.elapsed() < REMEMBERED_FOR)
+                    .map(|_| {
+                        "this HAProxy redispatches failed requests to other servers, but its log \
+                         does not name the servers at which they first failed"
+                            .to_owned()
+                    }),
                 (!self.unmapped.is_empty())
                     .then(|| format!("unmapped servers: {}", some(self.unmapped.iter()))),
             ];

@@ -1,4 +1,5 @@
-//! One Envoy or HAProxy as an agent: its session, its reports, its trials, and the weights that it is to get.
+//! Represents one Envoy or HAProxy as an agent. Keeps its session, reports and trial requests, and
+//! the weights to send to it.
 
 mod report;
 mod siblings;
@@ -25,58 +26,82 @@ use crate::{
     plane::{Plane, TrialAnswer},
 };
 
-/// A proxy that still sends to a backend after so long without a weight does not follow the weights.
+/// The time allowed for an Envoy or HAProxy to stop using a backend whose weight was set to zero. A
+/// proxy that still sends requests to the backend after this time is reported as ignoring the
+/// weights.
 const OBEYS_WITHIN: Duration = Duration::from_secs(5);
 
-/// A trial that is not over after this time has not failed at once, if it was sent or so many requests have come.
+/// The thresholds for detecting that a trial request is waiting for the backend rather than failing
+/// fast. A trial request tests whether a backend has recovered. It counts as waiting if both of
+/// these hold:
+///
+/// * It is still unfinished after `TRIAL_WAITS_AFTER`.
+/// * It has been sent. Even if no report shows this, it counts as sent once the proxy should have
+///   received `TRIAL_WAITS_REQUESTS` requests at its current request rate.
 const TRIAL_WAITS_AFTER: Duration = Duration::from_secs(1);
 const TRIAL_WAITS_REQUESTS: f64 = 4.0;
 
-/// At so many requests a second, some seconds without any are no chance.
+/// A proxy counts as busy if it receives at least this many requests per second. At this rate, a
+/// gap of a few seconds without any request cannot be due to chance.
 const BUSY: f64 = 3.0;
 
-/// A busy backend's requests count as stopped during this time after the last one.
+/// The period during which operators are warned that a proxy's heavy traffic to a backend has
+/// suddenly stopped. Both ends of the range are measured from the last request.
 const STOPPED: std::ops::Range<Duration> = Duration::from_secs(10)..Duration::from_mins(10);
 
-/// It leaves the fleet when this is dropped.
+/// An Envoy or HAProxy that is registered as an agent. Dropping this value removes the agent from
+/// the fleet.
 pub(super) struct Proxy {
     pub(super) plane: Arc<Plane>,
     pub(super) session: Arc<Session>,
-    /// Unread, as the table of decisions has the leases too.
+    /// The channel on which this agent is granted trial leases, which permit a request that tests
+    /// whether a backend has recovered. Its messages are discarded, because the same leases are
+    /// read from the control plane's table of decisions.
     grants: mpsc::Receiver<Grant>,
     ingest: Ingest,
-    /// The backends for which it takes a weight.
+    /// The backends whose routing weight the control plane can set at this proxy.
     steerable: BTreeSet<BackendName>,
     backends: BTreeMap<BackendName, BackendUse>,
-    /// Its requests a second.
+    /// The proxy's request rate for each service, per second.
     demand: BTreeMap<ServiceName, f64>,
-    /// The services about which something is decided.
+    /// The routing weights and trial leases (permissions to send a trial request) that currently
+    /// apply to this proxy, by service. Services that no decision affects have no entry.
     pub(super) steered: BTreeMap<ServiceName, Steering>,
-    /// The configuration's revision and the table's sequence that `steered` is of; `None`: all must be read.
+    /// The configuration revision and the sequence number of the decisions from which the routing
+    /// weights in `steered` were computed. They are kept so that only later changes need
+    /// processing. `None` forces all weights to be recomputed.
     read: Option<(u64, u64)>,
     notes: Vec<String>,
 }
 
-/// What is known of a proxy's requests to one backend.
+/// The state of a proxy's traffic to one backend.
 #[derive(Debug, Default)]
 struct BackendUse {
-    /// When one last wanted it.
+    /// When the proxy last had a request for this backend, even if that request was rejected or
+    /// sent to a fallback region.
     wanted: Timestamp,
-    /// Its service was [`BUSY`] then.
+    /// Whether the service's request rate was at least [`BUSY`] when the proxy last had a request
+    /// for this backend. Used to detect traffic that stops suddenly.
     was_busy: bool,
     siblings: siblings::Siblings,
     in_flight: u64,
     is_out: bool,
-    /// When it was last taken out.
+    /// When the backend was last taken out of rotation.
     out_since: Timestamp,
-    /// Requests that were in flight then, and may still be.
+    /// The number of requests that were in flight when the backend was taken out of rotation, and
+    /// that may still be running. Their failures are ignored, so that they cannot reopen the
+    /// breaker of a recovered backend.
     stragglers: u64,
     trial: Option<Trial>,
-    /// Since when it has had no weight.
+    /// When the backend's routing weight at this proxy became zero, or `None` while the weight is
+    /// above zero.
     unweighted_since: Option<Timestamp>,
-    /// It got requests all the same.
+    /// Whether the proxy kept sending requests to the backend despite a zero weight.
     is_disobeyed: bool,
-    /// Fractions of requests that are yet to be reported as moved, and as shadowed.
+    /// Fractions of a request that are carried over to the next report, because reports hold only
+    /// whole numbers. The first is left over from the estimate of requests moved to another region.
+    /// The second is left over from the estimate of requests that SHADOW (observe-only) mode kept
+    /// from being moved or rejected.
     carried: [f64; 2],
 }
 
@@ -89,7 +114,7 @@ struct Trial {
 }
 
 impl Proxy {
-    /// Registers it as an agent, unless a live one has its name.
+    /// Registers the proxy as an agent. Fails if a connected agent already has its name.
     pub(super) fn join(
         plane: &Arc<Plane>,
         who: Identity,
@@ -99,7 +124,8 @@ impl Proxy {
         if let Some(other) = plane.peers.duplicate(&plane.name, &who, now) {
             return Err(other);
         }
-        // It acknowledges nothing, and is told of every change at once.
+        // Mark all decisions as acknowledged, so that the proxy always counts as in sync. Envoy and
+        // HAProxy never acknowledge decisions, and every change is passed to them immediately.
         let told = Told {
             acknowledged: u64::MAX,
             ..Told::default()
@@ -122,7 +148,7 @@ impl Proxy {
         })
     }
 
-    /// Why it must go, if it must.
+    /// Returns the reason why the proxy must be disconnected, if there is one.
     pub(super) fn dismissal(&self, fleet: &Fleet) -> Option<String> {
         let pop = &self.session.who.pop;
         if !fleet.config.pops.contains_key(pop) {
@@ -131,14 +157,15 @@ impl Proxy {
         Some(self.session.dismissed.borrow().clone()).filter(|why| !why.is_empty())
     }
 
-    /// Sets the backends for which it takes a weight.
+    /// Records the backends whose routing weight the control plane can set at this proxy. If the
+    /// set has changed, all weights are recomputed at the next refresh.
     pub(super) fn set_steerable(&mut self, backends: BTreeSet<BackendName>) {
         if self.steerable != backends {
             (self.steerable, self.read) = (backends, None);
         }
     }
 
-    /// Sets what `rampctl agents` says of it.
+    /// Sets the notes that `rampctl agents` shows for the proxy.
     pub(super) fn set_notes(&mut self, notes: Vec<String>) {
         if self.notes != notes {
             hosts::set_notes(&self.plane, &self.session.who.agent, &notes);
@@ -146,7 +173,7 @@ impl Proxy {
         }
     }
 
-    /// Backends that it goes on using without a weight.
+    /// Returns the backends to which the proxy kept sending requests despite a zero weight.
     pub(super) fn disobeyed(&self) -> impl Iterator<Item = &BackendName> {
         self.backends
             .iter()
@@ -154,7 +181,7 @@ impl Proxy {
             .map(|(name, _)| name)
     }
 
-    /// Backends whose service had many requests, and suddenly has none.
+    /// Returns the backends whose service was busy at this proxy and suddenly has no requests.
     pub(super) fn stopped(&self) -> impl Iterator<Item = &BackendName> {
         let now = self.plane.clock.now();
         let stopped = self.backends.iter().filter(move |(name, used)| {
@@ -165,7 +192,8 @@ impl Proxy {
         stopped.map(|(name, _)| name)
     }
 
-    /// Its requests a second for one service, or for all.
+    /// Returns the proxy's requests per second for `service`, or for all services together if
+    /// `service` is `None`.
     pub(super) fn demand(&self, service: Option<&str>) -> f64 {
         match service {
             Some(service) => self.demand.get(service).copied().unwrap_or_default(),
@@ -177,14 +205,17 @@ impl Proxy {
         self.backends.get(name).map_or(0, |used| used.in_flight)
     }
 
-    /// Whether a request that began then was sent before its backend was last taken out.
+    /// Returns whether a request that started at `began` was sent before the backend `name` was
+    /// last taken out of rotation. The failure of such an old request must not reopen the breaker
+    /// of a recovered backend.
     pub(super) fn is_straggler(&self, name: &BackendName, began: Timestamp) -> bool {
         self.backends
             .get(name)
             .is_some_and(|used| began < used.out_since)
     }
 
-    /// Whether it is offered a trial that it has not sent yet.
+    /// Returns whether the proxy has permission to send a trial request, which tests whether a
+    /// backend has recovered, but has not sent that request yet.
     pub(super) fn awaits_trial(&self) -> bool {
         let mut trials = self
             .backends
@@ -193,7 +224,9 @@ impl Proxy {
         trials.any(|trial| trial.sent.is_none() && !trial.is_over)
     }
 
-    /// Reads the decisions that have changed, and those that time may change.
+    /// Recomputes this proxy's routing weights for each service whose decisions have changed.
+    /// Services that are already affected by a decision are recomputed too, because their weights
+    /// can change as time passes.
     pub(super) fn refresh(&mut self, fleet: &Fleet) {
         while self.grants.try_recv().is_ok() {}
         let since = self
@@ -247,7 +280,8 @@ impl Proxy {
             used.set_out(weight.is_some_and(|weight| weight.is_out), now);
             let is_unweighted = weight.is_some_and(|weight| weight.share <= 0.0);
             used.unweighted_since = is_unweighted.then(|| used.unweighted_since.unwrap_or(now));
-            // Of several leases, one after the other.
+            // Find the proxy's lease (permission) to send a trial request to this backend. If the
+            // proxy holds several leases for the backend, they are used one at a time.
             let lease = steering
                 .iter()
                 .flat_map(|steering| &steering.leases)
@@ -270,7 +304,10 @@ impl Proxy {
                         .record_waiting_trial();
                 }
                 if trial.sent.is_none() && now.since(trial.granted) >= OFFERED_FOR {
-                    // A busy Envoy has routed requests there, and reports none that found no healthy host.
+                    // The time for sending the trial request is over, and no report shows that it
+                    // was sent. A busy Envoy must have routed a request to the backend by now, but
+                    // Envoy does not report requests that found no healthy host. For a busy Envoy,
+                    // therefore, assume that no host was healthy and count the trial as failed.
                     let has_vanished = self.session.kind == Kind::Envoy
                         && weight.is_some()
                         && self.steerable.contains(name)
@@ -303,10 +340,11 @@ impl Proxy {
 
 impl Drop for Proxy {
     fn drop(&mut self) {
-        // Such a proxy says no goodbye.
+        // Remove the proxy from the list of agents, and record that its connection was lost rather
+        // than closed on purpose. Envoy and HAProxy never announce that they are disconnecting.
         crate::agents::stream::forget(&self.plane, &self.session, false);
         let who = &self.session.who;
-        tracing::info!(agent = %who.agent, pop = %who.pop, "an agent left");
+        tracing::info!(agent = %who.agent, pop = %who.pop, "an agent disconnected");
     }
 }
 
@@ -318,7 +356,9 @@ impl BackendUse {
         self.is_out = is_out;
     }
 
-    /// Takes in a report. Failures of stragglers are removed from it: they must not open a backend that has recovered.
+    /// Updates the state of the proxy's traffic to this backend from newly reported `outcomes`.
+    /// Failures of requests that were sent before the backend was taken out of rotation are removed
+    /// from `outcomes`, because they must not reopen the breaker of a recovered backend.
     fn record(
         &mut self,
         plane: &Plane,
@@ -342,7 +382,8 @@ impl BackendUse {
         let outcome = match outcomes.ended() {
             _ if trial.sent.is_none() => return,
             0 if outcomes.in_flight > self.stragglers => return,
-            // Its client has left.
+            // The trial request is no longer in flight but has no outcome, so its client must have
+            // disconnected. End the trial without a verdict.
             0 => TrialOutcome::Returned,
             ended if 2 * outcomes.served > ended => TrialOutcome::Succeeded,
             _ => TrialOutcome::Failed,
@@ -352,7 +393,9 @@ impl BackendUse {
 }
 
 impl Trial {
-    /// Envoy counts no request that waits for its connection.
+    /// Returns whether the trial request appears to be waiting for the backend. Envoy does not
+    /// report requests that are waiting for a connection, so the proxy's request rate (`demand`) is
+    /// used to estimate whether the request has been sent.
     fn waits(&self, demand: f64, now: Timestamp) -> bool {
         let waited = now.since(self.sent.unwrap_or(self.granted));
         let is_sent = self.sent.is_some() || demand * waited.as_secs_f64() >= TRIAL_WAITS_REQUESTS;
@@ -362,7 +405,9 @@ impl Trial {
     fn end(&mut self, plane: &Plane, backend: &BackendName, outcome: TrialOutcome) {
         if !self.is_over {
             let (backend, lease) = (backend.clone(), self.lease.clone());
-            // Without room in the mailbox, the lease expires.
+            // Queue the trial request's result for the task that evaluates the backend's breaker.
+            // If the queue is full, the result is dropped, and the permission for this trial (the
+            // lease) simply expires.
             plane.mailbox.trial(TrialAnswer {
                 backend,
                 lease,

@@ -1,8 +1,10 @@
-//! A token bucket for the messages of one sender.
+//! A token bucket that limits the message rate of one sender.
 
 use tokio::time::Instant;
 
-/// Seconds of messages that may come at once, as after a stall of this process.
+/// The largest burst of messages that the rate limit allows, in seconds' worth of messages at the
+/// permitted rate. A burst occurs, for example, when messages have piled up while this process was
+/// stalled.
 const BURST: f64 = 5.0;
 
 #[derive(Debug)]
@@ -22,7 +24,8 @@ impl RateLimit {
         }
     }
 
-    /// Whether one more message is allowed.
+    /// Returns whether the rate limit allows one more message from the sender. If so, the message
+    /// is counted against the limit.
     pub(super) fn allows(&mut self) -> bool {
         let now = Instant::now();
         let earned = (now - std::mem::replace(&mut self.at, now)).as_secs_f64() * self.per_second;

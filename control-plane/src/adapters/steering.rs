@@ -1,4 +1,5 @@
-//! One service's weights for one proxy, from the decisions in force.
+//! Computes the routing weights of one service's regions for one Envoy or HAProxy, from the control
+//! plane's active decisions.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -12,47 +13,57 @@ use fleet_config::Kind;
 
 use crate::{config::Fleet, plane::Plane};
 
-/// Without a store nobody decides. After this time the last decisions are stale, as at agents.
+/// How long the store may be unreachable before Envoys and HAProxys stop getting weights. No new
+/// decisions are made without the store, so the last ones become stale. Rampmeter's own agents also
+/// drop stale decisions.
 const STALE_AFTER: Duration = Duration::from_secs(30);
 
-/// A trial is offered for this long; then its lease goes back.
+/// The time allowed for a proxy to send a trial request, which tests whether a backend has
+/// recovered. After this time, the proxy loses its permission to send that request (the lease).
 pub(super) const OFFERED_FOR: Duration = Duration::from_secs(4);
 
-/// POPs whose weights `explain` names.
+/// The maximum number of different sets of routing weights that `rampctl explain` lists. POPs that
+/// have the same weights are listed together as one set.
 const POPS_EXPLAINED: usize = 3;
 
-/// The decisions about one service, as they concern one proxy.
+/// The routing weights and trial request permissions that one Envoy or HAProxy gets for one
+/// service.
 #[derive(Debug, Clone)]
 pub(super) struct Steering {
-    /// In its POP's order.
+    /// The service's backends, in the order in which the proxy's POP prefers their regions.
     pub(super) backends: Vec<BackendName>,
-    /// `None`: its own configuration stands.
+    /// The weights to apply, or `None` to leave the proxy's own configuration in effect.
     pub(super) weights: Option<Weights>,
-    /// The weights that SHADOW holds back.
+    /// The routing weights that would apply if the service were not in SHADOW mode, in which
+    /// automatic decisions are reported but not applied.
     pub(super) shadowed: Option<Weights>,
-    /// The leases that it holds.
+    /// The proxy's leases: permissions to send a trial request that tests whether a backend has
+    /// recovered.
     pub(super) leases: Vec<Lease>,
 }
 
 #[derive(Debug, Clone)]
 pub(super) struct Lease {
-    /// The backend's place.
+    /// The backend to send the trial request to, as an index into `Steering::backends`.
     pub(super) at: usize,
     pub(super) id: String,
     pub(super) granted: Timestamp,
 }
 
-/// The proxy that asks.
+/// The Envoy or HAProxy for which routing weights are being computed.
 pub(super) struct Asker<'a> {
     pub(super) kind: Kind,
     pub(super) agent: Option<&'a AgentId>,
     pub(super) pop: &'a PopId,
-    /// Whether it takes a weight for a backend.
+    /// A function that returns whether the control plane can set the given backend's routing weight
+    /// at this proxy.
     pub(super) has: &'a dyn Fn(&BackendName) -> bool,
 }
 
 impl Steering {
-    /// `None` while nothing is decided that concerns the proxy.
+    /// Computes the routing weights and trial leases (permissions to send a trial request) of
+    /// `service` for the proxy `asker`. Returns `None` if no decision about the service affects
+    /// that proxy.
     pub(super) fn of(
         plane: &Plane,
         fleet: &Fleet,
@@ -98,7 +109,9 @@ impl Steering {
         let (mut weights, shadowed) = match regions.iter().any(|region| region.limits.shadow) {
             false => (Weights::of(&planned, &regions, now), None),
             true => {
-                // Only what operators have done by hand.
+                // Compute the weights to apply from operators' manual overrides and drains alone,
+                // because SHADOW (observe-only) mode reports automatic decisions without applying
+                // them.
                 let by_hand = Weights::of(
                     &Strategy::InOrder(steering.undrained(&names, now).into()),
                     &regions,
@@ -129,13 +142,16 @@ impl Steering {
         })
     }
 
-    /// The weight of a backend, if the service has weights.
+    /// Returns the routing weight of the backend `name`, or `None` if the control plane sets no
+    /// weights for its service.
     pub(super) fn weight(&self, name: &BackendName) -> Option<Weight> {
         let at = self.backends.iter().position(|backend| backend == name)?;
         Some(self.weights.as_ref()?.regions()[at])
     }
 
-    /// Gives the backends of leases that are still `wanted` a few of so many requests a second.
+    /// Gives a small routing weight to each backend that the proxy may send a trial request to, so
+    /// that such a request gets routed there. Only leases (trial permissions) for which `wanted`
+    /// returns `true` are used. `demand` is the proxy's rate in requests per second.
     pub(super) fn offer_trials(
         &mut self,
         wanted: impl Fn(&Lease) -> bool,
@@ -155,7 +171,9 @@ impl Steering {
     }
 }
 
-/// For `explain`: the kinds of agents, if not all are gateways, and the weights of those that take weights.
+/// Returns sentences for `rampctl explain` that state how many agents of each kind there are, and
+/// which weights Envoys and HAProxys get. Returns an empty string if the fleet has no Envoys or
+/// HAProxys.
 pub(crate) fn sentences(plane: &Plane, fleet: &Fleet, name: &BackendName) -> String {
     let (mut counts, mut pops) = (
         BTreeMap::<Kind, usize>::new(),
@@ -208,7 +226,10 @@ pub(crate) fn sentences(plane: &Plane, fleet: &Fleet, name: &BackendName) -> Str
 
 fn in_words(steering: &Steering) -> Option<String> {
     let (verb, weights) = match &steering.shadowed {
-        Some(weights) => ("would, without SHADOW, get the weights", weights),
+        Some(weights) => (
+            "are in SHADOW mode, and would otherwise get the weights",
+            weights,
+        ),
         None => ("get the weights", steering.weights.as_ref()?),
     };
     let each = steering
@@ -216,8 +237,12 @@ fn in_words(steering: &Steering) -> Option<String> {
         .iter()
         .zip(weights.regions())
         .map(|(name, weight)| {
-            let refused = (weight.refused > 0.0)
-                .then(|| format!(" (Envoys refuse {:.0} % of that)", weight.refused * 100.0));
+            let refused = (weight.refused > 0.0).then(|| {
+                format!(
+                    " (Envoys reject {:.0} % of these requests)",
+                    weight.refused * 100.0
+                )
+            });
             format!(
                 "{} {:.0} %{}",
                 name.region(),

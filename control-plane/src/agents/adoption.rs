@@ -1,4 +1,6 @@
-//! Restores decisions held by agents into a store that lost them, for its own fleet only.
+//! Restores decisions from the agents' copies if the store has lost its data. Only decisions of the
+//! store's own fleet are restored, so that an agent that connects to the wrong control plane cannot
+//! bring in another fleet's state.
 
 pub mod gathering;
 mod known_bytes;
@@ -26,30 +28,37 @@ use crate::{
     store::{About, Current, Identify, Identity, Record, SyncRequest, plausible},
 };
 
-/// Most backends whose decisions are kept while the store is away.
+/// The maximum number of backends whose decisions are buffered while the store is unreachable.
 const HELD_KEPT: usize = 10_000;
 
-/// How far an epoch, which is a time, may be ahead of the store's clock: older agents may hold
-/// one from a host with a wrong clock.
+/// How far in the future, by the store's clock, the epoch in an agent's decision may be. The epoch
+/// is the part of a decision's version that gives the time at which the store's history began. The
+/// limit is needed because agents of older releases may hold an epoch from a host with a wrong
+/// clock.
 const AHEAD: Duration = Duration::from_secs(24 * 3600);
 
-/// The newest decision that agents hold for each backend and service, not written to the store
-/// yet.
+/// A buffer for the decisions that agents send when they connect, which are used to restore a store
+/// that has lost its data. It keeps the newest decision for each backend and service until that
+/// decision is written to the store.
 #[derive(Debug, Default)]
 pub struct Held {
-    /// Decisions received before the fleet's identity was known.
+    /// The decisions that agents sent before this replica knew the ID of its fleet, and so could
+    /// not tell which of them to restore.
     pub gathering: Gathering,
-    /// Decisions that agents need not bring again.
+    /// Recognises decisions that the control plane already has by their encoded bytes, so that they
+    /// need not be decoded when another agent sends them.
     pub known: KnownBytes,
     backends: Mutex<BTreeMap<BackendName, Decision>>,
     services: Mutex<BTreeMap<ServiceName, Steering>>,
-    /// The newest version that was kept, by the name of the backend or service: most agents
-    /// of a fleet hold the same.
+    /// The newest decision version that any agent has sent for each backend or service. Most agents
+    /// of a fleet send the same version, which then needs to be processed only once.
     seen: Mutex<BTreeMap<String, Version>>,
 }
 
 impl Held {
-    /// Whether this version, or a newer one of its epoch, was kept before.
+    /// Returns whether an agent has already sent this `version`, or a newer one, of the decision
+    /// for the backend or service `name`. Only versions from the same epoch (the same history of
+    /// the store) are compared.
     pub fn has_seen(&self, name: &str, version: Version) -> bool {
         let seen = lock(&self.seen);
         seen.get(name).is_some_and(|seen| seen.includes(version))
@@ -57,14 +66,17 @@ impl Held {
 
     fn see(&self, name: &str, version: Version) {
         let mut seen = lock(&self.seen);
-        // Agents may name anything. What is forgotten is only looked at again.
+        // Clear the map of seen versions when it is full, because agents can send any number of
+        // names. This is harmless: a decision whose version was forgotten is merely processed
+        // again.
         if seen.len() >= 2 * HELD_KEPT && !seen.contains_key(name) {
             seen.clear();
         }
         seen.insert(name.to_owned(), version);
     }
 
-    /// Keeps only these. The others may come again.
+    /// Removes the buffered decisions whose backend or service name fails the test `keep`. Also
+    /// forgets that their versions were seen, so that agents can send these decisions again.
     fn drop_others<Name: Ord + fmt::Display, D>(
         &self,
         held: &mut BTreeMap<Name, D>,
@@ -80,7 +92,8 @@ impl Held {
         });
     }
 
-    /// Keeps a decision until it is written to the store.
+    /// Buffers a backend's decision until it is written to the store, unless a newer one is
+    /// buffered.
     pub fn keep(&self, decision: Decision) {
         let mut held = lock(&self.backends);
         let newer = match held.get(&decision.backend) {
@@ -93,7 +106,8 @@ impl Held {
         }
     }
 
-    /// As [`keep`](Self::keep), for a service.
+    /// Buffers a service's decision until it is written to the store, unless a newer one is
+    /// buffered. [`keep`](Self::keep) does the same for a backend.
     pub fn keep_service(&self, name: ServiceName, steering: Steering) {
         let mut held = lock(&self.services);
         let newer = match held.get(&name) {
@@ -106,7 +120,8 @@ impl Held {
         }
     }
 
-    /// Decisions to write to the store. Those of backends that are not configured are dropped.
+    /// Returns the buffered backend decisions to write to the store. Decisions for backends that
+    /// are not in the configuration are dropped.
     pub fn records(&self, fleet: &Fleet, now: Timestamp) -> Vec<(BackendName, Record)> {
         let mut held = lock(&self.backends);
         self.drop_others(&mut held, |name| fleet.config.policy(name).is_some());
@@ -117,7 +132,8 @@ impl Held {
         held.values().filter_map(record).collect()
     }
 
-    /// As [`records`](Self::records), for services.
+    /// Returns the buffered service decisions to write to the store, as [`records`](Self::records)
+    /// does for backends.
     pub fn services(&self, fleet: &Fleet, now: Timestamp) -> Vec<(ServiceName, Steering)> {
         let mut held = lock(&self.services);
         self.drop_others(&mut held, |name| fleet.config.services.contains_key(name));
@@ -129,8 +145,9 @@ impl Held {
         held.iter().filter_map(record).collect()
     }
 
-    /// Marks records as stored. Returns those that no concurrent call has returned, so that
-    /// each is logged once.
+    /// Removes the given decisions from the buffer after they have been written to the store.
+    /// Returns the backend records that this call actually removed, so that each restored decision
+    /// is logged only once even if calls run concurrently.
     pub fn told<'a>(
         &self,
         records: &'a [(BackendName, Record)],
@@ -155,13 +172,15 @@ impl Held {
     }
 }
 
-/// Accepts an agent's decisions. They are written to the store if they belong to this fleet;
-/// while the store is away, they wait for the next successful sync.
+/// Accepts the decisions that an agent sent when it connected, and writes them to the store if they
+/// belong to this fleet. While the store is unreachable, the decisions are buffered until the next
+/// successful sync.
 pub async fn take(plane: &Plane, agent: &AgentId, brought: Brought) {
     let identity = plane.identity.borrow().clone();
     let Some(identity) = identity else {
         plane.held.gathering.add(agent, brought);
-        // It may have been decided just now, without this agent.
+        // Read the fleet's ID again. If the ID was determined just before this agent's decisions
+        // were buffered, they missed the restore that ran then, so restore them now.
         let decided = plane.identity.borrow().clone();
         if let Some(identity) = decided {
             adopt(plane, &identity).await;
@@ -178,12 +197,14 @@ pub async fn take(plane: &Plane, agent: &AgentId, brought: Brought) {
     } else {
         tracing::warn!(
             %agent, fleet = %brought.fleet, own = %identity.fleet,
-            "an agent holds decisions of another fleet: they are not taken over"
+            "ignoring an agent's decisions, because they belong to another fleet"
         );
     }
 }
 
-/// Reads the store's identity. `decide`: agents have reported, so a missing one may be decided.
+/// Reads the fleet identity (the ID that distinguishes this fleet from others) from the store. If
+/// `decide` is set and the store has no identity, one may be assigned. Set `decide` only after
+/// agents have had time to connect and report the identity that they know.
 pub async fn identify(plane: &Plane, decide: bool) -> Option<Arc<Identity>> {
     let known = plane.identity.borrow().clone();
     let ask = Identify {
@@ -191,20 +212,24 @@ pub async fn identify(plane: &Plane, decide: bool) -> Option<Arc<Identity>> {
         votes: plane.held.gathering.votes(),
         fresh: decide.then(|| uuid::Uuid::new_v4().simple().to_string()),
     };
-    // While the store is away, the known identity is used.
+    // Return `None` if the store is unreachable. The caller then keeps using the fleet identity
+    // that it already has.
     let answer = plane.look("identify", plane.store.identify(ask)).await;
     answer.ok().flatten().map(Arc::new)
 }
 
-/// Restores the gathered decisions once the identity is known.
+/// Restores the decisions that were gathered from agents before the fleet's identity was known.
 pub async fn adopt(plane: &Plane, identity: &Identity) {
-    // Decisions of agents without a fleet's name are accepted only if most agents have none.
+    // Choose which agents' decisions to restore. If the fleet's ID was newly generated, most agents
+    // reported no ID, so restore the decisions that came without one. If the ID already existed,
+    // restore only the decisions that came with that ID.
     let fleet = if identity.made { "" } else { &identity.fleet };
     let (brought, others) = plane.held.gathering.take(fleet);
     if others > 0 {
         tracing::warn!(
             agents = others, own = %identity.fleet,
-            "agents that do not name this fleet came back: what they hold is not taken over"
+            "some reconnected agents do not identify themselves as part of this fleet: their \
+             decisions are not restored"
         );
     }
     if !(brought.backends.is_empty() && brought.services.is_empty()) {
@@ -227,9 +252,12 @@ async fn keep(plane: &Plane, brought: Brought) {
     }
 }
 
-/// An agent of a version without fleet names ignores decisions older than its own. If its
-/// versions are ahead of this store, they come from another fleet: the store's decisions get
-/// higher versions, and the agent's are not restored.
+/// Makes an agent of an older release, which does not say which fleet it belongs to, accept this
+/// fleet's decisions.
+///
+/// If the agent's decisions have higher versions than the store's, they come from another fleet and
+/// are not restored. However, the agent would ignore this fleet's decisions because of their lower
+/// versions. The store's versions are therefore raised above the agent's.
 async fn outdo(plane: &Plane, brought: &Brought) {
     let latest = (plane.clock.now() + AHEAD).as_millis();
     let is_ahead = |ours: Option<Version>, held: Version| {
@@ -248,7 +276,8 @@ async fn outdo(plane: &Plane, brought: &Brought) {
     if backends.is_empty() && services.is_empty() {
         return;
     }
-    // Another replica may have committed it, which this one has not read yet.
+    // Read the current decision versions from the store before raising them. The agent's versions
+    // may be legitimate ones that another replica has committed and this replica has not seen yet.
     let request = SyncRequest {
         read: backends.keys().cloned().collect(),
         services: services.keys().map(|name| (name.clone(), None)).collect(),
@@ -266,11 +295,13 @@ async fn outdo(plane: &Plane, brought: &Brought) {
         outdo,
         ..SyncRequest::default()
     };
-    // The store's hint makes the coordinator look at all.
+    // Raise the decision versions in the store. The result is not needed, because the store's
+    // change notification causes every backend to be re-evaluated.
     let _ = plane.sync(request).await;
 }
 
-/// Decisions of agents that are newer than the store's.
+/// Returns each backend or service for which an agent holds a newer decision version (`held`) than
+/// the store does (`stored`), together with the agent's version.
 fn ahead<'a, N: Ord + Clone + Into<About>, R, V>(
     stored: &'a [Current<N, R, V>],
     held: &'a BTreeMap<N, Version>,
@@ -285,8 +316,9 @@ fn lock<T>(held: &Mutex<T>) -> MutexGuard<'_, T> {
     held.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The part of a service's record that may be restored: current drains of configured regions.
-/// Drills end with the store, as nothing would judge their guard.
+/// Returns the part of a service's record that is safe to restore from an agent. Drains are kept
+/// only if they are unexpired and their region is configured. Drills are dropped, because nothing
+/// would evaluate their abort condition.
 fn safe_steering(
     mut steering: Steering,
     service: &fleet_config::Service,
@@ -322,8 +354,9 @@ fn record(decision: &Decision, policy: &BreakerPolicy, now: Timestamp) -> Record
     }
 }
 
-/// An override that may be restored until it expires. Older agents do not know its actor
-/// and reason, so that is noted.
+/// Prepares an operator's override, received from an agent, for restoring to the store. Returns
+/// `None` if the override has expired. Agents of older releases do not keep the actor and the
+/// reason, so placeholders are filled in for these.
 fn lasting(over: &Override, now: Timestamp) -> Option<Override> {
     let or = |text: &str, unknown: &str| match text {
         "" => unknown.to_owned(),
@@ -331,13 +364,17 @@ fn lasting(over: &Override, now: Timestamp) -> Option<Override> {
     };
     (over.expires > now).then(|| Override {
         actor: or(&over.actor, "unknown operator"),
-        reason: or(&over.reason, "taken over from agents that do not know why"),
+        reason: or(
+            &over.reason,
+            "restored from agents; the original reason is unknown",
+        ),
         ..over.clone()
     })
 }
 
-/// A breaker that may be restored. A HALF_OPEN circuit may have outstanding trials, so it stays
-/// OPEN until the last of them has ended, and the policy's limit holds.
+/// Makes a breaker's state safe to restore to the store. A HALF_OPEN breaker may still have trial
+/// requests in flight, so it is restored as OPEN until those requests have timed out. This keeps
+/// the number of trial requests within the policy's limit.
 pub fn safe(mut breaker: Breaker, policy: &BreakerPolicy) -> Breaker {
     breaker.fleet = safe_circuit(breaker.fleet, policy);
     for circuit in breaker.pops.values_mut() {
@@ -414,6 +451,6 @@ mod tests {
         assert_eq!(lasting(&known, at(5000)), None, "it has expired meanwhile");
         let restored = lasting(&over("", ""), at(1000)).expect("it lasts");
         assert_eq!(restored.actor, "unknown operator");
-        assert!(restored.reason.contains("taken over from agents"));
+        assert!(restored.reason.contains("restored from agents"));
     }
 }

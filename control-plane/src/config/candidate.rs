@@ -1,5 +1,6 @@
-//! A configuration beside the one in force: checked as if it were to be applied,
-//! kept in the same record, and without effect.
+//! Sets and drops the candidate configuration. A candidate is validated like a file that is being
+//! applied, and stored in the same record as the active configuration, but it has no effect on
+//! traffic.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -21,11 +22,12 @@ use crate::{
     store::{self, ConfigRecord, PutConfig},
 };
 
-/// Backends named in a refusal.
+/// The maximum number of missing or added backends that the error names when a candidate's backends
+/// differ from those of the active configuration.
 const NAMED: usize = 5;
 
-/// Puts a file beside the one in force, in place of the candidate before.
-/// `expected` 0 means beside whatever runs now.
+/// Sets the candidate configuration, which is evaluated but not enforced, and replaces any previous
+/// candidate. Fails unless revision `expected` is active; pass 0 to skip that check.
 pub async fn set_candidate(
     plane: &Plane,
     yaml: &str,
@@ -58,7 +60,7 @@ pub async fn set_candidate(
             source: source.to_owned(),
         };
         let summary = format!(
-            "a candidate was set beside revision {} {}: {}",
+            "a candidate configuration was set alongside revision {} {}: {}",
             live.revision,
             by(plane, source, &caller),
             in_words(&changes)
@@ -78,7 +80,8 @@ pub async fn set_candidate(
     })
 }
 
-/// A sentence about the changes that a candidate says nothing of.
+/// Returns a warning that lists the candidate's changes whose effect cannot be evaluated. Only
+/// changes to breaker settings can be evaluated.
 pub(crate) fn not_judged(changes: &[String]) -> Option<String> {
     let others = Vec::from_iter(
         changes
@@ -86,10 +89,16 @@ pub(crate) fn not_judged(changes: &[String]) -> Option<String> {
             .filter(|line| !line.contains(".breaker."))
             .cloned(),
     );
-    (!others.is_empty()).then(|| format!("a candidate judges only breaker settings, so this is not judged (`rampctl apply --dry-run` and `--staged` do that): {}", in_words(&others)))
+    (!others.is_empty()).then(|| {
+        format!(
+            "a candidate evaluates only breaker settings, so these changes are not evaluated (use \
+         `rampctl apply --dry-run` or `--staged`): {}",
+            in_words(&others)
+        )
+    })
 }
 
-/// Ends the candidate.
+/// Removes the candidate configuration.
 pub async fn drop_candidate(plane: &Plane, caller: &Caller) -> Result<(), ApplyError> {
     refresh(plane).await?;
     let live = plane.in_force().ok_or(ApplyError::NothingLive)?;
@@ -105,8 +114,9 @@ pub async fn drop_candidate(plane: &Plane, caller: &Caller) -> Result<(), ApplyE
     put(plane, &live, None, event).await
 }
 
-/// The revision stays, and agents get nothing. Of concurrent calls the last one wins, and a file
-/// that is put in force in the same instant wins over them.
+/// Stores the candidate configuration, or removes it if `candidate` is `None`. The revision does
+/// not change, so nothing is sent to agents. If several calls run concurrently, the last one wins.
+/// If a new fleet file is applied at the same moment, this call fails with a conflict.
 async fn put(
     plane: &Plane,
     live: &InForce,
@@ -129,7 +139,8 @@ async fn put(
     }
 }
 
-/// It is judged by what the live backends do, so it must have them, and no others.
+/// Checks that the candidate configuration has exactly the same backends as the active one, because
+/// the candidate is evaluated on those backends' traffic.
 fn check_backends(live: &model::Fleet, candidate: &model::Fleet) -> Result<(), ApplyError> {
     let names = |config: &model::Fleet| -> BTreeSet<BackendName> {
         config

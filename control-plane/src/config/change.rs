@@ -1,4 +1,5 @@
-//! From files to a revision or a rollout: joins them with the file in force, and holds the result against the fleet.
+//! Turns submitted files into a new revision or a rollout. The files are merged with the active
+//! configuration, and the result is checked against the fleet's agents and traffic.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -15,24 +16,28 @@ use super::{
 };
 use crate::{events::Caller, plane::Plane, rollouts, store::StoreError, traffic};
 
-/// Each attempt that fails means that another change was made.
+/// The maximum number of times that a configuration change is retried because another change was
+/// committed first.
 const ATTEMPTS: usize = 20;
 
-/// Files to apply.
+/// A request to apply configuration files.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Change {
     pub(crate) files: Vec<File>,
-    /// They are an earlier revision, so nothing of the one in force stays.
+    /// Whether `files` holds an earlier revision that is being restored. Such files replace the
+    /// active configuration instead of being merged with it.
     pub(crate) is_earlier: bool,
     pub(crate) source: String,
-    /// Without an actor for files on a control plane's disk.
+    /// Who makes the change. The actor is empty for files on a control plane's disk.
     pub(crate) caller: Caller,
-    /// The revision that must be in force; 0: any.
+    /// The revision that must be active for this change to be applied, or 0 to apply the change on
+    /// top of any revision.
     pub(crate) expected: u64,
     pub(crate) is_dry_run: bool,
-    /// `None`: as the file says.
+    /// Whether to roll the change out in stages, or `None` to follow the file's `rollout` setting.
     pub(crate) staged: Option<bool>,
-    /// Set if the caller acts for these owners only.
+    /// The owners (teams) whose services the client may change, or `None` if the client may change
+    /// anything.
     pub(crate) only: Option<BTreeSet<String>>,
 }
 
@@ -49,7 +54,7 @@ pub(crate) enum ChangeError {
     Apply(#[from] ApplyError),
     #[error("{}", .0.join("; "))]
     Forbidden(Vec<String>),
-    #[error("rollout {0} runs: wait for its end, abort it, or skip the stages")]
+    #[error("rollout {0} is still running: wait for it to finish, abort it, or skip the stages")]
     Busy(String),
 }
 
@@ -65,7 +70,7 @@ impl From<StoreError> for ChangeError {
     }
 }
 
-/// Identifies files that are only a part of the fleet's.
+/// Returns the digest of files that make up only part of the fleet's configuration.
 pub(super) fn digest_of_parts(files: &[File]) -> String {
     history::digest(&String::from_iter(
         files.iter().map(|file| file.text.as_str()),
@@ -73,9 +78,12 @@ pub(super) fn digest_of_parts(files: &[File]) -> String {
 }
 
 impl Change {
-    /// Teams' files are joined anew with a change that came first.
+    /// Applies the configuration change. If the change consists of teams' partial files and another
+    /// change is committed first, the files are merged with the new configuration and applied
+    /// again.
     pub(crate) async fn make(self, plane: &Plane) -> Result<Changed, ChangeError> {
-        // One at a time, for the other work of this replica. Dry runs keep nobody else waiting.
+        // Process one change at a time, to leave CPU for this replica's other work. Dry runs have
+        // their own lock, so they never delay real changes.
         let _turn = plane.config_work.changes[usize::from(self.is_dry_run)]
             .lock()
             .await;
@@ -87,8 +95,12 @@ impl Change {
                 Some(teams) => teams
                     .difference(only)
                     .next()
-                    .map(|other| format!("the files are those of {other}")),
-                None => Some("its files must have owner and services, and no pops".to_owned()),
+                    .map(|other| format!("the files belong to {other}")),
+                None => Some(
+                    "the files must contain the keys `owner` and `services`, and must not \
+                     contain `pops`"
+                        .to_owned(),
+                ),
             };
             why.map_or(Ok(()), |why| Err(ChangeError::Forbidden(vec![why])))?;
         }
@@ -127,7 +139,9 @@ impl Change {
         })
         .await?;
         refreshed?;
-        // The store got its history back after the replica had looked at it.
+        // Check again whether the fleet file that this replica found on disk at start-up is out of
+        // date. The store's configuration history may have been restored since the first check, and
+        // may now show that a later revision replaced the file.
         let is_old = |live: &InForce| {
             next.is_on_disk()
                 && self.caller.reason == merge::AT_START
@@ -241,7 +255,9 @@ impl Change {
         })
     }
 
-    /// A service in use goes only with break-glass. A file on disk is applied with that service kept.
+    /// Rejects a change that removes a service that still has traffic, unless the operator
+    /// overrides this check with `break_glass`. A file from a replica's disk is applied instead of
+    /// being rejected, but the service stays in the configuration.
     async fn guard_services(
         &self,
         plane: &Plane,
@@ -274,7 +290,7 @@ impl Change {
     }
 }
 
-/// Whether an Envoy is connected to any replica.
+/// Returns whether an Envoy is connected to any replica.
 fn has_envoys(plane: &Plane) -> bool {
     let is_envoy = |version: &str| Kind::of(version) == Kind::Envoy;
     plane
@@ -289,7 +305,9 @@ fn has_envoys(plane: &Plane) -> bool {
             .any(|(_, agent)| is_envoy(&agent.version))
 }
 
-/// Comments, owners, new POPs and `rollout` itself need no stages.
+/// Returns whether changing the configuration from `live` to `next` can affect clients' requests. A
+/// change that only edits comments, owners or the `rollout` setting, or only adds POPs, cannot
+/// affect them and so needs no staged rollout.
 fn concerns_callers(live: &model::Fleet, next: &model::Fleet) -> bool {
     let differs = |name| {
         let [old, new] = [live, next].map(|fleet| {

@@ -1,4 +1,4 @@
-//! Stores a checked file as the next revision, with its event.
+//! Stores a validated fleet file as the next revision, together with the event that records it.
 
 use std::sync::Arc;
 
@@ -17,21 +17,23 @@ use crate::{
     store::{ConfigRecord, PutConfig},
 };
 
-/// A checked file, and who wants it.
+/// A validated fleet file that is ready to be committed, and who submitted it.
 #[derive(Debug, Clone)]
 pub(crate) struct Revision {
     pub(crate) file: Arc<model::Fleet>,
     pub(crate) text: String,
-    /// Of what was handed in, which may be a part of `text`.
+    /// The digest of the submitted files. These may be partial files that make up only part of the
+    /// full fleet file in `text`.
     pub(crate) input_digest: String,
-    /// In words.
+    /// A one-line summary of the changes.
     pub(crate) changes: String,
     pub(crate) source: String,
-    /// Without an actor for a file on a control plane's disk.
+    /// Who makes the change. The actor is empty for a file on a control plane's disk.
     pub(crate) caller: Caller,
 }
 
-/// An actor or a source, as it follows "was applied".
+/// Returns the words that follow "was applied" in the event for a configuration change: "by ACTOR"
+/// for an operator's change, or "from SOURCE on REPLICA" for a file on disk.
 pub(super) fn by(plane: &Plane, source: &str, caller: &Caller) -> String {
     match (caller.actor.as_str(), caller.reason.as_str()) {
         ("", _) => format!("from {source} on {}", plane.name),
@@ -45,7 +47,8 @@ impl Revision {
         self.caller.actor.is_empty()
     }
 
-    /// Replaces `in_force`, unless another change was first. Returns the new revision.
+    /// Stores this fleet file in place of the active configuration (`in_force`), and returns the
+    /// new revision number. Fails if another change was committed first.
     pub(crate) async fn commit(
         self,
         plane: &Plane,
@@ -58,7 +61,8 @@ impl Revision {
             current.map_or(0, |live| live.revision),
         );
         let mut summary = self.summary(plane, current, &record);
-        // Whoever saves a file gets no answer.
+        // Put the warnings in the log and the event, because someone who edits a file on disk gets
+        // no API response that could show them.
         if self.is_on_disk() && !warnings.is_empty() {
             let warnings = in_words(warnings);
             tracing::warn!(source = self.source, "{warnings}");
@@ -88,19 +92,21 @@ impl Revision {
         Ok(expected + 1)
     }
 
-    /// One line about a change: revision, actor, and the change by hand that it undoes.
+    /// Returns the summary for the event that records this configuration change. It names the new
+    /// revision and who applied it. If a file on disk replaces an operator's manual change, the
+    /// summary says so.
     fn summary(&self, plane: &Plane, current: Option<&Fleet>, next: &ConfigRecord) -> String {
         let digest = next.digests.first().map(String::as_str);
         let before = current.zip(digest);
         let again = match before.and_then(|(live, digest)| live.had(digest)) {
-            Some(earlier) => format!(", which is revision {earlier} again,"),
+            Some(earlier) => format!(", which is the same as revision {earlier},"),
             None => String::new(),
         };
         let by_hand = current.and_then(|live| live.changes.first());
         let by_hand = by_hand.filter(|last| self.is_on_disk() && !last.actor.is_empty());
         let undone = match by_hand {
             Some(last) => format!(
-                " (in place of revision {}, which {} applied by hand)",
+                " (replacing revision {}, which {} applied manually)",
                 last.revision, last.actor
             ),
             None => String::new(),
@@ -151,7 +157,8 @@ impl Revision {
             applied,
             source: source.clone(),
             digests: history::with_disk_files(&digests, &on_disks),
-            // A candidate that is in force now is no candidate any more.
+            // Keep the candidate configuration, unless it is the very file that is now becoming the
+            // active configuration.
             candidate: beside.filter(|candidate| candidate.yaml != *text),
             changes,
             backends_since: history::backends_since(current, file, applied),

@@ -1,8 +1,10 @@
-//! Remembers which files the fleet has run from replicas' disks, so that a restart never takes one of them for a new file.
+//! Records the fleet files that replicas have applied from their own disks, so that a restarted
+//! replica never mistakes an old file for a new one.
 //!
-//! Other digests are dropped after 32 revisions, but a file stays on its disk for as long as nobody replaces it. The
-//! list is stored as one entry of the record's `digests`, because older control planes keep that field and reject
-//! backups with more than 32 entries in it.
+//! The normal history is not enough, because it forgets a digest after 32 revisions, whereas a file
+//! can stay on a disk indefinitely. The whole list is stored as a single entry in the configuration
+//! record's `digests`. That field is used because older control planes preserve it, and a single
+//! entry because they reject backups with more than 32 entries there.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -11,23 +13,27 @@ use breaker_core::Timestamp;
 use super::history::input_digest;
 use crate::store::ConfigChange;
 
-/// Begins the entry, which continues with `DIGEST@MILLISECONDS,…`.
+/// The prefix that marks the list of files applied from disk among a configuration record's
+/// `digests`. The list follows the prefix in the form `DIGEST@MILLISECONDS,…`.
 const PREFIX: &str = "on-disk:";
 
-/// The most files that are remembered. A running replica adds its own file again if that was dropped.
+/// The maximum number of fleet files that are remembered as applied from disk. If a running
+/// replica's file is dropped from the list, the replica adds the file again.
 const KEPT: usize = 256;
 
-/// The digests of files on disks, each with the time when the fleet first ran it.
+/// The digests of the fleet files that replicas have applied from their disks, each with the time
+/// when that file first became active.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct DiskFiles(BTreeMap<String, Timestamp>);
 
-/// Whether an entry of `digests` is such a list.
+/// Returns whether an entry of `digests` is a list of files on disks, rather than a single digest.
 pub(super) fn is_list(entry: &str) -> bool {
     entry.starts_with(PREFIX)
 }
 
 impl DiskFiles {
-    /// Reads the lists among a record's `digests`. An older control plane may have left more than one.
+    /// Parses the list of files applied from disk out of a configuration record's `digests`. An
+    /// older control plane may have left several such lists, which are then combined.
     pub(super) fn read(digests: &[String]) -> Self {
         let mut files = Self::default();
         let lists = digests
@@ -43,7 +49,7 @@ impl DiskFiles {
         files
     }
 
-    /// When the fleet first ran this file from a disk.
+    /// Returns when the file with this digest was first applied from a replica's disk.
     pub(super) fn first_run(&self, digest: &str) -> Option<Timestamp> {
         self.0.get(digest).copied()
     }
@@ -59,14 +65,16 @@ impl DiskFiles {
         }
     }
 
-    /// Adds those of the changes that came from a disk.
+    /// Adds the fleet file of each change that a replica applied from its own disk. Such changes
+    /// have no actor.
     pub(super) fn add_changes(&mut self, changes: &[ConfigChange]) {
         for change in changes.iter().filter(|change| change.actor.is_empty()) {
             self.add(input_digest(change), change.applied);
         }
     }
 
-    /// The entry for `digests`, with the latest files; `None` if there are no files.
+    /// Encodes the most recently applied files as one entry for a configuration record's `digests`.
+    /// Returns `None` if there are no files.
     pub(super) fn entry(&self) -> Option<String> {
         let mut files = Vec::from_iter(&self.0);
         files.sort_by_key(|(_, at)| Reverse(**at));
@@ -104,7 +112,8 @@ mod tests {
         );
     }
 
-    /// Otherwise the two versions would rewrite the store's record in turn, for ever.
+    /// If the list were changed, old and new control planes would keep overwriting each other's
+    /// record.
     #[test]
     fn a_list_that_an_older_control_plane_has_appended_is_left_alone() {
         let own = digests([1, 2]);

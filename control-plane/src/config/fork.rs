@@ -1,8 +1,10 @@
-//! Finds and merges two histories of the configuration that each have changes which the other lacks. Pure.
+//! Finds and merges forks: two configuration histories that each have changes which the other
+//! lacks. This module does no I/O.
 //!
-//! Histories fork when both sides of a partition accept changes, or when a store that has lost writes accepts a change
-//! before it has them back. The later side's file stands, and the earlier side's changes are applied to it. A change
-//! that does not fit is lost, and the result says so.
+//! Histories fork when both sides of a partition accept changes, or when a store that has lost
+//! writes accepts a new change before those writes are restored. The merge starts from the more
+//! recent side's file, and reapplies the other side's changes to it. A change that cannot be
+//! reapplied is lost, and the result reports that.
 
 use std::{cmp::Reverse, time::Duration};
 
@@ -18,41 +20,45 @@ use crate::{
     store::{ConfigChange, ConfigRecord},
 };
 
-/// The actor and the source of the change that merges a fork.
+/// The actor and the source that the configuration history records for a change that merges two
+/// diverged histories.
 const ACTOR: &str = "control-plane";
 const SOURCE: &str = "merge";
 
-/// The most changes or keys that one sentence names.
+/// The maximum number of changes or keys that one message lists.
 const NAMED: usize = 5;
 
-/// Two copies of the configuration, of which the later one lacks changes that somebody applied to the earlier one.
+/// Two copies of the configuration that have diverged. The later copy lacks changes that an
+/// operator applied to the earlier one.
 #[derive(Debug, Clone)]
 pub(super) struct Fork {
     later: ConfigRecord,
     earlier: ConfigRecord,
-    /// The applied changes that `later` lacks, newest first. There is at least one.
+    /// The changes that operators applied to `earlier` and that `later` lacks, newest first. Never
+    /// empty.
     missing: Vec<ConfigChange>,
-    /// The digest of the file from which both copies descend, if that is known.
+    /// The digest of the last fleet file that the two copies shared before they diverged, if known.
     base: Option<String>,
 }
 
-/// The result of merging a fork.
+/// The result of merging two diverged copies of the configuration.
 #[derive(Debug)]
 pub(super) struct Joined {
-    /// A new revision with both histories.
+    /// The merged configuration, as a new revision whose history has the changes of both copies.
     pub(super) record: ConfigRecord,
-    /// A sentence about the changes that `record` lacks.
+    /// A message that describes the changes that could not be merged into `record`, if any.
     pub(super) loss: Option<String>,
 }
 
-/// Whether a control plane made this change to merge a fork.
+/// Returns whether a control plane made this change to merge a fork.
 pub(super) fn is_merge(change: &ConfigChange) -> bool {
     change.actor == ACTOR && change.source == SOURCE
 }
 
 impl Fork {
-    /// Returns `None` if keeping only the later copy loses nothing that somebody applied. Files on disks need no merge,
-    /// because their replicas report a file that is not active.
+    /// Checks whether two copies of the configuration have diverged. Returns `None` if the later
+    /// copy has every change that an operator applied to the earlier copy. Changes that came from a
+    /// replica's disk need no merge, because a replica itself reports when its file is not active.
     pub(super) fn find(first: &ConfigRecord, second: &ConfigRecord, disks: Disks) -> Option<Self> {
         let (later, earlier) = merge::later_first(first, second, disks);
         if later.yaml == earlier.yaml || replaces_everything(later, earlier) {
@@ -64,7 +70,8 @@ impl Fork {
             .iter()
             .take_while(|change| is_missing(change))
             .count();
-        // Behind an earlier merge, the changes of its two sides are interleaved.
+        // If one of the missing changes is itself a merge, search the whole history for more
+        // missing changes, because a merge interleaves the changes of its two sides.
         if changes[..end].iter().any(is_merge) {
             end = changes.iter().rposition(is_missing)? + 1;
         }
@@ -80,17 +87,18 @@ impl Fork {
         })
     }
 
-    /// Identifies the fork, so that its loss is reported once.
+    /// Returns a key that identifies the fork, so that its lost changes are reported only once.
     pub(super) fn key(&self) -> String {
         format!("config-{}", self.missing[0].applied.as_millis())
     }
 
-    /// The bytes of both files.
+    /// Returns the combined size, in bytes, of the two fleet files that are to be merged.
     pub(super) fn size(&self) -> usize {
         self.later.yaml.len() + self.earlier.yaml.len()
     }
 
-    /// The revisions under which a store may keep the common file.
+    /// Returns the revision numbers of the common ancestor, which is the last fleet file that the
+    /// two copies shared. The store may hold that file under any of these numbers.
     pub(super) fn base_revisions(&self) -> Vec<u64> {
         let changes = self.later.changes.iter().chain(&self.earlier.changes);
         let same = changes.filter(|change| Some(&change.digest) == self.base.as_ref());
@@ -100,12 +108,15 @@ impl Fork {
         revisions
     }
 
-    /// Whether this is the common file.
+    /// Returns whether `yaml` is the last fleet file that the two copies shared before they
+    /// diverged.
     pub(super) fn is_base(&self, yaml: &str) -> bool {
         self.base == Some(history::digest(yaml))
     }
 
-    /// Merges the copies. Without the common file `base`, all missing changes are lost.
+    /// Merges the two diverged copies of the configuration. `base` is the last fleet file that they
+    /// shared. Without `base`, the changes that only the earlier copy has cannot be reapplied and
+    /// are lost.
     pub(super) fn join(self, base: Option<&str>, now: Timestamp) -> Joined {
         let changes = named(self.missing.iter().rev().map(describe));
         let base = base.or(Some(self.later.yaml.as_str()).filter(|yaml| self.is_base(yaml)));
@@ -114,24 +125,29 @@ impl Fork {
             Some(Ok(merged)) => {
                 let lost = (!merged.conflicts.is_empty()).then(|| {
                     let keys = named(merged.conflicts.into_iter());
-                    format!("both sides changed {keys}, and the later side's version was kept")
+                    format!(
+                        "both copies of the configuration changed {keys}, and the later copy's \
+                         version was kept"
+                    )
                 });
                 (merged.text, lost)
             }
             failed => {
                 let why = match failed {
-                    None => "the store no longer has their common revision",
-                    Some(Err(MergeError::Forbidden)) => "together they exceed an owner's rights",
-                    Some(_) => "together they are not a valid file",
+                    None => "the two copies' common revision could not be read from the store",
+                    Some(Err(MergeError::Forbidden)) => {
+                        "the merged changes exceed an owner's permissions"
+                    }
+                    Some(_) => "the merged changes are not a valid file",
                 };
-                let lost = format!("only the later side's file was kept, because {why}");
+                let lost = format!("only the later copy of the file was kept, because {why}");
                 (self.later.yaml.clone(), Some(lost))
             }
         };
         let loss = lost.as_ref().map(|lost| {
             format!(
-                "check {changes} and apply what is missing again: the configuration was changed on two \
-                 sides of a partition or a data loss; {lost}"
+                "check {changes} and reapply whatever is missing: the configuration was changed on two \
+                 sides of a partition or a data loss, which left two different copies; {lost}"
             )
         });
         let summary = match lost {
@@ -144,14 +160,15 @@ impl Fork {
         }
     }
 
-    /// The new history has the changes of both copies, so that neither counts as a fork when it arrives again.
+    /// Builds the record of the merged configuration. Its history includes the changes of both
+    /// diverged copies, so that a copy is not merged a second time if it arrives again.
     fn into_record(self, yaml: String, summary: String, now: Timestamp) -> ConfigRecord {
         let Self { later, earlier, .. } = self;
         let revision = later.revision.max(earlier.revision) + 1;
         let applied = now.max(later.applied.max(earlier.applied) + Duration::from_millis(1));
         let caller = Caller {
             actor: ACTOR.to_owned(),
-            reason: "two histories of the configuration met".to_owned(),
+            reason: "the configuration history had diverged".to_owned(),
             ..Caller::default()
         };
         let change = history::change(revision, &yaml, SOURCE, &caller, applied, summary);
@@ -175,20 +192,22 @@ impl Fork {
     }
 }
 
-/// Whether `later` only has files that replicas found on their disks when they started on an empty store. Such a file
-/// is new, and replaces the earlier configuration just as it would have without the loss.
+/// Returns whether `later` can replace `earlier` without a merge. That is the case if `later`
+/// consists only of new files that replicas found on disk when they started with an empty store.
+/// Such files would have replaced `earlier` even if the store had kept its data.
 fn replaces_everything(later: &ConfigRecord, earlier: &ConfigRecord) -> bool {
     let mut changes = later.changes.iter();
     changes.all(|change| merge::is_at_start(change) && !has(earlier, change))
 }
 
-/// Whether this very change is in a record's history.
+/// Returns whether a record's history contains exactly this change.
 fn has(record: &ConfigRecord, change: &ConfigChange) -> bool {
     let mut changes = record.changes.iter();
     changes.any(|own| own.applied == change.applied && own.digest == change.digest)
 }
 
-/// Whether `later` descends from a change of `earlier`, or may do so.
+/// Returns whether the history of `later` includes `change`, which comes from `earlier`. Also
+/// returns true if `change` is so old that it may have been dropped from the history of `later`.
 fn contains(later: &ConfigRecord, earlier: &ConfigRecord, change: &ConfigChange) -> bool {
     let same_file = Vec::from_iter(
         later
@@ -196,9 +215,12 @@ fn contains(later: &ConfigRecord, earlier: &ConfigRecord, change: &ConfigChange)
             .iter()
             .filter(|own| own.digest == change.digest),
     );
-    // Both sides have applied the same file, as when each finishes one rollout.
+    // `later` is considered to include the change if both copies applied the same file
+    // independently, for example because each completed the same rollout.
     let is_repeated = same_file.iter().any(|own| !has(earlier, own));
-    // Renumbering a revision drops changes from the history, but keeps their digests.
+    // `later` is also considered to include the change if it remembers only the change's digest.
+    // Renumbering a revision causes this, because it drops changes from the history but keeps their
+    // digests.
     let was_dropped = same_file.is_empty() && later.digests.contains(&change.digest);
     let is_before =
         |own: &ConfigChange| change.applied < own.applied && change.revision < own.revision;
@@ -206,7 +228,7 @@ fn contains(later: &ConfigRecord, earlier: &ConfigRecord, change: &ConfigChange)
     has(later, change) || is_repeated || was_dropped || is_too_old
 }
 
-/// `revision 4 by ana (more instances)`.
+/// Formats a change for messages, for example `revision 4 by ana (more instances)`.
 fn describe(change: &ConfigChange) -> String {
     let text = format!("revision {} by {}", change.revision, change.actor);
     if change.reason.is_empty() {

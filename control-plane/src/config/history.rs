@@ -1,4 +1,5 @@
-//! Changes of the configuration, and digests of its files.
+//! Keeps the history of configuration changes, and the digests of earlier files. Replicas use it to
+//! recognise an out-of-date file on their disk.
 
 use std::collections::BTreeMap;
 
@@ -14,13 +15,17 @@ use crate::{
     store::{ConfigChange, ConfigRecord, MAX_VERSION},
 };
 
-/// Entries of `digests`, of which one is the list of [`DiskFiles`].
+/// The maximum number of entries in a configuration's `digests`, which identify the fleet files
+/// that have been active. One entry holds the [`DiskFiles`] list. A file whose digest has been
+/// dropped counts as new again, unless that list has the file.
 const DIGESTS_KEPT: usize = 32;
 
-/// Changes kept with the file in force; as many as there are earlier files.
+/// The number of changes in the active configuration's history. It equals the number of earlier
+/// fleet files that the store keeps.
 pub(super) const CHANGES_KEPT: usize = crate::store::FILES_KEPT.0;
 
-/// Identifies a file, not against a forger: FNV-1a, 128 bits.
+/// Returns a 128-bit FNV-1a digest that identifies a file. It offers no protection against
+/// deliberate collisions.
 pub(crate) fn digest(yaml: &str) -> String {
     const OFFSET: u128 = 0x6c62_272e_07bb_0142_62b8_2175_6295_c58d;
     const PRIME: u128 = 0x0000_0000_0100_0000_0000_0000_0000_013b;
@@ -30,14 +35,17 @@ pub(crate) fn digest(yaml: &str) -> String {
     format!("{hash:032x}")
 }
 
-/// The digests with that of a new file, newest first.
+/// Returns the `earlier` digests of applied fleet files, with the digest `new` moved or added to
+/// the front.
 pub(super) fn digests(new: &str, earlier: &[String]) -> Vec<String> {
     let others = earlier.iter().filter(|digest| *digest != new).cloned();
     let all = Vec::from_iter(std::iter::once(new.to_owned()).chain(others));
     with_disk_files(&all, &DiskFiles::read(earlier))
 }
 
-/// Replaces the list of files on disks. The list comes second, where an older control plane keeps it longest.
+/// Returns `digests` with its list of files applied from disk replaced by `files`. The list becomes
+/// the second entry, so that it survives as long as possible when an older control plane drops
+/// entries from the end.
 pub(super) fn with_disk_files(digests: &[String], files: &DiskFiles) -> Vec<String> {
     let mut plain = digests
         .iter()
@@ -51,14 +59,16 @@ pub(super) fn with_disk_files(digests: &[String], files: &DiskFiles) -> Vec<Stri
         .collect()
 }
 
-/// Whether a control plane can have written this record. Comparing longer histories would take too long.
+/// Returns whether a control plane could have written `record`, judging by its revision number and
+/// the length of its history. A longer history would take too long to compare with another.
 pub(crate) fn is_plausible(record: &ConfigRecord) -> bool {
     record.revision <= MAX_VERSION.revision
         && record.digests.len() <= DIGESTS_KEPT
         && record.changes.len() <= CHANGES_KEPT
 }
 
-/// The digests of two histories.
+/// Combines two lists of fleet file digests without duplicates. If they do not all fit, the digests
+/// in `first` take precedence.
 pub(super) fn all_digests(first: &[String], second: &[String]) -> Vec<String> {
     let others = second
         .iter()
@@ -73,13 +83,13 @@ pub(super) fn all_digests(first: &[String], second: &[String]) -> Vec<String> {
     with_disk_files(&all, &files)
 }
 
-/// The changes with a new one, newest first.
+/// Returns the change history with `new` added at the front.
 pub(super) fn changes(new: ConfigChange, earlier: &[ConfigChange]) -> Vec<ConfigChange> {
     let all = std::iter::once(new).chain(earlier.iter().cloned());
     all.take(CHANGES_KEPT).collect()
 }
 
-/// The change that leads to a file.
+/// Builds the history entry for applying `yaml` as `revision`.
 pub(super) fn change(
     revision: u64,
     yaml: &str,
@@ -101,17 +111,20 @@ pub(super) fn change(
     }
 }
 
-/// Stands before an input's digest. A file on disk has no reason of its own, and older control planes keep that field.
+/// The separator between a change's `reason` and the digest of the submitted files, which is
+/// appended to the reason. The digest is stored there because changes from disk have no reason of
+/// their own, and older control planes preserve that field.
 const INPUT: &str = "; input ";
 
-/// Notes which files on disk led to a change, if they were only a part of its file.
+/// Appends `digest`, which identifies the files on disk that caused `change`, to the change's
+/// reason. This is only needed if those files were just a part of the resulting fleet file.
 pub(super) fn set_input_digest(change: &mut ConfigChange, digest: &str) {
     if change.digest != digest {
         change.reason.extend([INPUT, digest]);
     }
 }
 
-/// The digest of what was handed in for a change.
+/// Returns the digest of the files that were submitted for a change.
 pub(super) fn input_digest(change: &ConfigChange) -> &str {
     let noted = change
         .reason
@@ -120,7 +133,7 @@ pub(super) fn input_digest(change: &ConfigChange) -> &str {
     noted.map_or(&change.digest, |(_, digest)| digest)
 }
 
-/// Since when each backend of the file that is put in force `now` is configured.
+/// Returns when each backend of `next` was first configured. New backends get the time `now`.
 pub(super) fn backends_since(
     current: Option<&Fleet>,
     next: &model::Fleet,
@@ -137,14 +150,16 @@ pub(super) fn backends_since(
 }
 
 impl Fleet {
-    /// Since when a backend is configured.
+    /// Returns when a backend was added to the configuration.
     pub fn since(&self, backend: &BackendName) -> Timestamp {
         let since = self.backends_since.get(backend.as_str());
         since.copied().unwrap_or(self.applied)
     }
 
-    /// Whether that revision had another file: `record` is from a store that counted anew. After a
-    /// partition, one revision can have had two files.
+    /// Returns whether `record` reuses a revision number that this fleet's history knows only for
+    /// other files. That happens when a store has restarted its revision numbers. Every history
+    /// entry with that number is checked, because one number can be given to two files during a
+    /// partition.
     pub(crate) fn contradicts(&self, record: &ConfigRecord) -> bool {
         let digest = digest(&record.yaml);
         let all = self.changes.iter();
@@ -164,7 +179,7 @@ impl Fleet {
         DiskFiles::read(&self.digests).first_run(digest).is_some()
     }
 
-    /// The last revision that had this file.
+    /// Returns the most recent revision that had the file with this digest.
     pub(super) fn had(&self, digest: &str) -> Option<u64> {
         let same = self
             .changes
@@ -226,7 +241,7 @@ mod tests {
         let kept = store.config().await.expect("it is up").expect("a file");
         assert_eq!((kept.revision, kept.yaml), (2, second.yaml));
 
-        // Another history, as after an emptied store.
+        // Store an unrelated history, as after the store was emptied.
         let other = ConfigRecord {
             yaml: first.yaml.replace("p1", "other"),
             revision: 1,

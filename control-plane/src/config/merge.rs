@@ -1,8 +1,9 @@
-//! Which of two copies of the configuration stands. Pure.
+//! Decides which of two copies of the configuration wins. This module does no I/O.
 //!
-//! Revisions cannot say that: a store that lost data counts anew. The copy that was decided later stands. A file that a
-//! replica found at its start is no decision if the other copy shows that the fleet had run it before.
-//! If the other copy has changes of its own, `fork.rs` merges those.
+//! Revision numbers cannot decide this, because a store that lost its data restarts them. Instead,
+//! the copy with the more recent deliberate change wins. A file that a replica applied at start-up
+//! does not count as deliberate if the other copy shows that the file had been active before. If
+//! the losing copy has changes of its own, `fork.rs` merges them.
 
 use std::time::Duration;
 
@@ -14,25 +15,33 @@ use super::{
 };
 use crate::store::{ConfigChange, ConfigRecord};
 
-/// Marks a change that a replica makes as it starts. It is stored as the reason, which older control planes keep.
+/// Marks a configuration change that a replica made by applying its fleet file at start-up. The
+/// marker is stored as the change's reason, because older control planes preserve that field.
 pub(super) const AT_START: &str = "found at the start";
 
-/// Marks the first file of an empty store, if it has `rollout` or `owners`. It gives way to any earlier copy, and is then
-/// applied to that as a change: in stages, and with the teams' services.
+/// The marker for the first file written to an empty store, if that file has a `rollout` or
+/// `owners` section. Such a file is provisional: any earlier configuration that is restored
+/// replaces it. The file is then applied again as a normal change, so that it is rolled out in
+/// stages and keeps the services that teams added.
 pub(super) const PROVISIONAL: &str = "found at the start, provisional";
 
-/// For so long after an emptied store got its first file, agents may show which fleet it was.
+/// How long a store that lost its data accepts a backup with a different fleet identity as its own
+/// fleet's. The period starts when the emptied store gets its first fleet file.
 const RECOGNISED_WITHIN: Duration = Duration::from_mins(10);
 
-/// How many disks may have a fleet file.
+/// Whether one replica or several may have a fleet file on disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Disks {
-    /// The store is in memory. Its replica has missed no file, so any other than its last one is intended.
+    /// There is only one replica, because the store is in memory. It cannot have missed a change,
+    /// so if its file differs from the one that it last applied, someone changed the file
+    /// deliberately.
     One,
     Several,
 }
 
-/// The copy that stands, and the other one. `first` stands if they differ only in their candidate.
+/// Orders two copies of the configuration, and returns the one that should be active followed by
+/// the one that it replaces. `first` wins if the copies differ only in their candidate
+/// configuration.
 pub(super) fn later_first<'r>(
     first: &'r ConfigRecord,
     second: &'r ConfigRecord,
@@ -52,8 +61,9 @@ pub(super) fn later_first<'r>(
     }
 }
 
-/// The configuration that follows from both; `first` if they differ only in their candidate. Its revision is higher
-/// than that of a copy which it replaces.
+/// Returns whichever of two copies of the configuration should be active, with the file digests of
+/// the losing copy added. If necessary, the result is renumbered to a higher revision than the copy
+/// it replaces. `first` wins if the copies differ only in their candidate configuration.
 pub(super) fn merge(first: &ConfigRecord, second: &ConfigRecord, disks: Disks) -> ConfigRecord {
     let (later, replaced) = later_first(first, second, disks);
     let mut merged = later.clone();
@@ -70,8 +80,9 @@ pub(super) fn merge(first: &ConfigRecord, second: &ConfigRecord, disks: Disks) -
     merged
 }
 
-/// Whether two copies are of one fleet, although their stores have different identities. A store gets a new one if it is
-/// emptied and a new agent is the first to come.
+/// Returns whether two copies of the configuration belong to the same fleet even though their
+/// stores have different fleet identities. The identities can differ after a data loss, because the
+/// emptied store gets a new identity if the first agent to connect does not know the old identity.
 pub(super) fn is_same_fleet(own: &ConfigRecord, other: &ConfigRecord, now: Timestamp) -> bool {
     let began_anew = decided(own, other, Disks::Several).is_none()
         && other.applied < own.applied
@@ -79,7 +90,7 @@ pub(super) fn is_same_fleet(own: &ConfigRecord, other: &ConfigRecord, now: Times
     began_anew || follows(own, other) || follows(other, own)
 }
 
-/// Whether `one` has the last change of `other`.
+/// Returns whether the history of `one` includes the last change of `other`.
 fn follows(one: &ConfigRecord, other: &ConfigRecord) -> bool {
     let is_it = |change: &ConfigChange| {
         change.applied == other.applied && Some(&change.digest) == other.digests.first()
@@ -95,9 +106,12 @@ pub(super) fn is_provisional(change: &ConfigChange) -> bool {
     change.actor.is_empty() && change.reason.starts_with(PROVISIONAL)
 }
 
-/// When somebody last decided about `one`.
+/// Returns when the configuration `one` was last changed deliberately. A file that a replica
+/// applied at start-up is not a deliberate change if the history of `other` shows that the file had
+/// been active before.
 fn decided(one: &ConfigRecord, other: &ConfigRecord, disks: Disks) -> Option<Timestamp> {
-    // The first release kept no changes.
+    // Records written by Rampmeter's first release have no change history, so use the time when the
+    // record was applied.
     if one.changes.is_empty() {
         return Some(one.applied);
     }
@@ -109,7 +123,8 @@ fn decided(one: &ConfigRecord, other: &ConfigRecord, disks: Disks) -> Option<Tim
         .map(|change| change.applied)
 }
 
-/// Older control planes give no reason.
+/// Returns whether a replica made `change` by applying its fleet file at start-up. Older control
+/// planes do not mark such changes, so revision 1 is also assumed to be one.
 pub(super) fn is_at_start(change: &ConfigChange) -> bool {
     change.actor.is_empty() && (change.reason.starts_with(AT_START) || change.revision == 1)
 }
@@ -136,7 +151,8 @@ mod tests {
     use super::*;
     use crate::events::Caller;
 
-    /// From changes, oldest first: a file's letter; `s` at a start, `p` provisional, `d` on disk later, or `h` by hand; the minute.
+    /// Builds a record from changes, oldest first. Each has the file's letter, its kind (`s`
+    /// start-up, `p` provisional, `d` later on disk, `h` by hand), and the minute.
     fn record(changes: &str) -> ConfigRecord {
         changes
             .split(' ')

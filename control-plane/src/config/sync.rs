@@ -1,7 +1,8 @@
-//! Keeps a replica's configuration and the store's the same.
+//! Keeps a replica's configuration in sync with the store's.
 //!
-//! Several tasks do that at once, and answers of the store overtake each other. So each task
-//! replaces only the configuration that was in force when it asked, and asks again otherwise.
+//! Several tasks do this concurrently, and the store's responses can arrive out of order. Each task
+//! therefore replaces only the configuration that was active when it made its request, and
+//! otherwise tries again.
 
 use std::sync::{Arc, PoisonError};
 
@@ -22,10 +23,12 @@ use crate::{
     store::{ConfigRecord, PutConfig, StoreError},
 };
 
-/// Each attempt that fails means that another task or replica has made progress.
+/// The maximum number of attempts to sync the configuration with the store. An attempt is repeated
+/// only because another task or replica changed the configuration first.
 const ATTEMPTS: usize = 20;
 
-/// Takes over a configuration that another replica has put in force, or gives the store back one that it has lost.
+/// Syncs the configuration with the store. This replica adopts a configuration that another replica
+/// has applied, or writes its own configuration back if the store has lost it.
 pub async fn refresh(plane: &Plane) -> Result<(), StoreError> {
     for _ in 0..ATTEMPTS {
         let before = plane.fleet();
@@ -54,7 +57,8 @@ pub async fn refresh(plane: &Plane) -> Result<(), StoreError> {
     Err(StoreError::Repairing)
 }
 
-/// Reads the file from which both sides of a fork descend, if the store still has it.
+/// Reads the last fleet file that two diverged copies of the configuration shared, which is needed
+/// to merge them. Returns `None` if the store no longer has that file.
 async fn common_file(plane: &Plane, fork: &Fork) -> Result<Option<String>, StoreError> {
     for revision in fork.base_revisions() {
         let kept = plane.store.earlier_config(revision);
@@ -67,7 +71,8 @@ async fn common_file(plane: &Plane, fork: &Fork) -> Result<Option<String>, Store
     Ok(None)
 }
 
-/// Merges a fork. A loss is reported before the result is stored, because the result no longer shows the fork.
+/// Merges two diverged copies of the configuration. Changes that cannot be merged are reported
+/// before the result is stored, because afterwards nothing shows that the copies diverged.
 async fn join(plane: &Plane, fork: Fork, base: Option<String>) -> ConfigRecord {
     let (key, now) = (fork.key(), plane.clock.now());
     let joined = off_runtime(fork.size(), move || fork.join(base.as_deref(), now)).await;
@@ -77,7 +82,9 @@ async fn join(plane: &Plane, fork: Fork, base: Option<String>) -> ConfigRecord {
     joined.record
 }
 
-/// Records that the fleet has run the file on this replica's disk. The revision stays the same.
+/// Records in the store that the fleet file with this digest has been applied from a replica's
+/// disk, so that the file is not mistaken for a new one after a restart. This creates no new
+/// revision.
 pub(super) async fn remember_disk_file(plane: &Plane, digest: &str) -> Result<(), StoreError> {
     let Some(mut record) = plane.look("config", plane.store.config()).await? else {
         return Ok(());
@@ -90,7 +97,8 @@ pub(super) async fn remember_disk_file(plane: &Plane, digest: &str) -> Result<()
     refresh(plane).await
 }
 
-/// Whether a copy from a backup has a later file than the one in force, or changes that the latter lacks.
+/// Returns whether the configuration `copy` from a backup is more recent than the active one, or
+/// has changes that the active one lacks.
 pub(crate) fn lacks(plane: &Plane, copy: &ConfigRecord) -> bool {
     plane.fleet().is_none_or(|own| {
         let own = ConfigRecord::from(&*own);
@@ -99,7 +107,9 @@ pub(crate) fn lacks(plane: &Plane, copy: &ConfigRecord) -> bool {
     })
 }
 
-/// Merges a copy from a backup. A store has accepted it once, so it is in force also while the store is away.
+/// Merges `copy`, the configuration from an agent's backup, into the active configuration. The
+/// result is activated even while the store is unreachable. That is safe because `copy` had been
+/// committed to a store before it was backed up.
 pub(crate) async fn restore(plane: &Plane, copy: &ConfigRecord) {
     for _ in 0..ATTEMPTS {
         let before = plane.fleet();
@@ -108,7 +118,8 @@ pub(crate) async fn restore(plane: &Plane, copy: &ConfigRecord) {
                 let own = own.into();
                 match Fork::find(&own, copy, disks(plane)) {
                     Some(fork) => {
-                        // The agent does not hand in its backup twice, so this cannot wait for the store.
+                        // Merge even if the store is unreachable, because the agent sends its
+                        // backup only once.
                         let base = common_file(plane, &fork).await.ok().flatten();
                         join(plane, fork, base).await
                     }
@@ -121,11 +132,12 @@ pub(crate) async fn restore(plane: &Plane, copy: &ConfigRecord) {
             break;
         }
     }
-    // Tried again by the watcher of the configuration.
+    // Ignore a failed sync with the store, because the configuration watcher tries again.
     let _ = refresh(plane).await;
 }
 
-/// See [`merge::is_same_fleet`].
+/// Returns whether the configuration `copy` belongs to this replica's fleet, judging by its history
+/// rather than by its fleet identity. [`merge::is_same_fleet`] has the rules.
 pub(crate) fn is_same_fleet(plane: &Plane, copy: &ConfigRecord) -> bool {
     plane
         .fleet()
@@ -139,7 +151,9 @@ pub(super) fn disks(plane: &Plane) -> Disks {
     }
 }
 
-/// Puts a record in force, if it is news and can be read. Returns false if `before` is no longer in force.
+/// Makes `record` the active configuration, unless it is already active or cannot be parsed.
+/// Returns false if another task has replaced the configuration `before` in the meantime, so that
+/// the caller can try again.
 async fn take(plane: &Plane, before: Option<&Arc<Fleet>>, record: ConfigRecord) -> bool {
     if before.is_some_and(|own| is_known(own, &record)) {
         return true;
@@ -149,7 +163,8 @@ async fn take(plane: &Plane, before: Option<&Arc<Fleet>>, record: ConfigRecord) 
         return false;
     }
     let (revision, size) = (record.revision, record.yaml.len());
-    // Another replica, perhaps a newer one, has checked it strictly.
+    // Parse leniently, because another replica, possibly a newer one, has already validated the
+    // file.
     let read = move || {
         model::Fleet::parse_lenient(&record.yaml, &record.source)
             .map(|file| InForce::of(record, Arc::new(file)))
@@ -157,16 +172,18 @@ async fn take(plane: &Plane, before: Option<&Arc<Fleet>>, record: ConfigRecord) 
     match off_runtime(size, read).await {
         Ok(next) => replace(plane, before, next),
         Err(errors) => {
-            tracing::error!(revision, %errors, "the store's configuration cannot be read; the one before stays");
+            tracing::error!(revision, %errors, "cannot parse the configuration in the store; the previous one stays active");
             true
         }
     }
 }
 
-/// Puts in force what this replica has just stored in place of `before`.
+/// Activates the configuration `next`, which this replica has just written to the store. If another
+/// task has replaced the previous configuration, `before`, in the meantime, this syncs with the
+/// store instead.
 pub(super) async fn stored(plane: &Plane, before: Option<&InForce>, next: InForce) {
     if !replace(plane, before.map(|before| &before.fleet), next) {
-        // Tried again by the watcher of the configuration.
+        // Ignore a failed sync with the store, because the configuration watcher tries again.
         let _ = refresh(plane).await;
     }
 }
@@ -180,7 +197,8 @@ fn is_known(fleet: &Fleet, record: &ConfigRecord) -> bool {
     same && fleet.digests == record.digests && fleet.yaml == record.yaml && candidate
 }
 
-/// Replaces what a store has after a loss. Returns false if another replica was first.
+/// Writes the configuration `next` to a store whose own copy, `stored`, is missing or out of date.
+/// Returns false if another replica wrote first.
 async fn repair(
     plane: &Plane,
     stored: Option<ConfigRecord>,
@@ -194,7 +212,7 @@ async fn repair(
         let text = match next.changes.first() {
             Some(last) if fork::is_merge(last) => format!("revision {revision} {}", last.summary),
             _ => format!(
-                "the store had lost the configuration and has it back, as revision {revision}"
+                "the store had lost the configuration, which was restored as revision {revision}"
             ),
         };
         backup::report(plane, text).await;
@@ -202,7 +220,8 @@ async fn repair(
     Ok(is_done)
 }
 
-/// Does nothing, and returns false, if `before` is no longer in force.
+/// Replaces the active configuration `before` with `next`. Does nothing and returns false if
+/// another task has already replaced `before`.
 fn replace(plane: &Plane, before: Option<&Arc<Fleet>>, next: InForce) -> bool {
     let mut affected = plane
         .config_work
@@ -229,7 +248,8 @@ fn is_in_force(plane: &Plane, fleet: Option<&Arc<Fleet>>) -> bool {
     plane.fleet().as_ref().map(Arc::as_ptr) == fleet.map(Arc::as_ptr)
 }
 
-/// The last revision that affected a service since this replica started, and its time.
+/// Returns the last configuration revision that affected a service, and when that revision was
+/// applied. Only revisions activated since this replica started are known.
 pub(crate) fn last_change(plane: &Plane, service: &str) -> Option<(u64, Timestamp)> {
     let affected = plane.config_work.replacing.lock();
     affected
@@ -259,7 +279,7 @@ fn put_in_force(plane: &Plane, fleet: InForce) {
         .collect();
     tracing::info!(
         revision = fleet.revision, source = %fleet.source, backends = backends.len(),
-        "a configuration is in force"
+        "activated a configuration"
     );
     let services: Vec<_> = fleet.config.services.keys().cloned().collect();
     plane.set_in_force(fleet);

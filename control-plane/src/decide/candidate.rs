@@ -1,7 +1,9 @@
-//! Evaluates a candidate configuration: a second breaker and controller with its policy for each
-//! backend, driven by the same figures. Nothing acts on it and nothing is stored: all replicas have
-//! the same figures and get the same result, as far back as they run. Each backend is judged by
-//! itself, without the blast-radius limit.
+//! Evaluates a candidate configuration by running a second breaker and controller for each backend,
+//! with the candidate's policy and the live statistics.
+//!
+//! The results are neither enforced nor stored. All replicas see the same statistics, so they get
+//! the same results for the time that they have been running. Each backend is evaluated on its own,
+//! so the limit on how many breakers may open at once (the blast-radius limit) does not apply.
 
 mod room;
 
@@ -25,64 +27,76 @@ use crate::{
     store::ReplicaView,
 };
 
-/// Episodes kept for a backend.
+/// The maximum number of episodes that are kept for each backend. An episode is a period in which
+/// the breaker would have been open under the candidate (proposed) configuration. Older episodes
+/// only count towards the totals.
 const EPISODES: usize = 20;
 
-/// The candidate's breakers.
+/// The simulated breakers that show how a candidate (proposed) configuration would behave on live
+/// traffic.
 #[derive(Debug, Default)]
 pub struct Candidates(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
-    /// When their candidate was set.
+    /// When the candidate configuration that is being simulated was set. A different time means a
+    /// new candidate, which restarts the simulation.
     set: Timestamp,
     backends: BTreeMap<BackendName, Beside>,
 }
 
-/// A period in which the candidate would have been open.
+/// A period during which a backend's breaker would have been open if the candidate (proposed)
+/// configuration had been active.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Episode {
-    /// When it would have opened.
+    /// When the breaker would have opened.
     pub opened: Timestamp,
-    /// When it would have closed; `None` while it lasts.
+    /// When the breaker would have closed, or `None` if it would still be open.
     pub closed: Option<Timestamp>,
-    /// The reason to open.
+    /// The rule that would have opened the breaker.
     pub reason: TripReason,
-    /// Requests that wanted the backend meanwhile, and for which no other region had room.
+    /// The number of requests that would have been rejected while the breaker was open, because no
+    /// other region had capacity for them.
     pub rejected: f64,
-    /// The highest rate for which other regions had room, requests a second.
+    /// The peak traffic, in requests per second, that would have failed over to other regions while
+    /// the breaker was open.
     pub moved: f64,
 }
 
-/// One backend as the candidate would have it.
+/// The simulated state of one backend under the candidate configuration.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Beside {
     breaker: Breaker,
     controller: Controller,
-    /// As the live controller measures it.
+    /// The estimated state of the request queue at the backend. The simulation copies this estimate
+    /// from the controller of the backend's real breaker.
     queue: QueueState,
     looked: Timestamp,
-    /// Oldest first.
+    /// The most recent periods during which the simulated breaker was open, oldest first.
     episodes: VecDeque<Episode>,
-    /// Episodes that are no longer kept, and their requests.
+    /// Totals for the old episodes (periods with an open breaker) that were dropped from
+    /// `episodes`: how many there were, and how many requests they would have rejected.
     forgotten: (usize, f64),
 }
 
-/// The figures that it is judged by.
+/// The inputs for evaluating one backend under the candidate configuration.
 #[derive(Debug, Clone, Copy)]
 pub struct Samples<'a> {
-    /// The backend's figures over all replicas.
+    /// The backend's statistics, summed over all replicas.
     pub figures: &'a ReplicaView,
-    /// The live breaker admits requests, without which there is no evidence.
+    /// Whether the live breaker admits requests to the backend. If it does not, there are no
+    /// request outcomes for the simulated breaker to evaluate.
     pub flowing: bool,
-    /// Requests a second that other regions could take.
+    /// The spare capacity, in requests per second, that the service's other regions have for taking
+    /// over this backend's traffic.
     pub room: f64,
-    /// Uniform in [0, 1).
+    /// A uniform random number in [0, 1) that adds jitter to the simulated breaker's timing.
     pub jitter: f64,
 }
 
 impl Candidates {
-    /// Evaluates one backend, if the candidate's policy differs.
+    /// Advances the simulation of one backend's breaker under the candidate configuration. Does
+    /// nothing if the candidate has the same breaker settings as the active configuration.
     pub fn look(&self, plane: &Plane, live: &Breaker, name: &BackendName, figures: &ReplicaView) {
         let Some(fleet) = plane.in_force() else {
             return;
@@ -119,14 +133,16 @@ impl Candidates {
         beside.look(&samples, &policy, now);
     }
 
-    /// One backend; `None` before it was looked at.
+    /// Returns a backend's simulated breaker state under the candidate configuration that was set
+    /// at the time `set`. Returns `None` if the backend has not been evaluated under that candidate
+    /// yet.
     pub fn get(&self, set: Timestamp, name: &BackendName) -> Option<Beside> {
         let state = self.lock();
         let of_this = state.set == set;
         state.backends.get(name).filter(|_| of_this).cloned()
     }
 
-    /// Keeps only these backends.
+    /// Discards the simulated breakers of the backends for which `keep` returns false.
     pub fn retain(&self, keep: impl Fn(&BackendName) -> bool) {
         self.lock().backends.retain(|name, _| keep(name));
     }
@@ -136,14 +152,17 @@ impl Candidates {
     }
 }
 
-/// The candidate's policy for a backend, and when it was set; `None` where it
-/// would judge as the live one does, or not at all.
+/// Returns the time at which the candidate (proposed) configuration was set, and its breaker policy
+/// for the backend `name`. Returns `None` if there is nothing to simulate, because that policy
+/// equals the live policy or disables the breaker.
 pub fn policies(fleet: &Fleet, name: &BackendName) -> Option<(Timestamp, BreakerPolicy)> {
     let differs = fleet.candidate.as_ref()?.config.policy(name) != fleet.config.policy(name);
     differs.then(|| in_shadow(fleet, name))?
 }
 
-/// As [`policies`], also where only its tuning differs.
+/// Returns the time at which the candidate (proposed) configuration was set, and its breaker policy
+/// for the backend `name`. Unlike [`policies`], this also returns the policy if the candidate
+/// differs from the live configuration only in the breaker's tuning settings.
 pub(crate) fn judged_by(fleet: &InForce, name: &BackendName) -> Option<(Timestamp, BreakerPolicy)> {
     fleet
         .candidate_differs(name)
@@ -157,7 +176,8 @@ fn in_shadow(fleet: &Fleet, name: &BackendName) -> Option<(Timestamp, BreakerPol
     (policy.mode != Mode::Disabled).then(|| {
         let policy = BreakerPolicy {
             mode: Mode::Shadow,
-            // Agents count as slow what is slow by the live one.
+            // Keep the live configuration's threshold for slow calls. Agents count slow calls by
+            // the live threshold, so there is no data for a different one.
             slow_call_duration: policy.slow_call_duration.and(live.slow_call_duration),
             ..policy.clone()
         };
@@ -165,7 +185,8 @@ fn in_shadow(fleet: &Fleet, name: &BackendName) -> Option<(Timestamp, BreakerPol
     })
 }
 
-/// The live policy, but with samples kept for as long as the candidate looks back.
+/// Returns the `live` breaker policy, with its statistics window extended if the candidate
+/// configuration uses a longer window. Enough samples are then kept to evaluate both policies.
 pub fn widened<'a>(
     fleet: &Fleet,
     name: &BackendName,
@@ -181,7 +202,7 @@ pub fn widened<'a>(
 }
 
 impl Beside {
-    /// Closed, and not looked at yet.
+    /// Creates a simulated breaker that is closed and has not been evaluated yet.
     pub fn new(now: Timestamp) -> Self {
         Self {
             breaker: Breaker::new(0, now),
@@ -193,8 +214,10 @@ impl Beside {
         }
     }
 
-    /// Counts what would have been refused since the last look, and judges.
-    /// `policy` is in SHADOW: all traffic flows, so it answers for trials.
+    /// Advances the simulated breaker by one evaluation, and counts the requests that it would have
+    /// rejected since the last evaluation. `policy` is in SHADOW (observe-only) mode, so the
+    /// backend keeps getting normal traffic. That traffic replaces the trial requests that would
+    /// test for recovery.
     pub fn look(&mut self, samples: &Samples<'_>, policy: &BreakerPolicy, now: Timestamp) {
         let figures = samples.figures;
         let demand = figures.demand_milli as f64 / 1000.0;
@@ -205,7 +228,8 @@ impl Beside {
             open.moved = open.moved.max(demand.min(samples.room));
         }
         let open = self.breaker.fleet.state() != StateName::Closed;
-        // While the live breaker admits nothing, missing failures are no recovery.
+        // Keep the simulated breaker open while the real breaker admits no requests. A backend
+        // without requests has no failures, and the simulation would mistake that for a recovery.
         if open && !samples.flowing {
             return;
         }
@@ -213,7 +237,8 @@ impl Beside {
         observed.queue = Some(self.queue);
         let look = self.controller.look(&observed, policy);
         let (conclusion, _) = look.run(&mut self.breaker, &(), now);
-        // Metering is not counted as an episode.
+        // Start an episode (a recorded period with an open breaker) only when the simulated breaker
+        // opens, not when it merely throttles.
         match (open, self.breaker.fleet.state()) {
             (false, StateName::Open | StateName::HalfOpen) => {
                 self.episodes.push_back(Episode {
@@ -243,24 +268,26 @@ impl Beside {
         self.episodes.back_mut().filter(|e| e.closed.is_none())
     }
 
-    /// Its state now.
+    /// Returns the simulated breaker's current state.
     pub fn state(&self) -> StateName {
         self.breaker.fleet.state()
     }
 
-    /// Episodes that are kept, oldest first.
+    /// Returns the most recent periods during which the simulated breaker was open, oldest first.
     pub fn episodes(&self) -> impl ExactSizeIterator<Item = &Episode> {
         self.episodes.iter()
     }
 
-    /// How often it would have opened, and the requests it would have refused.
+    /// Returns two totals for the simulated breaker: how often it would have opened, and how many
+    /// requests it would have rejected.
     pub fn total(&self) -> (usize, f64) {
         let kept: f64 = self.episodes.iter().map(|e| e.rejected).sum();
         let (count, rejected) = self.forgotten;
         (count + self.episodes.len(), rejected + kept)
     }
 
-    /// POPs it would be open for, alone.
+    /// Returns the POPs whose per-POP breaker for this backend would be open or half-open under the
+    /// candidate configuration.
     pub fn pops(&self) -> impl Iterator<Item = &PopId> {
         let pops = self.breaker.pops.iter();
         pops.filter(|(_, circuit)| circuit.state() != StateName::Closed)

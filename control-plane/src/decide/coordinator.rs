@@ -1,12 +1,13 @@
-//! The loop that decides. It sleeps until a backend or a service is due: because
-//! its record said when to look again, because an agent reported trouble, or
-//! because another replica hinted at a change. Then it syncs what is due with the
-//! store in one call, hands the figures of all replicas to each backend's controller, and commits what
-//! that decides. A backend that opens or closes moves traffic at once: the plan of its
-//! service is decided in the same turn, on its latest figures.
+//! The main decision loop.
 //!
-//! Any replica may decide about anything at any time; compare-and-swap keeps one
-//! history. So there is no election, and a lost race costs one call.
+//! The coordinator sleeps until a backend or service is due for evaluation, because a timer
+//! expired, an agent reported a fault, or another replica announced a change. It then syncs
+//! everything that is due with the store in one call, passes all replicas' statistics to each
+//! backend's controller, and commits the resulting decisions. When a breaker opens or closes, the
+//! service's failover plan is recomputed in the same round, so traffic moves immediately.
+//!
+//! Any replica may decide about anything at any time, and compare-and-swap keeps a single history.
+//! There is therefore no leader election, and a lost race costs one call.
 
 mod due;
 mod health;
@@ -43,57 +44,70 @@ use memory::BackendMemory;
 use steering::ServiceSteering;
 use surroundings::Population;
 
-/// Backends, and services, looked at in one round, so that an urgent one does not wait behind a
-/// thousand calm ones.
+/// The maximum number of backends, and separately of services, that are evaluated in one round of
+/// the decision loop. Rounds are kept small so that an urgent backend does not wait behind a
+/// thousand healthy ones.
 const ROUND: usize = 16;
 
-/// Sync interval of healthy backends and services.
+/// How often a healthy backend or service is synced with the store and evaluated.
 pub const CALM: Duration = controller::CALM;
 
-/// Sync interval of backends with failures or not CLOSED, and of their services.
+/// How often a backend is synced with the store and evaluated while it has failures or its breaker
+/// is not CLOSED. The backend's service uses the same interval.
 pub const HOT: Duration = controller::HOT;
 
-/// Sync interval of backends and services without traffic. A report wakes them.
+/// How often a backend or service without traffic is synced with the store and evaluated. A report
+/// from an agent can trigger an earlier evaluation.
 pub const IDLE: Duration = Duration::from_secs(10);
 
-/// The same with thousands of backends: so long for each, up to [`LONGEST_IDLE`].
+/// These values lengthen the interval at which backends without traffic are synced with the store
+/// when there are thousands of backends. The interval is `IDLE_FOR_EACH` times the number of
+/// configured backends, capped at [`LONGEST_IDLE`].
 const IDLE_FOR_EACH: Duration = Duration::from_millis(3);
 const LONGEST_IDLE: Duration = Duration::from_mins(1);
 
-/// Least time between two looks at one backend, however many agents report.
+/// The minimum time between two evaluations of one backend, however many agents report.
 pub const SPACING: Duration = controller::SPACING;
 
-/// Least time between two looks at a service because of its backends, which are looked at with
-/// every report while they fail.
+/// The minimum time between a service's evaluations when they are triggered by evaluations of its
+/// backends. Without this limit, every report about a failing backend would also trigger an
+/// evaluation of its service.
 const ALONG: Duration = Duration::from_millis(50);
 
-/// How soon the store is tried again after it failed.
+/// The retry delay after a failed call to the store.
 const AWAY: Duration = Duration::from_millis(250);
 
-/// One replica's coordinator.
+/// The decision loop of one replica, and the state that it keeps between evaluations.
 pub struct Coordinator {
     plane: Arc<Plane>,
     due: Due<BackendName>,
     due_services: Due<ServiceName>,
     memory: BTreeMap<BackendName, BackendMemory>,
     services: BTreeMap<ServiceName, ServiceSteering>,
-    /// This replica's views of the services of this round.
+    /// This replica's statistics for the services that are being evaluated in the current round of
+    /// the decision loop.
     views: BTreeMap<ServiceName, Option<ServiceView>>,
     population: Population,
-    /// See [`Peers::moved`](crate::peers::Peers::moved), and when it was learned.
+    /// For each other replica, the share of its agents that have since moved to this replica, so
+    /// that they are not counted twice. This caches [`Peers::moved`](crate::peers::Peers::moved),
+    /// with the time when it was computed.
     moved: (Instant, BTreeMap<ReplicaId, f64>),
-    /// Revision of the configuration that the above is for, and when it was cleaned.
+    /// The configuration revision and the time of the last clean-up, which discards the state of
+    /// backends and services that are no longer configured.
     cleaned: (u64, Instant),
-    /// [`IDLE`], or longer with many backends.
+    /// How often backends and services without traffic are currently evaluated: every [`IDLE`], or
+    /// less often if there are many backends.
     idle: Duration,
-    /// The last epoch that was logged.
+    /// The newest store epoch that this replica has logged a warning about, kept so that the
+    /// warning is not repeated. The epoch is a number that increases whenever the store loses data.
     epoch: u64,
-    /// Backends whose records only a later version can read.
+    /// The backends whose stored records this replica cannot read, because a newer version of the
+    /// control plane wrote them.
     unread: BTreeSet<BackendName>,
 }
 
 impl Coordinator {
-    /// A coordinator that knows nothing yet.
+    /// Creates a coordinator with an empty schedule.
     pub fn new(plane: Arc<Plane>) -> Self {
         Self {
             plane,
@@ -111,7 +125,7 @@ impl Coordinator {
         }
     }
 
-    /// Decides until the process ends.
+    /// Runs the decision loop until the process shuts down.
     pub async fn run(mut self) {
         let plane = self.plane.clone();
         let mut hints = plane.store.hints();
@@ -145,7 +159,8 @@ impl Coordinator {
     }
 
     fn trial_ended(&mut self, answer: TrialAnswer, now: Instant) {
-        // An agent may name any backend.
+        // Ignore the result of a trial request if its backend is not configured. This check is
+        // needed because an agent can send any backend name.
         let fleet = self.plane.fleet();
         if fleet.is_none_or(|fleet| fleet.config.backend(&answer.backend).is_none()) {
             return;
@@ -164,7 +179,8 @@ impl Coordinator {
             Hint::Service(name) => self.due_services.urge(name, now),
             Hint::Events => {}
             Hint::Config => {
-                // Tried again by the watcher of the configuration.
+                // Reload the configuration from the store. An error is ignored, because the
+                // configuration watcher tries again.
                 let _ = crate::config::refresh(&self.plane).await;
             }
             Hint::Everything => {
@@ -188,7 +204,8 @@ impl Coordinator {
             return;
         };
         self.forget_others_than(&fleet);
-        // Hints and letters may be about another revision of the configuration.
+        // Skip backends that are not in this replica's configuration. They can become due through a
+        // notification from a replica that has a different revision.
         let due = self.due.take(start, ROUND).into_iter();
         let due = due.filter(|name| fleet.config.backend(name).is_some());
         let due: BTreeSet<_> = due.collect();
@@ -221,7 +238,8 @@ impl Coordinator {
         self.plane.metrics.decide.observe(took);
     }
 
-    /// Looks again later at those whose records only a later version can read.
+    /// Schedules a later retry for the requested backends and services that the store left out of
+    /// `reply`. The store leaves out records that only a newer control plane can read.
     fn postpone_unread(
         &mut self,
         reply: &SyncReply,
@@ -241,8 +259,9 @@ impl Coordinator {
         }
     }
 
-    /// Services that are due, and those of backends that are: they cost no further
-    /// call, and from then on fall due together.
+    /// Removes and returns the services to evaluate in this round: those that are due, and those
+    /// that have a backend in `due`. Evaluating a service together with its backend needs no extra
+    /// store call, and aligns their schedules.
     fn take_services(
         &mut self,
         due: &BTreeSet<BackendName>,
@@ -315,8 +334,9 @@ impl Coordinator {
         request
     }
 
-    /// Logs a new epoch once on each replica: one that a known backend is in. The first epoch of a
-    /// new backend is no news.
+    /// Logs a warning, once per replica, when the store has lost data and started a new history.
+    /// This is detected by an increase in the epoch number of a backend's record. The first epoch
+    /// seen for a backend is never logged, because there is no earlier one to compare it with.
     async fn notice_epoch(&mut self, reply: &SyncReply) {
         let mut newest = 0;
         for state in &reply.backends {
@@ -331,15 +351,19 @@ impl Coordinator {
             return;
         }
         self.epoch = newest;
-        tracing::warn!(epoch = newest, "the store lost or changed its history");
+        tracing::warn!(
+            epoch = newest,
+            "the store lost or changed its history, so a new history (epoch) began"
+        );
         if self.plane.peers.is_first(&self.plane.name) {
             let news = vec![events::of_epoch(&self.plane, newest)];
             self.plane.append(About::Fleet, news).await;
         }
     }
 
-    /// `start` is the round's start, so that backends looked at together stay due together and
-    /// share one call to the store.
+    /// Evaluates every backend and service in the store's `reply`. Their next evaluations are all
+    /// scheduled relative to `start`, so that backends that were evaluated together fall due
+    /// together again and share one store call.
     async fn decide_all(&mut self, reply: SyncReply, fleet: &Fleet, start: Instant) {
         self.notice_epoch(&reply).await;
         self.count_moved();
@@ -354,18 +378,20 @@ impl Coordinator {
             }
             let decided = self.decide(state, fleet).await;
             let next = decided.unwrap_or_else(|error| {
-                // `ask` has logged that the store is away.
-                tracing::debug!(backend = %name, %error, "not decided");
+                // Log only at debug level, because the store call has already logged that the store
+                // is unreachable.
+                tracing::debug!(backend = %name, %error, "could not commit a decision");
                 wait_after(&error)
             });
-            // Plan before the next backend, as agents need new routes for one that has just
-            // opened.
+            // If this backend's breaker has changed, update its service's failover plan before
+            // evaluating the next backend, because agents need new routes as soon as a breaker
+            // opens.
             if let Some(service) = self.unsettled(&name) {
                 services.remove(&service);
                 self.steer_at(service, fleet, start).await;
             }
             self.due.at(name, start + next);
-            // Agents' messages come first.
+            // Yield between backends, so that agents' messages are not delayed.
             tokio::task::yield_now().await;
         }
         for service in services {
@@ -377,7 +403,7 @@ impl Coordinator {
     async fn steer_at(&mut self, service: ServiceName, fleet: &Fleet, start: Instant) {
         let decided = self.steer(&service, fleet).await;
         let next = decided.unwrap_or_else(|error| {
-            tracing::debug!(%service, %error, "not decided");
+            tracing::debug!(%service, %error, "could not commit a decision");
             wait_after(&error)
         });
         self.due_services.at(service, start + next);
@@ -393,13 +419,14 @@ impl Coordinator {
         self.moved = (Instant::now(), moved);
     }
 
-    /// Time until a point on the store's clock.
+    /// Returns the time remaining until `at` on the store's clock.
     fn until(&self, at: Timestamp) -> Duration {
         self.plane.clock.now().until(at)
     }
 }
 
-/// Waits until `at`. A timer would add up to a millisecond to what is due already.
+/// Waits until `at`. If that time has already passed, no timer is used, because a timer would add
+/// up to a millisecond of delay.
 async fn reach(at: Instant) {
     match at > Instant::now() {
         true => tokio::time::sleep_until(at).await,
@@ -408,14 +435,14 @@ async fn reach(at: Instant) {
 }
 
 fn policy<'a>(fleet: &'a Fleet, name: &BackendName) -> &'a BreakerPolicy {
-    // Callers ask for configured backends only.
+    // The policy lookup cannot fail, because this function is only called for configured backends.
     fleet
         .config
         .policy(name)
         .expect("a configured backend has a policy")
 }
 
-/// How soon to look again when the store failed.
+/// Returns the retry delay after a store error.
 fn wait_after(error: &StoreError) -> Duration {
     match error {
         StoreError::Repairing => REPAIR_GRACE / 4,

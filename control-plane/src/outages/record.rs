@@ -1,4 +1,5 @@
-//! How an outage's record begins, advances and ends. Pure.
+//! The rules for opening, updating and closing an outage record. The functions do no I/O and read
+//! no clock, so they can be tested in virtual time.
 
 use std::time::Duration;
 
@@ -11,19 +12,26 @@ use rampmeter_api::{
 use super::{end, situation::Situation, start, words};
 use crate::{figures::SPAN, journal::Record};
 
-/// Trouble that returns within this time continues the last outage.
+/// If a backend fails again within this time after its outage ended, that outage's record is
+/// reopened instead of starting a new one.
 pub(super) const CONTINUES_WITHIN: Duration = Duration::from_mins(1);
 
-/// Longest wait for the plan to bring all traffic back. A full region never gets all of it.
+/// The maximum time that an outage record stays open after the backend has recovered, waiting for
+/// the failover plan to move traffic back. A limit is needed because a region that is at capacity
+/// may never get all its traffic back.
 const RETURNS_WITHIN: Duration = Duration::from_mins(1);
 
-/// The first count includes this time before the start, in which the failures were that opened the breaker.
+/// An outage's request counts start this long before the outage itself, so that they include the
+/// failures that opened the breaker.
 const ONSET: Duration = Duration::from_secs(3);
 
-/// Rates say nothing about a longer time between two looks.
+/// The longest gap between two updates of an outage record for which request counts are still
+/// estimated from the current request rates. For a longer gap, the record reports the time that the
+/// rates do not cover as "not counted".
 const LONGEST_STEP: Duration = Duration::from_secs(15);
 
-/// Counts that have only grown are stored this often, in milliseconds.
+/// The interval, in milliseconds, at which a record is written to the store when only its request
+/// counts have changed.
 const STORED_EVERY_MS: u64 = 5000;
 
 impl Record for OutageRecord {
@@ -60,7 +68,8 @@ impl Record for OutageRecord {
     }
 }
 
-/// One replica's count of failed trials.
+/// Returns the counter of failed trial requests that the outage record keeps for `replica`. Adds a
+/// counter at zero if the replica has none yet.
 fn trials_of<'a>(outage: &'a mut OutageRecord, replica: &str) -> &'a mut u64 {
     let all = &mut outage.failed_trials;
     let found = all.binary_search_by(|trials| trials.replica.as_str().cmp(replica));
@@ -73,8 +82,11 @@ fn trials_of<'a>(outage: &'a mut OutageRecord, replica: &str) -> &'a mut u64 {
     &mut all[at].count
 }
 
-/// The records that change by one look at a backend, whose `latest` outage may have ended. `trials` failed since
-/// the last look, and were committed by this `replica`.
+/// Opens, updates or closes a backend's outage record to match the backend's current `situation`,
+/// and returns the records that changed.
+///
+/// `latest` is the backend's most recent outage, which may have ended. `trials` is the number of
+/// failed trial requests that `replica` has committed since the last update.
 pub(super) fn advance(
     latest: Option<OutageRecord>,
     backend: &str,
@@ -90,7 +102,8 @@ pub(super) fn advance(
     let mut not_before = Timestamp::default();
     let mut current = None;
     if let Some(mut latest) = latest {
-        // A drill and a real outage are never one.
+        // A drill (a simulated outage) and a real outage never share a record, so check whether the
+        // current outage needs a different record than the latest one.
         let is_other = is_trouble && latest.drill_id != drill;
         not_before = (start(&latest) + Duration::from_secs(1)).max(latest.time());
         match end(&latest) {
@@ -138,8 +151,12 @@ fn begin(
     outage
 }
 
-/// Adds the requests since the last look. A rate over the last [`SPAN`] is an exact count of that time, so counts
-/// advance by whole spans. Only the first and the last are counted before they are over.
+/// Adds the requests that failed, were rejected or were moved since the last update to the outage's
+/// totals.
+///
+/// The rates in `situation` are averages over the last [`SPAN`], so they give an exact count only
+/// for a whole period of that length. The failed and rejected totals therefore advance once per
+/// period, except that the outage's first and last periods are counted before they are complete.
 fn count(outage: &mut OutageRecord, situation: &Situation, now: Timestamp) {
     let step = now.since(outage.time());
     let counted = Timestamp::from_millis(outage.counted_ms);
@@ -152,7 +169,8 @@ fn count(outage: &mut OutageRecord, situation: &Situation, now: Timestamp) {
     }
     outage.moved += situation.moved * if step > LONGEST_STEP { SPAN } else { step }.as_secs_f64();
     let seconds = match open {
-        // At first, all failures of the last span belong to it.
+        // The outage has just started, so count all failures of the last measuring period (`SPAN`)
+        // as part of it.
         _ if counted < start(outage) => open.max(SPAN),
         _ if open >= SPAN || end(outage).is_some() => open,
         _ => Duration::ZERO,
@@ -168,7 +186,7 @@ fn count(outage: &mut OutageRecord, situation: &Situation, now: Timestamp) {
     outage.update_ms = outage.update_ms.max(now.as_millis());
 }
 
-/// Updates state and cause, and ends the outage when all is normal.
+/// Updates the outage's state and cause, and closes it once the backend is back to normal.
 fn follow(outage: &mut OutageRecord, situation: &Situation, last_look: Timestamp, now: Timestamp) {
     outage.shadow = situation.is_shadow;
     let Some(state) = situation.state else {
@@ -178,7 +196,8 @@ fn follow(outage: &mut OutageRecord, situation: &Situation, last_look: Timestamp
         outage.state = OutageState::Recovering.into();
         let waited = now.since(Timestamp::from_millis(outage.unrestricted_ms));
         if !situation.is_returning || waited >= RETURNS_WITHIN {
-            // Nobody knows when it ended between two looks that are far apart.
+            // End the outage now, but at most `LONGEST_STEP` after the record's last update,
+            // because the real end time is unknown after a long gap between updates.
             let end = now.min(last_look + LONGEST_STEP).max(start(outage));
             (outage.end_ms, outage.state) = (end.as_millis(), OutageState::Ended.into());
         }
@@ -199,14 +218,15 @@ fn follow(outage: &mut OutageRecord, situation: &Situation, last_look: Timestamp
     }
 }
 
-/// A stored cause says how requests fail.
+/// Returns whether a stored outage cause is specific, rather than unknown or just "requests fail".
 fn is_named(stored: i32) -> bool {
     ![OutageCause::Unspecified, OutageCause::Failures]
         .map(i32::from)
         .contains(&stored)
 }
 
-/// Whether other replicas must get `next` now.
+/// Returns whether the updated outage record `next` differs enough from its previous version
+/// `before` to be shared with the other replicas immediately.
 pub(super) fn is_news(before: &OutageRecord, next: &OutageRecord) -> bool {
     let notable = |o: &OutageRecord| {
         (

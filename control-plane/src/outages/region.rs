@@ -1,4 +1,6 @@
-//! The outage of a whole region: one record while [several of its services are down](breaker_core::region).
+//! Records the outage of a whole region. A single record covers the time during which [several of
+//! its services are down](breaker_core::region), so that operators see one incident instead of one
+//! per backend.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,10 +27,12 @@ use crate::{
     what_if::{self, prediction::in_words},
 };
 
-/// While it lasts, a record is stored this often, in milliseconds.
+/// The interval at which the record of an ongoing region outage is written to the store, in
+/// milliseconds.
 const STORED_EVERY_MS: u64 = 10_000;
 
-/// A service that has moved sheds if this share of its requests is refused.
+/// A service that has failed over is reported as shedding load if more than this fraction of its
+/// requests is rejected.
 const SHEDS_FROM: f64 = 0.05;
 
 impl Record for RegionOutage {
@@ -46,7 +50,7 @@ impl Record for RegionOutage {
     }
 }
 
-/// Begins, advances and ends the outages of regions.
+/// Opens, updates and closes the outage records of all regions.
 pub(super) async fn observe(plane: &Plane, fleet: &Fleet) {
     if !*plane.store_up.borrow() || !plane.journal.lock().is_read {
         return;
@@ -87,7 +91,8 @@ pub(super) async fn observe(plane: &Plane, fleet: &Fleet) {
                 one.failed_requests + one.refused_requests,
             ))
         });
-        (outage.update_time, outage.summary) = (Some(timestamp(now)), sentence(&outage, now));
+        outage.update_time = Some(timestamp(now));
+        describe(&mut outage, now);
         let notable =
             |outage: &RegionOutage| (outage.end_time, outage.time().as_millis() / STORED_EVERY_MS);
         let outages = &mut plane.journal.lock().region_outages;
@@ -98,7 +103,8 @@ pub(super) async fn observe(plane: &Plane, fleet: &Fleet) {
     }
 }
 
-/// Continues the `latest` outage of a region that is down, or begins one.
+/// Returns the updated outage record of a region that is down. Continues the `latest` outage if it
+/// is ongoing or ended recently, and otherwise opens a new one.
 async fn advance(
     plane: &Plane,
     fleet: &Fleet,
@@ -127,7 +133,8 @@ async fn advance(
         ended.is_none_or(|at| now.since(at) < CONTINUES_WITHIN && latest.drill == is_drill)
     });
     let mut outage = continued.unwrap_or_else(|| {
-        // A backend that has been down for long does not date it.
+        // A region's outage starts with the earliest recent outage of one of its backends. Backends
+        // that have been down for a long time are ignored.
         let starts = records
             .iter()
             .map(start)
@@ -168,7 +175,8 @@ async fn advance(
     outage
 }
 
-/// What has become of the callers of a backend that is down or fails.
+/// Determines what happens to the traffic of a backend that is down or failing. For example, the
+/// traffic may be moved to another region, or shed (rejected).
 fn fate(plane: &Plane, fleet: &Fleet, name: &BackendName, sign: Sign) -> Fate {
     let service = fleet.config.services.get_key_value(name.service());
     let planned = service.and_then(|(service, _)| {
@@ -209,7 +217,8 @@ fn count(plane: &Plane, name: &BackendName, began: Timestamp, service: &mut Affe
     }
 }
 
-/// A region's latest outage. Where two replicas have each begun the same one, the later record is removed.
+/// Returns a region's most recent outage. If two replicas each opened a record for the same outage,
+/// the later record is removed.
 pub(crate) fn latest(plane: &Plane, region: &str) -> Option<RegionOutage> {
     let outages = &mut plane.journal.lock().region_outages;
     let twins = outages
@@ -222,7 +231,7 @@ pub(crate) fn latest(plane: &Plane, region: &str) -> Option<RegionOutage> {
     outages.of(region).next_back().cloned()
 }
 
-/// One for each region that is down.
+/// Returns the ongoing outage of each region that is down.
 pub(crate) fn ongoing(plane: &Plane) -> Vec<RegionOutage> {
     let mut ongoing = Vec::from_iter(
         plane
@@ -237,7 +246,7 @@ pub(crate) fn ongoing(plane: &Plane) -> Vec<RegionOutage> {
     ongoing
 }
 
-/// The outage of its region that a backend's was part of.
+/// Returns the region outage that overlaps with a backend's outage, if there is one.
 pub(crate) fn around(plane: &Plane, record: &OutageRecord) -> Option<RegionOutage> {
     let (_, region) = record.backend.split_once('/')?;
     let overlaps = |outage: &&RegionOutage| {
@@ -252,8 +261,17 @@ pub(crate) fn around(plane: &Plane, record: &OutageRecord) -> Option<RegionOutag
         .cloned()
 }
 
-/// "us-east is down since 16:54 UTC: 31 services moved, 2 shed, 2 have nowhere to go".
-fn sentence(outage: &RegionOutage, now: Timestamp) -> String {
+/// Sets an outage's `headline`, `details` and `summary`. The summary must keep the form
+/// "HEADLINE: DETAILS", because older clients split it at the first ": ".
+fn describe(outage: &mut RegionOutage, now: Timestamp) {
+    let (headline, details) = headline_and_details(outage, now);
+    outage.summary = format!("{headline}: {details}");
+    (outage.headline, outage.details) = (headline, details);
+}
+
+/// Returns a headline, such as "us-east is down since 16:54 UTC", and a description of what
+/// happened to the region's services.
+fn headline_and_details(outage: &RegionOutage, now: Timestamp) -> (String, String) {
     let (region, began, has_ended) = (
         &outage.region,
         time(outage.start_time),
@@ -270,38 +288,38 @@ fn sentence(outage: &RegionOutage, now: Timestamp) -> String {
         false => "down",
     };
     let counts = in_words(fates, true);
-    match (has_ended, outage.serving) {
-        (true, _) => format!(
-            "{region} was {what} for {} from {} UTC: {counts}",
+    let headline = match has_ended {
+        true => format!(
+            "{region} was {what} for {} from {} UTC",
             words::span(now.since(began)),
             words::date_and_time(began)
         ),
-        (false, 0) => format!(
-            "{region} is {what} since {}: {counts}",
-            words::clock(began, now)
-        ),
-        (false, serving) => format!(
-            "{region} is {what} since {}: {counts}; it serves {serving} more",
-            words::clock(began, now)
-        ),
-    }
+        false => format!("{region} is {what} since {}", words::clock(began, now)),
+    };
+    let details = match (has_ended, outage.serving) {
+        (true, _) | (false, 0) => counts,
+        (false, serving) => format!("{counts}; {serving} more still served there"),
+    };
+    (headline, details)
 }
 
-/// A fate as in metrics and tables.
+/// Returns the lower-case name of a `Fate` (what happened to a service's traffic in a region
+/// outage), as used in metrics and tables.
 pub(crate) fn word(fate: Fate) -> String {
     fate.as_str_name()
         .trim_start_matches("FATE_")
         .to_lowercase()
 }
 
-/// For a post-mortem.
+/// Renders a region outage as a Markdown report for a post-mortem.
 pub(crate) fn markdown(outage: &RegionOutage) -> String {
     let RegionOutage {
         region, summary, ..
     } = outage;
     let began = words::date_and_time(time(outage.start_time));
     let mut text = format!(
-        "# Outage of {region}, {began} UTC\n\n{summary}.\n\n| Service | Fate | Failed requests | Refused requests |\n|---|---|---|---|\n"
+        "# Outage of {region}, {began} UTC\n\n{summary}.\n\n| Service | Outcome | Failed \
+         requests | Rejected requests |\n|---|---|---|---|\n"
     );
     for one in &outage.services {
         let _ = writeln!(
@@ -314,6 +332,42 @@ pub(crate) fn markdown(outage: &RegionOutage) -> String {
         );
     }
     text + &format!(
-        "\nRequests count from each backend's opening. `rampctl outage SERVICE/{region}` has its timeline.\n"
+        "\nRequests are counted from the time each backend's breaker opened. Run `rampctl outage \
+         SERVICE/{region}` for a backend's timeline.\n"
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn older_clients_can_split_the_summary_into_headline_and_details() {
+        let now = Timestamp::from_millis(90_000);
+        let mut service = AffectedService::default();
+        service.set_fate(Fate::Moved);
+        let mut outage = RegionOutage::default();
+        (outage.region, outage.services) = ("east".to_owned(), vec![service; 2]);
+        outage.start_time = Some(timestamp(Timestamp::from_millis(60_000)));
+        let mut check = |drill, serving, end: Option<Timestamp>, expected: (&str, &str)| {
+            (outage.drill, outage.serving) = (drill, serving);
+            outage.end_time = end.map(timestamp);
+            describe(&mut outage, now);
+            let parts = (outage.headline.as_str(), outage.details.as_str());
+            assert_eq!(parts, expected);
+            assert_eq!(outage.summary.split_once(": "), Some(expected));
+        };
+        let moved = "2 services moved";
+        check(false, 0, None, ("east is down since 00:01 UTC", moved));
+        check(true, 0, None, ("east is in a drill since 00:01 UTC", moved));
+        let some = "2 services moved; 3 more still served there";
+        check(
+            false,
+            3,
+            None,
+            ("east is partly down since 00:01 UTC", some),
+        );
+        let ended = "east was down for 30 s from 1970-01-01 00:01:00 UTC";
+        check(false, 1, Some(now), (ended, moved));
+    }
 }

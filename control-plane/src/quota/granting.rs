@@ -1,4 +1,6 @@
-//! The loop that grants.
+//! The loop that grants quota leases. A lease permits one agent to admit a certain rate for a
+//! limited time. Each pass of the loop updates every quota's token bucket from the agents' reports,
+//! computes each agent's rate, and sends only the leases that changed or are about to expire.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -33,39 +35,47 @@ use crate::{
     usage::QuotaCounts,
 };
 
-/// Parts are worked out at least this often; with few leases after [`SPACING`], plus so much for each.
+/// The longest interval between two passes of the loop that grants quota leases to agents. With few
+/// leases the interval is shorter: [`SPACING`] plus `FOR_EACH_LEASE` per lease.
 pub(super) const EVERY: Duration = Duration::from_millis(500);
 const FOR_EACH_LEASE: Duration = Duration::from_micros(200);
 
-/// Most leases of one service for agents without demand. A caller above its quota would get the whole rate
-/// at each of them.
+/// The maximum number of quota leases (rate allowances) per service that are sent to idle agents.
+/// An idle agent needs a lease too, because a client that is over its quota could otherwise switch
+/// to that agent and get the quota's whole rate there.
 const IDLE_LEASES: usize = 20_000;
 
-/// And at once when an agent comes or goes, but not more often than this.
+/// The shortest interval between two passes of the loop that grants quota leases to agents. When an
+/// agent connects or disconnects, the next pass runs after this delay.
 const SPACING: Duration = Duration::from_millis(100);
 
-/// A lease holds until its agent was silent for this long: two heartbeats. The agent may
-/// then be cut off, and still send.
+/// How long an agent's quota lease (its share of the rate) stays valid after the agent was last
+/// heard from: two heartbeat intervals. An agent that is silent for longer may be cut off from the
+/// control plane but still be sending requests.
 pub(super) const VALID: Duration = Duration::from_secs(2);
 
-/// A lease that did not change is renewed when it has no more than this left: two
-/// passes.
+/// An agent's quota lease is renewed when it has this much time left, even if its rate has not
+/// changed. This leaves time for two passes of the granting loop before the lease expires.
 const RENEW: Duration = Duration::from_secs(1);
 
-/// A change of a lease below this share of it can wait for its renewal.
+/// If an agent's share of a quota changes by more than this fraction, the agent is sent a new lease
+/// immediately. Smaller changes wait for the lease's next renewal.
 const CHANGED: f64 = 0.01;
 
-/// A replica takes a larger part only when it was due to it for this long: the
-/// others sync once a second, and then look within [`EVERY`].
+/// The delay before a replica starts to use an increase in its share of a quota. The other replicas
+/// need this time to reduce their shares, because they sync once per second and then update their
+/// leases within [`EVERY`].
 const SEEN_AFTER: Duration = Duration::from_millis(1_500);
 
-/// Most events about the quotas of one service within [`refusing::APART`]: a quota with
-/// keys may have thousands.
+/// The maximum number of quota events written for one service within the period
+/// [`refusing::APART`]. Without this limit, a quota that applies separately to each key (such as
+/// each client) could produce thousands of events.
 ///
 /// [`refusing::APART`]: super::refusing::APART
 const EVENTS: usize = 20;
 
-/// Grants until the process ends.
+/// Grants quota leases (time-limited shares of each quota's rate) to this replica's agents until
+/// the process exits.
 pub async fn run(plane: Arc<Plane>) {
     let mut granting = Granting {
         plane: plane.clone(),
@@ -93,25 +103,33 @@ struct Granting {
 #[derive(Default)]
 struct ServiceGrants {
     keys: BTreeMap<u64, OfQuota>,
-    /// Times of events, oldest first.
+    /// The times of the service's recent quota events, oldest first. Used to limit how many events
+    /// are written.
     events: VecDeque<Timestamp>,
 }
 
-/// One quota between two passes.
+/// The state of the quota for one key (such as one client), kept between passes of the loop that
+/// grants agents their shares.
 #[derive(Default)]
 struct OfQuota {
-    /// This replica's parts of late, oldest first.
+    /// The shares of the quota's rate that this replica has recently been entitled to, each with
+    /// its time, oldest first. The smallest one applies, so that an increase takes effect only
+    /// after a delay.
     parts: VecDeque<(Timestamp, f64)>,
     given: BTreeMap<AgentId, Given>,
     refusals: QuotaRefusals,
     bucket: Bucket,
-    /// Requests a second for silent agents, as of the last pass.
+    /// The part of the quota, in requests per second, that the last pass reserved for silent
+    /// agents, because they may still be admitting requests at their fallback rate.
     reserved: f64,
-    /// Requests that each agent can have admitted by its leases: no report takes more from the others.
+    /// For each agent, the number of requests that it could have admitted at the rates granted to
+    /// it. The agent's reported count is capped at this number, so that it cannot use up the other
+    /// agents' quota by over-reporting.
     credits: BTreeMap<AgentId, f64>,
 }
 
-/// A lease that is out, and to which stream it went when.
+/// A quota lease that has been sent to an agent, with the number of the stream that carried it and
+/// the time it was sent.
 #[derive(Clone, Copy)]
 struct Given {
     stream: u64,
@@ -119,10 +137,12 @@ struct Given {
     lease: Lease,
 }
 
-/// What waits to be put into slots, by agent.
+/// The quota leases that one pass of the granting loop has produced but not yet queued for sending,
+/// grouped by agent.
 type Outbox = BTreeMap<AgentId, Vec<(QuotaName, Lease)>>;
 
-/// What one pass found of one quota.
+/// The result of one pass of the granting loop for one quota key: the demand, the rate granted to
+/// agents, and the rate reserved for silent agents.
 #[derive(Default)]
 struct QuotaPass {
     view: QuotaView,
@@ -175,7 +195,8 @@ impl Granting {
                 session.quotas.put(leases);
             }
         }
-        // All at once, or leases would run out while a store hangs.
+        // Write the quota events to the store concurrently. If they were written one by one, a
+        // hanging store would delay this loop until the agents' quota leases expire.
         let append = |(service, event)| plane.append(service, vec![event]);
         join_all(news.into_iter().map(append)).await;
     }
@@ -219,7 +240,9 @@ impl Granting {
                 asked,
             };
             let elsewhere = pass.uncounted(|replica| plane.usage.is_shared_by(replica));
-            // Agents that are cut off report nothing.
+            // Add estimates for the requests that nobody has counted: those at replicas that share
+            // no exact counts, and those at agents that are cut off. A cut-off agent sends no
+            // reports, so assume that it uses the rate reserved for it.
             counted += QuotaCounts {
                 wanted: (elsewhere.wanted + of_quota.reserved) * seconds,
                 admitted: (elsewhere.admitted + of_quota.reserved) * seconds,
@@ -229,7 +252,8 @@ impl Granting {
             let found = of_quota.grant(&pass, factor, of_key, outbox);
             granted += found.granted;
             reserved += found.reserved;
-            // All replicas look, so that each knows which events there were.
+            // Every replica tracks the quota's rejections, so that each knows which events have
+            // been written. Only the replica whose name sorts first writes the events.
             let total = sum(others.iter().map(|(_, v)| v).chain([&found.view]));
             let looked = of_quota.refusals.look(total, crew.now);
             let due = looked.filter(|_| is_first(&plane.name, others));
@@ -250,7 +274,8 @@ impl Granting {
 }
 
 impl ServiceGrants {
-    /// The requests of this replica's agents since the last pass, by key.
+    /// Returns the numbers of requests that this replica's agents received and admitted since the
+    /// last pass of the granting loop, by quota key.
     fn count_own(
         &mut self,
         demand: &BTreeMap<u64, OfKey>,
@@ -265,7 +290,8 @@ impl ServiceGrants {
         demand.iter().map(count).collect()
     }
 
-    /// Adds the agents that need a lease though they have no demand.
+    /// Adds empty entries to `demand` for idle agents that need a quota lease despite having no
+    /// requests. Leases are granted only to agents listed in `demand`.
     fn add_idle(
         &self,
         demand: &mut BTreeMap<u64, OfKey>,
@@ -279,7 +305,8 @@ impl ServiceGrants {
                 .entry(agent.clone())
                 .or_default();
         };
-        // The lease of key 0 holds for callers without one of their own.
+        // Add every agent under quota key 0, because each needs the lease for that key: it sets the
+        // rate for clients that have no lease of their own.
         crew.own.keys().for_each(|agent| add(0, agent));
         let mut room = IDLE_LEASES / crew.own.len().max(1);
         for (key, of_quota) in &self.keys {
@@ -288,7 +315,9 @@ impl ServiceGrants {
                 room -= 1;
                 crew.own.keys().for_each(|agent| add(*key, agent));
             } else if !is_split {
-                // Their parts give way to the whole rate.
+                // This client is within its quota again, so add the agents whose lease still limits
+                // the client to part of the quota's rate. Those agents need a new lease for the
+                // whole rate.
                 let parts = of_quota
                     .given
                     .iter()
@@ -310,14 +339,15 @@ impl ServiceGrants {
     }
 }
 
-/// One quota in one pass.
+/// The inputs that one pass of the granting loop needs to divide the rate of one quota key among
+/// the agents.
 struct Pass<'a> {
     quota: (&'a ServiceName, u64),
     rate: f64,
     crew: &'a Crew,
-    /// What other replicas claim of it.
+    /// The demand that other replicas report for this quota key.
     others: &'a [(ReplicaId, QuotaView)],
-    /// It is known what they claim.
+    /// Whether the other replicas' demand is known.
     asked: bool,
 }
 
@@ -326,8 +356,13 @@ impl Pass<'_> {
         alone(self.rate, self.crew.known)
     }
 
-    /// Requests a second at replicas whose counts do not arrive: older ones share rates only, and without the
-    /// store none shares anything. Their agents may have come here since.
+    /// Estimates the quota's demand and admitted rate at the other replicas that provide no exact
+    /// request counts, using the rates that they last shared. Exact counts are missing in two
+    /// cases:
+    ///
+    /// * The replica runs an older version, which shares only rates.
+    /// * The store is unreachable, which affects all replicas. The estimate is then capped, because
+    ///   the other replicas' agents may have moved to this replica.
     fn uncounted(&self, shares_counts: impl Fn(&ReplicaId) -> bool) -> QuotaCounts {
         let is_apart = self.crew.is_apart;
         let others = self
@@ -377,8 +412,9 @@ impl OfQuota {
         sum
     }
 
-    /// Works out the leases of this replica's agents, and leaves those that are new or must be renewed in the
-    /// outbox. For `factor` see [`Bucket::factor`].
+    /// Computes the quota leases of this replica's agents, and puts those that are new, changed or
+    /// due for renewal into the outbox. `factor` (from [`Bucket::factor`]) scales the rate that the
+    /// agents share. If `factor` is `None`, each agent may use the whole rate.
     fn grant(
         &mut self,
         pass: &Pass<'_>,
@@ -401,11 +437,13 @@ impl OfQuota {
                     wanted: rates.wanted,
                     unconfirmed: self.unconfirmed(session),
                 }),
-                // Its lease has run out with its silence.
+                // The agent has been silent for so long that its quota lease has expired. It may
+                // still be admitting requests at its fallback rate, so reserve that rate.
                 Some(_) | None => found.reserved += pass.alone(),
             }
         }
-        // Without demand it still needs a part, for its first requests.
+        // If this replica has any agents for this quota, claim at least one agent's share of the
+        // rate even without demand, so that the first requests can be admitted.
         let agents = found.view.agents.max(u32::from(!demand.is_empty()));
         let part = self.part(
             pass,
@@ -424,7 +462,9 @@ impl OfQuota {
         found
     }
 
-    /// The lease of an agent that was silent since it was granted, and may be cut off.
+    /// Returns the rate of the agent's last quota lease if the agent has sent nothing since that
+    /// lease was granted, and so may be cut off from the control plane. Returns `None` if the agent
+    /// has been heard from since then, or has no lease.
     fn unconfirmed(&self, session: &Session) -> Option<f64> {
         let given = self.given.get(&session.who.agent)?;
         let confirmed = given.stream != session.number || session.heard() > given.at;
@@ -453,8 +493,10 @@ impl OfQuota {
         waiting.push(((service.clone(), key), lease));
     }
 
-    /// This replica's part of the rate. Smaller at once, larger when it was due to
-    /// it for [`SEEN_AFTER`]; at first what its agents may send alone.
+    /// Returns this replica's share of the quota's rate. A decrease applies immediately, but an
+    /// increase applies only after [`SEEN_AFTER`], so that the other replicas can reduce their
+    /// shares first. The share starts at the sum of the agents' fallback rates (the rates they use
+    /// without a valid lease).
     fn part(&mut self, pass: &Pass<'_>, own: Claim) -> f64 {
         let now = pass.crew.now;
         let uncontested = match pass.crew.is_apart {
@@ -483,16 +525,19 @@ impl OfQuota {
     }
 }
 
-/// An agent that is not silent.
+/// An agent that has been heard from recently enough for its quota lease (its share of the rate) to
+/// be valid.
 struct LiveAgent<'a> {
     session: &'a Session,
     wanted: f64,
-    /// The rate of its last lease, if it sent nothing since.
+    /// The rate of the agent's last quota lease if the agent has sent nothing since that lease was
+    /// granted, and so may be cut off from the control plane.
     unconfirmed: Option<f64>,
 }
 
-/// Splits fairly, but an agent silent since its last lease keeps at most that rate; the rest
-/// goes to the others.
+/// Divides `part`, this replica's share of the quota's rate, fairly among its agents. An agent that
+/// has sent nothing since it was last granted a rate gets no more than that rate, because it may be
+/// cut off. The remainder goes to the other agents.
 fn split_live(part: f64, reserved: f64, live: &[LiveAgent<'_>]) -> Vec<f64> {
     let claims: Vec<_> = live.iter().map(|l| Claim::of_agent(l.wanted)).collect();
     let mut parts = split(part, reserved, &claims);
@@ -512,7 +557,9 @@ fn split_live(part: f64, reserved: f64, live: &[LiveAgent<'_>]) -> Vec<f64> {
 }
 
 impl Given {
-    /// There is no need for a new one.
+    /// Returns whether the quota lease that the agent already has is still good enough, so that
+    /// `next` need not be sent. That requires its rates to be close to those of `next`, and its
+    /// expiry to be far enough away.
     fn will_do(&self, stream: u64, next: &Lease, now: Timestamp) -> bool {
         let close = |now: f64, next: f64| (now - next).abs() <= CHANGED * now;
         let renewed = now.until(self.lease.expires) > RENEW || self.lease.expires >= next.expires;
@@ -523,7 +570,8 @@ impl Given {
     }
 }
 
-/// Of the replicas that know of a quota the first one writes events.
+/// Returns whether this replica is first by name among those that track a quota. Only that replica
+/// writes the quota's events.
 fn is_first(me: &ReplicaId, others: &[(ReplicaId, QuotaView)]) -> bool {
     others.iter().all(|(replica, _)| me < replica)
 }

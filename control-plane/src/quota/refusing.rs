@@ -1,5 +1,6 @@
-//! Decides when to write events about a quota that refuses requests: at the beginning and the
-//! end, with a least distance.
+//! Decides when to write events about a quota. There is one event when the quota starts rejecting
+//! requests and one when it stops, with a minimum interval so that a flapping quota cannot flood
+//! the event log.
 
 use std::time::Duration;
 
@@ -7,48 +8,56 @@ use breaker_core::Timestamp;
 
 use crate::store::QuotaView;
 
-/// Events about one quota are at least this far apart.
+/// The minimum interval between two events about the same quota.
 pub(super) const APART: Duration = Duration::from_secs(60);
 
-/// Rates follow requests with a delay: what an event says is as they are after this time.
+/// How long to wait after a quota starts rejecting requests before writing the event that reports
+/// this. The wait lets the event show settled values, because measured rates lag behind the
+/// requests.
 const SETTLED: Duration = Duration::from_secs(5);
 
-/// A quota refuses while more than this share of what is wanted is refused, and
-/// more than [`REFUSED_RATE`]: rates are averages and never quite equal.
+/// The minimum fraction of demand that a quota must reject to count as rejecting requests. The
+/// rejections per second must also exceed [`REFUSED_RATE`]. A threshold is needed because the
+/// demand and the admitted rate are averages, which differ slightly even if nothing is rejected.
 const REFUSED_SHARE: f64 = 0.01;
-/// Requests a second.
+/// The rate of rejections, in requests per second, that a quota must exceed to count as rejecting.
 const REFUSED_RATE: f64 = 0.1;
 
-/// What is worth an event.
+/// A change in a quota's state that is reported as an event.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum News {
-    /// It began to refuse requests.
+    /// The quota started rejecting requests.
     Exhausted,
-    /// It ceased to.
+    /// The quota stopped rejecting requests.
     Recovered {
-        /// For how long it refused, on and off.
+        /// How long the quota was rejecting requests, including pauses.
         lasted: Duration,
-        /// How many requests.
+        /// The total number of requests that the quota rejected before it stopped rejecting.
         refused: f64,
     },
 }
 
-/// One quota's refusals, and its last event.
+/// Tracks one quota's rejections and the time of its last event, in order to decide when the next
+/// event is due.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct QuotaRefusals {
-    /// Since when it refuses.
+    /// The time at which the quota started rejecting requests.
     since: Option<Timestamp>,
-    /// The highest rates since then, until they are reported.
+    /// The quota's rates at the moment of highest demand since it started rejecting requests. They
+    /// are kept for the event that reports the start of the rejections, and cleared once that event
+    /// has been written.
     most: Option<QuotaView>,
-    /// Requests refused since then.
+    /// The number of requests rejected since rejections started.
     refused: f64,
     last_event: Option<Timestamp>,
-    /// When it was last looked at.
+    /// The time at which `look` last updated the count of rejected requests.
     looked: Timestamp,
 }
 
 impl QuotaRefusals {
-    /// Looks at the rates; `Some` if an event is due, with the rates that it names.
+    /// Updates the quota's rejection state from `total`, its current fleet-wide rates. If an event
+    /// about the start or end of rejections is due, returns the rates to show in the event, and the
+    /// event.
     pub(super) fn look(&mut self, total: QuotaView, now: Timestamp) -> Option<(QuotaView, News)> {
         let refused = (total.wanted - total.admitted).max(0.0);
         let refusing = refused > REFUSED_RATE && refused > REFUSED_SHARE * total.wanted;
@@ -77,7 +86,8 @@ impl QuotaRefusals {
                     return None;
                 }
                 self.most = None;
-                // A burst that is over already has faded.
+                // If the burst of requests is already over, the current rates have decayed, so
+                // report the peak rates in the event instead.
                 (if refusing { total } else { most }, News::Exhausted)
             }
             None if refusing => return None,
@@ -91,7 +101,8 @@ impl QuotaRefusals {
         Some(news)
     }
 
-    /// Nothing would be lost by forgetting it.
+    /// Returns whether this state can be dropped: the quota is not rejecting requests, and the
+    /// minimum interval between events has passed since its last event.
     pub(super) fn is_over(&self, now: Timestamp) -> bool {
         self.since.is_none() && self.last_event.is_none_or(|last| now.since(last) >= APART)
     }

@@ -1,5 +1,8 @@
-//! Takes a rollout back, or on to its next stage. Every replica gathers and judges, and the first by name acts. Without the
-//! store each takes a file back by its own agents' reports, and none goes on.
+//! Drives a rollout: rolls it back or advances it to the next stage.
+//!
+//! Every replica collects and evaluates the agents' reports, but only the replica whose name sorts
+//! first acts on them. While the store is unreachable, each replica may roll back based on its own
+//! agents' reports, and no replica advances to the next stage.
 
 use std::{sync::Arc, time::Duration};
 
@@ -18,30 +21,35 @@ use crate::{
     plane::{Plane, pause},
 };
 
-/// Time for agents' first reports; it takes twice as long until other replicas have theirs.
+/// How long to wait for the agents' first reports after a rollout stage begins. The wait is doubled
+/// if there are other replicas, because their agents' reports take twice as long to arrive.
 const REPORTED_WITHIN: Duration = Duration::from_millis(1100);
 
-/// Time for agents to find a replica that has just started.
+/// How long a rollout waits for agents to connect, for example after this replica has started,
+/// before it concludes that no agent can test the new fleet file.
 const CONNECTED_WITHIN: Duration = Duration::from_secs(30);
 
-/// Time for another replica's records to arrive.
+/// How long to wait for a rollout's fleet file to arrive from another replica before the file is
+/// considered lost.
 const ARRIVES_WITHIN: Duration = Duration::from_secs(10);
 
-/// The last stage waits for requests up to so many times its length.
+/// The maximum time that a rollout's last stage waits to see enough requests, as a multiple of the
+/// configured stage duration.
 const MOST_STAGE_TIMES: u32 = 5;
 
 struct Driver {
     plane: Arc<Plane>,
     started: Instant,
-    /// Of the open rollout, once its file is read.
+    /// The services affected by the current rollout, or `None` until its fleet file has been read.
     scope: Option<Scope>,
-    /// Its id and stage, and since when this replica has watched that.
+    /// The ID and stage number of the rollout that this replica is evaluating. `since` is the time
+    /// at which this replica first saw that stage.
     watched: (String, u32),
     since: Instant,
     judge: Judge,
 }
 
-/// Drives rollouts until the process ends.
+/// Advances or rolls back rollouts until the process exits.
 pub(crate) async fn run(plane: Arc<Plane>) {
     let (mut decisions, now) = (plane.journal.decisions_changed.subscribe(), Instant::now());
     let mut driver = Driver {
@@ -80,7 +88,7 @@ pub(crate) async fn run(plane: Arc<Plane>) {
     }
 }
 
-/// Those of rollouts that have ended.
+/// Removes the fleet files of finished rollouts from the journal.
 fn remove_files(plane: &Plane) {
     let mut tables = plane.journal.lock();
     let ended = tables.staged_files.all().filter(|file| {
@@ -160,19 +168,22 @@ impl Driver {
         }
     }
 
-    /// Its file is in force already, another one is, or it is lost.
+    /// Ends a rollout that cannot continue for one of these reasons: its fleet file is already
+    /// active, a different file has been applied, or its fleet file has been lost.
     async fn end_if_outdated(&self, rollout: v1::Rollout, live: &InForce, is_shared: bool) {
         let (plane, digest) = (&*self.plane, config::digest(&live.yaml));
         let (state, why) = match () {
             () if !is_shared => return,
-            // The replica that has put it in force says so itself, unless it has died.
+            // The rollout's fleet file has just become active. Wait, so that the replica that
+            // applied the file can mark the rollout as done. This replica steps in only after the
+            // wait, in case that replica has died.
             () if digest == rollout.digest
                 && plane.clock.now().since(live.applied) < 2 * REPORTED_WITHIN =>
             {
                 return;
             }
             () if digest == rollout.digest => {
-                (RolloutState::Done, "its file was applied".to_owned())
+                (RolloutState::Done, "its fleet file was applied".to_owned())
             }
             () if digest != rollout.base_digest && live.revision >= rollout.revision => (
                 RolloutState::Superseded,
@@ -180,7 +191,7 @@ impl Driver {
             ),
             () if self.since.elapsed() > ARRIVES_WITHIN => (
                 RolloutState::Superseded,
-                "by a restart that lost its file".to_owned(),
+                "by a restart that lost the rollout's fleet file".to_owned(),
             ),
             () => return,
         };
@@ -201,9 +212,10 @@ impl Driver {
             if !may_come {
                 rollout
                     .notes
-                    .push("not proven: no agent can try a file".to_owned());
-                // The next turn tries again.
-                let _ = finish(plane, rollout, "it had no stages".to_owned(), None).await;
+                    .push("not verified: no connected agent supports staged rollouts".to_owned());
+                // Complete the rollout without stages. An error can be ignored, because the next
+                // iteration of the rollout loop tries again.
+                let _ = finish(plane, rollout, "no stages were run".to_owned(), None).await;
             }
             return;
         }
@@ -231,13 +243,14 @@ impl Driver {
             let _ = finish(
                 plane,
                 rollout,
-                format!("{requests:.0} requests in its last stage showed no harm"),
+                format!("{requests:.0} requests in its last stage showed no regression"),
                 None,
             )
             .await;
         } else if self.since.elapsed() >= MOST_STAGE_TIMES * settings.stage_time {
             let why = format!(
-                "too little traffic to judge it, {requests:.0} of {} requests: lower rollout.min_requests, or apply it with --skip-stages",
+                "too little traffic to evaluate the change ({requests:.0} of {} required \
+                 requests): lower rollout.min_requests, or apply the file with --skip-stages",
                 settings.min_requests
             );
             set_state(plane, rollout, RolloutState::TakenBack, why, None).await;

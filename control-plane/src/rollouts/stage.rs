@@ -1,4 +1,6 @@
-//! This replica's agents in the current stage: their parts, and their reports. Each report is whole, so none is kept elsewhere.
+//! Tracks this replica's agents in the current rollout stage: which of them run the new fleet file,
+//! which report for comparison, and what they report. Each report is complete in itself, so reports
+//! are kept only in memory.
 
 use std::{
     collections::BTreeMap,
@@ -23,18 +25,20 @@ use crate::{
     status::shorten,
 };
 
-/// About so many agents of a replica report for comparison.
+/// The approximate size of the control group at each replica: the agents that stay on the active
+/// fleet file and report their results for comparison with the new one.
 const COMPARED: usize = 200;
 
-/// An agent whose stream broke has this long to connect again.
+/// The time that an agent has to reconnect after its stream breaks during a rollout. After this
+/// time, the agent counts as having vanished, which is evidence against the rollout.
 const RETURNS_WITHIN: Duration = Duration::from_secs(4);
 
-/// A replica's part in rollouts.
+/// One replica's in-memory state for the current rollout.
 #[derive(Debug, Default)]
 pub(crate) struct Rollouts {
-    /// Held while a rollout is changed.
+    /// The lock that must be held while changing a rollout.
     pub(crate) turn: tokio::sync::Mutex<()>,
-    /// Streams follow it.
+    /// Wakes the tasks that serve the agents' streams when the current rollout stage changes.
     pub(crate) changed: watch::Sender<()>,
     stage: Mutex<Option<Stage>>,
 }
@@ -42,19 +46,23 @@ pub(crate) struct Rollouts {
 #[derive(Debug, Default)]
 struct Stage {
     rollout: v1::Rollout,
-    /// The hash of the file that it is a change of.
+    /// The hash of the active fleet file that the rollout is based on.
     base: u64,
     yaml: String,
-    /// By the number of their session; without that session after a goodbye.
+    /// The agents that report their results in this rollout stage, keyed by session number. Each
+    /// value holds the agent's session (`None` once the agent has shut down cleanly) and what the
+    /// agent has reported.
     witnesses: BTreeMap<u64, (Option<Arc<Session>>, Witness)>,
     own: Evidence,
-    /// For other replicas.
+    /// The combined reports of this replica's agents for the rollout stage, encoded for sharing
+    /// with other replicas.
     register: Vec<u8>,
-    /// Of all replicas, for people.
+    /// The request outcomes in this rollout stage, summed over the agents of all replicas, for
+    /// display to operators.
     shown: ServiceEvidence,
 }
 
-/// Whether an agent of this version can try a file.
+/// Returns whether an agent of this version can take part in a staged rollout.
 pub(super) fn takes_part(version: &str) -> bool {
     Kind::of(version) == Kind::Gateway
         && !features::lacks(features::level_of(version), features::ROLLOUT)
@@ -75,7 +83,9 @@ impl Rollouts {
         self.lock().is_some()
     }
 
-    /// Brings agents in line with the journal. One that is done goes on until its revision has arrived here.
+    /// Updates this replica's current rollout stage from the shared rollout records, and notifies
+    /// the agents' streams of any change. The stage of a completed rollout stays in effect until
+    /// the new configuration revision has reached this replica.
     pub(super) fn follow(&self, plane: &Plane) {
         let (mut stage, Some(live)) = (self.lock(), plane.fleet()) else {
             return;
@@ -120,7 +130,9 @@ impl Rollouts {
         }
     }
 
-    /// The message for an agent that has the file with the hash `base`, and was last `told` this; `None`: nothing is new.
+    /// Returns the message that tells an agent its part in the current rollout stage, or `None` if
+    /// that part has not changed. `base` is the hash of the agent's fleet file, and `told` is the
+    /// last such message sent to the agent.
     pub(crate) fn news(
         &self,
         plane: &Plane,
@@ -144,7 +156,10 @@ impl Rollouts {
             {
                 (part.rollout, part.stage, part.has_file) =
                     (rollout.id.clone(), rollout.stage, has_file);
-                // In a fleet of one there is nobody to protect, and nobody else to report.
+                // Isolate an agent that tests the new fleet file: it stops reporting the affected
+                // backends' outcomes, so that a bad file cannot open breakers for other agents. A
+                // fleet's only agent is not isolated, because there are no other agents to protect
+                // or to report in its place.
                 part.is_isolated = has_file
                     && plane
                         .peers
@@ -167,7 +182,7 @@ impl Rollouts {
         is_new.then_some(part)
     }
 
-    /// Takes in one agent's report.
+    /// Records one agent's report on its request outcomes in the current rollout stage.
     pub(crate) fn record(&self, live: &InForce, session: &Session, report: &v1::StageReport) {
         let mut stage = self.lock();
         let stage = stage
@@ -182,7 +197,7 @@ impl Rollouts {
             witness.services = known.map(|of| (of.service.clone(), of.windows())).collect();
             if !report.refusal.is_empty() {
                 witness.refusal = format!(
-                    "agent {} rejects it: {}",
+                    "agent {} rejected the file: {}",
                     session.who.agent,
                     escape(&shorten(&report.refusal, LONGEST))
                 );
@@ -190,7 +205,8 @@ impl Rollouts {
         }
     }
 
-    /// An agent that leaves on purpose has not vanished.
+    /// Records that an agent shut down cleanly, so that its absence does not count against the
+    /// rollout.
     pub(crate) fn note_goodbye(&self, session: &Session) {
         if let Some((own, _)) = self
             .lock()
@@ -201,7 +217,8 @@ impl Rollouts {
         }
     }
 
-    /// Sums up what this replica's agents show.
+    /// Sums the reports of this replica's agents for the current rollout stage, and returns the
+    /// totals as a message to share with other replicas.
     pub(super) fn gather(
         &self,
         plane: &Plane,
@@ -215,7 +232,9 @@ impl Rollouts {
         let (mut connected, mut candidates) = (None, Vec::new());
         for (session, witness) in stage.witnesses.values_mut() {
             let Some(session) = session else { continue };
-            // Without the store, nobody knows who is at other replicas.
+            // Treat a disconnected agent as vanished only while the store is reachable. Without the
+            // store, this replica cannot tell whether the agent has merely moved to another
+            // replica.
             witness.has_vanished = session.is_gone()
                 && now.since(session.heard()) > RETURNS_WITHIN
                 && *plane.store_up.borrow()
@@ -237,7 +256,9 @@ impl Rollouts {
         Some(register)
     }
 
-    /// That sum, encoded; empty without a rollout.
+    /// Returns the encoded totals of the agents' reports for the current rollout stage, as last
+    /// computed by `gather` for sharing with other replicas. Returns an empty vector if there is no
+    /// rollout.
     pub(crate) fn register(&self) -> Vec<u8> {
         self.lock()
             .as_ref()

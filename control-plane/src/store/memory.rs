@@ -1,8 +1,9 @@
-//! The store of a single process: the default, and what tests share.
+//! The in-process store, which is the default and is also used by tests.
 //!
-//! It ends with its process, so a restart looks like a store that lost
-//! everything: the epoch, seeded with the time of the start, is higher than
-//! before, and what agents still hold is adopted into it.
+//! The data is lost when the process exits, so a restart looks like a store that has lost
+//! everything. Every record's version begins with an epoch, a number that is taken from the start
+//! time and is therefore higher after each restart. The decisions that agents still hold are
+//! restored with versions in the new epoch.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -23,7 +24,8 @@ use super::{
     journal::MemoryJournal, plausible, subject::Subject,
 };
 
-/// Events kept in memory over all backends: at a KiB each, a hundred MiB at most.
+/// The maximum number of events kept in memory across all backends. At about 1 KiB each, they take
+/// at most 100 MiB.
 const ALL_EVENTS: usize = 100_000;
 
 /// One replica's handle to a store in this process.
@@ -50,18 +52,19 @@ struct State {
     usage: BTreeMap<ReplicaId, (Timestamp, UsageRegister)>,
     config: Option<ConfigRecord>,
     access: Option<AccessRecord>,
-    /// Newest first.
+    /// Earlier revisions of the configuration, newest first.
     earlier: VecDeque<ConfigRecord>,
     identity: IdentityVotes,
     journal: MemoryJournal,
     events: VecDeque<KeptEvent>,
-    /// How many of them are about each name, or more.
+    /// An upper bound on the number of stored events for each backend, each service and the fleet.
     event_counts: BTreeMap<About, usize>,
     kept: EventsKept,
     appended: u64,
 }
 
-/// What is kept of backends, or of services.
+/// The stored data of all backends, or of all services: each one's committed record, and each
+/// replica's latest statistics about it (`registers`).
 struct Table<S: Subject> {
     records: BTreeMap<S, StoredRecord<S::Record>>,
     registers: BTreeMap<S, BTreeMap<ReplicaId, (Timestamp, S::View)>>,
@@ -69,19 +72,22 @@ struct Table<S: Subject> {
 
 struct StoredRecord<R> {
     record: R,
-    /// The replica that committed it; `None` if it was adopted.
+    /// The replica that committed the record, or `None` if the record was restored from an agent's
+    /// copy.
     by: Option<ReplicaId>,
-    /// What it was before this epoch, while nothing was decided in this epoch.
+    /// The version that the record had before the store's current epoch (its current stretch of
+    /// unbroken history). An agent's copy replaces the record only if the copy is newer than this
+    /// version. The first commit in the current epoch sets this to `None`.
     origin: Option<Version>,
 }
 
 impl MemoryStore {
-    /// A new, empty store.
+    /// Creates an empty store with the default event retention.
     pub fn new(replica: ReplicaId) -> Self {
         Self::keeping(EventsKept::default(), replica)
     }
 
-    /// The same, with what to keep of the events.
+    /// Creates an empty store with the given event retention.
     pub fn keeping(kept: EventsKept, replica: ReplicaId) -> Self {
         let start_unix = SystemTime::now()
             .duration_since(UNIX_EPOCH)
@@ -89,7 +95,7 @@ impl MemoryStore {
         Self::starting_at(start_unix, kept, replica)
     }
 
-    /// The same, with a clock that starts at this Unix time.
+    /// Creates an empty store whose clock starts at the given Unix time.
     pub(crate) fn starting_at(start_unix: Duration, kept: EventsKept, replica: ReplicaId) -> Self {
         let state = State {
             epoch: start_unix.as_millis().max(1) as u64,
@@ -108,7 +114,7 @@ impl MemoryStore {
         }
     }
 
-    /// Another replica's handle to the same store.
+    /// Returns a handle to the same store for another replica.
     pub fn join(&self, replica: ReplicaId) -> Self {
         Self {
             replica,
@@ -121,7 +127,8 @@ impl MemoryStore {
         Timestamp::from_millis(unix.as_millis() as u64)
     }
 
-    /// Nothing here panics half-way through a change, so poison means nothing.
+    /// Locks the state. Poisoning is ignored because no code here can panic in the middle of a
+    /// change.
     fn state(&self) -> MutexGuard<'_, State> {
         self.shared
             .state
@@ -130,7 +137,7 @@ impl MemoryStore {
     }
 
     fn hint(&self, hint: Hint) {
-        // An error means no subscribers, which is fine.
+        // Ignore a send error, which only means that nobody is subscribed to change notifications.
         let _ = self.shared.hints.send(hint);
     }
 
@@ -165,7 +172,7 @@ impl MemoryStore {
     }
 }
 
-/// A subject with a table in [`State`].
+/// A kind of name (backend or service) that has its own table in [`State`].
 trait Tabled: Subject {
     fn table(state: &mut State) -> &mut Table<Self>;
 }
@@ -233,11 +240,14 @@ impl<S: Subject> Table<S> {
     }
 }
 
-/// What a sync asks of one kind: names, with the views to write.
+/// The backends or services that a sync with the store reads. Each name is paired with the
+/// statistics that this replica wants to write for it, if any.
 type SyncNames<S> = Vec<(S, Option<<S as Subject>::View>)>;
 
 impl State {
-    /// Takes over what agents hold, and asks for it.
+    /// Restores the records that agents hold (`held`) into the store, and adds their names to
+    /// `asked` so that the sync reply includes those records. Returns the change notifications to
+    /// send.
     fn adopt_all<S: Tabled>(
         &mut self,
         held: Vec<(S, S::Record)>,
@@ -250,8 +260,8 @@ impl State {
         held.into_iter().filter_map(adopt).collect()
     }
 
-    /// Takes over what an agent holds, if nothing newer is known. Returns a
-    /// hint if that changed anything.
+    /// Restores an agent's copy of a backend's or service's record into the store, unless the store
+    /// has a newer record. Returns a change notification if the copy was stored.
     fn adopt<S: Tabled>(&mut self, name: S, mut held: S::Record) -> Option<Hint> {
         let version = S::version(&held);
         if !plausible(version) {
@@ -284,7 +294,9 @@ impl State {
         })
     }
 
-    /// Goes above versions that agents hold.
+    /// Makes all stored versions higher than the versions in `held`, because agents hold those
+    /// versions and never accept a lower one. If necessary, this raises the epoch (the leading part
+    /// of every version) and returns a notification that everything has changed.
     fn outdo(&mut self, held: &[(About, Version)]) -> Option<Hint> {
         let held = held.iter().map(|(_, version)| *version);
         let ahead = held.filter(|version| plausible(*version) && version.epoch >= self.epoch);
@@ -299,7 +311,8 @@ impl State {
         self.services.start_epoch(epoch);
     }
 
-    /// Writes the views of `asked`, and reads what it names, ordered by name.
+    /// Stores the statistics that `replica` has included in `asked`, and returns the current state
+    /// of every backend or service named there, sorted by name.
     fn exchange<S: Tabled>(
         &mut self,
         asked: SyncNames<S>,
@@ -373,7 +386,8 @@ impl Store for MemoryStore {
             let mut state = self.state();
             let now = self.now();
             let (mut backends, mut services) = (request.backends(), request.services);
-            // First all that is held: it may start a new epoch for everything.
+            // Restore all records that agents hold before reading anything, because restoring one
+            // may raise the epoch, which is the leading part of every record's version.
             let mut hints = state.adopt_all(request.held, &mut backends);
             hints.extend(state.adopt_all(request.held_services, &mut services));
             hints.extend(state.outdo(&request.outdo));

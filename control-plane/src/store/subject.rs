@@ -1,5 +1,6 @@
-//! What the store keeps records of. Backends and services differ in what is kept
-//! of them, and in nothing else: stores are written once, for any [`Subject`].
+//! Abstracts over the two things that the store keeps records of: backends and services. The two
+//! differ only in the types of their records and statistics, so each store implementation is
+//! written once for any [`Subject`].
 
 use std::fmt;
 
@@ -14,20 +15,20 @@ use super::{
     codec::{self, Unreadable},
 };
 
-/// What a record, an event or a hint is about.
+/// The subject of a record, an event or a change notification.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum About {
     /// The fleet as a whole, which has events and no record.
     Fleet,
-    /// A backend.
+    /// One backend, whose record holds the state of its breaker.
     Backend(BackendName),
-    /// A service.
+    /// One service, whose record holds its failover state.
     Service(ServiceName),
 }
 
 impl About {
-    /// The name; empty for the fleet. No two are the same: a backend's has a
-    /// slash, and a service's has none.
+    /// Returns the subject's name, which is empty for the fleet. Names cannot collide, because a
+    /// backend's name contains a slash and a service's does not.
     pub fn as_str(&self) -> &str {
         match self {
             Self::Fleet => "",
@@ -36,7 +37,7 @@ impl About {
         }
     }
 
-    /// From [`About::as_str`].
+    /// Parses a name produced by [`About::as_str`].
     pub fn parse(name: &str) -> Result<Self, NameError> {
         Ok(match name {
             "" => Self::Fleet,
@@ -64,20 +65,22 @@ impl From<ServiceName> for About {
     }
 }
 
-/// The name of something that has a record and views.
+/// The name of a backend or service. Under each name, the store keeps one record that all replicas
+/// share, and a snapshot of statistics from each replica.
 pub(super) trait Subject: Clone + Ord + Into<About> + Send {
-    /// What is committed.
+    /// The type of the record that all replicas share through the store.
     type Record: Clone + PartialEq + Send;
-    /// What one replica knows of it.
+    /// The type of the statistics that one replica shares about its own agents.
     type View: Clone + Send;
 
     fn version(record: &Self::Record) -> Version;
     fn set_version(record: &mut Self::Record, version: Version);
 
-    /// Without its version.
+    /// Encodes a record without its version, which the store keeps separately.
     fn encode(record: &Self::Record) -> Vec<u8>;
     fn decode(bytes: &[u8], version: Version) -> Result<Self::Record, Unreadable>;
-    /// Fields of an encoded record that only a later version knows.
+    /// Returns the raw bytes of those fields in an encoded record that only a later version of
+    /// Rampmeter understands.
     fn unknown_fields(bytes: &[u8]) -> Vec<u8>;
 
     fn encode_view(view: &Self::View) -> Vec<u8>;

@@ -1,4 +1,7 @@
-//! Allowances on their way to one agent: the newest of each backend and service, however slowly it reads.
+//! Buffers the allowances that are waiting to be sent to one agent. An allowance is either the
+//! agent's share of a concurrency limit, or a list of the busiest clients, whose requests the agent
+//! should shed first. Only the newest allowance for each backend and service is kept, so that a
+//! slow agent cannot make the buffer grow.
 
 use std::sync::{
     Mutex, MutexGuard, PoisonError,
@@ -23,12 +26,14 @@ impl Outbox {
         self.filled.notify_one();
     }
 
-    /// Whether the agent was told that it gets limits.
+    /// Returns whether the agent has been told that this replica manages concurrency limits and
+    /// sends each agent its share.
     pub(super) fn grants_limits(&self) -> bool {
         self.grants_limits.load(Relaxed)
     }
 
-    /// Tells it so, with a grant if there is one.
+    /// Queues a message telling the agent that this replica manages concurrency limits. If `grant`
+    /// is given, the message also carries the agent's share of one backend's limit.
     pub(super) fn put_limit(&self, grant: Option<v1::LimitGrant>) {
         let mut waiting = self.lock();
         self.grants_limits.store(true, Relaxed);
@@ -49,7 +54,8 @@ impl Outbox {
         self.filled.notify_one();
     }
 
-    /// Waits until there may be something to take. Cancel safe.
+    /// Waits until there may be new concurrency shares or lists of heavy clients to send to the
+    /// agent. This method is cancel safe.
     pub(crate) async fn filled(&self) {
         self.filled.notified().await;
     }

@@ -1,5 +1,8 @@
-//! Finds the heavy callers of a service that sheds. Each origin has its own, as each has its own shares in
-//! the plan.
+//! Finds the clients that send the most requests to a service that is shedding load, so that agents
+//! can shed the requests of these heavy clients first.
+//!
+//! POPs that prefer the regions in the same order form a group (`Origin`). Clients are counted
+//! separately for each group, because the failover plan routes each group's traffic separately.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -11,18 +14,26 @@ use rampmeter_api::{
 
 use super::Others;
 
-/// Counts fade with this time constant.
+/// The time constant with which the clients' request counts decay exponentially, so that recent
+/// requests count most.
 const FADES: Duration = Duration::from_secs(3);
 
-/// Callers of one origin that are counted between two passes, and kept after one.
+/// Limits on the number of clients that are tracked for each group of POPs. Up to `COUNTED` clients
+/// are counted between two exchanges with the other replicas, and each exchange keeps only the
+/// `KEPT` busiest.
 const COUNTED: usize = 4096;
 const KEPT: usize = 64;
 
-/// A report may count so many seconds of its agent's believed demand, and so many requests more.
+/// These two values keep one agent's report from inflating the clients' request counts. The number
+/// of requests counted from a report is capped at the agent's plausible request rate times
+/// `BELIEVED_SECONDS`, plus `BELIEVED_EXTRA_REQUESTS`. For example, an agent with 100 requests/s is
+/// capped at 350 requests.
 const BELIEVED_SECONDS: f64 = 3.0;
 const BELIEVED_EXTRA_REQUESTS: f64 = 50.0;
 
-/// An agent makes up for unplanned demand if this share of its reports is not believed.
+/// The threshold for telling an agent that the failover plan leaves out part of its demand, so that
+/// the agent can compensate. The plan leaves out any reported demand that is implausibly high. The
+/// threshold is a fraction of the agent's reported demand.
 const NOTICED: f64 = 0.02;
 
 type Origin = (ServiceName, RegionOrder);
@@ -33,15 +44,18 @@ pub(super) struct Callers(BTreeMap<Origin, OfOrigin>);
 #[derive(Debug, Default)]
 struct OfOrigin {
     own: Counts,
-    /// Those of its requests that plans leave out.
+    /// The number of requests in `own` that the failover plan leaves out of its calculation. They
+    /// are left out because agents reported an implausibly high demand.
     unplanned: f64,
     faded: Timestamp,
-    /// Over all replicas, as of the last pass.
+    /// The clients that send a large share of the requests, counted over all replicas at the last
+    /// exchange. Agents shed these clients' requests first.
     heavy: Vec<v1::Caller>,
     unplanned_share: f64,
 }
 
-/// Requests by priority, and those of callers by priority and hash.
+/// The request counts from which a service's busiest clients are found. Holds a total for each
+/// priority, and a count for each client, keyed by priority and by the client's hash.
 #[derive(Debug, Clone, Default)]
 struct Counts {
     all: [f64; Priority::ALL.len()],
@@ -49,8 +63,10 @@ struct Counts {
 }
 
 impl Callers {
-    /// Takes in the report of an agent whose demand is `believed` requests a second, which leaves out the share
-    /// `unbelieved` of what it reports. Returns its answer.
+    /// Records an agent's report of its busiest clients, and returns the fleet-wide list of heavy
+    /// clients to send back to the agent. `believed` is the part of the agent's reported demand
+    /// that was accepted as plausible, in requests per second. `unbelieved` is the fraction that
+    /// was discarded as implausible.
     pub(super) fn record(
         &mut self,
         origin: Origin,
@@ -88,7 +104,8 @@ impl Callers {
         answer
     }
 
-    /// Forgets light callers and origins that shed no more, and returns the rest.
+    /// Drops the counts of clients with few requests, and of POP groups that no longer shed load.
+    /// Returns the remaining counts, to be shared with other replicas.
     pub(super) fn register(&mut self, now: Timestamp) -> Vec<CallersRegister> {
         self.0.retain(|_, of_origin| {
             of_origin.fade(now);
@@ -114,7 +131,8 @@ impl Callers {
         self.0.iter().map(register).collect()
     }
 
-    /// Finds the heavy callers over all replicas.
+    /// Adds the other replicas' request counts to this replica's, to find the clients that send a
+    /// large share of the whole fleet's requests.
     pub(super) fn learn(&mut self, others: &Others) {
         for ((service, order), of_origin) in &mut self.0 {
             let mut counts = of_origin.own.clone();
@@ -181,7 +199,8 @@ mod tests {
 
     const NOW: Timestamp = Timestamp::from_millis(1_000_000);
 
-    /// Reports so many NORMAL requests, with this share from one caller. Returns the heavy callers' shares.
+    /// Reports `requests` NORMAL requests, of which `share` come from the client `key`. Returns the
+    /// heavy clients with their shares.
     fn report(callers: &mut Callers, requests: u32, key: u64, share: f64) -> Vec<(u64, f64)> {
         let mut caller = v1::Caller::default();
         (caller.priority, caller.key_hash, caller.share) = (2, key, share);

@@ -1,4 +1,6 @@
-//! The loop that exchanges usage with other replicas, and acts on the sums.
+//! The loop that exchanges usage data with other replicas and acts on the totals: it divides
+//! concurrency limits among agents, updates backends' capacities and rolls back failing traffic
+//! splits. The loop runs more often while there is usage that changes quickly.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -15,20 +17,29 @@ use crate::{
     splits::SplitName,
 };
 
-/// Time between two passes: with slots or requests under a quota, with anything else to share, and without.
+/// The intervals at which usage data is exchanged with other replicas:
+///
+/// * `QUICK` applies while concurrency limits are active, or requests pass through a traffic split
+///   or a quota.
+/// * `BUSY` applies while there is anything else to share.
+/// * `IDLE` applies the rest of the time.
 pub(super) const QUICK: Duration = Duration::from_millis(100);
 
 const BUSY: Duration = Duration::from_millis(250);
 
 const IDLE: Duration = Duration::from_secs(1);
 
-/// Least time between two passes, when news calls for one.
+/// The minimum interval between two exchanges of usage data with other replicas, even if an early
+/// exchange is requested.
 const HURRIED: Duration = Duration::from_millis(20);
 
-/// Each agent adds this much to the quickest of them, as a pass looks at all.
+/// The extra time, per agent, that is added to the `QUICK` interval between exchanges of usage
+/// data. The interval grows because every exchange has to process all agents.
 pub(super) const FOR_EACH_AGENT: Duration = Duration::from_micros(50);
 
-/// Exchanges and grants until the process ends, and then gives up this replica's slots.
+/// Exchanges usage data with other replicas and updates each agent's share of the fleet-wide
+/// limits, until the process shuts down. Then releases this replica's share of the concurrency
+/// limits.
 pub(crate) async fn run(plane: Arc<Plane>) {
     let mut configured = Configured::default();
     while !*plane.ending.borrow() {
@@ -58,15 +69,17 @@ pub(crate) async fn run(plane: Arc<Plane>) {
     plane.usage.has_left.send_replace(true);
 }
 
-/// What the fleet file asks for.
+/// The settings from the fleet file that the usage exchange between replicas needs. They are cached
+/// until the file's revision changes.
 #[derive(Default)]
 struct Configured {
     revision: u64,
-    /// Backends with a limit on requests in flight.
+    /// The backends that have a `fleet_concurrency` limit, with that limit.
     limits: Vec<(BackendName, u32)>,
     has_quotas_or_loads: bool,
     splits: Vec<SplitName>,
-    /// `capacity_rps_per_endpoint`, and the number of endpoints unless agents discover them.
+    /// For each backend that sets `capacity_rps_per_endpoint`, that value and the number of
+    /// configured endpoints. The number is `None` if agents discover the endpoints.
     per_endpoint: BTreeMap<BackendName, (f64, Option<u32>)>,
 }
 
@@ -91,7 +104,8 @@ impl Configured {
     }
 }
 
-/// Returns the time until the next one.
+/// Runs one exchange of usage with the other replicas, and returns the time to wait before the next
+/// one.
 async fn pass(plane: &Plane, configured: &Configured) -> Duration {
     let now = plane.clock.now();
     let sessions = match configured.limits.is_empty() {
@@ -160,7 +174,8 @@ async fn pass(plane: &Plane, configured: &Configured) -> Duration {
     }
 }
 
-/// Computes the capacities that follow from ready endpoints, and has their services planned anew if they changed.
+/// Recomputes each backend's capacity from its ready endpoints, and requests a new failover plan
+/// for services whose capacity changed.
 fn follow_endpoints(plane: &Plane, configured: &Configured) {
     let mut capacities = BTreeMap::new();
     for (name, (each, listed)) in &configured.per_endpoint {
@@ -179,7 +194,8 @@ fn follow_endpoints(plane: &Plane, configured: &Configured) {
     }
 }
 
-/// Rolls back the splits whose targets do clearly worse.
+/// Rolls back every traffic split whose target service performs clearly worse than the original
+/// service.
 async fn judge_splits(plane: &Plane) {
     let verdicts = {
         let state = plane.usage.lock();

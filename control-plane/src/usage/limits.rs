@@ -1,5 +1,10 @@
-//! Runs the [law](breaker_core::backpressure) of each backend's limit on requests in flight, and grants agents their
-//! parts. Replicas add up their demand, and follow the law of the first busy one by name.
+//! The fleet's adaptive concurrency limiter. It runs the [limit
+//! algorithm](breaker_core::backpressure) for each backend and grants every agent its share of the
+//! limit.
+//!
+//! Replicas add up their demand. To agree on one limit, they all copy the algorithm's state from
+//! one leading replica. Of the replicas that carry a large share of the backend's traffic, the one
+//! whose name sorts first leads.
 
 mod pool;
 
@@ -27,7 +32,8 @@ use crate::{
     store::ReplicaId,
 };
 
-/// A register counts for this long after it last changed. Its rates change with every pass of a live replica.
+/// The time after which another replica's unchanged data about a concurrency limit is ignored as
+/// stale. A running replica's data changes with every update, because it includes request rates.
 const REGISTER_COUNTS_FOR: Duration = Duration::from_millis(2500);
 
 #[derive(Debug, Default)]
@@ -36,14 +42,16 @@ pub(crate) struct Limits(Mutex<State>);
 #[derive(Debug, Default)]
 struct State {
     pools: IndexMap<BackendName, Pool>,
-    /// Other replicas' registers by backend, and when each last changed.
+    /// For each backend, the demand and concurrency-limit state that each other replica has shared,
+    /// with the time at which that data last changed.
     others: BTreeMap<BackendName, BTreeMap<ReplicaId, (v1::LimitRegister, Timestamp)>>,
-    /// Sessions that are yet to hear that this replica grants limits.
+    /// The agents that have not yet been told that this replica manages concurrency limits and
+    /// sends each agent its share.
     new: BTreeSet<breaker_core::AgentId>,
 }
 
 impl Limits {
-    /// Takes in one agent's report.
+    /// Records the concurrency measurements in one agent's report.
     pub(crate) fn record(
         &self,
         fleet: &Fleet,
@@ -77,12 +85,13 @@ impl Limits {
         }
     }
 
-    /// A backend's limit, while it is in force.
+    /// Returns a backend's adaptive concurrency limit, or `None` if no limit is active.
     pub(crate) fn get(&self, name: &BackendName) -> Option<Limit> {
         lock(&self.0).pools.get(name)?.limit
     }
 
-    /// The same in words, while requests reach it.
+    /// Describes a backend's concurrency limit for operators, or returns `None` if requests are not
+    /// reaching the limit.
     pub(crate) fn explain(&self, name: &BackendName) -> Option<String> {
         let state = lock(&self.0);
         let pool = state.pools.get(name)?;
@@ -91,14 +100,18 @@ impl Limits {
                 || limit.demand.waiting > 0.0
                 || limit.demand.in_flight + 1.0 > limit.memory.places
         })?;
-        let heavy = pool
-            .heavy
-            .as_ref()
-            .map(|(path, share)| format!("; {path} asks for {:.0} % of its time", share * 100.0));
+        let heavy = pool.heavy.as_ref().map(|(path, share)| {
+            format!(
+                "; {path} accounts for {:.0} % of the backend's time",
+                share * 100.0
+            )
+        });
         Some(explain::limit(&limit) + &heavy.unwrap_or_default())
     }
 
-    /// Whether agents that keep no limit use a backend, or may: older ones, Envoys, HAProxys.
+    /// Returns whether a backend needs a throttle instead of a concurrency limit. A throttle admits
+    /// a fixed fraction of requests. It is needed if the backend may be used by agents that cannot
+    /// enforce a concurrency limit (older versions, Envoy and HAProxy).
     pub(crate) fn needs_share(&self, name: &BackendName, now: Timestamp) -> bool {
         lock(&self.0)
             .pools
@@ -106,7 +119,8 @@ impl Limits {
             .is_none_or(|pool| pool.needs_share(now))
     }
 
-    /// What other replicas must know, and whether any limit is in force.
+    /// Returns two values: the encoded demand and limit state of each backend, to share with other
+    /// replicas, and whether any concurrency limit is active.
     pub(super) fn register(&self) -> (Vec<Vec<u8>>, bool) {
         let pools = &lock(&self.0).pools;
         let registers = pools.iter().filter_map(|(name, pool)| pool.register(name));
@@ -171,7 +185,9 @@ impl Limits {
                 plane.usage.hurry();
             }
         }
-        // After their first grants, so that their own limits hold until then.
+        // Tell newly connected agents that this replica manages concurrency limits. Their first
+        // shares of the limits must be queued before this message, because the message makes agents
+        // stop using their local limits.
         for session in std::mem::take(&mut state.new)
             .iter()
             .filter_map(|agent| plane.agents.get(agent))
@@ -181,7 +197,8 @@ impl Limits {
     }
 }
 
-/// Decides and grants until the process ends. It never waits for the store.
+/// Periodically updates each backend's concurrency limit and each agent's share of that limit,
+/// until the process exits. This loop never waits for the store.
 pub(crate) async fn run(plane: Arc<Plane>) {
     while pause(
         &plane,

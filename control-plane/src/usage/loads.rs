@@ -1,5 +1,6 @@
-//! The load that backends report of themselves, and the limit on their rate that follows from it. The plan
-//! takes that limit as a capacity, so it moves and sheds requests, and no breaker sees it.
+//! Tracks the load that backends report about themselves, and derives a limit on their request rate
+//! from it. The failover plan treats that limit as the backend's capacity and moves or sheds the
+//! excess, so breakers are not involved.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -9,16 +10,19 @@ use rampmeter_api::{store::LoadRegister, v1};
 use super::Others;
 use crate::store::ReplicaId;
 
-/// An agent's figure counts for this long, or until a newer one comes.
+/// How long a backend's load value, as relayed by one agent, stays valid if no newer value replaces
+/// it.
 const VALID: Duration = Duration::from_secs(2);
 
-/// Answers fade with this time constant.
+/// The time constant with which the count of a backend's responses decays, so that the count
+/// reflects the recent response rate.
 const FADES: Duration = Duration::from_millis(1500);
 
-/// Most answers in one report.
+/// The maximum number of backend responses that are counted from one agent's load report.
 const MOST_ANSWERS: u64 = 1_000_000;
 
-/// A backend's load, and the requests a second that it gets at most.
+/// The load that a backend reports about itself, and the limit on its requests per second that is
+/// derived from that load.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct LoadLimit {
     pub(crate) load: f64,
@@ -35,14 +39,17 @@ pub(super) struct Loads {
 #[derive(Debug)]
 struct OfBackend {
     full_at: f64,
-    /// Each agent's mean, and when it came.
+    /// For each agent, the mean load that the backend announced to that agent, and the time at
+    /// which the agent reported it.
     loads: BTreeMap<AgentId, (f64, Timestamp)>,
-    /// Answers, and the seconds in which they came; both fade.
+    /// Decaying sums of the number of responses and of the seconds in which they arrived. Their
+    /// ratio is the response rate.
     answers: (f64, f64),
     faded: Timestamp,
     reported: Timestamp,
     limiter: LoadLimiter,
-    /// The load over all replicas, as of the last pass.
+    /// The load that the backend reports about itself, averaged over the agents of all replicas at
+    /// the last exchange.
     load: f64,
 }
 
@@ -75,7 +82,8 @@ impl Loads {
         self.limits.get(name).copied()
     }
 
-    /// Forgets old figures, and returns the others.
+    /// Returns each backend's self-reported load, to share with other replicas. Expired load values
+    /// are dropped first.
     pub(super) fn register(&mut self, now: Timestamp) -> Vec<LoadRegister> {
         self.own.retain(|_, of_backend| {
             of_backend.fade(now);
@@ -86,8 +94,9 @@ impl Loads {
         all.map(|(name, own)| own.register(name)).collect()
     }
 
-    /// Follows the load over all replicas. Each replica has a limit, and that of the first by name counts for
-    /// all, or their plans would differ. Returns the services whose limits have changed.
+    /// Updates each backend's rate limit from the load seen across all replicas, and returns the
+    /// services whose limits changed. Every replica computes a limit, but all of them use the limit
+    /// of the replica whose name sorts first, so that their failover plans agree.
     pub(super) fn learn(
         &mut self,
         me: &ReplicaId,
@@ -137,7 +146,7 @@ impl OfBackend {
     }
 
     fn register(&self, name: &BackendName) -> LoadRegister {
-        // The median, so that one agent of several cannot move it.
+        // Use the median, so that a single agent among several cannot skew the load.
         let mut loads: Vec<f64> = self.loads.values().map(|(load, _)| *load).collect();
         loads.sort_by(f64::total_cmp);
         let mut register = LoadRegister::default();
@@ -160,7 +169,8 @@ impl OfBackend {
             agents += f64::from(replica.agents);
             answers += replica.answers_rps;
         }
-        // A backend that says nothing is not loaded.
+        // Average the backend's self-reported load over all agents. If no agent has received a load
+        // value, the load counts as zero.
         self.load = sum / f64::max(agents, 1.0);
         self.limiter.follow(self.load / self.full_at, answers, now);
     }

@@ -1,6 +1,7 @@
-//! Requests that were counted against quotas, on their way between replicas. Rates would do for splitting a
-//! quota, but a bucket needs each request once. So counts go in numbered batches, and a register repeats the
-//! last few for a reader that has missed one.
+//! Passes the request counts for quotas between replicas. Rates would be enough to divide a quota,
+//! but the quota's token bucket must count every request exactly once. Counts are therefore sent in
+//! numbered batches. Each update repeats the last few batches in case another replica has missed
+//! one.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -13,16 +14,20 @@ use rampmeter_api::store::QuotaCountsRegister;
 use super::Others;
 use crate::store::ReplicaId;
 
-/// Batches in a register.
+/// The number of recent batches of request counts that a replica repeats each time it shares its
+/// usage, in case another replica has missed a batch.
 const BATCHES: usize = 8;
 
-/// Keys in a batch, those nearest to their quota: 100 KiB for a register at worst.
+/// The maximum number of quota keys in one batch of request counts, which limits the data that a
+/// replica shares to about 100 KiB. The keys that are closest to exhausting their quota are kept.
 const KEYS: usize = 200;
 
-/// Keys of other replicas that wait for the next grants.
+/// The maximum number of request counts from other replicas that are buffered. The counts stay in
+/// the buffer until the task that divides quotas among agents collects them.
 const WAITING: usize = 20_000;
 
-/// Requests of one quota.
+/// The number of requests received, and the number admitted, for one quota key (the value by which
+/// a quota groups requests).
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(crate) struct QuotaCounts {
     pub(crate) wanted: f64,
@@ -38,17 +43,21 @@ impl AddAssign for QuotaCounts {
 
 #[derive(Debug, Default)]
 pub(super) struct Quotas {
-    /// Own counts since the last batch, with their quota's rate.
+    /// This replica's request counts that have not yet been sent to other replicas, keyed by
+    /// service and quota key. Each comes with the rate that its quota allows.
     unsent: BTreeMap<(ServiceName, u64), (QuotaCounts, f64)>,
     batches: VecDeque<Vec<QuotaCountsRegister>>,
     batch: u64,
-    /// The newest batch that was read of each replica.
+    /// For each other replica, the sequence number of the newest batch of request counts that has
+    /// been read, so that no batch is counted twice.
     read: BTreeMap<ReplicaId, u64>,
     of_others: BTreeMap<String, Vec<(u64, QuotaCounts)>>,
 }
 
 impl Quotas {
-    /// `own` has each key with its counts and its quota's rate.
+    /// Queues this replica's request counts for a service's quota to be sent to other replicas, and
+    /// returns the counts received from those replicas. Each item of `own` is a quota key, its
+    /// counts and the rate that the quota allows.
     pub(super) fn exchange(
         &mut self,
         service: &ServiceName,
@@ -61,7 +70,8 @@ impl Quotas {
         self.of_others.remove(service.as_str()).unwrap_or_default()
     }
 
-    /// Closes a batch.
+    /// Puts the unsent request counts into a new numbered batch, and returns the most recent
+    /// batches to share with other replicas.
     pub(super) fn register(&mut self) -> Vec<QuotaCountsRegister> {
         self.batch += 1;
         let mut unsent = Vec::from_iter(std::mem::take(&mut self.unsent));
@@ -79,12 +89,15 @@ impl Quotas {
         self.batches.iter().flatten().cloned().collect()
     }
 
-    /// The register could not be written. Read later and all at once, its counts would look like a burst.
+    /// Discards the pending batches of request counts. Call this when they could not be written to
+    /// the store. If they were sent later, other replicas would read them all at once and mistake
+    /// them for a burst.
     pub(super) fn drop_batches(&mut self) {
         self.batches.clear();
     }
 
-    /// Takes the batches that are new.
+    /// Collects the request counts in the other replicas' batches, skipping the batches that have
+    /// already been read.
     pub(super) fn learn(&mut self, others: &Others) {
         if self.of_others.values().map(Vec::len).sum::<usize>() > WAITING {
             self.of_others.clear();
@@ -95,7 +108,9 @@ impl Quotas {
             let newest = register.quotas.iter().map(|entry| entry.batch).max();
             let newest = newest.unwrap_or(read);
             self.read.insert(replica.clone(), newest);
-            // A replica that has restarted under its old name counts from 1 again.
+            // Read all of the other replica's batches of request counts if its batch number went
+            // down. That replica has then restarted under its old name, and numbers its batches
+            // from 1 again.
             let read = if newest < read { 0 } else { read };
             for entry in register.quotas.iter().filter(|entry| entry.batch > read) {
                 let (wanted, admitted) = (entry.wanted, entry.admitted);

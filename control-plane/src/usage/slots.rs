@@ -1,10 +1,17 @@
-//! Divides a backend's `limits.fleet_concurrency` into slots for replicas, and theirs into slots for agents.
+//! Enforces a backend's `limits.fleet_concurrency` by dividing the limit into slots, each of which
+//! allows one request in flight. Slots are divided first among replicas and then among each
+//! replica's agents.
 //!
-//! A slot is granted only after its last holder has given it up: an agent by saying that it has the smaller
-//! grant and fewer requests in flight; a replica by writing a smaller claim. A replica writes its claim and
-//! reads the others' in one step, so of two that claim the same slot at least the second sees that.
-//! A replica that is apart takes its agents' equal parts instead, as they would if they were cut off.
-//! A replica that stops gives up the slots that its agents are not using, so that they find slots at the next replica.
+//! A slot is granted only after its previous holder has released it. An agent has released a slot
+//! once it has confirmed a smaller grant and has fewer requests in flight.
+//!
+//! Each replica writes a claim to the store, which is the number of slots that it uses, and
+//! releases slots by writing a smaller claim. The replica reads the other replicas' claims in the
+//! same atomic step, so if two replicas claim the same slot, at least the second one notices.
+//!
+//! A replica that cannot read the claims instead takes an equal share for each of its agents, as
+//! the agents themselves would if they were cut off. A replica that shuts down releases the slots
+//! that its agents are not using, so that the agents can get slots from the next replica.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -15,17 +22,20 @@ use rampmeter_api::{store::SlotsRegister, v1};
 use super::Others;
 use crate::{agents::Session, store::ReplicaId};
 
-/// While more want slots than there are, the odd ones change hands this often.
+/// How long an agent keeps a leftover concurrency slot before the slot passes to another agent.
+/// This applies when demand exceeds the limit. For example, 10 slots for 3 busy agents leave one
+/// over, which the agents hold in turn.
 const TURN: Duration = Duration::from_millis(500);
 
-/// The inputs of one pass.
+/// The inputs for one round of dividing the backends' concurrency limits among replicas and agents.
 pub(super) struct Round<'a> {
     pub(super) me: &'a ReplicaId,
-    /// This replica's agents, with those that it has lost lately.
+    /// This replica's agents, including those that recently disconnected unexpectedly.
     pub(super) sessions: &'a [Arc<Session>],
-    /// Those of all replicas.
+    /// The number of agents across all replicas.
     pub(super) agents_known: u32,
-    /// This replica cannot learn what the others claim.
+    /// Whether this replica is cut off from the store, and so cannot read how much of each
+    /// concurrency limit the other replicas have claimed.
     pub(super) is_apart: bool,
     pub(super) now: Timestamp,
 }
@@ -33,29 +43,36 @@ pub(super) struct Round<'a> {
 #[derive(Debug, Default)]
 pub(super) struct Slots(BTreeMap<BackendName, Pool>);
 
-/// One backend's slots at this replica.
+/// This replica's part of one backend's fleet-wide concurrency limit. The limit is counted in
+/// slots, each of which allows one request in flight.
 #[derive(Debug, Default)]
 struct Pool {
     limit: u32,
-    /// By the number of their session.
+    /// The agents among which this replica divides its part of the concurrency limit, keyed by
+    /// session number.
     holders: BTreeMap<u64, Holder>,
-    /// For agents that are cut off.
+    /// The part of the concurrency limit that is set aside for agents that have lost their
+    /// connection to the control plane. Those agents may still be sending requests to the backend.
     reserved: u32,
-    /// Its fair part, what it has claimed, and how much of that no other replica has claimed as well.
+    /// Three parts of the concurrency limit: `part` is this replica's fair share, `claimed` is what
+    /// this replica has claimed in the store, and `usable` is the part of that claim that no other
+    /// replica has also claimed.
     part: u32,
     claimed: u32,
     usable: u32,
 }
 
-/// One agent.
+/// How many concurrent requests to a backend one agent wants, and how many it has been granted.
 #[derive(Debug, Default)]
 struct Holder {
     wanted: u32,
-    /// Its requests in flight, as last reported.
+    /// The number of requests in flight that the agent last reported.
     in_flight: u32,
-    /// Slots that it may still be using.
+    /// The number of concurrency slots that the agent may still be using. This can exceed its
+    /// latest grant until the agent confirms that it has released the extra slots.
     occupied: u32,
-    /// Its last grant, and that grant's number; 0: none yet.
+    /// The number of concurrent requests that the agent was last granted. `sequence` numbers the
+    /// grants and is 0 before the first grant.
     granted: u32,
     alone: u32,
     sequence: u64,
@@ -72,7 +89,9 @@ impl Round<'_> {
         all.filter(move |session| !features::lacks(level(session), "fleet_concurrency"))
     }
 
-    /// The order in which replicas or agents get the odd slots in this turn.
+    /// Returns a pseudo-random rank for a replica or agent, which decides who gets the remainder
+    /// when a concurrency limit does not divide evenly. The ranks change once per `TURN` interval,
+    /// so that the remainder rotates.
     fn rank(&self, name: &str) -> u64 {
         let (turn, name) = (
             self.now.as_millis() / TURN.as_millis() as u64,
@@ -91,12 +110,14 @@ impl Slots {
         holder.wanted = wire.wanted;
         holder.in_flight = wire.in_flight;
         if wire.sequence == holder.sequence {
-            // No report takes a slot that was not granted.
+            // Cap the reported number of requests in flight, so that an agent cannot occupy more of
+            // the concurrency limit than it was granted.
             holder.occupied = wire.in_flight.min(holder.occupied).max(holder.granted);
         }
     }
 
-    /// This replica's claims, beside the last known ones of the `others`.
+    /// Computes how much of each backend's concurrency limit this replica claims, given the last
+    /// known claims of the other replicas (`others`).
     pub(super) fn claim(
         &mut self,
         limits: &[(BackendName, u32)],
@@ -114,8 +135,9 @@ impl Slots {
         limits.iter().map(claim).collect()
     }
 
-    /// The last claims of a replica that stops, and whose agents lose their grants. Each claim covers the requests that
-    /// may still be in flight, and expires with the replica's register.
+    /// Releases the unused part of this replica's share of each concurrency limit during shutdown.
+    /// Returns the shares that the replica still claims, which cover requests that may be in
+    /// flight. Those claims expire together with the replica's usage data in the store.
     pub(super) fn release(&mut self) -> Vec<SlotsRegister> {
         let pools = std::mem::take(&mut self.0).into_iter();
         let claims = pools.map(|(name, pool)| {
@@ -130,8 +152,10 @@ impl Slots {
         claims.collect()
     }
 
-    /// Grants within the claims. `others` were read when those were written; `None`: that failed, and
-    /// this replica keeps what it had until it is apart.
+    /// Grants concurrency slots to agents, up to the number that this replica has claimed in the
+    /// store. `others` holds the other replicas' claims, or is `None` if they could not be read. In
+    /// that case, this replica keeps its previous slots until the failure has lasted long enough to
+    /// count as a network partition.
     pub(super) fn grant(&mut self, round: &Round<'_>, others: Option<&Others>) {
         for (name, pool) in &mut self.0 {
             match others {
@@ -167,7 +191,9 @@ impl Pool {
         slots::alone(self.limit, round.agents_known.max(own))
     }
 
-    /// Those of this replica's agents together: at least one slot for each, up to the limit.
+    /// Returns how many concurrent requests this replica's agents may have in total if the
+    /// backend's limit is divided equally among all agents in the fleet. Each agent gets at least
+    /// one request, but the total never exceeds the limit.
     fn equal_parts(&self, round: &Round<'_>) -> u32 {
         let own = sum(round.obeying().map(|_| 1));
         let parts = self.limit.saturating_mul(own) / round.agents_known.max(1);
@@ -188,7 +214,9 @@ impl Pool {
         let holder = |s: &Arc<Session>| (s.number, before.remove(&s.number).unwrap_or_default());
         self.holders = round.live().map(holder).collect();
         let (lost, alone) = (round.obeying().filter(|s| s.is_gone()), self.alone(round));
-        // They may be dead, so they do not get all.
+        // Reserve part of the concurrency limit for agents that have lost their connection, because
+        // they may still be sending requests. Reserve at most half of the limit, because those
+        // agents may instead be dead.
         self.reserved = sum(lost.map(|_| alone)).min(self.limit / 2);
         let mut own = SlotsRegister::default();
         own.backend = name.to_string();
@@ -226,7 +254,8 @@ impl Pool {
         let mut holders: Vec<_> = holders.collect();
         holders.sort_by_cached_key(|(session, holder)| match is_short {
             true => round.rank(session.who.agent.as_str()),
-            // Spare slots stay where they are.
+            // There are enough concurrency slots for all agents. Give the spare slots to agents
+            // that already hold spare ones, so that slots do not move needlessly.
             false => u64::from(u32::MAX - holder.granted.saturating_sub(holder.wanted)),
         });
         let (sessions, wanted): (Vec<_>, Vec<_>) =

@@ -1,4 +1,6 @@
-//! The outcomes of both versions of each split, over all replicas, and the verdict on them.
+//! Decides which traffic splits to roll back. A split sends part of a service's requests to a
+//! target service, so this module compares the request outcomes of the two services across all
+//! replicas.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +13,9 @@ use rampmeter_api::{store::SplitRegister, v1};
 use super::Others;
 use crate::{splits::SplitName, store::ReplicaId};
 
-/// The splits that run, each with the time of its last resume and what this replica's agents have seen since.
+/// The active traffic splits, each of which sends part of a service's requests to another service.
+/// Each split maps to the time at which it was last resumed after a rollback, and to the request
+/// outcomes that this replica's agents have seen after that time.
 #[derive(Debug, Default)]
 pub(super) struct Splits(BTreeMap<SplitName, (Timestamp, Option<Seen>)>);
 
@@ -21,18 +25,21 @@ struct Seen {
     users: UserGroups,
 }
 
-/// Outcomes over all replicas.
+/// The request outcomes of a traffic split's original service and target service, merged over all
+/// replicas.
 #[derive(Debug, Default)]
 struct Merged {
     all: Comparison,
-    /// Of the agent that blames the target most.
+    /// The request outcomes at the one agent where the split's target service performs worst.
     worst_agent: Comparison,
-    /// Of each replica's worst group of users.
+    /// The request outcomes of the users for whom the split's target service performs worst. Each
+    /// replica contributes its worst-affected group of users.
     worst_users: Comparison,
 }
 
 impl Splits {
-    /// Sets the splits that run. Evidence from before a rollback does not count after it.
+    /// Sets which traffic splits are active. If a split has been resumed after a rollback, the
+    /// request outcomes from before the rollback are discarded.
     pub(super) fn follow(&mut self, running: BTreeSet<(SplitName, Timestamp)>) {
         let mut before = std::mem::take(&mut self.0);
         for (name, resumed) in running {
@@ -41,7 +48,8 @@ impl Splits {
         }
     }
 
-    /// Returns whether the target has failed or been slow.
+    /// Records an agent's request outcomes for a traffic split, and returns whether any request to
+    /// the split's target service failed or was slow.
     pub(super) fn record(
         &mut self,
         name: &SplitName,
@@ -79,7 +87,8 @@ impl Splits {
         registers.collect()
     }
 
-    /// The outcomes over all replicas.
+    /// Returns the recent request outcomes of a traffic split across all replicas: first for the
+    /// original service, then for the target service.
     pub(super) fn recent(
         &self,
         name: &SplitName,
@@ -89,8 +98,9 @@ impl Splits {
         self.merged(name, others, now).all.recent()
     }
 
-    /// The splits to roll back. Of the replicas that have outcomes of one, the first by name judges it, so that
-    /// there is one event.
+    /// Returns the traffic splits that should be rolled back. If several replicas have request
+    /// outcomes for a split, only the replica whose name sorts first evaluates the split, so that
+    /// the rollback event is written only once.
     pub(super) fn judge(
         &self,
         me: &ReplicaId,

@@ -1,4 +1,4 @@
-//! The fleet file: applied whole, or refused whole.
+//! Tests that a fleet file is either applied completely or rejected completely.
 
 use std::sync::Arc;
 
@@ -40,7 +40,7 @@ async fn a_changed_file_reaches_the_agents_and_removes_what_it_drops() {
     assert_eq!(revision(&mut agent).await, 1);
     agent.state("pay/us-west", BreakerState::Closed).await;
     std::fs::write(replica.file(), without_west()).expect("a file");
-    // In either order.
+    // The new configuration and the backend's removal may arrive in either order.
     let (mut revision, mut removed) = (0, Vec::new());
     let both = agent.find(|down| {
         match down {
@@ -134,7 +134,7 @@ async fn a_file_that_would_cut_agents_off_gets_a_warning() {
     });
     let warnings = warnings.await;
     assert!(
-        warnings.len() == 1 && warnings[0].starts_with("1 connected agent is of POP fra1, "),
+        warnings.len() == 1 && warnings[0].starts_with("1 connected agent is in POP fra1, "),
         "{warnings:?}"
     );
     assert_eq!(check(&without_west()).await, [""; 0]);
@@ -169,7 +169,12 @@ async fn an_operator_sees_what_would_change_before_it_does() {
     };
     let refused = operator.apply_config(stale).await.expect_err("stale");
     assert_eq!(refused.code(), Code::Aborted);
-    assert!(refused.message().contains("revision 1, not 7"), "{refused}");
+    assert!(
+        refused
+            .message()
+            .contains("the active revision is 1, not 7"),
+        "{refused}"
+    );
     let answer = operator
         .apply_config(apply(&without_west()))
         .await
@@ -238,7 +243,7 @@ async fn changes_are_kept_with_actor_and_reason_and_so_are_earlier_files() {
     for (event, words) in [
         (
             applied[0],
-            "revision 3, which is revision 1 again, was applied by ben: ~ ",
+            "revision 3, which is the same as revision 1, was applied by ben: ~ ",
         ),
         (
             applied[1],
@@ -319,15 +324,15 @@ async fn an_old_file_at_a_start_does_not_undo_a_newer_configuration() {
     .await;
     let running = soon("a configuration", async || config(&second).await).await;
     assert_eq!((running.revision, running.yaml), (2, without_west()));
-    // A rollback by an older file is refused, and shown in events, status and metrics.
+    // The outdated file is rejected, and this is reported in events, status and metrics.
     let problem =
-        "is revision 1, which was replaced since: `rampctl apply --revision 1` goes back to it";
+        "is revision 1, which has since been replaced: `rampctl apply --revision 1` restores it";
     let event = soon("it is an event", async || {
         let events = second.events("").await.into_iter();
         let mut refused = events.filter(|e| e.kind() == EventKind::ConfigRefused);
         refused.next().map(|event| event.summary)
     });
-    let stays = format!("{problem}; revision 2 stays in force");
+    let stays = format!("{problem}; revision 2 stays active");
     assert!(event.await.contains(&stays));
     soon("status and metric show it", async || {
         let problems = second.summary().await.problems;
@@ -336,7 +341,7 @@ async fn an_old_file_at_a_start_does_not_undo_a_newer_configuration() {
         (shown == 2 && page.contains("\nrampmeter_control_config_file_differs 1\n")).then_some(())
     })
     .await;
-    // A file never seen is news, and reaches both.
+    // A file that has never been applied counts as a new revision and reaches both replicas.
     let news = FLEET.replace("ramp_duration: 1s", "ramp_duration: 2s");
     std::fs::write(&file, &news).expect("a file");
     for replica in [&first, &second] {
@@ -348,13 +353,13 @@ async fn an_old_file_at_a_start_does_not_undo_a_newer_configuration() {
         .await;
     }
     let events = first.events("").await;
-    let undone = "(in place of revision 2, which unnamed operator applied by hand)";
+    let undone = "(replacing revision 2, which unnamed operator applied manually)";
     let is_undone =
         |e: &v1::Event| e.kind() == EventKind::ConfigApplied && e.summary.contains(undone);
     assert!(events.iter().any(is_undone), "{events:?}");
 }
 
-/// `pay` and `web`, or `web` alone.
+/// Returns a fleet file with the service `web`, and also the service `pay` if `pay` is set.
 fn fleet(pay: bool, web_open: &str) -> String {
     let web = format!(
         "  web:\n    routes: [{{path_prefix: /web}}]\n    breaker: {{open_duration: {web_open}}}\n    \
@@ -389,7 +394,7 @@ async fn a_service_with_callers_goes_only_if_an_operator_confirms_or_drains_it()
         answer.into_inner().warnings.into_iter().next()
     });
     let warned = warned.await;
-    assert!(warned.starts_with("callers use pay ("), "{warned}");
+    assert!(warned.starts_with("the file removes pay ("), "{warned}");
     let small = fleet(true, "1s").replace("8080\"]", "8080\"], capacity_rps: 2");
     let small = v1::ApplyConfigRequest {
         validate_only: true,
@@ -398,7 +403,7 @@ async fn a_service_with_callers_goes_only_if_an_operator_confirms_or_drains_it()
     soon("too small a capacity is a warning", async || {
         let answer = operator.apply_config(small.clone()).await.expect("valid");
         let warnings = answer.into_inner().warnings;
-        let expected = "and its capacity_rps add up to 3: the rest is shed";
+        let expected = "but its capacity_rps values add up to 3: the excess will be shed";
         warnings.iter().any(|w| w.ends_with(expected)).then_some(())
     })
     .await;
@@ -407,7 +412,8 @@ async fn a_service_with_callers_goes_only_if_an_operator_confirms_or_drains_it()
     assert_eq!(refused.code(), Code::FailedPrecondition);
     assert!(refused.message().contains("--break-glass"), "{refused}");
 
-    // By file the rest applies.
+    // When the same change comes from the file on disk, the service is kept and the rest of the
+    // change is applied.
     std::fs::write(replica.file(), fleet(false, "2s")).expect("a file");
     let applied = soon("the rest applies", async || {
         config(&replica).await.filter(|c| c.revision == 2)
@@ -422,8 +428,8 @@ async fn a_service_with_callers_goes_only_if_an_operator_confirms_or_drains_it()
             .iter()
             .find(|e| e.kind() == EventKind::ConfigRefused)?;
         let problems = replica.summary().await.problems;
-        let shown = problems.iter().any(|p| p.contains("drops pay ("));
-        (shown && refused.summary.contains("drops pay (")).then_some(())
+        let shown = problems.iter().any(|p| p.contains("removes pay ("));
+        (shown && refused.summary.contains("removes pay (")).then_some(())
     })
     .await;
 
@@ -489,7 +495,8 @@ async fn a_file_at_the_cap_passes_through_all_parts_and_one_beyond_is_refused_by
         Down::Config(config) if config.revision == 2 => Some(config.yaml.len()),
         _ => None,
     });
-    // The agent answers heartbeats meanwhile, as a busy machine reads the file for seconds.
+    // The agent must keep responding to heartbeats, because parsing the file can take seconds on a
+    // busy machine.
     let (applied, received) = tokio::join!(operator.apply_config(apply(&large)), received);
     applied.expect("applied");
     assert_eq!(received, cap);

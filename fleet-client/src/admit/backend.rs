@@ -1,4 +1,5 @@
-//! One backend's state, shared by all cores.
+//! Holds the agent's state for one backend. State that all cores need is shared, and counters are
+//! kept per core (in shards) so that cores do not contend for them.
 
 use std::{
     sync::{
@@ -50,27 +51,30 @@ use crate::{
     load_report::ReportedLoad,
 };
 
-/// A backend's number. Given once for each name and never reused while the
-/// process lives, so it outlasts a swap of the configuration.
+/// A backend's numeric identifier. Each backend name gets one index, which is never reused during
+/// the life of the process, so it stays valid across configuration changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BackendIndex(pub u32);
 
-/// One backend, shared by the cores and the control side.
+/// One backend, shared by the cores that serve requests and the background task that talks to the
+/// control plane.
 #[derive(Debug)]
 pub struct Backend {
-    /// `service/region`.
+    /// The backend's name, in the form `service/region`.
     pub name: BackendName,
-    /// Its number.
+    /// The backend's numeric identifier.
     pub index: BackendIndex,
     pub shared: Arc<SharedState>,
-    /// One for each core.
+    /// The per-core state, indexed by core.
     pub shards: Box<[Arc<Shard>]>,
-    /// Set by each of its requests.
+    /// A flag that every request to this backend sets, so that the task that reports to the control
+    /// plane can skip idle backends.
     pub(crate) mark: Mark,
 }
 
 impl Backend {
-    /// A backend that admits everything until the first decision.
+    /// Creates a backend that admits all requests until the control plane's first decision about it
+    /// arrives.
     pub fn new(
         name: BackendName,
         index: BackendIndex,
@@ -130,23 +134,29 @@ impl Backend {
         }
     }
 
-    /// It admits requests and is not avoided here.
+    /// Returns whether the backend admits requests, and this agent has no reason to try other
+    /// regions first.
     pub fn serves(&self, now: Timestamp) -> bool {
         self.availability(now).can_serve()
     }
 
-    /// What this agent knows of it, drains aside: those belong to its service.
+    /// Returns the share of requests that the backend admits, and whether this agent considers it
+    /// unhealthy. Whether an operator has drained the region is not included, because that is
+    /// stored with the service.
     pub(crate) fn availability(&self, now: Timestamp) -> Availability {
         let admission = self.shared.stance.load().admission(now);
         Availability::admitting(admission).unhealthy(self.shared.avoid.is_on(now))
     }
 
-    /// Whether it admits trials only.
+    /// Returns whether the backend's breaker is open or half-open, so that only trial requests,
+    /// which test for recovery, are admitted.
     pub(crate) fn is_shut(&self) -> bool {
         self.shared.stance.load().is_shut()
     }
 
-    /// Takes in an answer's header. Other regions are asked first while it refuses with a Retry-After.
+    /// Records whether the backend served a request or rejected it because of overload, judging by
+    /// the response. While the backend keeps rejecting requests with a Retry-After header, requests
+    /// try other regions first.
     #[inline]
     pub fn note_answer(
         &self,
@@ -159,7 +169,8 @@ impl Backend {
         match classify::refusal(grpc, status, headers) {
             Some(classify::OverloadAnswer { wait }) => {
                 if avoid.refused(now(), wait) {
-                    tracing::info!(backend = %self.name, ?wait, "it refuses: other regions are asked first");
+                    tracing::info!(backend = %self.name, ?wait, "backend is rejecting requests with Retry-After; trying other regions \
+                         first");
                 }
             }
             None if status.is_server_error() => {}
@@ -167,19 +178,20 @@ impl Backend {
         }
     }
 
-    /// This agent's part of its learned limit on requests in flight, while that is in force.
+    /// Returns this agent's share of the backend's learned concurrency limit, or `None` if no limit
+    /// is active.
     pub fn learned_limit(&self) -> Option<u32> {
         self.shared.places.limit()
     }
 
-    /// Requests in flight now.
+    /// Returns the current number of requests in flight.
     pub fn in_flight(&self) -> u32 {
         self.shared.in_flight.0.load(Relaxed)
     }
 }
 
-/// Has its own cache lines (two, as they are fetched in pairs), so that writes by one core do
-/// not slow down reads by others.
+/// Gives a value its own cache lines, so that writes by one core do not slow down other cores'
+/// reads of nearby data. The alignment spans two cache lines, because CPUs fetch them in pairs.
 #[derive(Debug)]
 #[repr(align(128))]
 struct Apart<T>(T);
@@ -189,54 +201,64 @@ struct Apart<T>(T);
 pub struct SharedState {
     pub name: BackendName,
     pub(crate) index: BackendIndex,
-    /// Makes its shedding independent of the plan's.
+    /// A salt for the hash that selects the users to reject when this backend admits only part of
+    /// its traffic. The failover plan also rejects users by hash, and the salt keeps the two
+    /// selections independent.
     pub(crate) salt: ShedKey,
     pub stance: ArcSwap<AdmissionRule>,
-    /// Reasons to use other regions first.
+    /// The current reasons, such as slowness, why requests should try other regions before this
+    /// backend.
     pub avoid: Avoid,
-    /// Its endpoints.
+    /// The backend's endpoints and their addresses.
     pub addresses: Addresses,
-    /// The proxy's own state.
+    /// Extra state for the backend that belongs to the proxy which uses this library.
     pub attachment: Attachment,
-    /// Shared by all cores, because the limit is the agent's.
+    /// The number of requests in flight. All cores share this counter, because the limit applies to
+    /// the whole agent.
     in_flight: Apart<AtomicU32>,
     pub max_concurrency: AtomicU32,
     pub(crate) slots: FleetSlots,
     pub load: ReportedLoad,
     pub departure: Departure,
-    /// Requests in flight that have switched protocols.
+    /// The number of requests in flight that have switched protocols, such as WebSockets.
     pub tunnels: AtomicU32,
-    /// Requests that found no free slot and no stalled client to evict on their core.
+    /// The number of requests that found no free concurrency slot, and could not free one by
+    /// disconnecting a stalled client on the same core.
     pub missed: AtomicU32,
-    /// Requests without a header, and the learned limit on them.
+    /// Counts the requests that are awaiting response headers, and holds the learned (adaptive)
+    /// concurrency limit on that count.
     pub(crate) places: Arc<Places>,
-    /// Requests that wait for a slot or a place.
+    /// The requests waiting for a concurrency slot, under either a configured or a learned limit.
     pub queue: Queue,
     pub stall: Stall,
     pub round_trip: RoundTrip,
-    /// The released view of the learned limit.
+    /// Gives access to the learned concurrency limit. This field exists only for compatibility with
+    /// the released API.
     pub failover: FailoverRoom,
-    /// Configured latency of a slow call; `u64::MAX`: `slow_factor` decides.
+    /// The configured latency above which a call counts as slow, in microseconds. `u64::MAX` means
+    /// that none is configured, and `slow_factor` applies instead.
     slow_us: AtomicU64,
-    /// A call is slow if it takes this many times its usual latency; 0: off. The bits of an
-    /// `f32`.
+    /// A call counts as slow if its latency exceeds the baseline latency times this factor. The
+    /// factor is stored as the bits of an `f32`, and zero disables the check.
     slow_factor: AtomicU32,
-    /// Approximate time of its last answer, in milliseconds of the agent's clock.
+    /// The approximate time of the backend's last response, in milliseconds on the agent's clock.
     pub(crate) answered_ms: AtomicU64,
-    /// Some requests fail or many are slow, so each outcome is recorded with its URL and
-    /// caller. The control side resets it.
+    /// Whether some requests are failing or many are slow. While this is set, each outcome is
+    /// recorded with its URL and client, to find out whether a single URL or client is the cause.
+    /// The background task resets the flag.
     pub(crate) failing: AtomicBool,
-    /// URLs that fail at this backend only.
+    /// The URLs whose requests try other regions first, because those URLs fail only at this
+    /// backend.
     pub moved: Moved,
     pub(crate) failed_endpoints: FailedEndpoints,
-    /// How often its breaker has opened here.
+    /// The number of times that the backend's breaker has opened at this agent.
     pub(crate) shuts: AtomicU32,
-    /// Wakes the reporter.
+    /// Wakes the task that sends reports to the control plane.
     pub(crate) wake: Arc<Notify>,
 }
 
 impl SharedState {
-    /// Whether another request may be in flight.
+    /// Returns whether the configured concurrency limits allow another request.
     pub fn has_room(&self) -> bool {
         self.free_slots() > 0
     }
@@ -245,26 +267,29 @@ impl SharedState {
         self.limit().saturating_sub(self.in_flight.0.load(SeqCst))
     }
 
-    /// Most requests in flight.
+    /// Returns the configured limit on requests in flight: the lower of `max_concurrency` and this
+    /// agent's share of `fleet_concurrency`.
     fn limit(&self) -> u32 {
         self.max_concurrency.load(Relaxed).min(self.slots.get())
     }
 
-    /// Sets this agent's part of the fleet's limit on requests in flight.
+    /// Sets this agent's share of the fleet-wide limit on requests in flight.
     pub(crate) fn set_slots(&self, slots: u32) {
         if self.slots.set(slots) {
             self.offer_room();
         }
     }
 
-    /// The configured latency of a slow call, and the factor used without one; 0: off.
+    /// Returns the two latency thresholds above which a call counts as slow. The first is a fixed
+    /// latency, if one is configured. The second applies if there is no fixed latency, and is a
+    /// multiple of the baseline latency, where 0 disables the check.
     pub(crate) fn slow_calls(&self) -> (Option<Duration>, f32) {
         let typed = self.slow_us.load(Relaxed);
         let typed = (typed != u64::MAX).then(|| Duration::from_micros(typed));
         (typed, f32::from_bits(self.slow_factor.load(Relaxed)))
     }
 
-    /// Applies a configuration.
+    /// Applies the service's and the backend's settings from the fleet file.
     pub(crate) fn configure(
         &self,
         service: &Service,
@@ -287,33 +312,38 @@ impl SharedState {
     }
 }
 
-/// One core's part of a backend.
+/// One core's state and counters for a backend.
 #[derive(Debug)]
 pub struct Shard {
     pub(crate) core: usize,
     pub recorder: Recorder,
-    /// Requests that were meant for it and went elsewhere or nowhere.
+    /// Counts the requests that were meant for this backend but were diverted or rejected.
     pub(crate) diversions: DiversionCounters,
     pub waits: WaitCounts,
-    /// Positions of requests without a shed key.
+    /// Generates a number in `[0, 1)` that decides whether an anonymous request is rejected when
+    /// load is shed. Other requests use the hash of their shed key (a value that identifies the
+    /// user) instead.
     pub(crate) places: ByPriority,
-    /// Usual latencies. Only this core takes the lock, so it never waits; the control side
-    /// takes it once, when the backend is removed.
+    /// The baseline latency of each kind of request. The lock is practically uncontended, because
+    /// only this core uses it until the background task clears the data of a removed backend.
     usuals: Mutex<Usuals>,
-    /// Outcomes by URL and caller.
+    /// Recent request outcomes by URL and client, which are used to trace failures to a single URL
+    /// or client.
     pub(crate) notes: Notes,
     pub(crate) lately: RecentRequests,
     pub shared: Arc<SharedState>,
 }
 
 impl Shard {
-    /// A request that was admitted at this time starts to wait for a response's header.
+    /// Records that a request, admitted at the given time, has started waiting for response
+    /// headers.
     pub(crate) fn start_wait(&self, admitted: Timestamp) {
         self.recorder.count(Tally::Waits);
         self.waits.start(admitted);
     }
 
-    /// Whether such a request should try other regions first. In SHADOW only health checks are a reason.
+    /// Returns whether this request should try other regions before this backend. In SHADOW
+    /// (dry-run) mode, that is only the case if the backend fails its health checks.
     pub(crate) fn is_avoided(&self, info: &RequestInfo, now: Timestamp) -> bool {
         let has_reason =
             self.shared.avoid.is_on(now) || self.shared.moved.is_on(info.kind.url, now);
@@ -322,7 +352,8 @@ impl Shard {
                 || self.shared.avoid.holds(DiversionReason::Unhealthy, now))
     }
 
-    /// Why such a request should; `None` if the reason has ended meanwhile.
+    /// Returns why this request should try other regions before this backend, or `None` if no
+    /// reason applies any longer.
     pub(crate) fn avoided_for(
         &self,
         info: &RequestInfo,
@@ -334,17 +365,20 @@ impl Shard {
         })
     }
 
-    /// How long requests of a kind usually take.
+    /// Returns the normal (baseline) latency that this core has learned for this kind of request,
+    /// or `None` if it is not known yet.
     pub fn usual(&self, kind: &RequestClass) -> Option<Usual> {
         self.usuals.try_lock().ok()?.of(kind)
     }
 
-    /// The same by the answers so far, however few.
+    /// Returns the baseline latency for this kind of request, even if it is based on very few
+    /// responses.
     pub(crate) fn usual_so_far(&self, kind: &RequestClass) -> Option<Usual> {
         self.usuals.try_lock().ok()?.so_far(kind)
     }
 
-    /// Judges the latency of a served request, and learns from it.
+    /// Compares a served request's latency (`took`) with the normal latency for its kind, to detect
+    /// a slow call. Also updates that normal latency (the baseline).
     pub(crate) fn judge(
         &self,
         kind: &RequestClass,
@@ -356,13 +390,16 @@ impl Shard {
         Some(usuals.answered(kind, took, at, factor))
     }
 
-    /// Frees the learned latencies.
+    /// Discards the baseline latencies that this core has learned for the backend, to free their
+    /// memory.
     pub(crate) fn forget_usuals(&self) {
         *self.usuals.lock().unwrap_or_else(PoisonError::into_inner) = Usuals::default();
     }
 
-    /// Records an outcome with its URL and caller while some requests fail. A slow call alone
-    /// does not start this, as some are slow by chance.
+    /// Records a request's outcome with its URL and client, so that failures can be traced to a
+    /// single URL or client. Recording is off while the backend is healthy, and starts when a
+    /// request fails. A slow call does not start the recording, because some calls are slow by
+    /// chance.
     pub(crate) fn note(&self, permit: &Permit, seen: Seen) {
         if seen.overdue == 0 {
             self.lately.add(&permit.info);
@@ -382,7 +419,9 @@ impl Shard {
         self.notes.add(&permit.info, seen);
     }
 
-    /// Takes a slot if one is free. Requests that have waited go before new ones.
+    /// Counts a request against the backend's configured concurrency limit, or returns `false` if
+    /// there is no room. A request that has not `waited` in the queue also gets `false` while
+    /// others are queued, so that it cannot overtake them.
     pub(crate) fn enter(&self, waited: bool) -> bool {
         if !waited && self.shared.queue.len() > 0 {
             return false;
@@ -392,7 +431,8 @@ impl Shard {
         if !room {
             self.shared.slots.note_short();
             self.shared.in_flight.0.fetch_sub(1, SeqCst);
-            // Another core may have seen the count one too high.
+            // The count of requests in flight was briefly one too high, so another core may have
+            // overlooked a free concurrency slot. Wake a queued request in case that happened.
             self.shared.offer_room();
             self.shared.queue.note_wanted();
         }

@@ -1,5 +1,5 @@
-//! When long connections leave a backend whose region is drained. Each has its own moment, so that clients do
-//! not all reconnect at once.
+//! Decides when long-lived connections are closed after their backend's region is drained. Each
+//! connection gets a random deadline, so that clients do not all reconnect at once.
 
 use std::{
     pin::pin,
@@ -14,10 +14,12 @@ use tokio::{
 
 use crate::{admit::backend::SharedState, dice::uniform};
 
-/// Nothing is ended in this first part of `timeouts.drain`: short streams end by themselves.
+/// The grace period after a region is drained, as a fraction of `timeouts.drain`. No connection is
+/// closed during this period, so that short streams can finish normally.
 const GRACE: f64 = 1.0 / 3.0;
 
-/// A connection looks at its backend only after this time, so that short calls share no lock.
+/// How long a connection must be open before it starts watching for a drain of its region. Watching
+/// takes a lock that all cores share, so the delay lets short calls avoid that lock.
 const LONG: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
@@ -29,7 +31,8 @@ pub struct Departure {
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 struct State {
     drained_since: Option<Instant>,
-    /// Zero: connections stay.
+    /// The time allowed for closing all connections after their region is drained (taken out of
+    /// service). Zero means that the connections stay open.
     within: Duration,
 }
 
@@ -63,7 +66,8 @@ impl Departure {
     }
 }
 
-/// Waits until a connection to this backend that begins now must end.
+/// Waits until a long-lived connection must be closed because its backend's region is being
+/// drained. The connection is assumed to have opened at the time of this call.
 pub async fn due(shared: Arc<SharedState>) {
     sleep(LONG).await;
     let part = GRACE + (1.0 - GRACE) * uniform();

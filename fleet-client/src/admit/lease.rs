@@ -1,4 +1,5 @@
-//! Trial leases: the first request that claims one gets it.
+//! Trial leases. A lease is permission to send one trial request, which tests whether a backend
+//! with a HALF_OPEN breaker has recovered. The first request to claim a lease becomes the trial.
 
 use std::{
     sync::atomic::{
@@ -10,35 +11,42 @@ use std::{
 
 use breaker_core::{OutcomeClass, Timestamp, breaker::TrialOutcome};
 
-/// Permission to send one trial request.
+/// Permission to send one trial request, which tests whether a backend with a HALF_OPEN breaker has
+/// recovered.
 #[derive(Debug)]
 pub struct Lease {
-    /// Its id: the fleet's, or one of the local breaker.
+    /// The lease's ID, assigned by the control plane or by the local breaker.
     pub id: String,
-    /// Until then only idempotent requests may claim it.
+    /// The time from which any request may claim this lease and become the trial request. Before
+    /// this time, only idempotent requests may claim the lease.
     pub any_from: Timestamp,
-    /// End of the time for claims, early enough to return the lease.
+    /// The last moment at which a request may claim this lease and become the trial request. The
+    /// deadline leaves time to return an unclaimed lease to its issuer before the lease expires.
     pub claim_until: Timestamp,
     state: AtomicU8,
 }
 
-/// `Lease::state`: not claimed.
+/// The state of a lease (permission to send one trial request) that no request has claimed yet.
 const FREE: u8 = 0;
-/// A request is on its way with it.
+/// The value of `Lease::state` while the trial request is in flight.
 const CLAIMED: u8 = 1;
-/// Ended, one for each outcome.
+/// The value of `Lease::state` after the trial request has succeeded. This value and all higher
+/// ones are final states.
 const SUCCEEDED: u8 = 2;
 const FAILED: u8 = 3;
 const RETURNED: u8 = 4;
-/// Served, but much more slowly than usual.
+/// The value of `Lease::state` if the trial request was served, but much more slowly than the
+/// baseline.
 const SLOW: u8 = 5;
 
 impl Lease {
-    /// A lease that expires in `expires_in`, for requests that take up to `total`.
+    /// Creates a lease, which permits one trial request and expires after `expires_in`. `total` is
+    /// the longest that a request can take.
     ///
-    /// It can be claimed only while its request is sure to end before it expires; otherwise the
-    /// next lease could be granted while this request still runs. If the service has
-    /// `idempotent` requests, only they may claim it for half of that time.
+    /// The lease can be claimed only while at least `total` remains, so that the trial ends before
+    /// the next lease is granted. For example, a lease of 11 s with a `total` of 10 s can be
+    /// claimed during its first second. If the service has `idempotent` requests, the first half of
+    /// the time for claiming is reserved for them.
     pub fn new(
         id: String,
         now: Timestamp,
@@ -60,23 +68,27 @@ impl Lease {
         }
     }
 
-    /// No request has claimed it.
+    /// Returns whether this permission to send a trial request is still unused: no request has
+    /// claimed it, and it has not been returned.
     pub fn is_free(&self) -> bool {
         self.state.load(Acquire) == FREE
     }
 
-    /// Whether such a request may claim it now.
+    /// Returns whether a request may claim this lease at `now` and become the trial request.
+    /// Non-idempotent requests must wait until `any_from`.
     pub(crate) fn is_for(&self, now: Timestamp, idempotent: bool) -> bool {
         let open = now < self.claim_until && (idempotent || now >= self.any_from);
         open && self.state.load(Relaxed) == FREE
     }
 
-    /// Tries to take it for one request.
+    /// Tries to reserve this lease for the calling request. Returns `true` if the request got the
+    /// lease and is now the backend's trial request.
     pub(crate) fn claim(&self, now: Timestamp, idempotent: bool) -> bool {
         self.is_for(now, idempotent) && self.change(FREE, CLAIMED)
     }
 
-    /// Returns it if it was not claimed. If this fails, a request has claimed it.
+    /// Gives up this lease unused, so that no request can claim it for a trial any more. Returns
+    /// `false` if a request has already claimed the lease.
     pub fn give_back(&self) -> bool {
         self.change(FREE, RETURNED)
     }
@@ -86,8 +98,9 @@ impl Lease {
         changed.is_ok()
     }
 
-    /// Its request ended; `slow`: after much longer than usual. A client that leaves after such
-    /// a wait counts as a failure.
+    /// Records the outcome of the trial request. `slow` means that the request took much longer
+    /// than the backend's baseline latency. A slow trial whose client disconnected counts as
+    /// failed.
     pub(crate) fn finish(&self, class: OutcomeClass, slow: bool) {
         let state = match class {
             OutcomeClass::Success if slow => SLOW,
@@ -99,7 +112,8 @@ impl Lease {
         self.state.store(state, Release);
     }
 
-    /// How it ended, if it has.
+    /// Returns the outcome of the trial request that tests the backend's recovery, or `None` if
+    /// that request has not finished.
     pub fn outcome(&self) -> Option<TrialOutcome> {
         match self.state.load(Acquire) {
             SUCCEEDED | SLOW => Some(TrialOutcome::Succeeded),
@@ -109,18 +123,18 @@ impl Lease {
         }
     }
 
-    /// Its request was served, but much more slowly than usual.
+    /// Returns whether the trial request was served, but much more slowly than the baseline.
     pub fn was_slow(&self) -> bool {
         self.state.load(Acquire) == SLOW
     }
 
-    /// A request is on its way with it.
+    /// Returns whether a trial request is in flight under this lease.
     pub fn is_claimed(&self) -> bool {
         self.state.load(Acquire) == CLAIMED
     }
 }
 
-/// Compares identity: two leases never share an id.
+/// Leases are compared by ID, which is unique.
 impl PartialEq for Lease {
     fn eq(&self, other: &Self) -> bool {
         self.id == other.id

@@ -1,14 +1,18 @@
-//! This agent's part of a service's fleet quota: one bucket for all callers, or one for each.
+//! Enforces this agent's share of a service's fleet-wide quota, with one token bucket for all
+//! clients or one per client.
 //!
-//! The control plane grants this agent a rate and renews the grant in time: the whole rate while a caller
-//! is within its quota, else a part. An agent that is cut off falls back to a rate that all agents can use
-//! at once: from a part as soon as that runs out, and from the whole rate later, as a stall of either end
-//! says nothing against a caller.
+//! The control plane grants the agent a request rate, and renews the grant before it expires. The
+//! agent gets the quota's full rate while a client is within its quota, and only a share of the
+//! rate once the client exceeds the quota.
 //!
-//! A bucket is a GCRA (ITU-T I.371): one number, the time at which it would be full again. With a part of
-//! the rate it holds that part of the burst. The crate `governor` has the same algorithm but
-//! one rate for all keys, fixed when it is built (its issues 193 and 273), and no bound on the
-//! number of keys.
+//! An agent that loses the control plane falls back to a rate that all agents can safely use at
+//! once. The fallback starts as soon as a partial grant expires. A grant of the full rate gets a
+//! grace period, because a stalled agent or control plane is no reason to limit a client.
+//!
+//! A bucket uses the generic cell rate algorithm (GCRA, ITU-T I.371), which stores one number: the
+//! time at which the bucket would be full again. A bucket with a share of the rate has the same
+//! share of the burst. The `governor` crate implements the same algorithm, but has one fixed rate
+//! for all keys (its issues 193 and 273) and no limit on the number of keys.
 
 use std::{
     collections::{HashMap, hash_map::Entry},
@@ -24,72 +28,91 @@ use rampmeter_api::v1;
 
 use crate::dice::uniform;
 
-/// Callers with a bucket of their own, per service: about 1 MiB. The others
-/// share one.
+/// The maximum number of clients per service that get their own token bucket for rate limiting.
+/// That many buckets take about 1 MiB. Further clients share one bucket.
 pub const MAX_KEYS: usize = 10_000;
 
-/// Callers that a report names, those that wanted most.
+/// The maximum number of clients in one quota usage report to the control plane. The clients with
+/// the most requests are included.
 pub const MAX_REPORTED: usize = 256;
 
-/// A caller without requests for this long, and with a full bucket, is removed.
+/// How long a client's token bucket must be full and unused before it is removed to free its
+/// memory.
 const IDLE: Duration = Duration::from_secs(60);
 
-/// Parts of the table of callers, each with its own lock, which is held for some tens of
-/// nanoseconds.
+/// The number of shards in the table of per-client token buckets. Each shard has its own lock,
+/// which a request holds for some tens of nanoseconds.
 const SHARDS: usize = 16;
 
-/// Key of the common bucket; no caller has it.
+/// The reserved key hash of the token bucket that all clients share. A client whose key hashes to
+/// this value gets no bucket of its own.
 const COMMON: u64 = 0;
 
-/// Retry-After when the quota is zero.
+/// The Retry-After for a request that is rejected because this agent's allowed rate is zero.
 const NEVER: Duration = Duration::from_secs(60);
 
-/// How long a granted part of the rate stays as it is, at most.
+/// The longest Retry-After for a request that exceeds this agent's granted share of a quota. The
+/// control plane revises that share within this time, so a longer wait would be based on an
+/// outdated rate.
 const PART_LASTS: Duration = Duration::from_secs(2);
 
-/// How long the whole rate outlasts its grant: time to give up a silent stream, and to reach another replica.
+/// The grace period during which the agent keeps using an expired request rate from the control
+/// plane. It applies only if the agent was granted the quota's full rate. The period lets the agent
+/// notice an unresponsive control plane and connect to another replica.
 const GRACE: Duration = Duration::from_secs(10);
 
-/// Requests that a part of the rate holds beyond its part of the burst, as few requests arrive unevenly.
+/// The number of extra requests added to a token bucket's burst size when this agent has only a
+/// share of the quota. A purely proportional burst would be too small, because requests arrive
+/// unevenly at low rates.
 const SPARE: f64 = 2.0;
 
-/// A caller is busy from this share of the burst in one report, and from so many requests.
+/// The threshold for reporting quota usage to the control plane early, as a share of the quota's
+/// burst size. One client must use this share between two reports, and must also have sent at least
+/// `BUSY_REQUESTS` requests.
 const BUSY_SHARE: f64 = 0.05;
 const BUSY_REQUESTS: f64 = 2.0;
 
 /// Nanoseconds on the agent's clock.
 type Nanos = u64;
 
-/// One service's quota.
+/// Enforces one service's request rate quota at this agent, using token buckets.
 #[derive(Debug)]
 pub struct Quota {
     settings: fleet_config::Quota,
-    /// A caller has taken more than this agent's equal part of a second since the last report.
+    /// Whether the next quota usage report should go to the control plane early, because one client
+    /// has sent many requests. The threshold is at least the number of requests that the quota
+    /// allows per second, divided by the number of agents.
     is_busy: AtomicBool,
-    /// The bucket of all callers; where each has its own, of those without.
+    /// The token bucket that all clients share. With per-client quotas, only the clients that have
+    /// no bucket of their own use it.
     common: Bucket,
     shards: Box<[Mutex<HashMap<u64, Bucket>>]>,
-    /// Rate without a grant, in requests a second: the control plane's last value, at first the
-    /// configured one.
+    /// The fallback rate limit, in requests/s, for when the control plane has not granted this
+    /// agent a rate or the grant has expired. It starts as the configured rate, and each grant
+    /// updates it.
     alone: Number,
 }
 
-/// One bucket.
+/// A rate-limiting bucket for one client, or for all clients together.
 #[derive(Debug, Default)]
 struct Bucket {
-    /// Time at which it would be full again.
+    /// The time at which the token bucket will be full again if no more requests arrive, in
+    /// nanoseconds on the agent's clock.
     full_at: AtomicU64,
-    /// The rate that `full_at` is for; 0: none yet.
+    /// The token bucket's refill rate, in requests/s, from which `full_at` was computed. It is 0
+    /// until the bucket is first used.
     fills_at: Number,
-    /// Its granted rate in requests a second, and the end of the grant.
+    /// The request rate that the control plane has granted to this token bucket, in requests/s. The
+    /// grant expires at `lent_until`.
     lent: Number,
     lent_until: AtomicU64,
-    /// Requests wanted and admitted since the last report.
+    /// The number of requests, including rejected ones, that asked this bucket for a token since
+    /// the last report to the control plane.
     wanted: AtomicU64,
     admitted: AtomicU64,
 }
 
-/// A number that one side writes and the other reads.
+/// An atomic `f64`, shared between requests and the background task.
 #[derive(Debug, Default)]
 struct Number(AtomicU64);
 
@@ -107,33 +130,39 @@ impl Number {
     }
 }
 
-/// A grant by the control plane.
+/// The part of a service's fleet-wide quota that the control plane allows this agent to use for a
+/// limited time.
 #[derive(Debug, Clone, Copy)]
 pub struct Grant {
-    /// The caller's reported hash; 0: all callers.
+    /// Identifies the client to which this share of the quota applies, by the key hash that the
+    /// agent reported. A value of 0 means all clients.
     pub key_hash: u64,
-    /// Requests a second.
+    /// The rate at which the control plane allows this agent to admit requests, in requests/s.
     pub rate: f64,
-    /// End of the grant.
+    /// The time at which the granted request rate stops applying, in nanoseconds on the agent's
+    /// clock.
     pub until: Nanos,
-    /// Requests a second after that.
+    /// The rate, in requests/s, that the agent falls back to if this grant expires without being
+    /// renewed by the control plane.
     pub alone: f64,
 }
 
-/// A quota for people.
+/// The current state of a quota, for display to operators.
 #[derive(Debug, Clone, Copy)]
 pub struct Standing {
-    /// Requests a second that this agent lets through now; where callers have
-    /// buckets, those of callers without.
+    /// The rate that this agent currently admits, in requests/s. With per-client quotas, this is
+    /// the rate for the clients that have no token bucket of their own.
     pub rate: f64,
-    /// The rate is granted, not the fallback.
+    /// Whether `rate` was granted by the control plane. If `false`, the agent has no valid grant
+    /// and uses its fallback rate.
     pub lent: bool,
-    /// Callers with a bucket.
+    /// The number of clients that are rate-limited individually, each with its own token bucket.
     pub keys: usize,
 }
 
 impl Quota {
-    /// A quota as configured; `before` is the same service's until now.
+    /// Creates a quota from its settings. `before` is the service's quota under the previous
+    /// configuration, if any.
     pub(crate) fn new(settings: &fleet_config::Quota, before: Option<&Self>) -> Self {
         let share = before.map_or(1.0, |before| before.alone.get() / before.settings.rate);
         Self {
@@ -145,12 +174,12 @@ impl Quota {
         }
     }
 
-    /// The configured settings.
     pub fn settings(&self) -> &fleet_config::Quota {
         &self.settings
     }
 
-    /// Takes one request from a caller's bucket, or returns how long to wait.
+    /// Charges one request to the quota of the client `caller`. If the quota is used up, returns
+    /// `Err` with the time that the client should wait.
     pub(crate) fn take(&self, caller: Option<ShedKey>, now: Nanos) -> Result<(), Duration> {
         match &self.settings.key {
             None => self.take_from(&self.common, now),
@@ -175,7 +204,9 @@ impl Quota {
         bucket.wanted.fetch_add(1, Relaxed);
         let (rate, alone) = (self.granted(bucket, now), self.alone.get());
         let taken = bucket.take(rate.unwrap_or(alone), &self.settings, now);
-        // A small part grows with its caller's next requests.
+        // Cap the Retry-After. A wait computed from a small share of the quota would be too long,
+        // because the control plane raises that share when the client sends this agent more
+        // requests.
         let one_request = Duration::from_nanos(nanos(self.settings.rate.recip()));
         let longest = rate.map_or(NEVER, |_| PART_LASTS).max(one_request);
         taken.map_err(|wait| wait.min(longest))?;
@@ -189,14 +220,17 @@ impl Quota {
         Ok(())
     }
 
-    /// The rate by the bucket's own grant, or by that for all callers.
+    /// Returns the request rate that the control plane has granted for the token bucket `bucket`,
+    /// or `None` if no grant is valid. A grant for the bucket's own client takes precedence over
+    /// the grant for all clients.
     fn granted(&self, bucket: &Bucket, now: Nanos) -> Option<f64> {
         let at = |time| bucket.rate(time).or(self.common.rate(time));
         let lately = || at(now.saturating_sub(GRACE.as_nanos() as Nanos));
         at(now).or_else(|| lately().filter(|rate| *rate >= self.settings.rate))
     }
 
-    /// Whether the control plane should soon hear of its requests.
+    /// Returns whether a client has used so much of this quota that the next usage report to the
+    /// control plane should be sent early.
     pub(crate) fn is_busy(&self) -> bool {
         self.is_busy.load(Relaxed)
     }
@@ -205,14 +239,17 @@ impl Quota {
         lock(&self.shards[key as usize % SHARDS])
     }
 
-    /// Applies a grant.
+    /// Applies the request rate that the control plane has granted to this agent, either for one
+    /// client or for all clients.
     pub(crate) fn lend(&self, grant: &Grant) {
         self.alone.set(grant.alone);
         match grant.key_hash {
             COMMON => self.common.lend(grant),
             key => {
                 let mut shard = self.shard(key);
-                // A caller above its quota may come here next.
+                // A granted rate below the quota's full rate means that the client is over its
+                // quota. Create the client's token bucket now, so that the lower rate already
+                // applies if the client's next request arrives at this agent.
                 if grant.rate < self.settings.rate && shard.len() < MAX_KEYS / SHARDS {
                     shard.entry(key).or_default();
                 }
@@ -223,7 +260,8 @@ impl Quota {
         }
     }
 
-    /// Demand and admitted requests since the last call, for the callers with the most demand.
+    /// Returns and resets the per-client counts of attempted and admitted requests, for a report to
+    /// the control plane. Only the `MAX_REPORTED` clients with the most requests are included.
     pub(crate) fn report(&self) -> Vec<v1::QuotaReport> {
         self.is_busy.store(false, Relaxed);
         let mut reports = Vec::new();
@@ -241,7 +279,8 @@ impl Quota {
         reports
     }
 
-    /// Removes idle callers.
+    /// Removes the token buckets of clients that have been idle for `IDLE`, to make room for other
+    /// clients.
     pub(crate) fn tidy(&self, now: Nanos) {
         let idle = nanos(IDLE.as_secs_f64());
         for shard in &self.shards {
@@ -251,7 +290,7 @@ impl Quota {
         }
     }
 
-    /// The current state, for operators.
+    /// Returns the quota's current state, for display to operators.
     pub fn standing(&self, now: Nanos) -> Standing {
         let lent = self.granted(&self.common, now);
         Standing {
@@ -272,8 +311,11 @@ impl Bucket {
         self.lent_until.store(grant.until, Relaxed);
     }
 
-    /// Changes its rate, and keeps the requests that it holds. A part of the whole rate keeps that part of
-    /// them, rounded at random: with many agents, each part is less than one request.
+    /// Changes the token bucket's refill rate, and normally keeps its remaining tokens.
+    ///
+    /// If the rate drops from the quota's full rate to a share of it, only that share of the tokens
+    /// is kept. The number of kept tokens is rounded up or down at random, because in a large fleet
+    /// it is below one and would otherwise always round to zero.
     fn change_rate(&self, rate: f64, quota: &fleet_config::Quota, now: Nanos) {
         let before = f64::from_bits(self.fills_at.0.swap(rate.to_bits(), Relaxed));
         let before = if before > 0.0 { before } else { quota.rate };
@@ -286,7 +328,8 @@ impl Bucket {
         self.full_at.store(now + nanos(lacks / rate), Relaxed);
     }
 
-    /// Takes one request at `rate` a second.
+    /// Takes one token from a bucket that refills at `rate` requests/s. If there is none, returns
+    /// how long to wait.
     fn take(&self, rate: f64, quota: &fleet_config::Quota, now: Nanos) -> Result<(), Duration> {
         if rate <= 0.0 {
             return Err(NEVER);
@@ -317,18 +360,20 @@ impl Bucket {
     }
 }
 
-/// Requests that a full bucket holds at this rate.
+/// Returns the burst size, in requests, of a token bucket that refills at `rate`. A bucket with a
+/// share of the quota's rate gets the same share of the quota's burst, plus `SPARE`.
 fn size(rate: f64, quota: &fleet_config::Quota) -> f64 {
     let burst = f64::from(quota.burst);
     burst.min(burst * rate / quota.rate + SPARE)
 }
 
-/// A panic while it was held cannot have broken a table of atomic numbers.
+/// Locks one shard of the table of token buckets. Poisoning is ignored, because a panic cannot
+/// leave a table of atomics inconsistent.
 fn lock<T>(shard: &Mutex<T>) -> MutexGuard<'_, T> {
     shard.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Nanoseconds, limited to some years, so that sums do not overflow.
+/// Converts seconds to nanoseconds, capped at a few years so that sums cannot overflow.
 fn nanos(seconds: f64) -> u64 {
     (seconds * 1e9).min(1e17) as u64
 }
@@ -351,7 +396,7 @@ mod tests {
         Some(ShedKey::of(&n.to_le_bytes()))
     }
 
-    /// How many of `per_second` requests a second pass in a while.
+    /// Sends `per_second` requests/s for `seconds`, and returns how many the quota admits.
     fn passed(quota: &Quota, from: Nanos, seconds: u64, per_second: u64) -> usize {
         let times = (0..seconds * per_second).map(|n| from + n * SECOND / per_second);
         times.filter(|now| quota.take(None, *now).is_ok()).count()

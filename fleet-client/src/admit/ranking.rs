@@ -1,4 +1,8 @@
-//! A request's priority, shed key, quota key and kind.
+//! Extracts the properties of a request that admission control needs:
+//!
+//! * Its priority and its kind.
+//! * Its shed key, which decides how early the request is rejected when load is shed.
+//! * Its quota key, which identifies the client for quotas.
 
 use breaker_core::{Priority, shed::ShedKey};
 use fleet_config::{PriorityRule, Quota, RequestKey, model::Service};
@@ -6,26 +10,30 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 
 use crate::admit::{latency::request_class::RequestClass, service::RequestInfo};
 
-/// A route's way to rank its requests.
+/// One route's rules for classifying requests. They determine a request's priority, the key that
+/// decides how early it is rejected when load is shed, and the key that identifies its client for
+/// quotas.
 #[derive(Debug)]
 pub struct Ranking {
     route: Option<Priority>,
     header: Option<HeaderName>,
     default: Priority,
     shed_key: Option<HeaderName>,
-    /// The field that identifies callers with separate quotas.
+    /// The header that identifies the client for per-client quotas.
     caller: Option<HeaderName>,
-    /// Or their address does.
+    /// Whether per-client quotas identify clients by their IP address.
     by_address: bool,
 }
 
 impl Ranking {
-    /// For a route with this priority of its own.
+    /// Creates the rules for finding the priority and keys of requests on one route of `service`.
+    /// `route` is the route's own priority, if the route sets one.
     pub fn of(route: Option<Priority>, service: &Service) -> Self {
         Self::by(route, &service.priority, service.quota.as_ref())
     }
 
-    /// The same for a service's released view.
+    /// Creates the rules for finding the priority and keys of a route's requests. Unlike `of`, it
+    /// takes the service as the `fleet_config::Service` type of the released API.
     pub fn new(route: Option<Priority>, service: &fleet_config::Service) -> Self {
         Self::by(route, &service.priority, service.throttle.as_ref())
     }
@@ -42,7 +50,9 @@ impl Ranking {
         }
     }
 
-    /// The inputs of admission. `address` is the client's, hashed.
+    /// Returns the properties of a request that admission control needs, such as its priority and
+    /// client. `address` supplies the hash of the client's IP address, and is called only if no
+    /// header identifies the client.
     #[inline]
     pub fn info(
         &self,
@@ -74,8 +84,8 @@ impl Ranking {
         }
     }
 
-    /// The request's priority. Its header can lower the route's priority but not raise it, as
-    /// any client can write it.
+    /// Returns the request's priority. The priority header can lower the route's priority but not
+    /// raise it, because any client can set the header.
     fn priority(&self, headers: &HeaderMap) -> Priority {
         let named = self.header.as_ref().and_then(|name| headers.get(name));
         let named = named.map(|value| word(value).unwrap_or(self.default));
@@ -87,19 +97,20 @@ impl Ranking {
     }
 }
 
-/// The hash of a field's value; `None` for a request without one.
+/// Returns the hash of a header's value, or `None` if the request lacks that header.
 pub fn hashed(name: Option<&HeaderName>, headers: &HeaderMap) -> Option<ShedKey> {
     let value = headers.get(name?)?;
     Some(ShedKey::of(value.as_bytes()))
 }
 
-/// The field that a key is in.
+/// Returns the name of the request header from which the configured `key` is read, or `None` if
+/// that is not a valid header name.
 fn key_field(key: &RequestKey) -> Option<HeaderName> {
     let RequestKey::Header(name) = key;
     field(name)
 }
 
-/// Names are valid since the configuration was read.
+/// Parses a header name. Names from the configuration were validated when it was loaded.
 pub fn field(name: &str) -> Option<HeaderName> {
     HeaderName::from_bytes(name.as_bytes()).ok()
 }

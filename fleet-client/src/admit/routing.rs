@@ -1,5 +1,6 @@
-//! How a service's requests are routed among its regions: computed when a plan arrives or
-//! becomes stale, and swapped as a whole.
+//! Describes how a service's requests are routed among its regions. The routing is computed when a
+//! failover plan arrives or becomes stale, and is swapped in atomically, so that requests only have
+//! to read it.
 
 pub use breaker_core::plan::strategy::Strategy;
 use breaker_core::{
@@ -11,52 +12,62 @@ use breaker_core::{
 use crate::admit::backend::{Backend, BackendIndex};
 use std::sync::Arc;
 
-/// The routing of one service. Swapped as a whole when something changes.
+/// How one service's requests are routed among its regions. The whole value is replaced when an
+/// input changes.
 #[derive(Debug, Clone, PartialEq)]
 pub struct RegionRouting {
-    /// The choice of regions for requests.
+    /// The strategy for choosing a request's region.
     pub course: Strategy,
-    /// The decision behind it; zero if there is none.
+    /// The version of the control plane's decision from which this routing was computed, or zero if
+    /// no decision has arrived.
     pub version: Version,
-    /// The demand's mix of priorities: of agents with this order of regions if they have a
-    /// plan, else of all.
+    /// The fraction of the service's requests that has each priority, which determines the
+    /// priorities that are shed. Without a failover plan, the fractions cover the traffic of all
+    /// agents. With a plan, they cover only the agents that prefer the regions in the same order as
+    /// this agent.
     pub mix: Mix,
-    /// The drill that runs here.
+    /// The failure drill that currently makes this agent inject faults into the service's requests,
+    /// if any.
     pub drill: Option<Injection>,
 }
 
-/// A drill's effect on this agent.
+/// A running failure drill as this agent applies it: which fault to inject, into which requests,
+/// and until when.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Injection {
-    /// The drill's.
+    /// The drill's ID.
     pub id: String,
-    /// The backend whose requests it affects.
+    /// The backend whose requests the drill affects.
     pub backend: BackendIndex,
-    /// The fault of affected requests.
+    /// The fault to inject into affected requests.
     pub fault: Fault,
-    /// The share of affected requests, 0 to 1.
+    /// The share of the backend's requests into which the drill injects its fault, from 0 to 1.
     pub share: f64,
-    /// When it ends by itself.
+    /// When the failure drill expires and the agent stops injecting its fault.
     pub until: Timestamp,
 }
 
-/// Inputs of a routing.
+/// The inputs from which a service's routing is computed.
 #[derive(Debug)]
 pub struct Directions<'a> {
-    /// The service's decision; `None` if none ever came.
+    /// The control plane's routing decision for the service, or `None` if none was ever received.
+    /// It holds the failover plan, the regions taken out of service (drains) and any
+    /// fault-injection drill.
     pub steering: Option<&'a Steering>,
-    /// It is recent enough to apply.
+    /// Whether the control plane has confirmed its routing decision (`steering`) recently enough
+    /// for the decision to count as up to date.
     pub fresh: bool,
-    /// This agent's POP.
+    /// The point of presence (POP) in which this agent runs.
     pub pop: &'a PopId,
-    /// The service's backends in this POP's order.
+    /// The service's backends, in this POP's order of preference.
     pub regions: &'a [Arc<Backend>],
-    /// Now.
+    /// The current time.
     pub now: Timestamp,
 }
 
 impl RegionRouting {
-    /// The routing without a decision: this many regions in order.
+    /// Returns the routing that applies until the control plane sends a decision. It tries all
+    /// `regions` in this POP's order of preference.
     pub fn in_order(regions: usize) -> Self {
         Self {
             course: Strategy::InOrder((0..regions).collect()),
@@ -66,7 +77,9 @@ impl RegionRouting {
         }
     }
 
-    /// Chooses the routing for these inputs.
+    /// Computes how a service's requests are routed among its regions. The inputs are the control
+    /// plane's failover plan, drained regions and fault-injection drill. If the control plane has
+    /// sent no routing decision, the regions are tried in order of preference.
     pub fn of(directions: &Directions<'_>) -> Self {
         let Some(steering) = directions.steering else {
             return Self::in_order(directions.regions.len());
@@ -90,7 +103,7 @@ impl RegionRouting {
         }
     }
 
-    /// Whether it may send requests to the region at this place.
+    /// Returns whether this routing can send requests to the region at index `at`.
     pub(crate) fn uses(&self, at: usize) -> bool {
         match &self.course {
             Strategy::InOrder(order) => order.contains(&at),
@@ -101,7 +114,9 @@ impl RegionRouting {
         }
     }
 
-    /// The origin's plan, and whether it is fresh.
+    /// Returns this agent's failover plan, which divides requests among regions, and a flag that is
+    /// `true` if the plan is up to date. Returns `None` if there is no plan and the regions are
+    /// simply tried in order.
     pub fn plan(&self) -> Option<(&Bands, bool)> {
         match &self.course {
             Strategy::InOrder(_) => None,

@@ -1,5 +1,5 @@
-//! An agent's rule for requests to one backend, computed in advance: the limits that
-//! [`breaker_core::admission`] finds, with the trial leases that requests may claim.
+//! The precomputed rule by which an agent admits requests to one backend. It combines the limits
+//! from [`breaker_core::admission`] with the trial leases that requests may claim.
 
 use std::{sync::Arc, time::Duration};
 
@@ -12,80 +12,94 @@ use rampmeter_api::convert::decision::Decision;
 
 use crate::admit::{lease::Lease, refusal::RefusalReason};
 
-/// The rule for requests to one backend. Swapped as a whole when something changes.
+/// The rule that decides which requests are admitted to one backend. The whole rule is replaced
+/// when a breaker or another of its inputs changes.
 #[derive(Debug, Clone, PartialEq)]
 pub struct AdmissionRule {
-    /// The rule for requests.
+    /// Whether the backend admits all requests, a share of them, or only trial requests.
     pub rule: Rule,
-    /// The decision behind it.
+    /// The version of the control plane's decision from which this admission rule was computed.
     pub version: Version,
-    /// The demand's mix of priorities: where a share cuts.
+    /// The fraction of incoming requests that has each priority. These fractions determine which
+    /// priorities are rejected when only some requests are admitted.
     pub mix: Mix,
-    /// SHADOW: requests that the rule refuses are counted and pass.
+    /// Whether SHADOW mode is on, in which requests that the rule would reject are counted but
+    /// still forwarded.
     pub shadow: bool,
 }
 
-/// A rule for requests.
+/// Which requests are admitted to a backend.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Rule {
-    /// Let them pass.
+    /// Admit all requests.
     Pass,
-    /// Let the smallest of these shares pass.
+    /// Admit only a share of the requests. If several limits apply, such as a throttle and the
+    /// gradual ramp-up after a recovery, the smallest share is used.
     Share(Shares),
-    /// Admit only requests that claim a trial lease.
+    /// Reject all requests, except for trial requests that test whether the backend has recovered.
+    /// A request becomes a trial by claiming one of the `leases`.
     Refuse {
-        /// Why.
+        /// The rejection reason for every request that is not admitted as a trial request.
         reason: RefusalReason,
-        /// When the next trial may run, about.
+        /// The approximate time at which the next trial request may test whether the backend has
+        /// recovered.
         until: Timestamp,
-        /// Length of the ramp that follows.
+        /// The time over which traffic is gradually restored after a trial request succeeds.
         ramp: Duration,
-        /// Trials to be claimed.
+        /// The available trial leases. Each lets one request through to test whether the backend
+        /// has recovered.
         leases: Vec<Arc<Lease>>,
     },
 }
 
-/// The answer for one request.
+/// How the admission rule treats a request at a given moment.
 #[derive(Debug)]
 pub(crate) enum Answer<'a> {
     Pass,
-    /// Admit within this share, else refuse for this reason.
+    /// Admit only the given share of requests (0 to 1), and reject the rest with the given reason.
     Share(f64, RefusalReason),
-    /// Admit with one of these leases, else refuse for this reason.
+    /// Admit the request as a recovery trial if it can claim one of the given leases. If it cannot,
+    /// reject it with the given reason.
     Trial(&'a [Arc<Lease>], RefusalReason),
     Refuse(RefusalReason),
 }
 
-/// Inputs of an [`AdmissionRule`].
+/// The inputs from which an [`AdmissionRule`] is computed.
 #[derive(Debug)]
 pub struct Inputs<'a> {
-    /// The fleet's decision; `None` if none ever came.
+    /// The control plane's latest decision on the backend's breaker state and throttle, or `None`
+    /// if no decision was ever received.
     pub decision: Option<&'a Decision>,
-    /// It is recent enough to apply.
+    /// Whether the control plane has confirmed `decision` recently enough for the decision to count
+    /// as up to date.
     pub fresh: bool,
-    /// This agent's POP.
+    /// The point of presence (POP) in which this agent runs.
     pub pop: &'a PopId,
-    /// The backend's policy.
+    /// The backend's breaker policy.
     pub policy: &'a BreakerPolicy,
-    /// This agent's own breaker.
+    /// The state of this agent's local breaker.
     pub local: &'a Circuit,
-    /// Leases of the fleet.
+    /// The leases that the control plane has granted. Each permits one trial request, which tests
+    /// whether the backend has recovered.
     pub leases: &'a [Arc<Lease>],
-    /// The lease of the local breaker.
+    /// The lease, if any, with which this agent's local breaker permits one trial request to test
+    /// whether the backend has recovered.
     pub local_lease: Option<&'a Arc<Lease>>,
-    /// The mix of this agent's own requests, used until the fleet's is known.
+    /// The share of each priority in this agent's own requests. These shares decide which
+    /// priorities are shed until the control plane sends the fleet-wide shares.
     pub mix: Mix,
-    /// Now.
+    /// The current time.
     pub now: Timestamp,
 }
 
-/// The fleet's decision for this POP: the stricter of the fleet's and the POP's circuit.
+/// Returns the breaker state that applies to this POP. A backend has a fleet-wide breaker and may
+/// have one for this POP, and the stricter of the two applies.
 pub fn ruling<'a>(decision: &'a Decision, pop: &PopId, now: Timestamp) -> &'a Circuit {
     decision.for_pop(pop).circuit(now)
 }
 
 impl AdmissionRule {
-    /// Everything passes.
+    /// Returns a rule that admits all requests.
     pub fn pass() -> Self {
         Self {
             rule: Rule::Pass,
@@ -95,8 +109,9 @@ impl AdmissionRule {
         }
     }
 
-    /// The strictest of all inputs. An override applies until it expires, also while the
-    /// control plane is away, since an operator set it deliberately.
+    /// Builds a backend's admission rule from the strictest of the limits in `inputs`. An
+    /// operator's override applies until it expires, even while the control plane is unreachable,
+    /// because the operator set it deliberately.
     pub fn of(inputs: &Inputs<'_>) -> Self {
         let decision = inputs.decision;
         let configured = inputs.policy.mode;
@@ -119,7 +134,8 @@ impl AdmissionRule {
             mix: match decision.map(|decision| decision.mix) {
                 Some(mix) if mix != Mix::default() => mix,
                 _ if matches!(rule, Rule::Share(_)) => inputs.mix,
-                // Without a share, the mix is not used.
+                // Each priority's share of the traffic (the mix) is needed only to choose which
+                // requests to shed, so omit it if the rule admits all requests or none.
                 _ => Mix::default(),
             },
             rule,
@@ -127,7 +143,8 @@ impl AdmissionRule {
         }
     }
 
-    /// The same with a throttle of at most this `share`, of a demand with this `mix`.
+    /// Returns this rule, changed to admit at most `share` of the requests. `mix` gives each
+    /// priority's share of the requests, which determines the priorities that are shed.
     pub(crate) fn throttled(mut self, share: f64, mix: Mix) -> Self {
         let shares = match self.rule {
             Rule::Pass => Shares::default(),
@@ -140,12 +157,15 @@ impl AdmissionRule {
         self
     }
 
-    /// Whether it admits trials only.
+    /// Returns whether this rule rejects every request except trial requests, as it does while a
+    /// breaker is open. Always `false` in shadow mode, where nothing is really rejected.
     pub fn is_shut(&self) -> bool {
         matches!(self.rule, Rule::Refuse { .. }) && !self.shadow
     }
 
-    /// `planned`: a plan that is fresh sends the request here.
+    /// Returns whether this rule admits a request, rejects it, admits only a share of requests, or
+    /// admits only trial requests. `planned` means that an up-to-date failover plan sends the
+    /// request to this backend.
     pub(crate) fn answer(&self, now: Timestamp, planned: bool) -> Answer<'_> {
         match &self.rule {
             Rule::Pass => Answer::Pass,
@@ -158,7 +178,9 @@ impl AdmissionRule {
         }
     }
 
-    /// The same while a learned limit stands for the throttle.
+    /// Evaluates the admission rule for one request, ignoring the throttle that limits the share of
+    /// admitted requests. This is used while a learned concurrency limit protects the backend in
+    /// place of the throttle.
     pub(crate) fn answer_without_throttle(&self, now: Timestamp, planned: bool) -> Answer<'_> {
         let Rule::Share(shares) = &self.rule else {
             return self.answer(now, planned);
@@ -172,7 +194,7 @@ impl AdmissionRule {
             .map_or(Answer::Pass, |(share, reason)| Answer::Share(share, reason))
     }
 
-    /// Share of requests that pass at `now`, 0 to 1.
+    /// Returns the share of requests admitted at `now`, from 0 to 1.
     pub(crate) fn share(&self, now: Timestamp, planned: bool) -> f64 {
         match self.answer(now, planned) {
             _ if self.shadow => 1.0,
@@ -182,12 +204,14 @@ impl AdmissionRule {
         }
     }
 
-    /// Share of requests that pass at `now` without a plan, 0 to 1.
+    /// Returns the share of requests admitted at `now` when no failover plan applies, from 0 to 1.
     pub fn admission(&self, now: Timestamp) -> f64 {
         self.share(now, false)
     }
 
-    /// The throttle, if it cuts: the fleet's, or without a control plane the agent's own.
+    /// Returns the share of requests that the overload throttle admits, or `None` if no throttle is
+    /// active. The control plane normally sets the share. Without a control plane, the agent
+    /// computes the share itself.
     pub fn throttle(&self) -> Option<f64> {
         match &self.rule {
             Rule::Share(shares) => shares.throttle,
@@ -195,7 +219,8 @@ impl AdmissionRule {
         }
     }
 
-    /// The state in effect for this agent's requests. `local` is its own breaker's.
+    /// Returns the breaker state that applies to this agent's requests. `local` is the state of the
+    /// agent's local breaker.
     pub fn state(&self, local: StateName) -> StateName {
         match &self.rule {
             Rule::Pass | Rule::Share(_) => StateName::Closed,
@@ -212,7 +237,8 @@ impl AdmissionRule {
         }
     }
 
-    /// The fleet or the POP decided it, not the local breaker.
+    /// Returns whether this admission rule comes from a breaker that the control plane runs
+    /// (fleet-wide or for this POP), rather than from the agent's local breaker.
     pub fn by_fleet(&self) -> bool {
         match &self.rule {
             Rule::Pass => true,
@@ -221,8 +247,9 @@ impl AdmissionRule {
         }
     }
 
-    /// Time until the next trial and this client's place in the ramp behind
-    /// it. `dice` is uniform in [0, 1).
+    /// Returns the Retry-After for a rejected request. While the breaker is open, this is the time
+    /// until the next trial request plus a random part of the recovery ramp, so that clients return
+    /// gradually. `dice` is a uniformly distributed random number in `[0, 1)`.
     pub(crate) fn retry_after(&self, reason: RefusalReason, now: Timestamp, dice: f64) -> Duration {
         match (&self.rule, reason) {
             (_, RefusalReason::Limit) | (Rule::Pass, _) => retry_after::soon(dice),
@@ -235,7 +262,9 @@ impl AdmissionRule {
 }
 
 impl Inputs<'_> {
-    /// The unclaimed leases of the breaker that refuses for `reason`.
+    /// Returns the unclaimed leases, each of which permits one trial request to test whether the
+    /// backend has recovered. `reason` selects whether the leases come from the control plane or
+    /// from the agent's local breaker.
     fn free_leases(&self, reason: RefusalReason) -> Vec<Arc<Lease>> {
         let leases = match (reason, self.local, self.local_lease) {
             (RefusalReason::Open | RefusalReason::HalfOpen, ..) => self.leases,

@@ -1,4 +1,6 @@
-//! Positions for requests without a shed key.
+//! Gives each request that has no load-shedding key a number in `[0, 1)`, which decides whether the
+//! request is shed. The numbers come from an evenly spread (low-discrepancy) sequence instead of a
+//! random generator, so that the admitted share is accurate even over few requests.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
@@ -6,18 +8,19 @@ use breaker_core::Priority;
 
 use crate::dice::unit;
 
-/// 2⁶⁴ divided by the golden ratio: multiples of it spread more evenly than those
-/// of any other number (Knuth, TAOCP 3, 6.4, theorem S).
+/// The step of the evenly spread number sequence: 2⁶⁴ divided by the golden ratio. Its multiples
+/// spread more evenly than those of any other number (Knuth, TAOCP 3, 6.4, theorem S).
 const GOLDEN: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// A sequence of positions in [0, 1). Of any n in a row, n · a are below a, with an error of
-/// two or three. Written by one core.
+/// Generates evenly spread numbers in `[0, 1)`, which are used to select an accurate share of
+/// requests. For example, of any 100 consecutive numbers, 30 are below 0.3, give or take two or
+/// three. Only one core advances the sequence.
 #[derive(Debug)]
 pub struct Places(AtomicU64);
 
 impl Default for Places {
-    /// Cores and agents start at different positions, so that many agents with one request each
-    /// admit their share together.
+    /// Starts the number sequence at a random point. With a fixed start, agents that get only one
+    /// request each would all admit their request or all shed it.
     fn default() -> Self {
         Self(AtomicU64::new(fastrand::u64(..)))
     }
@@ -31,7 +34,8 @@ impl Places {
     }
 }
 
-/// One sequence for each priority, so that each is spread evenly.
+/// One evenly spread number sequence per request priority. The numbers decide which requests are
+/// shed, and separate sequences keep the shed share accurate within each priority.
 #[derive(Debug, Default)]
 pub(crate) struct ByPriority([Places; 4]);
 

@@ -1,5 +1,5 @@
-//! One backend on the control side: its counts, local breaker, leases and unreported counts,
-//! and the resulting admission rule.
+//! The background task's state for one backend: its counters, local breaker, trial leases and
+//! unreported counts. The backend's admission rule is computed from this state.
 
 mod counts;
 mod leases;
@@ -33,77 +33,87 @@ use crate::{
     },
 };
 
-/// Inputs of a refresh.
+/// The inputs for recomputing a backend's admission rule.
 #[derive(Debug)]
 pub struct Context<'a> {
-    /// This agent.
+    /// This agent's name and POP.
     pub identity: &'a Identity,
-    /// The fleet's decision.
+    /// The control plane's decision for the backend, if any.
     pub held: Option<&'a Held<Decision>>,
-    /// Age at which a decision is stale.
+    /// How long a decision stays valid after the control plane last confirmed it.
     pub valid_for: Duration,
-    /// No other region of the service takes requests.
+    /// Whether no other region of the service can take this backend's requests.
     pub alone: bool,
-    /// Now.
+    /// The current time.
     pub now: Timestamp,
 }
 
-/// A change of the effective state.
+/// A change of the breaker state that applies at this agent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Change {
     /// Time of the change, in Unix milliseconds.
     pub unix_ms: u64,
-    /// Before.
+    /// The state before the change.
     pub from: StateName,
-    /// After.
+    /// The state after the change.
     pub to: StateName,
-    /// The fleet or POP decided, not the local breaker.
+    /// Whether the state change came from a breaker that the control plane runs (fleet-wide or for
+    /// this POP), rather than from the agent's local breaker.
     pub by_fleet: bool,
 }
 
-/// One backend of the configuration in force.
+/// The background task's state for one backend of the active configuration.
 #[derive(Debug)]
 pub struct BackendState {
-    /// The part of the backend that requests share.
+    /// The part of the backend's state that is shared with requests.
     pub backend: Arc<Backend>,
-    /// This agent's own breaker.
+    /// This agent's local breaker for the backend.
     pub local: Local,
-    /// Counts not yet reported.
+    /// The backend's request counts that have not been reported to the control plane yet.
     pub pending: Pending,
-    /// Outcomes by URL and caller.
+    /// Statistics on the URLs, clients and endpoints whose requests are failing, so that one
+    /// offender does not open the breaker for all traffic.
     pub blame: Blame,
     notes: Vec<Note>,
-    /// Leases of the fleet.
+    /// The leases that the control plane has granted. Each permits one trial request, which tests
+    /// whether the backend has recovered.
     pub leases: Vec<Arc<Lease>>,
-    /// The effective state.
+    /// The breaker state that currently applies to this agent's requests.
     pub state: StateName,
-    /// Its latest changes, oldest first.
+    /// The most recent changes of the backend's breaker state, oldest first, for display in
+    /// `/state`.
     pub changes: VecDeque<Change>,
-    /// Of its service, as configured now.
+    /// The tuning settings of the backend's service.
     pub(crate) tuning: Tuning,
     pub(super) limit: Option<Box<LocalLimit>>,
     pub(super) limit_settings: limit::Settings,
-    /// Longest time a request takes.
+    /// The service's total timeout, which is the longest that a request can take.
     total: Duration,
     read: Reading,
     queue: Option<Box<LocalQueue>>,
-    /// The backend's own, as long as evidence counts.
+    /// The latest Retry-After that the backend sent. It is remembered for as long as the breaker
+    /// remembers request outcomes.
     retry_after: Duration,
     retry_after_at: Timestamp,
     idempotent_at: Option<Timestamp>,
-    /// Recent demand by priority, decaying.
+    /// The number of recent requests per priority, as exponentially decaying counts. They give each
+    /// priority's share of the traffic, which decides which priorities are shed.
     wanted: ByPriority,
     wanted_at: Timestamp,
-    /// The local breaker has taken over a stale decision.
+    /// Whether the agent's local breaker has taken over the OPEN or HALF_OPEN state of the control
+    /// plane's last decision, because that decision has become stale.
     taken_over: bool,
-    /// An override is in force, which ends by itself.
+    /// Whether an operator's override of the breaker is active. No message announces that an
+    /// override has expired, so the backend must be rechecked regularly while this is `true`.
     overridden: bool,
-    /// It is avoided for slowness, which other regions may end.
+    /// Whether this agent tries other regions first because the backend is slow. While this is
+    /// `true`, the backend is rechecked regularly, so that the preference ends if the other regions
+    /// can no longer take the requests.
     is_avoided: bool,
 }
 
 impl BackendState {
-    /// A backend that was just configured.
+    /// Creates the state for a newly configured backend.
     pub fn new(backend: Arc<Backend>, service: &Service, now: Timestamp) -> Self {
         Self {
             local: Local::new(&service.breaker, now),
@@ -131,7 +141,7 @@ impl BackendState {
         }
     }
 
-    /// The configuration changed.
+    /// Applies the service's breaker policy and timeout from a new configuration.
     pub fn set_policy(&mut self, service: &Service) {
         self.total = service.timeouts.total;
         if *self.local.configured != service.breaker {
@@ -139,14 +149,16 @@ impl BackendState {
         }
     }
 
-    /// Its endpoints were replaced.
+    /// Discards the backend's recorded failures, because they came from endpoints that have been
+    /// replaced.
     pub(super) fn forget_evidence(&mut self, now: Timestamp) {
         self.local.reset(now);
         self.backend.shared.avoid.end_slow(now);
         self.backend.shared.avoid.end_resets(now);
     }
 
-    /// It left the configuration; its last requests pass.
+    /// Releases the state of a backend that was removed from the configuration. Its limits are
+    /// lifted, so that requests that were already routed to the backend are still admitted.
     pub fn retire(&mut self) {
         self.give_back(|_| true);
         self.backend
@@ -160,12 +172,12 @@ impl BackendState {
         }
     }
 
-    /// Counts since the start.
+    /// Returns the backend's counters since the agent started.
     pub fn counters(&self) -> Counters {
         self.read.get()
     }
 
-    /// Its queue, by this agent's requests.
+    /// Returns the state of the backend's queue, as estimated from this agent's requests.
     pub(super) fn queue(&self) -> QueueState {
         self.queue
             .as_ref()
@@ -173,29 +185,34 @@ impl BackendState {
             .unwrap_or_default()
     }
 
-    /// See [`QueueMonitor::expect`](breaker_core::queue::QueueMonitor::expect).
+    /// Tells this backend's queue estimator the time, in seconds, that a request spends at the
+    /// slowest of the service's other regions. See
+    /// [`QueueMonitor::expect`](breaker_core::queue::QueueMonitor::expect).
     pub(super) fn expect(&mut self, stay: f64) {
         if let Some(queue) = &mut self.queue {
             queue.monitor.expect(stay);
         }
     }
 
-    /// When a request last wanted it.
+    /// Returns when a request was last meant for this backend, or `None` if there has been none.
     pub(super) fn last_wanted(&self) -> Option<Timestamp> {
         self.queue.as_ref().map(|_| self.wanted_at)
     }
 
-    /// Whether other regions are, or should be, asked first because it is slow.
+    /// Returns whether the backend is too slow. That is the case if this agent already tries other
+    /// regions first for that reason, or if the local breaker sees latencies far above the
+    /// baseline.
     pub(super) fn is_slow(&self, now: Timestamp) -> bool {
         self.backend.shared.avoid.holds(DiversionReason::Slow, now) || self.local.is_slow(now)
     }
 
-    /// The admission rule in force.
+    /// Returns the rule that currently decides which requests are admitted to this backend.
     pub fn stance(&self) -> Arc<AdmissionRule> {
         self.backend.shared.stance.load_full()
     }
 
-    /// Whether nothing changes without requests or decisions.
+    /// Returns whether the backend is idle, meaning that its state cannot change until a request or
+    /// a decision arrives.
     pub fn is_quiet(&self) -> bool {
         let passes = self.backend.shared.stance.load().rule == Rule::Pass;
         passes
@@ -206,7 +223,8 @@ impl BackendState {
             && self.local.is_quiet()
     }
 
-    /// Whether it needs a look at each turn, also without requests.
+    /// Returns whether the background task must evaluate the backend on each of its periodic runs,
+    /// even if the backend has had no new requests.
     pub fn is_awake(&self, now: Timestamp) -> bool {
         let failing = self.backend.shared.failing.load(Relaxed);
         let is_limited = self
@@ -216,7 +234,7 @@ impl BackendState {
         failing || is_limited || !self.is_quiet() || self.pending.is_awake(now)
     }
 
-    /// The limit in force on requests in flight.
+    /// Returns this agent's configured limit on requests in flight.
     pub fn max_concurrency(&self) -> u32 {
         self.backend.shared.max_concurrency.load(Relaxed)
     }

@@ -1,5 +1,5 @@
-//! Endpoints that operators have taken out of traffic. Each drain ends when it expires, also without the control
-//! plane.
+//! Tracks the endpoints that operators have drained. Each drain expires on time, even while the
+//! control plane is unreachable.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +11,8 @@ use rampmeter_api::{
 
 use crate::fleet::control::Control;
 
-/// When each drain ends, by backend and endpoint.
+/// The endpoints that operators have drained (taken out of service), by backend, each with the time
+/// at which its drain expires.
 #[derive(Debug, Default)]
 pub(super) struct EndpointDrains {
     ends: BTreeMap<BackendName, BTreeMap<String, Timestamp>>,
@@ -19,7 +20,8 @@ pub(super) struct EndpointDrains {
 }
 
 impl Control {
-    /// Replaces all drains with the control plane's list.
+    /// Replaces this agent's list of endpoints that operators have drained (taken out of service)
+    /// with the list from the control plane.
     pub(crate) fn take_drained_endpoints(&mut self, list: v1::DrainedEndpoints, now: Timestamp) {
         let ends = &mut self.endpoint_drains.ends;
         ends.values_mut().for_each(BTreeMap::clear);
@@ -31,7 +33,10 @@ impl Control {
                         .or_default()
                         .insert(drain.endpoint, now + left),
                 ),
-                _ => tracing::warn!(?drain, "an endpoint's drain makes no sense"),
+                _ => tracing::warn!(
+                    ?drain,
+                    "ignoring an invalid endpoint drain from the control plane"
+                ),
             }
         }
         self.apply_endpoint_drains(now);
@@ -43,7 +48,7 @@ impl Control {
         }
     }
 
-    /// Tells backends which of their endpoints are drained now.
+    /// Removes expired drains, and updates each backend's set of drained endpoints.
     pub(super) fn apply_endpoint_drains(&mut self, now: Timestamp) {
         let mut ends = std::mem::take(&mut self.endpoint_drains.ends);
         ends.retain(|backend, endpoints| {

@@ -1,4 +1,5 @@
-//! A backend's learned limit at this agent: the fleet's grant, or without a control plane that of its own law.
+//! Applies a backend's learned concurrency limit at this agent. The limit is normally a share
+//! granted by the control plane. Without one, the agent runs the limit algorithm itself.
 
 use std::{collections::BTreeMap, sync::atomic::Ordering::Relaxed, time::Duration};
 
@@ -14,38 +15,50 @@ use crate::{
     clock, dice,
 };
 
-/// Most steps of a report: the newest.
+/// The maximum number of time steps of concurrency measurements in one report to the control plane.
+/// Older steps are dropped.
 const MOST_STEPS: usize = 300;
 
-/// Reports are hot from this share of the limit on.
+/// The utilisation of the concurrency limit above which the agent reports to the control plane more
+/// often, because limiting may soon be needed.
 const NEAR: f64 = 0.7;
 
-/// The fraction of a place that was not used is saved for so many seconds of a whole one.
+/// The most time, in seconds, that an agent can save up in `LocalLimit::credit` for using one extra
+/// concurrency slot. An agent earns such time when its limit is fractional, such as 2.25. The cap
+/// keeps it from using the extra slot for a long stretch.
 const MOST_CREDIT: f64 = 0.2;
 
-/// What the limit depends on beside the backend's requests.
+/// The settings that control how a backend's learned concurrency limit is computed and applied at
+/// this agent.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Settings {
-    /// The file and the mode in force let it act.
+    /// Whether the learned concurrency limit is enforced. It must be enabled in the fleet file, and
+    /// the breaker must be in enforce mode.
     pub(super) is_on: bool,
-    /// A control plane grants limits.
+    /// Whether this agent takes its concurrency limit from the control plane, instead of computing
+    /// the limit itself.
     pub(super) obeys_fleet: bool,
-    /// This agent prefers another region.
+    /// Whether this backend is a standby for this agent, meaning that another region comes first in
+    /// the agent's order of preference.
     pub(super) is_standby: bool,
     pub(super) latency_target: Option<Duration>,
 }
 
-/// Made with a backend's first request or grant.
+/// The state of one backend's learned concurrency limit. It is created when the backend gets its
+/// first request, or when the control plane first sends a limit for it.
 #[derive(Debug, Default)]
 pub(super) struct LocalLimit {
     law: Law,
     meter: Meter,
-    /// The law's limit, while it is the one in force.
+    /// The concurrency limit that the agent computed itself. It is `None` if no limit is needed,
+    /// limiting is off, or the control plane sets the limit.
     own: Option<Limit>,
     granted: Option<Grant>,
     granted_replaces_throttle: bool,
     is_in_force: bool,
-    /// Seconds for which one place more than the whole ones may be used.
+    /// The time, in seconds, for which the agent may still use one extra concurrency slot. This is
+    /// how fractional limits work: a limit of 2.25, for example, gives two slots all the time and a
+    /// third slot for a quarter of the time.
     credit: f64,
     sampled: Timestamp,
     wanted: ByPriority,
@@ -62,14 +75,16 @@ impl LocalLimit {
         (self.granted, self.granted_replaces_throttle) = (wire.grant(), wire.replaces_throttle);
     }
 
-    /// The share of the demand that its own law serves, if that is not all.
+    /// Returns the share of requests that can be served under the concurrency limit that the agent
+    /// computed itself, or `None` if all requests can be served.
     pub(super) fn share(&self) -> Option<f64> {
         self.own
             .map(|limit| limit.share)
             .filter(|share| *share < 1.0)
     }
 
-    /// Whether a limit is in force, or may be needed soon.
+    /// Returns whether a concurrency limit is active or may be needed soon, in which case the agent
+    /// reports to the control plane more often.
     pub(super) fn is_hot(&self) -> bool {
         let own = self.law.memory();
         let is_near =
@@ -77,7 +92,8 @@ impl LocalLimit {
         self.is_in_force || self.granted.is_some() || own.is_limiting || is_near
     }
 
-    /// Whether it has requests whose end it has not sampled yet.
+    /// Returns whether any requests have arrived, are queued or are in flight. While this is
+    /// `true`, the agent keeps taking measurements for the backend's concurrency limit.
     pub(super) fn is_busy(&self) -> bool {
         self.unreported
             .in_flight
@@ -87,7 +103,8 @@ impl LocalLimit {
             .any(|count| *count > 0.0)
     }
 
-    /// Once in each step: samples the requests, and applies the limit. Returns whether there is news to report.
+    /// Samples the backend's request counts and latencies, and updates its concurrency limit. This
+    /// happens at most once per time step. Returns whether there is anything new to report.
     pub(super) fn follow(
         &mut self,
         backend: &Backend,
@@ -118,7 +135,8 @@ impl LocalLimit {
             .decide(&terms, seconds)
             .filter(|_| settings.is_on && !settings.obeys_fleet);
         if let (None, Some(limit)) = (&self.own, &own) {
-            tracing::info!(backend = %backend.name, why = explain::limit(limit), "this agent limits requests in flight by itself");
+            tracing::info!(backend = %backend.name, why = explain::limit(limit), "this agent is limiting concurrency on its own, without a limit from the control \
+                 plane");
         }
         self.own = own;
         let grant = granted
@@ -171,7 +189,8 @@ impl LocalLimit {
             .set_limit(grant.map(|grant| self.whole_places(&grant, shared.places.in_flight())));
     }
 
-    /// The places for the next step, so that their mean is the grant's.
+    /// Converts the granted concurrency limit, which may be fractional, to a whole number of slots
+    /// for the next time step. A limit of 2.5, for example, alternates between 2 and 3.
     fn whole_places(&mut self, grant: &Grant, in_flight: u32) -> u32 {
         let (whole, step) = (grant.places as u32, STEP_MS as f64 / 1e3);
         let gained = (grant.places.fract() - f64::from(in_flight > whole)) * step;
@@ -183,7 +202,9 @@ impl LocalLimit {
         }
     }
 
-    /// Forgets what is not reported, which a control plane would take for recent, and its last grant.
+    /// Resets the concurrency limit's state for a new stream to the control plane. Forgets the
+    /// limit that the control plane last granted, and drops unreported measurements because the
+    /// control plane would mistake them for recent ones.
     pub(super) fn begin_stream(&mut self) {
         self.steps.clear();
         (
@@ -193,11 +214,13 @@ impl LocalLimit {
         ) = Default::default();
     }
 
-    /// Takes what is not reported yet.
+    /// Builds a report of the request counts and latencies measured since the last report. The
+    /// control plane learns the backend's concurrency limit from them.
     pub(super) fn report(&mut self, backend: &Backend, is_hot: bool) -> v1::FlowReport {
         let mut report = v1::FlowReport::from(self.unreported);
         (self.unreported.wanted, self.unreported.unserved) = Default::default();
-        // The newest step may have begun during the sample.
+        // Date the report one time step after the last measurement, because a new step may have
+        // begun while that measurement was taken.
         (report.now, report.is_hot) = (step_of(self.sampled) + 1, is_hot);
         for (at, step) in std::mem::take(&mut self.steps) {
             let mut wire = v1::FlowStep::from(step);

@@ -1,5 +1,5 @@
-//! The queue towards the control plane: bounded, and never blocking. When it is full, unsent
-//! counts stay with their backends and age.
+//! The bounded, non-blocking queue of messages to the control plane. While the queue is full,
+//! unsent counts stay with their backends and are reported later with their age.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -23,40 +23,46 @@ use crate::{
     health::findings::Findings,
 };
 
-/// Length of the queue: several seconds of reports at the hot rate.
+/// The capacity of the queue to the control plane, in messages. It holds several seconds of
+/// reports, even at the short interval that is used while a backend has problems.
 pub const QUEUE: usize = 64;
 
-/// Report rates when Welcome names none.
+/// The default interval between reports to the control plane while a backend is healthy. The
+/// control plane's `Welcome` message can set a different interval.
 pub const CALM: Duration = reporting::CALM;
-/// See [`CALM`].
+/// The default interval between reports to the control plane while a backend has problems. Healthy
+/// backends use the longer [`CALM`].
 pub const HOT: Duration = reporting::HOT;
 
-/// Largest part of a report: a backend's 500 slots, 300 steps and full histogram, or a service's 256
-/// quotas.
+/// An upper bound, in bytes, on one backend's or service's entry in a report. The largest backend
+/// entry has 500 time slots of outcomes, 300 concurrency samples and a full latency histogram. The
+/// largest service entry has the quota usage of 256 clients.
 const LARGEST_PART: usize = 48 * 1024;
 
-/// A stream that is up.
+/// The sending side of an established stream to the control plane.
 #[derive(Debug)]
 pub struct Link {
-    /// Towards the control plane.
+    /// The queue of messages to the control plane.
     up: Outbox,
     /// Sequence number of the last report.
     sequence: u64,
-    /// Calm report interval.
+    /// The interval between reports to the control plane while a backend is healthy.
     pub calm: Duration,
-    /// Hot report interval.
+    /// The shorter report interval that is used while a backend has problems.
     pub hot: Duration,
     /// When the last report was sent.
     pub(crate) told: Timestamp,
-    /// When calm backends and services report next, all together.
+    /// The shared schedule on which all healthy backends and services are reported, so that their
+    /// reports fit into one message.
     pub(crate) calm_round: CalmRound,
 }
 
-/// The queue's sending end.
+/// The sending end of the queue of messages to the control plane.
 #[derive(Debug)]
 enum Outbox {
     Messages(mpsc::Sender<AgentMessage>),
-    /// It takes only what the first releases sent.
+    /// A queue of `ConnectRequest`s, kept for compatibility with the first releases. That message
+    /// type lacks the fields that were added to `AgentMessage` later.
     Requests(mpsc::Sender<v1::ConnectRequest>),
 }
 
@@ -68,7 +74,8 @@ impl Outbox {
         }
     }
 
-    /// Returns whether there was room.
+    /// Queues a message, and returns `false` if that is not possible because the queue is full or
+    /// closed.
     fn send(&self, message: AgentMessage) -> bool {
         match self {
             Self::Messages(up) => up.try_send(message).is_ok(),
@@ -80,14 +87,15 @@ impl Outbox {
     }
 }
 
-/// A backend or service with a report due.
+/// A backend or service for which a report is due.
 #[derive(Debug)]
 pub(crate) enum Due {
     Backend(BackendName),
     Service(ServiceName),
 }
 
-/// Where reports come from.
+/// References to the backend, service and rollout state from which reports to the control plane are
+/// built.
 #[derive(Debug)]
 pub(crate) struct Sources<'a> {
     pub(crate) backends: &'a mut BTreeMap<BackendName, Box<BackendState>>,
@@ -95,22 +103,25 @@ pub(crate) struct Sources<'a> {
     pub(super) stage: &'a Stage,
 }
 
-/// Messages that were queued.
+/// The number and total size of the reports that one call queued for the control plane.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Sent {
-    /// Reports.
+    /// The number of reports that were queued for the control plane.
     pub reports: u64,
-    /// Their size.
+    /// The total size of the reports, in bytes.
     pub bytes: u64,
 }
 
 impl Link {
-    /// A link over a queue of [`QUEUE`] messages.
+    /// Creates the sending side of a stream to the control plane, using `up`, a queue of [`QUEUE`]
+    /// messages. `calm` is the normal report interval, and `hot` is the shorter one for backends
+    /// with problems.
     pub fn new(up: mpsc::Sender<v1::ConnectRequest>, calm: Duration, hot: Duration) -> Self {
         Self::over(Outbox::Requests(up), calm, hot)
     }
 
-    /// The same for messages with all their fields.
+    /// Creates the sending side of a stream to the control plane. Unlike `new`, it sends full
+    /// `AgentMessage`s, which include the fields added after the first releases.
     pub(super) fn of_messages(
         up: mpsc::Sender<AgentMessage>,
         calm: Duration,
@@ -130,7 +141,8 @@ impl Link {
         }
     }
 
-    /// Queues a trial's result, if there is room.
+    /// Queues the result of a recovery trial request for the control plane. Returns `false` if the
+    /// outgoing queue is full.
     pub fn trial_result(&self, result: &v1::TrialResult) -> bool {
         self.up.send(wrap(Up::TrialResult(result.clone())))
     }
@@ -139,14 +151,15 @@ impl Link {
         self.up.has_room()
     }
 
-    /// Queues a report of usage, if there is room.
+    /// Queues a usage report, or drops it if the queue is full.
     pub(super) fn usage(&self, report: v1::UsageReport) {
         let mut message = AgentMessage::default();
         message.usage = Some(report);
         self.up.send(message);
     }
 
-    /// Reports on all of `due` in one or more messages, while there is room.
+    /// Queues reports to the control plane for the backends and services in `due`, split over as
+    /// many messages as needed. Stops early if the outgoing queue is full.
     pub(crate) fn report(
         &mut self,
         due: Vec<Due>,
@@ -179,7 +192,7 @@ impl Link {
 }
 
 impl Sources<'_> {
-    /// Adds one part to a report and returns its size.
+    /// Adds one backend's or service's entry to a report, and returns the entry's size in bytes.
     fn add(
         &mut self,
         due: &Due,
@@ -222,8 +235,8 @@ impl Sources<'_> {
 }
 
 impl Link {
-    /// Reports findings of health checks if due. Findings without room are dropped, as the next
-    /// probe follows soon.
+    /// Reports health check results if they are due. Results that do not fit into the queue are
+    /// dropped, because the next health check follows soon.
     pub(super) fn probes(
         &mut self,
         findings: &mut Findings,
@@ -247,35 +260,35 @@ impl Link {
     }
 }
 
-/// Wraps a message for the wire.
+/// Wraps a payload in the `AgentMessage` envelope that is sent to the control plane.
 pub(crate) fn wrap(message: Up) -> AgentMessage {
     let message = Some(message);
     v1::ConnectRequest { message }.into()
 }
 
-/// The stream's state for `/state` and metrics.
+/// The status of the stream to the control plane, as shown in `/state` and metrics.
 #[derive(Debug, Clone, Default)]
 pub struct LinkStatus {
-    /// The stream that is up.
+    /// The current stream, if the agent is connected.
     pub connected: Option<Connected>,
-    /// Why the last one ended, or could not be made.
+    /// Why the last stream closed or could not be established.
     pub last_error: Option<String>,
-    /// Streams that were welcomed since the start.
+    /// The number of streams established since the agent started.
     pub streams: u64,
-    /// The control plane cannot reach its store.
+    /// Whether the control plane cannot reach its store.
     pub store_unavailable: bool,
-    /// Reports sent since the start.
+    /// The number of reports sent since the agent started.
     pub reports: u64,
-    /// Their size in bytes.
+    /// The total size of the reports sent, in bytes.
     pub report_bytes: u64,
 }
 
-/// A stream that is up.
+/// The details of an established stream to the control plane.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Connected {
     /// The control plane's address.
     pub address: String,
-    /// The replica's name.
+    /// The name of the control plane replica that this agent is connected to.
     pub replica: String,
     /// Start of the connection, in Unix milliseconds.
     pub since_unix_ms: u64,

@@ -1,5 +1,6 @@
-//! Drives the agent's own breaker, [`breaker_core::local`]: gives it random numbers, and shares its trial
-//! lease with the requests.
+//! Drives the agent's local breaker, [`breaker_core::local`]. The breaker's code has no side
+//! effects, so this module supplies its random numbers and passes its permissions for trial
+//! requests (leases) on to requests.
 
 use std::{sync::Arc, time::Duration};
 
@@ -18,21 +19,22 @@ use crate::{
     dice::{random, uniform},
 };
 
-/// The agent and its POP.
+/// An agent's name and POP.
 #[derive(Debug, Clone)]
 pub struct Identity {
-    /// This agent.
+    /// The agent's name.
     pub agent: AgentId,
-    /// Its POP.
+    /// The POP that the agent belongs to.
     pub pop: PopId,
 }
 
 impl Identity {
-    /// With the given name, else the one of an earlier run, else a new one. Also returns whether the name is still to
-    /// be written to the state directory.
+    /// Creates the agent's identity. The name is the first available of: `given`, the name saved in
+    /// `dir`, a newly generated name. The returned flag is `true` if the name still has to be saved
+    /// to the state directory.
     ///
     /// # Errors
-    /// No name can be made of the POP's.
+    /// Fails if no valid agent name can be generated from the POP's name.
     pub fn named(
         given: Option<AgentId>,
         pop: PopId,
@@ -41,7 +43,8 @@ impl Identity {
         if let Some(agent) = given {
             return Ok((Self { agent, pop }, false));
         }
-        // 63 characters at most: a POP's name may take them all.
+        // A generated agent name is the POP's name plus a random suffix. Truncate the POP's name,
+        // because it may already use all 63 characters that an agent name can have.
         let start: String = pop.as_str().chars().take(40).collect();
         let fresh = AgentId::new(&format!("{start}-{:016x}", random()))?;
         let (agent, is_unsaved) = match dir.map(|dir| dir.agent_id(fresh.clone())) {
@@ -52,24 +55,27 @@ impl Identity {
     }
 }
 
-/// Inputs of one evaluation.
+/// The inputs of one evaluation of the local breaker.
 #[derive(Debug)]
 pub struct Moment<'a> {
-    /// The agent and its POP.
+    /// This agent's name and POP.
     pub identity: &'a Identity,
-    /// The backend's own Retry-After.
+    /// The latest Retry-After that the backend sent, if any.
     pub retry_after: Option<Duration>,
-    /// Longest time a request takes.
+    /// The service's total timeout, which is the longest that a request can take.
     pub total: Duration,
-    /// The service has idempotent requests.
+    /// Whether the service has recently had idempotent requests. If so, those are preferred as
+    /// trial requests, which test whether the backend has recovered.
     pub idempotent: bool,
-    /// The fleet's decisions are fresh, so its throttle handles overload.
+    /// Whether the control plane's decisions are up to date. If so, the local breaker leaves
+    /// overload to the control plane's throttle.
     pub metered: bool,
-    /// No other region of the service can serve.
+    /// Whether no other region of the service can take this backend's requests.
     pub alone: bool,
-    /// URLs and callers whose requests fail.
+    /// The URLs, clients and endpoints whose requests are failing, so that the breaker can evaluate
+    /// the backend without the worst offender.
     pub accused: Vec<Accused>,
-    /// Now.
+    /// The current time.
     pub now: Timestamp,
 }
 
@@ -77,13 +83,14 @@ pub struct Moment<'a> {
 #[derive(Debug)]
 pub struct Local {
     breaker: LocalBreaker,
-    /// The breaker's leases, as requests claim them; the newest last.
+    /// The leases that the local breaker has granted, newest last. A request claims a lease to
+    /// become the trial that tests whether the backend has recovered.
     leases: Vec<Arc<Lease>>,
     pub(super) configured: Arc<BreakerPolicy>,
 }
 
 impl Local {
-    /// A closed breaker without evidence.
+    /// Creates a closed breaker with no recorded outcomes.
     pub fn new(policy: &BreakerPolicy, now: Timestamp) -> Self {
         let configured = Arc::new(policy.clone());
         Self {
@@ -93,66 +100,75 @@ impl Local {
         }
     }
 
-    /// The state.
+    /// Returns the breaker's state.
     pub fn circuit(&self) -> &Circuit {
         self.breaker.circuit()
     }
 
-    /// The state's name.
+    /// Returns the name of the breaker's state.
     pub fn state(&self) -> StateName {
         self.circuit().state()
     }
 
-    /// The trial lease that it granted last.
+    /// Returns the local breaker's most recent permission (lease) to send a trial request, which
+    /// tests whether the backend has recovered.
     pub fn lease(&self) -> Option<&Arc<Lease>> {
         self.leases.last()
     }
 
-    /// Nothing is due.
+    /// Returns whether the local breaker is idle, so that the background task can skip evaluating
+    /// it until new requests arrive.
     pub fn is_quiet(&self) -> bool {
         self.breaker.is_quiet()
     }
 
-    /// Applies another policy from now on.
+    /// Replaces the breaker's policy.
     pub fn set_policy(&mut self, policy: &BreakerPolicy) {
         self.configured = Arc::new(policy.clone());
         self.breaker.set_policy(self.configured.clone());
     }
 
-    /// Adds outcomes.
+    /// Adds request outcomes to the statistics from which the local breaker decides whether to
+    /// open.
     pub fn record(&mut self, now: Timestamp, seen: Seen) {
         self.breaker.record(now, seen);
     }
 
-    /// Closes it and drops its evidence, as the fleet decides.
+    /// Closes the local breaker and discards its recorded outcomes. This is called when the control
+    /// plane's decision applies instead.
     pub fn reset(&mut self, now: Timestamp) {
         self.breaker.reset(now);
         self.withdraw_ended_leases();
     }
 
-    /// The control plane is back: see [`LocalBreaker::rejoined`].
+    /// Notifies the breaker that the control plane is reachable again. See
+    /// [`LocalBreaker::rejoined`].
     pub fn rejoined(&mut self) {
         self.breaker.rejoined();
     }
 
-    /// See [`LocalBreaker::left_alone_by_drain`].
+    /// Notifies the local breaker that this backend no longer has an alternative region, because an
+    /// operator has drained that region. See [`LocalBreaker::left_alone_by_drain`].
     pub(super) fn left_alone_by_drain(&mut self, now: Timestamp) {
         self.breaker.left_alone_by_drain(now);
         self.withdraw_ended_leases();
     }
 
-    /// Continues the fleet's OPEN or HALF_OPEN circuit after losing the control plane.
+    /// Puts the local breaker into the OPEN or HALF_OPEN state of the fleet's breaker, so that the
+    /// backend stays protected after the agent loses the control plane.
     pub fn take_over(&mut self, fleet: &Circuit, now: Timestamp) {
         self.breaker.take_over(fleet, now);
         self.withdraw_ended_leases();
     }
 
-    /// Evaluates evidence, deadlines and trials. Returns what happened.
+    /// Advances the local breaker, based on recent request outcomes, expired timers and finished
+    /// trial requests. Returns the resulting events, such as state changes.
     pub fn evaluate(&mut self, moment: &Moment<'_>) -> Vec<Happening> {
         self.evaluate_with(moment, Tuning::default(), QueueState::default())
     }
 
-    /// The same for a service whose file has this `tuning`, and a backend with this `queue`.
+    /// Advances the local breaker and returns the resulting events, such as state changes. Unlike
+    /// `evaluate`, it also considers the service's `tuning` and the backend's `queue`.
     pub(super) fn evaluate_with(
         &mut self,
         moment: &Moment<'_>,
@@ -180,22 +196,26 @@ impl Local {
         happenings
     }
 
-    /// See [`LocalBreaker::reach`].
+    /// Returns how far back the local breaker looks at request outcomes. With little traffic, this
+    /// can be longer than the configured window. See [`LocalBreaker::reach`].
     pub(super) fn reach(&self, now: Timestamp) -> Duration {
         self.breaker.reach(now)
     }
 
-    /// See [`LocalBreaker::is_failing`].
+    /// Returns whether the local breaker's recent request outcomes show that the backend is
+    /// failing. See [`LocalBreaker::is_failing`].
     pub(super) fn is_failing(&self, now: Timestamp) -> bool {
         self.breaker.is_failing(now)
     }
 
-    /// Whether calls have been much slower than usual for a while.
+    /// Returns whether the backend's responses have been much slower than its baseline latency for
+    /// a while.
     pub fn is_slow(&self, now: Timestamp) -> bool {
         self.breaker.is_slow(now)
     }
 
-    /// A trial's result, if one has ended. A lease that no request claimed in time is returned.
+    /// Returns the result of a finished trial request, if there is one. A trial that no request
+    /// started before its deadline is reported as returned unused.
     fn ended_trial(&self, now: Timestamp) -> Option<TrialResult> {
         self.leases.iter().find_map(|lease| {
             if now >= lease.claim_until {
@@ -210,7 +230,8 @@ impl Local {
         })
     }
 
-    /// Keeps requests from claiming leases that the breaker no longer holds.
+    /// Withdraws the permissions for trial requests (leases) that the local breaker has dropped, so
+    /// that no request can still use them.
     fn withdraw_ended_leases(&mut self) {
         for ended in self
             .leases

@@ -1,4 +1,4 @@
-//! Applies messages of the control plane: decisions, trial leases and quota grants.
+//! Applies messages from the control plane: decisions, trial leases and quota grants.
 
 use std::time::Duration;
 
@@ -19,25 +19,31 @@ use crate::{
     fleet::{apply::Offer, control::Control},
 };
 
-/// Longest accepted lease: the longest total time-out and a second.
+/// The longest validity that the agent accepts for the control plane's permission to send a trial
+/// request. It is the maximum total timeout of a request plus one second.
 const MAX_LEASE: Duration = Duration::from_secs(3601);
 
-/// Longest accepted quota grant.
+/// The longest validity that the agent accepts when the control plane grants it a share of a quota.
+/// A longer grant is ignored as invalid.
 const MAX_GRANT: Duration = Duration::from_secs(60);
 
-/// Time for a control plane whose store is back to replace the decisions that are outdated.
+/// The time that the control plane gets to replace outdated decisions after its store recovers from
+/// an outage. During this time, heartbeats do not extend the validity of the agent's stored
+/// decisions.
 const DECIDES_AGAIN: Duration = Duration::from_secs(3);
 
 impl Control {
-    /// Sets the fleet's name. Decisions of another fleet are dropped, whatever their version.
-    /// Older control planes send no name and count as the same fleet.
+    /// Records which fleet the connected control plane belongs to. If the fleet has changed, the
+    /// previous fleet's decisions are dropped, even if their versions are higher. Older control
+    /// planes send an empty `fleet`, which counts as no change.
     pub fn enter(&mut self, fleet: &str, now: Timestamp) {
         if fleet.is_empty() || fleet == self.fleet {
             return;
         }
         let before = std::mem::replace(&mut self.fleet, fleet.to_owned());
         self.unsaved.decisions = true;
-        // Decisions received on this stream belong to this fleet.
+        // Keep only the decisions received on the current stream, because the others came from the
+        // previous fleet.
         let dropped = self.decisions.keep_confirmed() + self.steerings.keep_confirmed();
         if dropped == 0 {
             return;
@@ -45,13 +51,15 @@ impl Control {
         match before.as_str() {
             "" => tracing::info!(
                 fleet,
-                "what this agent held names no fleet: it takes what this one decides"
+                "dropping saved decisions because they do not say which fleet they came from; \
+                 using the current fleet's decisions instead"
             ),
             before => tracing::warn!(
                 fleet,
                 before,
                 dropped,
-                "this agent comes from another fleet: what it held of that one is dropped"
+                "this agent was connected to a different fleet before; dropping that fleet's \
+                 decisions"
             ),
         }
         self.refresh_all(now);
@@ -67,7 +75,10 @@ impl Control {
         for wire in &message.decisions {
             match decision::from_decision(wire, now) {
                 Err(error) => {
-                    tracing::warn!(backend = wire.backend, "a decision makes no sense: {error}");
+                    tracing::warn!(
+                        backend = wire.backend,
+                        "ignoring an invalid backend decision from the control plane: {error}"
+                    );
                 }
                 Ok(decision) => {
                     let name = decision.backend.clone();
@@ -102,13 +113,17 @@ impl Control {
         applied
     }
 
-    /// Applies decisions about services. Returns how many were new.
+    /// Applies the control plane's decisions on how each service is routed among its regions.
+    /// Returns how many decisions were new.
     fn apply_services(&mut self, services: &[v1::ServiceDecision], now: Timestamp) -> usize {
         let mut applied = 0;
         for wire in services {
             match from_service_decision(wire, now) {
                 Err(error) => {
-                    tracing::warn!(service = wire.service, "a decision makes no sense: {error}");
+                    tracing::warn!(
+                        service = wire.service,
+                        "ignoring an invalid service decision from the control plane: {error}"
+                    );
                 }
                 Ok((name, steering)) => {
                     let offer = self.steerings.offer(name.clone(), steering, now, unix_ms());
@@ -120,7 +135,8 @@ impl Control {
         applied
     }
 
-    /// Loads decisions of an earlier run, which may be stale by this host's clock.
+    /// Loads the decisions that were saved before a restart. Their age is computed from this host's
+    /// clock, so they may already be stale.
     pub fn restore(&mut self, saved: &Saved<v1::Decisions>, unix_ms: u64, now: Timestamp) {
         let age = Duration::from_millis(unix_ms.saturating_sub(saved.unix_ms));
         let confirmed = now - age.min(MAX_AHEAD);
@@ -135,7 +151,7 @@ impl Control {
                 Err(error) => {
                     tracing::warn!(
                         backend = wire.backend,
-                        "a saved decision makes no sense: {error}"
+                        "ignoring an invalid backend decision in the state directory: {error}"
                     );
                 }
             }
@@ -149,14 +165,16 @@ impl Control {
                 Err(error) => {
                     tracing::warn!(
                         service = wire.service,
-                        "a saved decision makes no sense: {error}"
+                        "ignoring an invalid service decision in the state directory: {error}"
                     );
                 }
             }
         }
     }
 
-    /// Refreshes decisions, unless the control plane's store is unavailable or has just returned.
+    /// Renews the validity of the stored decisions, because the control plane has been heard from.
+    /// Does nothing if the control plane's store is unavailable or has only just recovered, because
+    /// the decisions may then be outdated.
     pub fn heard(&mut self, now: Timestamp) {
         if !self.status.store_unavailable && now >= self.unconfirmed_until {
             self.decisions.heard(now);
@@ -164,7 +182,8 @@ impl Control {
         }
     }
 
-    /// Accepts a trial lease, or returns it at once if it cannot be used.
+    /// Handles the control plane's permission (a lease) to send one trial request to a backend. If
+    /// this agent cannot use the lease, it gives the lease back immediately.
     pub fn grant(&mut self, grant: &v1::TrialGrant, now: Timestamp) {
         let backend_state = self
             .backends
@@ -186,7 +205,7 @@ impl Control {
             backend = grant.backend,
             lease = grant.lease_id,
             usable,
-            "trial lease"
+            "received a trial lease"
         );
         match BackendName::parse(&grant.backend) {
             Ok(name) if usable => self.refresh(&name, now),
@@ -199,7 +218,8 @@ impl Control {
         }
     }
 
-    /// Applies quota grants.
+    /// Applies the request rates that the control plane has granted to this agent as its shares of
+    /// fleet-wide quotas.
     pub fn lend(&mut self, grant: &v1::QuotaGrant, now: Timestamp) {
         for quota in &grant.quotas {
             let left = duration_up_to("expires_in", quota.expires_in.as_ref(), MAX_GRANT);
@@ -212,14 +232,19 @@ impl Control {
                     until: nanos(now + left),
                     alone: quota.rate_alone,
                 }),
-                // The configuration may not have arrived yet, or the service was removed.
+                // Ignore a quota grant for an unknown service, because the configuration may not
+                // have arrived yet or the service may have been removed.
                 (None, _) => {}
-                _ => tracing::warn!(?quota, "a quota makes no sense"),
+                _ => tracing::warn!(
+                    ?quota,
+                    "ignoring an invalid quota grant from the control plane"
+                ),
             }
         }
     }
 
-    /// Applies a newer decision, which voids leases of earlier rounds.
+    /// Passes the control plane's newer decision on to the named backend's state. If the decision
+    /// ends a round of trial requests, unused permissions from that round are handed back.
     fn decided(&mut self, name: &BackendName, now: Timestamp) {
         let held = self.decisions.get(name.as_str()).map(|held| &held.decision);
         if let (Some(backend_state), Some(decision)) = (self.backends.get_mut(name), held) {

@@ -1,4 +1,5 @@
-//! A backend's queue as this agent sees it, and the waits that it has not reported yet.
+//! Estimates a backend's queue from the wait times of this agent's requests, and collects those
+//! wait times for reports.
 
 use std::time::Duration;
 
@@ -11,15 +12,16 @@ use rampmeter_api::v1;
 
 use crate::{admit::backend::Backend, fleet::report::MAX_AGE};
 
-/// Time between two samples, unless a report needs one sooner.
+/// How often the wait times of a backend's requests are sampled to estimate its queue. Building a
+/// report takes an extra sample.
 const SAMPLED_EVERY: Duration = Duration::from_millis(100);
 
-/// Made with a backend's first request.
+/// This agent's estimate of one backend's queue. It is created on the backend's first request.
 #[derive(Debug)]
 pub(super) struct LocalQueue {
     pub(super) monitor: QueueMonitor,
     sampled: Timestamp,
-    /// Requests that were meant for it since then.
+    /// The number of requests meant for the backend since the last sample.
     wanted: u64,
     unreported: Waits,
     reported: Timestamp,
@@ -40,12 +42,14 @@ impl LocalQueue {
         self.monitor.state()
     }
 
-    /// Counts requests that are meant for the backend.
+    /// Adds `requests` to the count of requests meant for this backend, whether or not they were
+    /// admitted. The count feeds the estimate of the backend's queue.
     pub(super) fn want(&mut self, requests: u64) {
         self.wanted += requests;
     }
 
-    /// Takes a sample if one is due; `waiting` requests wait for a response's header.
+    /// Updates the estimate of the backend's queue if `SAMPLED_EVERY` has passed since the last
+    /// update. `waiting` is the number of requests that are waiting for response headers.
     pub(super) fn follow(&mut self, backend: &Backend, waiting: u32, now: Timestamp) {
         if now.since(self.sampled) >= SAMPLED_EVERY {
             self.sample(backend, waiting, now);
@@ -60,12 +64,14 @@ impl LocalQueue {
         for shard in &backend.shards {
             shard.waits.take(&mut waits, now);
         }
-        // It is its own only witness.
+        // Treat all wait times as confirmed. The control plane's estimate trusts a long wait only
+        // if other agents see it too, but this local estimate has no other agents to compare with.
         waits.confirmed = Duration::MAX;
         self.monitor.observe(&waits, now);
         backend.shared.avoid.set_loaded(self.monitor.is_loaded());
         self.sampled = now;
-        // The control plane would take older waits for recent ones.
+        // Drop old unreported wait times, because the control plane would mistake them for recent
+        // ones.
         if now.since(self.reported) > MAX_AGE {
             (self.unreported, self.reported) = (Waits::default(), now);
         }
@@ -76,7 +82,8 @@ impl LocalQueue {
         self.unreported.waiting = waits.waiting;
     }
 
-    /// Takes the waits for a report.
+    /// Builds a report for the control plane on how long this backend's requests have waited since
+    /// the last report.
     pub(super) fn report(
         &mut self,
         backend: &Backend,

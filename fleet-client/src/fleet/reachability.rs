@@ -1,7 +1,9 @@
-//! Checks the regions that this agent uses when its control plane falls silent or loses its store: they may have
-//! died together. An agent with few requests would otherwise learn that from a handful of callers.
+//! Checks whether this agent's regions are reachable, whenever the control plane stops responding
+//! or loses its store. The same outage may have taken a region down. An agent with little traffic
+//! would otherwise find that out only after several client requests had failed.
 //!
-//! A check is a TCP connection without a request. A region that takes none is avoided while another one does.
+//! A check opens a TCP connection without sending a request. A region that accepts no connection is
+//! avoided, as long as another region accepts one.
 
 use std::{sync::Arc, time::Duration};
 
@@ -15,21 +17,26 @@ use crate::{
     fleet::{control::Control, drive::Shared},
 };
 
-/// Interval of looks at the control plane, and the least time between two losses that cause checks.
+/// How often the agent checks whether it has lost the control plane, which triggers a round of
+/// connection tests to its regions. `AGAIN_AFTER` is the minimum time between two such rounds.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 const AGAIN_AFTER: Duration = Duration::from_secs(30);
 
-/// Pause between two checks of a region that takes no connection.
+/// How often the agent retries connecting to a region that has failed a connection test.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
-/// A service counts as used for this long after a request.
+/// How long after its last request a service still counts as in use. When the control plane is
+/// lost, only the regions of services in use are tested for reachability.
 const USED_FOR: Duration = Duration::from_secs(300);
 
-/// Most services that are checked, those used last; and endpoints of their first region and of the others.
+/// The maximum number of services whose regions are tested for reachability when the control plane
+/// is lost. The most recently used services are chosen. Per service, up to `ENDPOINTS` endpoints
+/// are tried in the preferred region, and up to `ENDPOINTS` more across all other regions.
 const SERVICES: usize = 16;
 const ENDPOINTS: usize = 8;
 
-/// One service's first region, and its others.
+/// The endpoints that the agent connects to in order to test whether one service's regions are
+/// reachable. `own` belongs to the preferred region, and `others` to the remaining regions.
 struct Check {
     backend: Arc<Backend>,
     own: Vec<Endpoint>,
@@ -37,7 +44,8 @@ struct Check {
     within: Duration,
 }
 
-/// Runs until it is dropped.
+/// Tests whether this agent's regions accept connections each time the control plane is lost,
+/// because the same outage may have taken a region down. Runs until the future is dropped.
 pub(super) async fn run(control: &Shared) -> std::convert::Infallible {
     let (mut was_guided, mut checked) = (false, None::<Instant>);
     let mut failing = Vec::new();
@@ -58,7 +66,8 @@ pub(super) async fn run(control: &Shared) -> std::convert::Infallible {
         let mut failed = join_all(failing.iter().map(|check| check.fails(control, has_failed)))
             .await
             .into_iter();
-        // Once the fleet decides again, this check was the last.
+        // Keep retesting only the regions that are still unreachable, and stop altogether once the
+        // control plane makes decisions again.
         failing.retain(|_| failed.next() == Some(true) && !is_guided);
     }
 }
@@ -67,19 +76,20 @@ impl Check {
     async fn fails(&self, control: &Shared, has_failed: bool) -> bool {
         let avoid = &self.backend.shared.avoid;
         let own = connects(&self.own, self.within).await;
-        // If no region answers, this agent's own uplink is down.
+        // If no region is reachable, this agent's own network is down, and avoiding one region
+        // would not help.
         let other = !own && connects(&self.others, self.within).await;
         let now = control.lock().clock.now();
         if own && has_failed {
             avoid.end_resets(now);
         } else if other && avoid.resets(now) {
-            tracing::warn!(backend = %self.backend.name, "it takes no connection: other regions are asked first");
+            tracing::warn!(backend = %self.backend.name, "backend accepts no connections; trying other regions first");
         }
         !own
     }
 }
 
-/// Whether any of them takes a connection in time.
+/// Returns whether any of the endpoints accepts a connection within the given time.
 async fn connects(endpoints: &[Endpoint], within: Duration) -> bool {
     let attempts = endpoints
         .iter()
@@ -88,7 +98,7 @@ async fn connects(endpoints: &[Endpoint], within: Duration) -> bool {
 }
 
 impl Control {
-    /// Whether a control plane answers and can decide.
+    /// Returns whether a control plane is responding and able to make decisions.
     pub(super) fn is_guided(&self) -> bool {
         !self.is_silent() && !self.status.store_unavailable
     }

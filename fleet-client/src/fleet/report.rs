@@ -1,5 +1,6 @@
-//! What an agent reports: outcomes in 20 ms slots, and their form on the wire.
-//! [`breaker_core::reporting`] decides when. Pure: time is an argument.
+//! Collects request outcomes in 20 ms time slots, and converts them to reports for the control
+//! plane. [`breaker_core::reporting`] decides when reports are sent. The code takes the time as an
+//! argument instead of reading a clock.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -20,21 +21,24 @@ use crate::admit::{
     outliers::counts::Blame,
 };
 
-/// Older counts are dropped: the control plane's window does not reach further back.
+/// The age at which request counts are dropped if they are still unreported, because the control
+/// plane does not evaluate older counts.
 pub const MAX_AGE: Duration = reporting::MAX_AGE;
 
-/// Largest report, encoded (the wire's limit is 256 KiB; the rest is framing).
+/// The maximum size of an encoded report, in bytes. The protocol's limit is 256 KiB, and the
+/// remainder is left for framing.
 pub const MAX_REPORT_BYTES: usize = 255 * 1024;
 
-/// Latencies by bucket, since the start.
+/// A cumulative latency histogram, counted since the agent started.
 pub type Latencies = [u64; BUCKETS];
 
-/// Counts that are not yet reported, by slot number, oldest first.
+/// The request counts that have not been reported to the control plane yet, grouped into 20 ms time
+/// slots, oldest first.
 #[derive(Debug, Default)]
 pub struct Slots(VecDeque<(u64, Counters)>);
 
 impl Slots {
-    /// Adds counts to the slot of `now`.
+    /// Adds counts to the time slot that contains `now`.
     pub fn add(&mut self, now: Timestamp, delta: &Counters) {
         let index = now.as_millis() / SLOT.as_millis() as u64;
         match self.0.back_mut() {
@@ -44,19 +48,21 @@ impl Slots {
         self.expire(now);
     }
 
-    /// Whether there is nothing to report.
+    /// Returns whether there is nothing to report.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Takes all slots with their age.
+    /// Removes and returns the unreported request counts, as one entry per time slot together with
+    /// the slot's age.
     pub fn take(&mut self, now: Timestamp) -> impl ExactSizeIterator<Item = (Duration, Counters)> {
         self.expire(now);
         let slots = std::mem::take(&mut self.0).into_iter();
         slots.map(move |(index, counters)| (now.since(start(index)), counters))
     }
 
-    /// Drops slots older than [`MAX_AGE`].
+    /// Drops unreported request counts that are older than [`MAX_AGE`], because the control plane
+    /// no longer evaluates them.
     fn expire(&mut self, now: Timestamp) {
         while let Some((index, _)) = self.0.front() {
             if now.since(start(*index)) <= MAX_AGE {
@@ -67,28 +73,31 @@ impl Slots {
     }
 }
 
-/// One backend's unreported counts.
+/// One backend's unreported counts, and the schedule for reporting them.
 #[derive(Debug)]
 pub struct Pending {
     slots: Slots,
     rhythm: Rhythm,
     urgency: Urgency,
     max_retry_after: Duration,
-    /// The histogram of the last report.
+    /// The cumulative latency histogram as of the last report.
     latencies: Option<Box<Latencies>>,
     latencies_sent: Timestamp,
-    /// Refusals for `throttle` and `limit` that no report had room for.
+    /// The numbers of rejections with the reasons `throttle` and `limit`, in that order, that are
+    /// carried over to the next report. They did not fit into earlier reports, because a report may
+    /// not contain more rejections than requests.
     carried: [u64; 2],
 }
 
-/// Current values reported beside the counts.
+/// A backend's instantaneous values, such as its number of requests in flight, which each report
+/// carries alongside the request counts.
 #[derive(Debug, Clone, Copy)]
 pub struct Gauges {
-    /// Requests in flight.
+    /// The number of requests in flight.
     pub in_flight: u32,
-    /// Of those, requests that wait for a response's header.
+    /// The number of requests in flight that are waiting for response headers.
     pub waiting: u32,
-    /// Requests that wait for a slot.
+    /// The number of requests queued for a concurrency slot.
     pub queued: u32,
     /// State of the local breaker.
     pub local_state: v1::BreakerState,
@@ -109,7 +118,8 @@ impl Default for Pending {
 }
 
 impl Pending {
-    /// Adds counts to the slot of `now`.
+    /// Adds new request counts to the backend's next report, dated `now`. `retry_after` is the
+    /// longest Retry-After that the backend sent for those requests.
     pub fn add(&mut self, now: Timestamp, delta: &Counters, retry_after: Duration) {
         self.slots.add(now, delta);
         self.max_retry_after = self.max_retry_after.max(retry_after);
@@ -118,45 +128,52 @@ impl Pending {
         }
     }
 
-    /// Has the next regular report sent, also without counts.
+    /// Ensures that the backend's next periodic report is sent even if no requests were counted,
+    /// because there is other news for the control plane.
     pub(super) fn note_news(&mut self, now: Timestamp) {
         if self.slots.is_empty() {
             self.slots.add(now, &Counters::default());
         }
     }
 
-    /// Whether reports are hot.
+    /// Returns whether the backend is reported to the control plane at the shorter interval that is
+    /// used while it has problems.
     pub fn is_hot(&self, now: Timestamp) -> bool {
         self.rhythm.is_hot(now)
     }
 
-    /// Makes reports hot, as requests wait in a queue.
+    /// Starts reporting this backend to the control plane at the shorter interval, because its
+    /// requests are queueing.
     pub(super) fn heat(&mut self, now: Timestamp) {
         self.rhythm.heat(now);
     }
 
-    /// Requests an expedited report after a change of state.
+    /// Asks for this backend's next report to be sent ahead of schedule, so that the control plane
+    /// quickly learns of a breaker state change.
     pub fn hurry(&mut self) {
         self.rhythm.hurry();
     }
 
-    /// Moves the next regular report a whole interval away.
+    /// Postpones the next periodic report by a full interval.
     pub fn put_off(&mut self, now: Timestamp) {
         self.rhythm.put_off(now);
     }
 
-    /// The control plane asks for reports: one within a slot, then promptly.
+    /// Handles the control plane's request for an immediate report on this backend. The report is
+    /// sent within 20 ms, and the next few reports are also sent ahead of schedule.
     pub fn asked(&mut self, now: Timestamp) {
         self.rhythm.asked(now);
     }
 
-    /// Whether an expedited report is due.
+    /// Returns whether this backend should be reported to the control plane now, ahead of the
+    /// periodic schedule.
     pub fn is_urgent(&self) -> bool {
         self.rhythm.is_urgent()
     }
 
-    /// Whether a regular report is due. `closed`: its effective state is CLOSED with full
-    /// admission.
+    /// Returns whether this backend's periodic report is due. `closed` means that the breaker is
+    /// CLOSED and admits all requests. `calm` is the normal report interval, and `hot` is the
+    /// shorter one for a backend with problems.
     pub fn is_due(&self, now: Timestamp, closed: bool, calm: Duration, hot: Duration) -> bool {
         match self.slots.is_empty() {
             true => self.rhythm.empty_due_at(now) == Some(now),
@@ -164,17 +181,19 @@ impl Pending {
         }
     }
 
-    /// Whether there is, or soon may be, something to report.
+    /// Returns whether this backend has, or may soon have, something to report to the control
+    /// plane. If so, the background task must keep evaluating the backend.
     pub fn is_awake(&self, now: Timestamp) -> bool {
         !self.slots.is_empty() || self.rhythm.is_urgent() || self.rhythm.is_hot(now)
     }
 
-    /// Whether the next report should have a latency histogram.
+    /// Returns whether the next report should include a latency histogram.
     pub fn wants_latencies(&self, now: Timestamp, calm: Duration) -> bool {
         now.since(self.latencies_sent) >= calm
     }
 
-    /// Takes all of it as a report.
+    /// Builds one backend's report to the control plane from its unreported request counts, and
+    /// resets those counts.
     pub fn take(
         &mut self,
         backend: &str,
@@ -216,8 +235,9 @@ impl Pending {
         }
     }
 
-    /// A request that has waited is refused later than it was counted as demand, and control planes believe no more
-    /// refusals than a report's demand. So the others go with the next reports.
+    /// Caps the rejections in a report at its number of requests (`demand`), because the control
+    /// plane ignores any excess. The excess is carried over to later reports. It arises because a
+    /// queued request can be counted in one report and rejected in a later one.
     fn within_demand(&mut self, mut refused: v1::Rejections, demand: u64) -> v1::Rejections {
         let mut room = demand.saturating_sub(refused.ramp);
         for (count, carried) in [&mut refused.throttle, &mut refused.limit]
@@ -254,7 +274,8 @@ impl Pending {
     }
 }
 
-/// URLs and callers with unreported failures, the worst first.
+/// Returns the report entries for the URLs and clients that have failed since the last report,
+/// worst first. Their failures are then marked as reported.
 pub fn accused(blame: &mut Blame, now: Timestamp) -> Vec<v1::Accused> {
     let slots = |outcomes: &Window| {
         let slots = outcomes.seen();
@@ -276,7 +297,8 @@ pub fn accused(blame: &mut Blame, now: Timestamp) -> Vec<v1::Accused> {
     named.collect()
 }
 
-/// Counts in the form that the breaker uses.
+/// Extracts from a backend's counters the request outcomes that the breaker evaluates, including
+/// overdue and late responses.
 pub fn seen(counters: &Counters) -> Seen {
     Seen {
         counts: outcomes(counters),
@@ -285,7 +307,7 @@ pub fn seen(counters: &Counters) -> Seen {
     }
 }
 
-/// Outcomes of completed requests.
+/// Returns the outcome counts of completed requests.
 pub fn outcomes(counters: &Counters) -> Counts {
     Counts {
         requests: counters.completed(),
@@ -299,7 +321,7 @@ fn start(index: u64) -> Timestamp {
     Timestamp::from_millis(index * SLOT.as_millis() as u64)
 }
 
-/// A slot for the wire; `None` if it is empty.
+/// Converts one time slot's counts to the wire format, or returns `None` if the slot is empty.
 fn slot(age: Duration, seen: Seen) -> Option<v1::Slot> {
     let short = |count| u32::try_from(count).unwrap_or(u32::MAX);
     let counts = seen.counts;

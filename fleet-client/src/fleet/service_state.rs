@@ -1,4 +1,4 @@
-//! One service on the control side: its routing, and its unreported counts.
+//! The background task's state for one service: its routing and its unreported counts.
 
 use std::{sync::Arc, time::Duration};
 
@@ -20,35 +20,39 @@ use crate::{
     },
 };
 
-/// Time to serve those requests.
+/// The time that an agent is assumed to need, after its process was suspended, to serve the
+/// requests that piled up.
 const CATCHES_UP: Duration = Duration::from_secs(1);
 
-/// Interval of reports while a caller takes more than this agent's equal part of its quota.
+/// The interval between reports to the control plane while a client is using much of its quota at
+/// this agent. "Much" means more than this agent would get if the quota were split equally among
+/// all agents.
 const BUSY_QUOTA_EVERY: Duration = Duration::from_millis(200);
 
-/// One service of the configuration in force.
+/// The background task's state for one service of the active configuration.
 #[derive(Debug)]
 pub struct ServiceState {
-    /// The part of the service that requests share.
+    /// The part of the service's state that is shared with requests.
     pub service: Arc<Service>,
     slots: Slots,
     rhythm: Rhythm,
     read: Reading,
     pub(super) diversions: UnreportedDiversions,
-    /// End and start of the last suspension.
+    /// The last period during which the agent's process was suspended, as (end, start).
     stood_still: Option<(Timestamp, Timestamp)>,
-    /// The time that the counts of the last report cover.
+    /// The period over which the request counts in this service's last report were collected.
     covered: Duration,
-    /// When idle callers were last removed from its quota.
+    /// When the token buckets of idle clients were last removed from the service's quota.
     tidied: Timestamp,
-    /// Whether the decision was fresh when the routing was computed.
+    /// Whether the control plane's decision was up to date when the routing was computed.
     fresh: bool,
-    /// When the first of its drains and drills ends.
+    /// The earliest time at which one of the service's region drains or failure drills expires. The
+    /// routing must be recomputed then.
     until: Option<Timestamp>,
 }
 
 impl ServiceState {
-    /// A service that was just configured.
+    /// Creates the state for a newly configured service.
     pub fn new(service: Arc<Service>, now: Timestamp) -> Self {
         Self {
             slots: Slots::default(),
@@ -64,23 +68,25 @@ impl ServiceState {
         }
     }
 
-    /// The same service in a newer configuration.
+    /// Replaces the service's shared state with the version that was built for a new configuration.
     pub fn renew(&mut self, service: Arc<Service>) {
         self.diversions = UnreportedDiversions::new(&service);
         self.service = service;
     }
 
-    /// Counts since the start.
+    /// Returns the service's counters since the agent started.
     pub fn counters(&self) -> Counters {
         self.read.get()
     }
 
-    /// The routing in force.
+    /// Returns how this service's requests are currently routed among its regions.
     pub fn way(&self) -> Arc<RegionRouting> {
         self.service.way.load_full()
     }
 
-    /// Reads new counts of all cores. `stood_still`: end and start of the agent's last suspension.
+    /// Collects the service's new request counts from all CPU cores, for the next report.
+    /// `stood_still` is the last period during which the agent's process was suspended, as (end,
+    /// start).
     pub fn drain(&mut self, now: Timestamp, stood_still: Option<(Timestamp, Timestamp)>) {
         self.tidy(now);
         self.stood_still = stood_still;
@@ -107,7 +113,8 @@ impl ServiceState {
         }
     }
 
-    /// Removes idle callers from the quota.
+    /// Periodically removes the token buckets of idle clients from the service's quota, and
+    /// discards usage counts that are too old to report.
     fn tidy(&mut self, now: Timestamp) {
         let Some(quota) = &self.service.quota else {
             return;
@@ -122,14 +129,19 @@ impl ServiceState {
         }
     }
 
-    /// Applies a grant of the fleet's quota.
+    /// Applies the request rate that the control plane has granted to this agent as its share of
+    /// the service's quota.
     pub fn lend(&self, grant: &Grant) {
         if let Some(quota) = &self.service.quota {
             quota.lend(grant);
         }
     }
 
-    /// Whether time alone has changed the effect of its decision.
+    /// Returns whether the service's routing must be recomputed, which is the case if either of
+    /// these holds:
+    ///
+    /// * The control plane's decision has become stale, or up to date again.
+    /// * A region drain or a failure drill has expired.
     pub fn is_outdated(
         &self,
         held: Option<&Held<Steering>>,
@@ -140,7 +152,7 @@ impl ServiceState {
         fresh != self.fresh || self.until.is_some_and(|until| until <= now)
     }
 
-    /// Computes the routing.
+    /// Recomputes the service's routing and publishes it to requests.
     pub fn refresh(
         &mut self,
         held: Option<&Held<Steering>>,
@@ -176,14 +188,15 @@ impl ServiceState {
     fn log(&self, before: &RegionRouting, routing: &RegionRouting) {
         let service = &self.service.name;
         if matches!(routing.course, Strategy::Stale { .. }) && before.course != routing.course {
-            tracing::warn!(%service, "the fleet's plan is stale: regions in their order, within its shares");
+            tracing::warn!(%service, "the control plane's failover plan is stale; trying regions in their configured \
+                 order, each up to its share of traffic in that plan");
         } else if before.course != routing.course {
             tracing::debug!(%service, course = ?routing.course, "routing");
         }
         let drill = |routing: &RegionRouting| routing.drill.as_ref().map(|drill| drill.id.clone());
         let (was, is) = (drill(before), drill(routing));
         if was != is {
-            tracing::warn!(%service, from = ?was, to = ?is, "drill");
+            tracing::warn!(%service, from = ?was, to = ?is, "a drill started or ended");
         }
     }
 
@@ -191,32 +204,38 @@ impl ServiceState {
         self.until.is_some()
     }
 
-    /// Whether there is something to report.
+    /// Returns whether this service has anything to report to the control plane.
     pub fn is_awake(&self) -> bool {
         !self.slots.is_empty() || self.rhythm.is_urgent()
     }
 
-    /// Something must be reported at once.
+    /// Returns whether this service must be reported to the control plane now, ahead of the
+    /// periodic schedule.
     pub fn is_urgent(&self) -> bool {
         self.rhythm.is_urgent()
     }
 
-    /// Whether a report is due, urgency aside.
+    /// Returns whether this service's periodic report to the control plane is due. `calm` is the
+    /// normal report interval, and `hot` is the shorter one for a service with problems. Urgent
+    /// reports are handled separately.
     pub fn is_due(&self, now: Timestamp, calm: Duration, hot: Duration) -> bool {
         !self.slots.is_empty() && self.rhythm.is_due(now, !self.rehearses(), (calm, hot))
     }
 
-    /// Whether a drill affects its requests here. Drills need frequent reports.
+    /// Returns whether a failure drill is injecting faults into this service's requests at this
+    /// agent. During a drill, the service is reported more often.
     pub fn rehearses(&self) -> bool {
         self.service.way.load().drill.is_some()
     }
 
-    /// The time that the counts of the last report cover.
+    /// Returns the period over which the request counts in this service's last report were
+    /// collected.
     pub fn covered(&self) -> Duration {
         self.covered
     }
 
-    /// Takes the counts not yet reported.
+    /// Builds this service's report to the control plane from the request counts that have not been
+    /// reported yet.
     pub fn report(&mut self, now: Timestamp) -> v1::ServiceReport {
         let mut sum = Counters::default();
         let mut oldest = Duration::ZERO;
@@ -249,7 +268,7 @@ impl ServiceState {
     }
 }
 
-/// The next time at which one of a service's drains, or its drill, ends.
+/// Returns the next time at which one of a service's drains, or its drill, expires.
 fn ends(steering: &Steering, now: Timestamp) -> Option<Timestamp> {
     let drains = steering.drains.values().map(|drain| drain.expires);
     let drills = steering.drill.iter().map(|drill| drill.ends);

@@ -1,5 +1,6 @@
-//! Splits on the control side: reports how both versions do, and obeys the fleet's rollbacks. Without a control plane
-//! the agent judges by its own requests.
+//! The background task's handling of traffic splits, such as canaries. It reports request outcomes
+//! for both the original service and the split's target, and applies the control plane's rollbacks.
+//! Without a control plane, the agent decides on rollbacks from its own requests.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -18,13 +19,15 @@ use crate::{
     fleet::control::Control,
 };
 
-/// Interval of reports while both versions do well.
+/// The interval between reports about a traffic split, while neither the original service nor the
+/// split's target has failed or slow requests.
 const CALM: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
 pub struct Splits {
     pub all: Vec<WatchedSplit>,
-    /// The fleet's rollbacks; `None` until there is one. One may come before its configuration.
+    /// The splits that the control plane has rolled back, or `None` if it has never rolled one
+    /// back. The list may name splits that this agent's configuration does not define yet.
     pub(crate) of_fleet: Option<v1::RolledBackSplits>,
 }
 
@@ -33,25 +36,31 @@ pub struct WatchedSplit {
     pub service: ServiceName,
     pub target: ServiceName,
     pub state: Arc<SplitState>,
-    /// The counts that are reported or judged, and when that was.
+    /// The original service's request counts when this traffic split was last reported or
+    /// evaluated. `taken_target` holds the counts of the split's target at that moment, and
+    /// `taken_at` holds the time.
     taken_own: [u64; 3],
     taken_target: GroupCounts,
     taken_at: Timestamp,
-    /// Of the time without a control plane.
+    /// The request statistics from which this agent decides by itself whether to roll the traffic
+    /// split back. They are collected only while no control plane is available.
     alone: Option<(Comparison, UserGroups)>,
-    /// Why this agent has rolled it back by itself.
+    /// The reason why this agent rolled the traffic split back without a control plane, or `None`
+    /// if it has not done so.
     pub local_rollback: Option<String>,
 }
 
-/// Outcomes since the last report.
+/// The outcomes of a traffic split's requests since the last report to the control plane.
 struct NewOutcomes {
-    /// Of the route's own version, and of the target.
+    /// The request outcomes on the two sides of a traffic split: first the route's original
+    /// service, then the split's target.
     versions: [Outcomes; 2],
     user_groups: [Outcomes; USER_GROUPS],
 }
 
 impl Splits {
-    /// A new fleet file ends this agent's own rollbacks.
+    /// Rebuilds the list of traffic splits from a new fleet file. This clears the rollbacks that
+    /// this agent decided without a control plane.
     pub(super) fn configure(&mut self, table: &Snapshot) {
         let all = table
             .splits
@@ -70,7 +79,8 @@ impl Splits {
         self.apply();
     }
 
-    /// Replaces the fleet's rollbacks. Returns whether they have changed.
+    /// Stores the control plane's list of rolled-back traffic splits, and applies it to this
+    /// agent's splits. Returns whether the list changed.
     pub fn take_rollbacks(&mut self, list: v1::RolledBackSplits) -> bool {
         if self
             .of_fleet
@@ -100,9 +110,9 @@ impl Splits {
             let rolled_back = by_fleet || local_rollback.is_some();
             match (state.set_rolled_back(rolled_back), rolled_back) {
                 (true, true) => {
-                    tracing::warn!(%service, %target, by_fleet, why = local_rollback, "a split is rolled back");
+                    tracing::warn!(%service, %target, by_fleet, why = local_rollback, "traffic split rolled back");
                 }
-                (true, false) => tracing::info!(%service, %target, "a split is resumed"),
+                (true, false) => tracing::info!(%service, %target, "traffic split resumed"),
                 (false, _) => {}
             }
         }
@@ -110,8 +120,12 @@ impl Splits {
 }
 
 impl WatchedSplit {
-    /// The new outcomes, if they are due. Trouble of either version is due at once: were only the target's, a
-    /// trouble that both share would look like the target's own.
+    /// Returns the traffic split's request outcomes since the last report, or `None` if no report
+    /// is due.
+    ///
+    /// Failed or slow requests make a report due sooner, whether they occur at the split's target
+    /// or at the original service. If only the target's failures were reported early, the target
+    /// would be blamed for a problem that affects both sides.
     fn take(&mut self, least_interval: Duration, now: Timestamp) -> Option<NewOutcomes> {
         let (own, target) = (self.state.own_counts(), self.state.target_counts());
         if (own, target) == (self.taken_own, self.taken_target) {
@@ -139,7 +153,8 @@ impl WatchedSplit {
         Some(new).filter(|_| !self.state.is_rolled_back())
     }
 
-    /// Returns whether this agent rolls it back now.
+    /// Decides from this agent's own requests whether the traffic split must be rolled back, and
+    /// returns `true` if so. This is used while no control plane is available.
     fn judge_alone(&mut self, now: Timestamp) -> bool {
         let Some(new) = self.take(Duration::ZERO, now) else {
             return false;
@@ -172,7 +187,8 @@ impl WatchedSplit {
 }
 
 impl Control {
-    /// Reports the outcomes that are due, or judges them if no control plane can.
+    /// Reports the request outcomes of traffic splits to the control plane when they are due. If no
+    /// control plane is available, the agent decides by itself whether to roll each split back.
     pub(super) fn watch_splits(&mut self, now: Timestamp) {
         let link = self.link.as_ref().filter(|_| self.is_guided());
         let (mut report, mut has_changed) = (v1::UsageReport::default(), false);

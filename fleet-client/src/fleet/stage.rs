@@ -1,4 +1,6 @@
-//! This agent's part in a rollout. A staged file is never saved, and ends with the stream: nobody else would take it back.
+//! Tries out a new fleet file at this agent during one stage of a gradual rollout. This staged file
+//! is never saved to disk. It is also dropped when the stream to the control plane closes, because
+//! nothing could roll it back then.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -9,32 +11,39 @@ use rampmeter_api::v1;
 use super::{control::Control, traffic};
 use crate::config::configuration::cut;
 
-/// Requests of a staged file may still fail for this long after it.
+/// How long failures are still attributed to a rollout's new fleet file after this agent has
+/// stopped using the file. Requests that the file routed may still be in flight during this time.
 const LINGERS: Duration = Duration::from_secs(3);
 
-/// Most services of one report, which must stay below 256 KiB: the busiest.
+/// The maximum number of services in one report on a rollout's progress. The limit keeps the report
+/// below 256 KiB. The busiest services are included.
 const MOST_SERVICES: usize = 1200;
 
 #[derive(Debug, Default)]
 pub(super) struct Stage {
-    /// Without its file.
+    /// The control plane's last `Stage` message, which tells this agent its part in a gradual
+    /// rollout. The fleet file has been removed from the message.
     told: v1::Stage,
     refusal: String,
-    /// The services that a staged file affects, and until when if it has ended.
+    /// The services that are affected by the fleet file that a rollout is testing. After the agent
+    /// stops using that file, the services stay listed until the time in `until`.
     affected: BTreeSet<ServiceName>,
     until: Option<Timestamp>,
     is_isolated: bool,
 }
 
 impl Stage {
-    /// Whether the fleet must not hear how a service's backends answer here.
+    /// Returns whether the outcomes of this service's requests must be left out of backend reports.
+    /// That is the case while a rollout is testing a change to the service, so that a bad change
+    /// cannot open breakers for the whole fleet.
     pub(super) fn isolates(&self, service: &str) -> bool {
         self.is_isolated && self.affected.contains(service)
     }
 }
 
 impl Control {
-    /// The rollout whose file this agent serves by.
+    /// Returns the ID of the rollout whose new fleet file this agent is testing, or `None` if the
+    /// agent runs the fleet's active file.
     pub fn rollout(&self) -> Option<&str> {
         self.table
             .load()
@@ -42,7 +51,9 @@ impl Control {
             .then_some(&self.stage.told.rollout)
     }
 
-    /// `file`: what the message had, as it was read.
+    /// Handles a `Stage` message, with which the control plane tells this agent to start or stop
+    /// testing a rollout's new fleet file. `file` is the result of parsing that file, if the
+    /// message contained one.
     pub(super) fn enter_stage(
         &mut self,
         told: v1::Stage,
@@ -78,7 +89,7 @@ impl Control {
             .cloned()
             .collect();
         self.stage.until = None;
-        tracing::info!("this agent tries the file of a rollout");
+        tracing::info!("switching to the staged fleet file of a rollout");
         let Some(problem) = self
             .problems()
             .into_iter()
@@ -90,13 +101,14 @@ impl Control {
         Err(cut(problem))
     }
 
-    /// Returns to the file in force.
+    /// Stops testing a rollout's new fleet file, and switches back to the fleet's active file.
     fn withdraw(&mut self, now: Timestamp) {
         let table = self.table.load_full();
         if !table.is_staged() {
             return;
         }
-        // It has served by that file before.
+        // Switching back to the active fleet file cannot fail, because the agent has already used
+        // that file.
         let _ = self.switch_to(
             table.answers.fleet.clone().into(),
             table.revision,
@@ -115,7 +127,7 @@ impl Control {
         self.stage.until = Some(now + LINGERS);
         tracing::info!(
             revision = table.revision,
-            "this agent returns to the file in force"
+            "switching from the staged fleet file back to the active one"
         );
     }
 
@@ -123,7 +135,8 @@ impl Control {
         self.traffic.read(!self.stage.affected.is_empty(), now);
     }
 
-    /// Reads and reports what callers get, when that is due.
+    /// When a report is due, reads the counters of responses to clients and sends them to the
+    /// control plane: per route, and also per service during a rollout.
     pub(super) fn watch_traffic(&mut self, now: Timestamp) {
         let has_part = !self.stage.told.rollout.is_empty();
         if now.since(self.traffic.read_at)

@@ -1,4 +1,5 @@
-//! Reads what callers get: by service for rollouts, and by route for the checks of `rampctl apply`.
+//! Collects the outcomes that clients see: per service for rollouts, and per route for the checks
+//! that `rampctl apply` makes.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -12,29 +13,35 @@ use rampmeter_api::v1;
 
 use crate::admit::counts::answers::Answers;
 
-/// Counts are read this often in calm times, and in a small fleet reported.
+/// How often the per-route counters of responses to clients are read, outside of rollouts. In a
+/// small fleet, they are also reported to the control plane at this interval.
 pub(super) const EVERY: Duration = Duration::from_secs(2);
 
-/// In the largest fleet they are reported this often.
+/// The longest interval between reports of per-route traffic to the control plane. The interval
+/// grows with the fleet, and only very large fleets reach this value.
 const SELDOM: Duration = Duration::from_secs(60);
 
-/// Most routes of one report, which must stay below 256 KiB.
+/// The maximum number of routes in one traffic report to the control plane. The limit keeps the
+/// report below 256 KiB.
 const MOST_ROUTES: usize = 250;
 
 #[derive(Debug, Default)]
 pub(super) struct Traffic {
     answers: Arc<Answers>,
-    /// The key and the service of each route.
+    /// For each route in the fleet file, the key that identifies the route in reports, and the
+    /// service that the route belongs to.
     routes: Vec<(u64, ServiceName)>,
     pub(super) meters: BTreeMap<ServiceName, Box<Meter>>,
     pub(super) read_at: Timestamp,
-    /// By the number of the route.
+    /// Each route's cumulative response counts as of the last traffic report, by route index. The
+    /// next report contains only the increase.
     reported: BTreeMap<Option<usize>, Box<Totals>>,
     reported_at: Timestamp,
 }
 
 impl Traffic {
-    /// Goes on with the counts of a new file.
+    /// Starts reading from `answers`, the per-route response counters that were created for a new
+    /// fleet file.
     pub(super) fn configure(&mut self, answers: &Arc<Answers>, now: Timestamp) {
         if Arc::ptr_eq(answers, &self.answers) {
             return;
@@ -68,7 +75,11 @@ impl Traffic {
         self.read_at = now;
     }
 
-    /// The routes with new requests, if that is due. `hot` grows with the fleet. Routes without room wait for the next report.
+    /// Builds a traffic report on the routes that have had new requests, or returns `None` if no
+    /// report is due. Routes that do not fit wait for the next report.
+    ///
+    /// Larger fleets report less often, because the interval is derived from `hot`, a report
+    /// interval that the control plane lengthens as the fleet grows.
     pub(super) fn report(&mut self, hot: Duration, now: Timestamp) -> Option<v1::TrafficReport> {
         let covers = now.since(self.reported_at);
         if covers

@@ -1,4 +1,4 @@
-//! Health checks on the control side: stores findings and updates the endpoints that requests
+//! Stores health check results in the background task, and updates which endpoints requests may
 //! use.
 
 use std::collections::BTreeSet;
@@ -10,26 +10,28 @@ use super::{Unhealthy, findings::ProbeTarget};
 use crate::{clock, config::configuration::ConfigSource, fleet::control::Control};
 
 impl Control {
-    /// The configuration changed.
+    /// Updates the health checks after a configuration change.
     pub(crate) fn configure_probes(&mut self, now: Timestamp) {
         let table = self.table.load();
         if let Some(config) = &table.config {
             let by_file = self.source == ConfigSource::File;
             self.probing.configure(config.clone(), by_file, now);
         }
-        // Includes backends whose check was removed.
+        // Reapply endpoint health to every backend, so that a backend whose health check was
+        // removed no longer has endpoints marked as unhealthy.
         let backends: Vec<_> = self.backends.keys().cloned().collect();
         backends.iter().for_each(|name| self.apply_health(name));
         self.look_for_unchecked();
     }
 
-    /// A stream is up, or ended.
+    /// Updates the health checks after the stream to the control plane was established (`up`) or
+    /// closed.
     pub(crate) fn connect_probes(&mut self, up: bool, now: Timestamp) {
         self.probing.connected(up, now);
         self.apply_all_health();
     }
 
-    /// Applies the fleet's findings.
+    /// Applies the health check results that the control plane has sent.
     pub(crate) fn take_health(&mut self, health: &[v1::BackendHealth]) {
         for health in health {
             if let Some(backend) = self.probing.take_fleet(health, &self.identity.pop) {
@@ -38,7 +40,7 @@ impl Control {
         }
     }
 
-    /// One of our own probes ended.
+    /// Records the result of a health check that this agent ran.
     pub fn probed(
         &mut self,
         target: &ProbeTarget,
@@ -57,15 +59,21 @@ impl Control {
         if self.probing.probed(target, limits, answer, now) {
             let ProbeTarget { backend, endpoint } = target;
             match why.is_empty() {
-                true => tracing::info!(%backend, endpoint, "health checks succeed again"),
-                false => tracing::warn!(%backend, endpoint, why, "health checks fail"),
+                true => {
+                    tracing::info!(%backend, endpoint, "endpoint passes its health checks again");
+                }
+                false => {
+                    tracing::warn!(%backend, endpoint, why, "endpoint fails its health checks");
+                }
             }
             self.apply_health(backend);
         }
     }
 
-    /// Updates whether this agent probes alone, and which endpoints requests found dead.
-    /// Returns endpoints to probe before their turn.
+    /// Updates which endpoints this agent health-checks in addition to those that the control plane
+    /// has assigned to it. An agent that has lost the control plane checks every endpoint. A
+    /// connected agent adds the endpoints at which its requests have failed. Returns the endpoints
+    /// to check ahead of schedule.
     pub fn look_at_probes(&mut self, now: Timestamp) -> Vec<ProbeTarget> {
         if self.probing.look(now) {
             self.apply_all_health();
@@ -90,8 +98,9 @@ impl Control {
         sooner
     }
 
-    /// Updates which new endpoints this agent probes itself. One that was found unhealthy is left
-    /// to its probers.
+    /// Updates the set of new endpoints that await their first health check, which this agent runs
+    /// itself. An endpoint that is already known to be unhealthy is left to the agents assigned to
+    /// check it.
     fn look_for_unchecked(&mut self) {
         let mut unchecked = BTreeSet::new();
         for backend in &*self.probing.checked() {
@@ -115,8 +124,8 @@ impl Control {
         }
     }
 
-    /// Excludes unhealthy endpoints from requests. If all are unhealthy, other regions are
-    /// preferred.
+    /// Stops sending requests to the backend's unhealthy endpoints. If all of its endpoints are
+    /// unhealthy, requests prefer other regions.
     pub(crate) fn apply_health(&mut self, backend: &BackendName) {
         let Some(backend_state) = self.backends.get(backend) else {
             return;
@@ -132,9 +141,11 @@ impl Control {
             || (!unhealthy.is_empty() && endpoints.all(|endpoint| unhealthy.contains(&endpoint)));
         if shared.avoid.set_unhealthy(all) {
             match all {
-                true if targets.is_empty() => tracing::warn!(%backend, "it has no ready endpoint"),
-                true => tracing::warn!(%backend, "every endpoint is unhealthy"),
-                false => tracing::info!(%backend, "an endpoint is healthy again"),
+                true if targets.is_empty() => {
+                    tracing::warn!(%backend, "backend has no ready endpoint");
+                }
+                true => tracing::warn!(%backend, "every endpoint is unhealthy in this backend"),
+                false => tracing::info!(%backend, "an endpoint is healthy again in this backend"),
             }
         }
         shared.addresses.set_unhealthy(Unhealthy(unhealthy));

@@ -1,4 +1,4 @@
-//! Shows the sections of a service.
+//! Formats each section of a service's settings, for diffs and listings.
 
 use std::{ops::RangeInclusive, path::PathBuf};
 
@@ -31,7 +31,8 @@ pub(super) fn timeouts(timeouts: &Timeouts) -> Shown {
 }
 
 pub(super) fn breaker(policy: &BreakerPolicy) -> Shown {
-    // Every field by name, so that a new one cannot be forgotten here.
+    // Destructure every field, so that adding a breaker setting without showing it here is a
+    // compile error.
     let BreakerPolicy {
         mode,
         failure_rate_threshold,
@@ -50,12 +51,15 @@ pub(super) fn breaker(policy: &BreakerPolicy) -> Shown {
         min_coverage,
         slow_call_factor,
         when_alone,
-        // Follows from timeouts.total.
+        // `trial_timeout` is left out of diffs and listings, because it is derived from
+        // `timeouts.total`.
         trial_timeout: _,
-        // Follows from the other regions.
+        // `is_alone` is left out of diffs and listings, because it is not a setting. It records at
+        // run time that no other region can take the backend's traffic.
         is_alone: _,
     } = policy;
-    // Without a setting in the file, another value holds while no other region can serve.
+    // Some breaker settings have a second default, which applies while no other region can take the
+    // backend's traffic. Show both values if they differ.
     let either = |always: String, alone: String| match always == alone {
         true => leaf(always),
         false => leaf(format!(

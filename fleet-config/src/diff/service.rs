@@ -1,4 +1,4 @@
-//! Shows a service under the keys that the file has.
+//! Formats a service for diffs and listings, using the same keys as the fleet file.
 
 use std::time::Duration;
 
@@ -14,7 +14,8 @@ use crate::{
 };
 
 pub(super) fn show(service: &Service) -> Shown {
-    // Every field by name, so that a new one cannot be forgotten here.
+    // Destructure every field, so that adding a service setting without showing it here is a
+    // compile error.
     let Service {
         owner,
         routes,
@@ -132,7 +133,8 @@ fn any<T: ToString>(items: &[T]) -> Option<Shown> {
     (!items.is_empty()).then(|| leaf(list(items)))
 }
 
-/// Routes have no names, so their conditions identify them.
+/// Returns the key that identifies a route in a diff. Routes have no names, so the key consists of
+/// their match conditions.
 pub(super) fn route_key(route: &Route) -> String {
     let mut key = route.path.to_string();
     if !route.hosts.is_empty() {
@@ -162,13 +164,15 @@ fn show_route(route: &Route, inherited: &Filters) -> Shown {
 }
 
 impl Route {
-    /// What applies to its requests, inherited filters too, by key: `access.allow`, `[10.0.0.0/8]`.
+    /// Returns the settings that apply to this route's requests, including inherited filters, as
+    /// pairs such as (`access.allow`, `[10.0.0.0/8]`).
     pub fn settings(&self) -> Vec<(String, String)> {
         list_settings(&actions(self, &Filters::default()))
     }
 }
 
-/// What a route does with requests, with the filters that it does not inherit.
+/// Formats the settings that say what a route does with its requests, such as redirects, rewrites
+/// and timeouts. Filters whose value is the same as in `inherited` are left out.
 fn actions(route: &Route, inherited: &Filters) -> Shown {
     let timeouts = route.timeouts.map(|timeouts| {
         let limit = |time| {

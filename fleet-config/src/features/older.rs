@@ -1,5 +1,5 @@
-//! The fleet file for older agents: one that they can read, and in which they serve nothing that they would get
-//! wrong.
+//! Rewrites the fleet file for older agents, so that they can parse it. A service with settings
+//! that those agents would ignore is disabled for them.
 
 use std::collections::BTreeSet;
 
@@ -9,13 +9,16 @@ use super::{
 };
 use crate::{rewrite, tree::Value};
 
-/// The name of a region that no agent uses, and of its POP.
+/// The name of a placeholder region and POP that no agent uses. Services that older agents must not
+/// serve get their only backend in this region.
 const NOWHERE: &str = "needs-newer-agent";
 
-/// The backend of services that must not be served.
+/// The placeholder backend for services that older agents must not serve.
 const NO_BACKEND: &str = "{endpoints: ['http://127.0.0.1:1']}";
 
-/// A file without any of these needs no change, and is not read twice. A key may be spelled with escapes.
+/// Substrings that suggest that a fleet file uses a feature that older agents lack. A file without
+/// any of them needs no rewriting, so it is not parsed again. The backslash is included because
+/// YAML escapes could hide a key from this search.
 const SIGNS: [&str; 15] = [
     "requires",
     "client_address",
@@ -34,7 +37,8 @@ const SIGNS: [&str; 15] = [
     "split",
 ];
 
-/// The keys that say which requests a route has; the last two are those of [`EDGE_LEVEL`].
+/// The keys of a route that decide which requests it matches. Agents below the feature level
+/// [`EDGE_LEVEL`] do not know the last two.
 const CONDITIONS: [&str; 7] = [
     "hosts",
     "path",
@@ -45,12 +49,15 @@ const CONDITIONS: [&str; 7] = [
     "query",
 ];
 
-/// The fleet file for agents of a level. `None`: they can use it as it is, or it is no fleet file.
+/// Rewrites the fleet file `text` so that agents at feature level `level` can parse it and do not
+/// serve services that need newer features. Returns `None` if those agents can use the file
+/// unchanged, or if `text` is not a fleet file.
 pub fn file_for(level: usize, text: &str) -> Option<String> {
     reduced(level, &read(text)?)
 }
 
-/// The same for each level up to this version's. The file is read once.
+/// Returns the fleet file as `file_for` rewrites it for older agents, with one entry per feature
+/// level up to the current one. The file is parsed only once.
 pub fn files_by_level(text: &str) -> Vec<Option<String>> {
     let whole = read(text);
     (0..=LEVEL)
@@ -81,7 +88,8 @@ fn reduced(level: usize, whole: &Value) -> Option<String> {
             || implied(service, whole.get("defaults")).any(lacks)
         {
             closed += 1;
-            // Under another name it has no cached answers.
+            // Rename the service that is being disabled, so that older agents do not keep serving
+            // responses cached under its old name.
             let name: String = entry.key.chars().take(36).collect();
             entry.key = format!("{name}-{NOWHERE}-{closed}");
             *service = unserved(readable_routes(service, level, nth)?, [NOWHERE].into())?;
@@ -97,7 +105,8 @@ fn reduced(level: usize, whole: &Value) -> Option<String> {
         .get_mut("defaults")
         .and_then(|all| all.get_mut("access")?.get_mut("jwt"));
     if let Some(jwt) = jwt.filter(|jwt| lacks(level, JWT_LISTS) && has_jwt_lists(jwt)) {
-        // Services that inherit it are closed.
+        // Older agents cannot parse this default `jwt` setting. Turning it off is safe, because
+        // every service that inherits it is already disabled for those agents.
         *jwt = Value::Text("none".to_owned());
     }
     if closed > 0 {
@@ -106,8 +115,9 @@ fn reduced(level: usize, whole: &Value) -> Option<String> {
     (file != *whole).then(|| rewrite::write(&file))?
 }
 
-/// The conditions of a service's routes. A route that the agents could not match is left out, as a wider one would
-/// take the requests of other services.
+/// Returns a disabled service's routes for older agents, with only the match conditions kept. A
+/// route is omitted if agents at feature level `level` do not support one of its conditions. They
+/// would ignore that condition, and the route would then capture other services' requests.
 fn readable_routes(service: &Value, level: usize, nth: usize) -> Option<Value> {
     let mut routes = service.get("routes").map_or(&[][..], Value::items).to_vec();
     let is_newer = |route: &Value| CONDITIONS[5..].iter().any(|key| route.get(key).is_some());
@@ -123,12 +133,15 @@ fn readable_routes(service: &Value, level: usize, nth: usize) -> Option<Value> {
     }
 }
 
-/// Older agents refuse a service without routes.
+/// Returns a route that matches no real request, because older agents reject a service without
+/// routes.
 fn unused_routes(nth: usize) -> Option<Value> {
     rewrite::read(&format!("[{{hosts: [n{nth}.{NOWHERE}.invalid], path: /}}]"))
 }
 
-/// Replaces values that older agents would refuse the whole file for. Services that inherit them are closed.
+/// Removes or replaces the values under `defaults` that would make older agents reject the whole
+/// fleet file. This is safe because services that inherit these values are already disabled for
+/// such agents.
 fn make_readable(defaults: &mut Value) -> Option<()> {
     if defaults.get("affinity").is_some_and(has_cookie_affinity) {
         defaults.remove("affinity");
@@ -152,7 +165,9 @@ fn unserved(routes: Value, regions: BTreeSet<&str>) -> Option<Value> {
     Some(service)
 }
 
-/// Agents refuse a file unless each region has a POP, and each POP a backend.
+/// Adds a placeholder POP and service that keep the rewritten file valid. Agents reject a file
+/// unless every backend's region is listed by a POP, and every POP lists a region that has a
+/// backend.
 fn add_references(file: &mut Value) -> Option<()> {
     let pops = file.get("pops")?.entries().iter();
     let regions = pops.filter_map(|pop| pop.node.value.get("region_order")?.texts().next());

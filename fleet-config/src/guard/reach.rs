@@ -1,4 +1,6 @@
-//! Which paths of which servers a route's requests can reach.
+//! Works out which paths on which servers a route's requests can reach after rewrites, so that
+//! bypasses of access rules can be detected. Paths are compared in the canonical form of
+//! `paths::fold`, which drops case and other differences that some servers ignore.
 
 use std::{borrow::Cow, collections::HashMap};
 
@@ -11,17 +13,20 @@ use crate::{
     paths,
 };
 
-/// Where a backend's paths begin.
+/// A server that receives a backend's requests, and the base path that the agent prepends to the
+/// paths of those requests.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Root {
-    /// The same for backends that [may be one server](super::servers).
+    /// An ID for the server. Backends that [may be one server](super::servers) have the same ID.
     pub(crate) server: usize,
-    /// The backend's `path`, folded; empty if it has none.
+    /// The base path that is prepended to request paths: the backend's `path` setting in the
+    /// canonical form of `paths::fold`, or empty if the backend has no such setting.
     pub(crate) base: String,
 }
 
 impl Root {
-    /// What follows the base in a folded path.
+    /// Removes the base path from `path`, which must be in the canonical form of `paths::fold`.
+    /// Returns `None` if the path is not below the base.
     pub(crate) fn strip<'p>(&self, path: &'p str) -> Option<&'p str> {
         match path.strip_prefix(&self.base)? {
             "" => Some("/"),
@@ -29,7 +34,7 @@ impl Root {
         }
     }
 
-    /// The server's path for one of the backend.
+    /// Prepends the backend's base path to `path`, giving the path that the server receives.
     pub(crate) fn join<'p>(&self, path: &'p str) -> Cow<'p, str> {
         match self.base.as_str() {
             "" => path.into(),
@@ -38,7 +43,8 @@ impl Root {
     }
 }
 
-/// The roots of each service.
+/// For each service, the servers that receive its requests and the base path that is prepended for
+/// each server.
 pub(crate) struct Roots<'f> {
     fleet: &'f Fleet,
     by_service: HashMap<&'f ServiceName, Vec<Root>>,
@@ -64,7 +70,8 @@ impl<'f> Roots<'f> {
         Self { fleet, by_service }
     }
 
-    /// Those of a route's service, and of the targets of its split and its mirror.
+    /// Returns the servers that a route's requests can reach, each with its base path. This
+    /// includes the servers of services to which the route splits or mirrors traffic.
     pub(super) fn of(&self, entry: RouteEntry<'_>) -> Vec<Root> {
         let roots = entry
             .services()
@@ -73,18 +80,21 @@ impl<'f> Roots<'f> {
     }
 }
 
-/// What one route's requests can reach. Its paths are those below a root.
+/// The servers and paths that one route's requests can reach. The paths exclude the backend's base
+/// path, which is in `roots`.
 #[derive(Debug)]
 pub(crate) struct Reach {
     pub(crate) roots: Vec<Root>,
+    /// The `Host` names that the route's backends receive.
     pub(crate) hosts: BackendHosts,
-    /// It sends requests on.
+    /// Whether the route can forward requests to a backend, rather than always responding or
+    /// redirecting.
     pub(crate) forwards: bool,
     pub(crate) matcher: PathMatcher,
     rewrite: Option<Rewrite>,
-    /// Paths that it matches, as clients send them.
+    /// Example paths that the route matches, as clients would send them.
     pub(crate) examples: Vec<String>,
-    /// The paths that backends get.
+    /// A matcher for the paths that backends receive, after any rewrite.
     paths: PathMatcher,
 }
 
@@ -127,7 +137,7 @@ impl Reach {
         self.rewrite.is_some()
     }
 
-    /// What its backends get for a client's path.
+    /// Returns the path that backends receive when a client requests `path`.
     pub(crate) fn rewritten<'p>(&self, path: &'p str) -> Cow<'p, str> {
         match &self.rewrite {
             None => path.into(),
@@ -136,19 +146,20 @@ impl Reach {
         }
     }
 
-    /// The start of rewritten paths that the file spells out, folded.
+    /// Returns the literal text that every path starts with after the route's rewrite, in the
+    /// canonical form of `paths::fold`. Returns `None` if the route does not rewrite paths.
     pub(crate) fn fixed_start(&self) -> Option<String> {
         let (Rewrite::Prefix(to) | Rewrite::Whole(to)) = self.rewrite.as_ref()?;
         to.split('$').next().map(paths::fold)
     }
 
-    /// It at each of its roots.
+    /// Returns the paths that the route can reach on each of its servers.
     pub(crate) fn areas(&self) -> impl Iterator<Item = Area<'_>> {
         self.roots.iter().map(|root| Area { reach: self, root })
     }
 }
 
-/// The paths that one route reaches at one server.
+/// The paths that one route can reach on one server.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Area<'r> {
     pub(crate) reach: &'r Reach,
@@ -156,19 +167,22 @@ pub(crate) struct Area<'r> {
 }
 
 impl Area<'_> {
-    /// Whether it has this folded path of the server.
+    /// Returns whether the route can reach `path` on the server. The path must be in the canonical
+    /// form of `paths::fold`.
     pub(crate) fn has(self, path: &str) -> bool {
         self.root
             .strip(path)
             .is_some_and(|path| self.reach.paths.matches_loosely(path))
     }
 
-    /// The server's folded path for a client's.
+    /// Returns the path that the server receives when a client requests `path`, in the canonical
+    /// form of `paths::fold`.
     pub(crate) fn path_for(self, path: &str) -> String {
         paths::fold(&self.root.join(&self.reach.rewritten(path)))
     }
 
-    /// Whether all its paths are in `other`, as far as its examples show.
+    /// Returns whether the route of `other` can reach every path on the server that this route can
+    /// reach. The answer is approximate, because only this route's example paths are tested.
     pub(crate) fn is_inside(self, other: Area<'_>) -> bool {
         self.reach
             .examples
@@ -176,8 +190,13 @@ impl Area<'_> {
             .all(|path| other.has(&self.path_for(path)))
     }
 
-    /// Whether the file sends this route's requests to a `path` of `guarded`, and not a caller's choice: the route
-    /// passes that path on unchanged, or is rewritten to just that path, or to guarded ones only.
+    /// Returns whether the fleet file deliberately lets this route reach `path`, one of the paths
+    /// that an access rule protects (`guarded`). A request that reaches the path in any other way
+    /// bypasses the rule. Reaching the path is deliberate if at least one of these holds:
+    ///
+    /// * The route forwards the path unchanged.
+    /// * The route's rewrite names exactly that path.
+    /// * All of the route's requests end up at protected paths.
     pub(crate) fn is_meant_to_reach(self, path: &str, guarded: Area<'_>) -> bool {
         let Self { reach, root } = self;
         let Some(path) = root

@@ -1,24 +1,48 @@
-//! Decides which backends may be the same server, so that an access rule of one also covers the others.
+//! Decides which backends may be the same server, so that an access rule for one backend also
+//! covers every backend on that server.
 //!
-//! Two backends share a server if they have an address in common: an endpoint, a Kubernetes Service or an SRV name.
-//! They count as separate only if the file proves it, with two different `host_header` names or two different ports.
+//! Two backends share a server if they have an address in common: an endpoint, a Kubernetes Service
+//! or an SRV name. Despite a common address, they count as separate servers if the fleet file gives
+//! them different `host_header` names or different ports.
 
-use std::collections::{BTreeMap, HashMap};
+use std::{
+    collections::{BTreeMap, HashMap},
+    fmt,
+};
 
 use crate::model::{Backend, Endpoint, Fleet, Service};
 
-/// Most listeners of one address that a backend without a fixed host name is compared with. Above this number they all
-/// count as one server, which bounds the work for each request.
+/// The maximum number of listeners (pairs of virtual host and port) at one address that count as
+/// separate servers for access rules. If an address has more listeners, and a backend without a
+/// fixed `Host` could reach any of them, they all count as one server. This bounds the work for
+/// each request.
 const MAX_LISTENERS: usize = 64;
 
-#[derive(Debug, PartialEq, Eq, Hash)]
-enum Address<'f> {
+/// An address that identifies a backend's server. It omits details such as the scheme, because
+/// backends that differ only in those may still be the same server.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) enum Address<'f> {
     Endpoint { host: &'f str, port: u16 },
     Kubernetes { namespace: &'f str, name: &'f str },
     Srv(&'f str),
 }
 
-/// How the file names a port of a Kubernetes Service. Only the cluster knows whether two ways name the same port.
+impl fmt::Display for Address<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Endpoint { host, port } if host.contains(':') => write!(f, "[{host}]:{port}"),
+            Self::Endpoint { host, port } => write!(f, "{host}:{port}"),
+            Self::Kubernetes { namespace, name } => {
+                write!(f, "the Kubernetes Service {namespace}/{name}")
+            }
+            Self::Srv(name) => write!(f, "the SRV records {name}"),
+        }
+    }
+}
+
+/// A port of a Kubernetes Service, as the fleet file refers to it: by name, by the pods' port
+/// number or by the Service's port number. References of different kinds may mean the same port,
+/// which only the cluster knows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Port<'f> {
     Any,
@@ -27,10 +51,13 @@ enum Port<'f> {
     OfService(u16),
 }
 
-/// One virtual host and port at an address. Less specific listeners sort first.
+/// One virtual host and port at a backend address, used to tell apart servers that share the
+/// address. A listener without a fixed host or port sorts before more specific ones.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Listener<'f> {
-    /// `None` may be any virtual host: the client chooses the name, or the server's default host responds.
+    /// The virtual host's name, or `None` if the backend has no fixed `Host` header. Such a backend
+    /// can reach any virtual host, because the client chooses the name or the server's default host
+    /// responds.
     host: Option<String>,
     port: Port<'f>,
 }
@@ -45,11 +72,12 @@ impl Listener<'_> {
     }
 }
 
-/// The servers of a fleet. Each has the number of the first service that uses it.
-pub(super) struct Servers<'f>(HashMap<Address<'f>, BTreeMap<Listener<'f>, usize>>);
+/// Maps each backend address and listener (virtual host and port) to the ID of the server behind
+/// it. A server's ID is the index, in name order, of the first service that uses the server.
+pub(crate) struct Servers<'f>(HashMap<Address<'f>, BTreeMap<Listener<'f>, usize>>);
 
 impl<'f> Servers<'f> {
-    pub(super) fn new(fleet: &'f Fleet) -> Self {
+    pub(crate) fn new(fleet: &'f Fleet) -> Self {
         let mut all = HashMap::<_, BTreeMap<_, _>>::new();
         for (number, service) in fleet.services.values().enumerate() {
             for backend in service.backends.values() {
@@ -69,11 +97,13 @@ impl<'f> Servers<'f> {
         Self(all)
     }
 
-    /// The servers that a backend's requests can reach.
+    /// Returns the IDs of the servers that a backend's requests can reach.
     ///
-    /// A backend takes the numbers of the more specific listeners that it may be, and not the reverse. Two named hosts
-    /// therefore stay separate when a third service can reach both.
-    pub(super) fn of(&self, service: &'f Service, backend: &'f Backend) -> Vec<usize> {
+    /// A backend without a fixed `Host` or port can reach every virtual host or port at its
+    /// address, so all of their IDs are returned. That does not merge those servers. For example,
+    /// backends with the hosts `a.example` and `b.example` stay separate servers even if a third
+    /// backend can reach both.
+    pub(crate) fn of(&self, service: &'f Service, backend: &'f Backend) -> Vec<usize> {
         let mut servers = Vec::new();
         for (address, own) in listeners(service, backend) {
             let later = self
@@ -100,6 +130,19 @@ fn listeners<'f>(
         .host_header_of(backend)
         .name()
         .map(|name| without_final_dot(name).to_owned());
+    addresses_with_ports(backend).map(move |(address, port)| {
+        let host = host.clone();
+        (address, Listener { host, port })
+    })
+}
+
+/// Returns the addresses that are compared to decide whether two backends share a server. Access
+/// rules and the permission checks on a team's change both use this list, so that they agree.
+pub(crate) fn addresses(backend: &Backend) -> impl Iterator<Item = Address<'_>> {
+    addresses_with_ports(backend).map(|(address, _)| address)
+}
+
+fn addresses_with_ports(backend: &Backend) -> impl Iterator<Item = (Address<'_>, Port<'_>)> {
     let endpoints = backend.endpoints.iter().map(|endpoint| {
         let address = Address::Endpoint {
             host: without_final_dot(&endpoint.host),
@@ -127,18 +170,9 @@ fn listeners<'f>(
         .chain(backend.endpoints.iter().filter_map(service_by_dns_name))
         .chain(kubernetes)
         .chain(srv)
-        .map(move |(address, port)| {
-            (
-                address,
-                Listener {
-                    host: host.clone(),
-                    port,
-                },
-            )
-        })
 }
 
-/// The Kubernetes Service behind an endpoint such as `payments.shop.svc.cluster.local`.
+/// Returns the Kubernetes Service behind an endpoint such as `payments.shop.svc.cluster.local`.
 fn service_by_dns_name(endpoint: &Endpoint) -> Option<(Address<'_>, Port<'_>)> {
     let mut labels = endpoint.host.split('.');
     let name = labels.next()?;

@@ -1,4 +1,4 @@
-//! A service and its settings.
+//! The validated settings of a service.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,89 +21,102 @@ use crate::{
     },
 };
 
-/// A service, which clients call.
+/// A service that clients call, with its routes, backends and settings.
 #[derive(Debug, Clone, Default, PartialEq)]
 #[non_exhaustive]
 pub struct Service {
-    /// The team that it belongs to.
+    /// The team that owns the service.
     pub owner: Option<String>,
-    /// Which requests are for it; most specific wins. None if only splits or mirrors lead to it.
+    /// The routes that direct requests to the service. If several match a request, the most
+    /// specific one wins. Empty if the service only receives split or mirrored traffic.
     pub routes: Vec<Route>,
-    /// Its copies; at least one.
+    /// The service's backends, by region. There is at least one.
     pub backends: BTreeMap<RegionName, Backend>,
-    /// How long to wait for it.
+    /// The timeouts for requests to the service's backends.
     pub timeouts: Timeouts,
-    /// The file sets `timeouts.connect`.
+    /// Whether the fleet file sets `timeouts.connect` explicitly, instead of leaving it at its
+    /// default.
     pub fixed_connect: bool,
-    /// How long a request may wait while no endpoint takes a connection, up to
-    /// `timeouts.total`; `None`: not at all.
+    /// The maximum time that a request waits while no endpoint accepts connections. The time is at
+    /// most `timeouts.total`. If `None`, requests do not wait.
     pub wait_for_endpoint: Option<Duration>,
-    /// `None`: the default of [`drain_time`](Self::drain_time).
+    /// The `timeouts.drain` setting: the grace period within which long-lived connections to a
+    /// drained region are closed. If `None`, [`drain_time`](Self::drain_time) returns the default.
     pub(crate) drain: Option<Duration>,
-    /// When to stop asking it.
+    /// The circuit breaker settings for each of the service's backends.
     pub breaker: BreakerPolicy,
-    /// Of its breakers.
+    /// Additional breaker settings: the latency target, and which values the file sets explicitly.
     pub tuning: Tuning,
-    /// How much one agent may ask of it.
+    /// The limits on what one agent may send to each of the service's backends.
     pub limits: Limits,
-    /// The file sets `limits.max_queue`, which then holds at a learned limit, too.
+    /// Whether the file sets `limits.max_queue` explicitly. If so, that value also caps the queue
+    /// of requests that wait because a backend is at its learned concurrency limit.
     pub fixed_max_queue: bool,
-    /// The same of `limits.queue_timeout`.
+    /// Whether the file sets `limits.queue_timeout` explicitly. If so, that timeout also applies to
+    /// requests that wait because a backend is at its learned concurrency limit.
     pub fixed_queue_timeout: bool,
-    /// Requests in flight to each backend, from all agents together.
+    /// The maximum number of requests in flight to each backend, from all agents together.
     pub fleet_concurrency: Option<u32>,
-    /// The load that its backends report.
+    /// The settings for the load metric that the service's backends report.
     pub load_report: Option<LoadReport>,
-    /// The protocol of its endpoints.
+    /// The HTTP version used to connect to the service's endpoints.
     pub protocol: UpstreamProtocol,
-    /// The `Host` that its backends get; `None`: not configured, so the client's.
+    /// The `Host` header sent to backends. If `None`, the client's `Host` is forwarded.
     pub host_header: Option<HostHeader>,
-    /// Names of header fields reach HTTP/1.1 backends, and clients, in the case in which
-    /// they were sent.
+    /// Whether header names keep their original case when forwarded to HTTP/1.1 backends and
+    /// clients.
     pub preserve_header_case: bool,
-    /// How TLS to its endpoints is verified.
+    /// The TLS settings for connections to the service's endpoints.
     pub tls: UpstreamTls,
-    /// Protocols that `Upgrade` may switch to, in lower case, sorted; empty: none.
+    /// The protocols that an `Upgrade` header may switch to, in lower case and sorted. Empty allows
+    /// none.
     pub upgrades: Vec<String>,
-    /// When one endpoint is not used for a while.
+    /// The settings for ejection, which temporarily stops sending requests to a failing endpoint.
     pub ejection: Ejection,
-    /// Sends related requests to the same endpoint; `None`: off.
+    /// The rule that sends related requests to the same endpoint, or `None` if affinity is off.
     pub affinity: Option<Affinity>,
-    /// The `SameSite` attribute of the affinity cookies.
+    /// The `SameSite` attribute of the affinity cookies, which pin a client to one endpoint.
     pub affinity_same_site: SameSite,
-    /// Which requests go first when not all may.
+    /// The rule that gives requests their priority, which decides what is shed first.
     pub priority: PriorityRule,
-    /// Retries of failed requests.
+    /// The settings for retrying failed requests.
     pub retry: Option<Retry>,
-    /// The statuses that are retried; empty: the default ones.
+    /// The HTTP statuses after which a request is retried. If empty, the default list of statuses
+    /// applies.
     pub retry_statuses: Vec<u16>,
-    /// Rate limit.
+    /// The service's fleet-wide rate limit.
     pub quota: Option<Quota>,
-    /// Answers kept.
+    /// The settings of the response cache.
     pub fallback: Option<Fallback>,
-    /// Further fields that tell callers apart, for its cache.
+    /// Additional request headers that identify a client, and that the response cache therefore
+    /// treats as credentials.
     pub credential_headers: Vec<String>,
-    /// Request headers that identify no user, in addition to those that the cache knows.
+    /// Request headers that the response cache may ignore because they do not identify a user. They
+    /// extend the cache's built-in list.
     pub harmless_headers: Vec<String>,
-    /// Which pages may read the gateway's own answers.
+    /// The CORS settings that say which web origins may read the responses that the agent generates
+    /// itself, such as rejections.
     pub cors: Option<Cors>,
-    /// Set if the gateway answers for all of CORS.
+    /// The additional CORS settings that apply if the agent also handles CORS for backends'
+    /// responses. `None` if it handles CORS only for its own responses.
     pub cors_answers: Option<CorsOptions>,
-    /// How traffic moves between regions.
+    /// The settings for moving traffic between regions.
     pub failover: Option<Failover>,
-    /// Active probes.
+    /// The settings for active health checks.
     pub health_check: Option<HealthCheck>,
-    /// The [features](crate::features) without which an agent must not serve it.
+    /// The [features](crate::features) that an agent must support to serve this service.
     pub requires: Vec<String>,
-    /// The filters that its routes inherit.
+    /// The filters, such as access checks and header changes, that the service's routes inherit.
     pub filters: Filters,
-    /// The changes of request and response headers that the service has itself, not by `defaults`. They also apply
-    /// to requests that a split or mirror sends it.
+    /// The request and response header changes set on the service itself, excluding those from
+    /// `defaults`. They also apply to requests that another service's route splits or mirrors to
+    /// this service.
     pub own_headers: [HeaderChanges; 2],
 }
 
 impl Service {
-    /// Its filters, and those of its routes.
+    /// Returns the filters (access checks, header changes and so on) of the service and of each of
+    /// its routes.
     pub fn all_filters(&self) -> impl Iterator<Item = &Filters> {
         self.routes
             .iter()
@@ -121,7 +134,8 @@ impl Service {
             .chain(of_regions)
     }
 
-    /// The fields in which `access` tells backends who calls, on any route. No client may send them.
+    /// Returns the headers in which `access` passes the client's identity to backends, on any
+    /// route. Clients are not allowed to set them.
     pub fn identity_headers(&self) -> BTreeSet<&String> {
         let checks = self.all_filters().flat_map(|filters| &filters.access);
         checks
@@ -129,7 +143,8 @@ impl Service {
             .collect()
     }
 
-    /// The cookie that keeps a client at one endpoint.
+    /// Returns the name of the cookie that pins a client to one endpoint, if cookie affinity is
+    /// used.
     pub fn affinity_cookie(&self) -> Option<&str> {
         match &self.affinity {
             Some(Affinity::Cookie(name)) => Some(name),
@@ -137,27 +152,30 @@ impl Service {
         }
     }
 
-    /// The `Host` that one of its backends gets.
+    /// Returns the `Host` header setting that applies to `backend`.
     pub fn host_header_of(&self, backend: &Backend) -> HostHeader {
         let chosen = backend.host_header.as_ref().or(self.host_header.as_ref());
         chosen.cloned().unwrap_or_default()
     }
 
-    /// Long connections leave a drained region within this time; zero: they stay.
+    /// Returns the grace period after a region is drained, within which long-lived connections to
+    /// it are closed. Zero means that they stay open.
     pub fn drain_time(&self) -> Duration {
         self.drain.unwrap_or(Duration::from_secs(30))
     }
 }
 
-/// Which requests go to the same endpoint of a backend.
+/// The rule that determines which requests go to the same endpoint of a backend.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Affinity {
-    /// Those that come from the same address.
+    /// Requests from the same client address go to the same endpoint.
     ClientAddress,
-    /// Those with the same value of this header field, name in lower case.
+    /// Requests with the same value of this header go to the same endpoint. The name is in lower
+    /// case.
     Header(String),
-    /// Those with the same value of this cookie, which the gateway sets.
+    /// Requests with the same value of this cookie go to the same endpoint. The agent sets the
+    /// cookie.
     Cookie(String),
 }
 
@@ -171,23 +189,27 @@ impl fmt::Display for Affinity {
     }
 }
 
-/// Whether browsers send a cookie with requests that other sites start.
+/// The `SameSite` attribute of a cookie, which determines whether browsers send the cookie with
+/// requests that other sites start.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum SameSite {
-    /// Only when the user navigates with a safe method, such as GET.
+    /// Browsers send the cookie cross-site only when the user navigates with a safe method, such as
+    /// GET.
     #[default]
     Lax,
-    /// With all requests. This needs HTTPS.
+    /// Browsers send the cookie with all requests. This requires HTTPS.
     None,
 }
 
-/// Which figure of ORCA's `endpoint-load-metrics` is a backend's load.
+/// The settings for reading a backend's load from its `endpoint-load-metrics` response header
+/// (ORCA): which metric to use, and at which value the backend counts as fully loaded.
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub struct LoadReport {
-    /// For example `cpu_utilization` or `named_metrics.num_requests_waiting`.
+    /// The name of the metric, such as `cpu_utilization` or `named_metrics.num_requests_waiting`.
     pub metric: String,
-    /// The value at which it should get no more requests.
+    /// The value of the metric at which a backend counts as full, and should get no additional
+    /// requests.
     pub full_at: f64,
 }

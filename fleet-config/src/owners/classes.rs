@@ -1,40 +1,50 @@
-//! The class of every key of the fleet file, and the checks that follow from it.
+//! Classifies every key of the fleet file by whether a team may set it: freely ("confined"), only
+//! with an admin's grant, or not at all. Also runs the checks that each class requires.
 //!
-//! [`TABLE`] is the only place that decides which checks a team's change must pass. A test compares it with
-//! docs/fleet.schema.json, so a new key fails that test until it is listed here. Before listing a key as confined,
-//! consider what agents, Envoys and the control plane do with it across services.
+//! [`TABLE`] is the only place that decides which checks a team's change must pass. A test compares
+//! it with docs/fleet.schema.json, so a new key fails that test until it is listed here. Before
+//! listing a key as confined, make sure that it cannot affect other services through agents, Envoys
+//! or the control plane.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Change, files};
 use crate::model::Fleet;
 
-/// What a token that is limited to owners may do with a key.
+/// Whether a team may change a fleet file key with a token that is limited to its own services.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum KeyClass {
     /// The key affects only its own service, so a team may set any value.
     Confined,
-    /// Some values affect other services. Those need a grant under `owners`, or must be applied by an admin.
+    /// Some values of the key affect other services. A team may set such a value only with a
+    /// permission that an admin has granted under `owners`. Without one, an admin must apply the
+    /// change.
     NeedsGrant,
     /// A team cannot change the key or anything below it.
     AdminOnly,
 }
 
-/// A class, with the code that enforces it.
+/// Whether a team may change a fleet file key, together with the function that enforces the
+/// restriction.
 enum Rule {
     Confined,
-    /// The function returns its objections.
+    /// A team may need an admin's permission for some values of the key. The function returns the
+    /// reasons to reject a team's change.
     NeedsGrant(fn(&Change<'_>) -> Vec<String>),
-    /// The function tells whether the key differs between two fleets.
+    /// Only an admin may change the key. The function returns whether the key differs between two
+    /// fleets.
     AdminOnly(fn(&Fleet, &Fleet) -> bool),
 }
 
-/// Keys by section, separated by spaces. Sections of a service are named without `services.NAME`, and the top level of
-/// the file is `file`. A section that a route or backend shares with its service, such as `access`, is listed once.
+/// A list of fleet file keys, as pairs of a section name and that section's keys, separated by
+/// spaces. The top level of the file is called `file`, and a service's sections omit the prefix
+/// `services.NAME`. A section such as `access` is listed only once, even if it can appear at
+/// several levels (service, route or backend).
 type Keys = &'static [(&'static str, &'static str)];
 
-/// A key is in several rows if it can affect others in several ways.
+/// For every key of the fleet file, the rule that says whether a team may change it. A key is in
+/// several rows if it can affect other services in several ways.
 const TABLE: &[(Rule, Keys)] = &[
     (
         Rule::AdminOnly(|a, b| a.pops != b.pops),
@@ -153,7 +163,8 @@ fn names(keys: Keys) -> impl Iterator<Item = String> {
     })
 }
 
-/// Every key with its class. Names that the user chooses are left out of a key: `services.backends.endpoints`.
+/// Returns every fleet file key with its class, which says whether a team may change it. Names that
+/// the user chooses are left out of a key, as in `services.backends.endpoints`.
 pub fn key_classes() -> BTreeMap<String, KeyClass> {
     let mut classes = BTreeMap::new();
     for (rule, keys) in TABLE {
@@ -169,7 +180,8 @@ pub fn key_classes() -> BTreeMap<String, KeyClass> {
     classes
 }
 
-/// Whether a team's file cannot have this top-level key.
+/// Returns whether only an admin may set the top-level `key`, so that a team's file cannot contain
+/// it.
 pub(crate) fn is_admin_only(key: &str) -> bool {
     TABLE.iter().any(|(rule, keys)| {
         matches!(rule, Rule::AdminOnly(_)) && names(keys).any(|name| name == key)
@@ -181,7 +193,8 @@ pub(super) fn objections(change: &Change<'_>) -> Vec<String> {
     for (rule, keys) in TABLE {
         match rule {
             Rule::AdminOnly(differs) if differs(change.live, change.next) => {
-                // The rows that follow assume that these keys are unchanged.
+                // Reject the change without running further checks, because the remaining checks in
+                // `TABLE` assume that admin-only keys are unchanged.
                 let objection = |key| {
                     format!("it changes {key}, which only an admin of the whole fleet may change")
                 };
@@ -191,7 +204,7 @@ pub(super) fn objections(change: &Change<'_>) -> Vec<String> {
             Rule::AdminOnly(_) | Rule::Confined => {}
         }
     }
-    // Several rows can object to the same thing.
+    // Remove duplicate objections, because several checks in `TABLE` can report the same problem.
     let mut seen = BTreeSet::new();
     all.retain(|objection| seen.insert(objection.clone()));
     all

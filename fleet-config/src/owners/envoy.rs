@@ -1,7 +1,8 @@
-//! Checks the Envoy clusters that an owner's backends would be mapped to.
+//! Checks which Envoy clusters an owner's change would map to its backends.
 //!
-//! Whoever has a cluster can make Envoys reject its requests. The fleet file does not list all clusters, so a name that
-//! no other service has in the file may still be the cluster of another service.
+//! Whoever owns a backend can make Envoys reject the requests of the clusters mapped to it, so an
+//! owner must not claim another owner's cluster. The fleet file does not list all clusters, so even
+//! a name that appears nowhere in the file may belong to another service.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -11,7 +12,7 @@ use std::{
 use super::{Change, grant_key, whose};
 use crate::model::{Backend, Service};
 
-/// The names that a service's backends have, explicitly or by default.
+/// Returns the Envoy cluster names of a service's backends, both explicit and default ones.
 fn clusters(service: &Service) -> impl Iterator<Item = String> {
     let backends = service.backends.values();
     backends.flat_map(|backend| {
@@ -22,7 +23,8 @@ fn clusters(service: &Service) -> impl Iterator<Item = String> {
     })
 }
 
-/// The addresses by which clusters are mapped to a service's backends.
+/// Returns the IP addresses and ports of a service's endpoints. An Envoy cluster with one of these
+/// addresses can be mapped to the service automatically.
 fn addresses(service: &Service) -> impl Iterator<Item = SocketAddr> {
     let endpoints = service.backends.values().flat_map(|one| &one.endpoints);
     endpoints.filter_map(|one| Some((one.host.parse::<IpAddr>().ok()?, one.port).into()))
@@ -37,7 +39,8 @@ impl Change<'_> {
         })
     }
 
-    /// Rejects a new name that another service has, and a new explicit name that is not granted.
+    /// Rejects a change that claims an Envoy cluster name which another owner's service uses. Also
+    /// rejects a newly listed cluster name unless an admin has granted it.
     pub(super) fn foreign_clusters(&self) -> Vec<String> {
         let in_use = BTreeSet::from_iter(self.own_live().flat_map(clusters));
         let mut of_others = HashMap::new();
@@ -51,7 +54,7 @@ impl Change<'_> {
             {
                 let other = whose(other_name, other);
                 return Some(format!(
-                    "services.{name} has the Envoy cluster {cluster} of {other}"
+                    "services.{name} claims the Envoy cluster {cluster} of {other}"
                 ));
             }
             let cluster = service.backends.values().find_map(|backend| {
@@ -69,8 +72,12 @@ impl Change<'_> {
         found.collect()
     }
 
-    /// Rejects what would change the mapping without any setting: a new service claims the clusters `SERVICE-REGION`,
-    /// and an address that two backends have is mapped to neither.
+    /// Rejects a team's change if it would alter how Envoy clusters are automatically mapped to
+    /// backends. That can happen in two ways:
+    ///
+    /// * A new service would control any cluster named `SERVICE-REGION`.
+    /// * A service adds an endpoint address that another owner uses. Clusters would no longer be
+    ///   mapped by that address, because a shared address maps to neither backend.
     pub(super) fn implicit_clusters(&self) -> Vec<String> {
         let in_use = BTreeSet::from_iter(self.own_live().flat_map(addresses));
         let mut of_others = HashMap::new();
@@ -93,7 +100,7 @@ impl Change<'_> {
             {
                 let [cluster, ..] = backend.usual_clusters();
                 all.push(format!(
-                    "services.{name} is new and would steer any Envoy cluster named {cluster}: have an admin list that name under {}",
+                    "services.{name} is new and would control any Envoy cluster named {cluster}: have an admin list that name under {}",
                     grant_key(service, "envoy_clusters")
                 ));
             }
@@ -102,7 +109,8 @@ impl Change<'_> {
                 new.find_map(|one| of_others.get_key_value(&one))
             {
                 all.push(format!(
-                    "services.{name} shares {address} with {}, whose Envoy clusters may be mapped by that address",
+                    "services.{name} shares {address} with {}, whose Envoy clusters could then \
+                     no longer be identified by that address",
                     whose(other_name, other)
                 ));
             }

@@ -1,4 +1,4 @@
-//! Checks the files that an owner's services make agents read.
+//! Checks that a team's change makes agents read only files that the team is allowed to use.
 
 use std::{
     collections::BTreeSet,
@@ -8,13 +8,14 @@ use std::{
 use super::{Change, grant_key};
 use crate::model::Service;
 
-/// The files whose contents a service sends, or authenticates itself with.
+/// Returns the files with secrets that a service uses: its TLS client key, and the files whose
+/// contents are sent as header values.
 pub(super) fn secret(service: &Service) -> Vec<&PathBuf> {
     let key = service.tls.client.iter().map(|pair| &pair.key_file);
     service.value_files().chain(key).collect()
 }
 
-/// All files that a service names, including certificates and public keys.
+/// Returns all files that a service refers to, including certificates and public keys.
 pub(super) fn all(service: &Service) -> Vec<&PathBuf> {
     let mut files = secret(service);
     files.extend(&service.tls.ca_file);
@@ -29,9 +30,12 @@ pub(super) fn all(service: &Service) -> Vec<&PathBuf> {
 }
 
 impl Change<'_> {
-    /// Rejects the `files_of` a service that are neither granted, nor already among the `files_of` the owners'
-    /// services or the defaults. Secrets are checked separately, so that a file which is only named as a certificate
-    /// cannot become the value of a header.
+    /// Rejects a change that makes agents read a file which the owners may not use. A file is
+    /// allowed if an admin has granted it, or if the owners' services or `defaults` already use it.
+    ///
+    /// `files_of` selects which of a service's files are compared. The check runs separately for
+    /// secret files, so that using a file as a certificate does not entitle an owner to send its
+    /// contents in a header.
     pub(super) fn foreign_files(&self, files_of: fn(&Service) -> Vec<&PathBuf>) -> Vec<String> {
         let known = self.own_live().chain([&self.live.defaults]);
         let in_use = BTreeSet::from_iter(known.flat_map(files_of));

@@ -1,8 +1,10 @@
-//! Checks the headers that an owner's `access` sets.
+//! Checks the identity headers that an owner's `access` sets, such as a user ID taken from a JWT.
 //!
-//! Once any service's `access` sets a header, agents no longer trust a client's value of that header for routing. A
-//! route that matches the header without verifying it then gets its requests through the route that they would match
-//! without the header. The service of that second route sees the requests, and decides where they go.
+//! Once any service's `access` sets a header, agents no longer trust the value that a client sends
+//! in it for routing. Suppose that route A matches on the header but does not verify it. A request
+//! then first goes to route B, the one that it matches without the header, and reaches A only if
+//! B's `access` sets the right value. B's owner can therefore see the requests meant for A, and
+//! decide where they go.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +16,7 @@ use crate::{
     model::{Fleet, Route, RouteEntry, Service},
 };
 
-/// The headers that a route matches, and that its own `access` does not set.
+/// Returns the headers that a route matches on, but that the route's own `access` does not set.
 fn unverified(route: &Route) -> impl Iterator<Item = &String> {
     let is_verified = |name: &String| {
         let mut checks = route.filters.access.iter();
@@ -24,7 +26,7 @@ fn unverified(route: &Route) -> impl Iterator<Item = &String> {
     matched.filter(move |name| !Access::is_client_credential(name) && !is_verified(name))
 }
 
-/// Services, by the headers that their `access` sets.
+/// A map from each header to the services whose `access` sets it.
 type Setters<'f> = BTreeMap<&'f String, Vec<(&'f ServiceName, &'f Service)>>;
 
 fn setters(fleet: &Fleet) -> Setters<'_> {
@@ -38,8 +40,10 @@ fn setters(fleet: &Fleet) -> Setters<'_> {
 }
 
 impl Change<'_> {
-    /// Rejects a change to whether, or through which of the owners' routes, another owner's route gets a verified
-    /// header. Ending the verification counts too, because clients could then send the header themselves.
+    /// Rejects a team's change to how its services verify a header that another team's route
+    /// matches on. If the team started to verify the header, or verified it on an additional route,
+    /// it could see the requests meant for the other team's route. If it stopped verifying the
+    /// header, clients could forge it.
     pub(super) fn foreign_identity_headers(&self) -> Vec<String> {
         let setters = [self.live, self.next].map(setters);
         let granted = BTreeSet::from_iter(self.grants().flat_map(|owner| &owner.identity_headers));
@@ -55,7 +59,9 @@ impl Change<'_> {
         all
     }
 
-    /// `before` and `after` are the services that set `header`.
+    /// Returns the reason to reject a team's change if it affects how `header` is verified for
+    /// `other`, a route of another team. `before` and `after` are the services that set `header` in
+    /// the old and the new fleet file.
     fn changed_verification(
         &self,
         header: &str,
@@ -81,7 +87,7 @@ impl Change<'_> {
             None => return None,
         };
         Some(format!(
-            "services.{name} {verb} the header {header}, which a route of {} matches: have an admin list it under {}",
+            "services.{name} {verb} the header {header}, which a route of {} matches: have an admin list the header under {}",
             whose(other.name, other.service),
             grant_key(service, "identity_headers")
         ))

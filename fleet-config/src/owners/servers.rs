@@ -1,67 +1,34 @@
 //! Checks the servers that an owner's services share with other services.
 //!
-//! A guard protects paths of a server, whichever route leads there. At a shared server, a team's guard can therefore
-//! reject the clients of another service, and a team's route can bypass the guard of another service. Conflicts are
-//! computed for both files and only new ones are rejected, so the result does not depend on the order of the steps,
-//! and an arrangement that an admin has applied stays usable.
+//! An access rule protects paths on a server, whichever route leads there. On a shared server, one
+//! team's access rule can therefore block another service's clients, and one team's route can
+//! bypass another service's access rule.
+//!
+//! Such conflicts are computed for both the old and the new fleet file, and a change is rejected
+//! only if it adds one. The result therefore does not depend on the order of the changes, and a
+//! conflict that an admin has accepted does not block the team's later changes.
 
-use std::{
-    collections::{BTreeMap, HashMap},
-    fmt,
-};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use breaker_core::ids::{BackendName, ServiceName};
 
 use super::{Change, whose};
 use crate::{
-    guard::Guard,
+    guard::{
+        Guard,
+        servers::{Address, Servers, addresses},
+    },
     matcher::PathMatcher,
     model::{Backend, Fleet, Route, RouteEntry},
     paths,
 };
 
-/// A destination, without the details that may not distinguish two servers, such as the scheme.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-enum Server<'f> {
-    Address { host: &'f str, port: u16 },
-    Kubernetes { namespace: &'f str, name: &'f str },
-    Srv(&'f str),
-}
-
-impl fmt::Display for Server<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Address { host, port } if host.contains(':') => write!(f, "[{host}]:{port}"),
-            Self::Address { host, port } => write!(f, "{host}:{port}"),
-            Self::Kubernetes { namespace, name } => {
-                write!(f, "the Kubernetes Service {namespace}/{name}")
-            }
-            Self::Srv(name) => write!(f, "the SRV records {name}"),
-        }
-    }
-}
-
-fn servers(backend: &Backend) -> impl Iterator<Item = Server<'_>> {
-    let addresses = backend.endpoints.iter().map(|endpoint| Server::Address {
-        host: endpoint.host.trim_end_matches('.'),
-        port: endpoint.port,
-    });
-    let kubernetes = backend.kubernetes.iter().map(|service| Server::Kubernetes {
-        namespace: &service.namespace,
-        name: &service.name,
-    });
-    let srv = backend
-        .srv
-        .iter()
-        .map(|name| Server::Srv(name.trim_end_matches('.')));
-    addresses.chain(kubernetes).chain(srv)
-}
-
-/// A route, as one backend sees it.
+/// A route that sends requests to one particular backend.
 struct Inbound<'f> {
     entry: RouteEntry<'f>,
     guard: Option<Guard>,
-    /// All paths that the backend gets through this route begin with this text, when folded.
+    /// The prefix of all paths that the backend receives through this route, in the canonical form
+    /// of `paths::fold`.
     start: String,
 }
 
@@ -84,7 +51,8 @@ impl<'f> Inbound<'f> {
         }
     }
 
-    /// Whether this route's guard may protect paths that `other` reaches without passing the same checks.
+    /// Returns whether the route `other` may reach paths that this route's access rule protects,
+    /// without having the same checks.
     fn guards_against(&self, other: &Self) -> bool {
         (self.start.starts_with(&other.start) || other.start.starts_with(&self.start))
             && self
@@ -94,18 +62,24 @@ impl<'f> Inbound<'f> {
     }
 }
 
-/// How the owners' services and another owner's backend interfere.
+/// A way in which a service of the team that makes a change interferes with another team's backend
+/// on the same server.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Conflict {
-    /// They share a server, and one of them has a guard.
+    /// The team's backend shares a server with the other team's backend, and a route to either
+    /// backend has an access rule.
     Shared,
-    /// The guard of the owners' route with this [`fingerprint`] covers paths that the other service uses.
+    /// One of the team's routes, identified by this [`fingerprint`], has an access rule that covers
+    /// paths used by the other team's service.
     Blocks(String),
-    /// The owners' route with this [`fingerprint`] reaches paths that the other service guards.
+    /// One of the team's routes, identified by this [`fingerprint`], reaches paths that the other
+    /// team's service protects with an access rule.
     Bypasses(String),
 }
 
-/// Everything that decides which requests a route sends to which paths of a backend.
+/// Returns a string that identifies a route when the old and the new fleet file are compared. It
+/// contains every setting that determines which requests the route sends to which paths of
+/// `backend`.
 fn fingerprint(fleet: &Fleet, route: &Route, backend: &Backend) -> String {
     let host = fleet
         .service(backend.name.service())
@@ -114,8 +88,10 @@ fn fingerprint(fleet: &Fleet, route: &Route, backend: &Backend) -> String {
     format!("{} {rewrites:?} {host}", route.key())
 }
 
-/// For each conflict with another owner's backend: the owners' service, and one of the shared servers.
-type Conflicts<'f> = BTreeMap<(&'f BackendName, Conflict), (&'f str, Server<'f>)>;
+/// The access rule conflicts between a team's services and other teams' backends on shared servers.
+/// Each key is the other team's backend and the kind of conflict. Each value is the service that
+/// causes the conflict, and an address that it shares with that backend.
+type Conflicts<'f> = BTreeMap<(&'f BackendName, Conflict), (&'f str, Address<'f>)>;
 
 impl Change<'_> {
     pub(super) fn shared_servers(&self) -> Vec<String> {
@@ -149,12 +125,23 @@ impl Change<'_> {
             .backends()
             .partition(|backend| is_own(backend.name.service()));
         let mut others_at = HashMap::<_, Vec<_>>::new();
+        // Access rules treat all addresses of one service as one server. Two backends with no
+        // address in common therefore still count as the same server if a third service uses an
+        // address of each.
+        let servers = Servers::new(fleet);
+        let numbers =
+            |backend: &'f Backend| servers.of(fleet.service(backend.name.service()), backend);
+        let mut others_by_number = HashMap::<_, Vec<_>>::new();
         for backend in other_backends {
-            for server in servers(backend) {
+            for server in addresses(backend) {
                 others_at.entry(server).or_default().push(backend);
             }
+            for number in BTreeSet::from_iter(numbers(backend)) {
+                others_by_number.entry(number).or_default().push(backend);
+            }
         }
-        // A split or mirror between different owners was applied by an admin, and is not checked here.
+        // Ignore splits and mirrors from one owner's route to another owner's service, because only
+        // an admin can have set them up.
         let mut routes_to = HashMap::<_, Vec<_>>::new();
         for entry in fleet.routes() {
             let targets = entry.services().map(ServiceName::as_str);
@@ -170,9 +157,16 @@ impl Change<'_> {
         let mut conflicts = Conflicts::new();
         for own in own_backends {
             let mut neighbours = BTreeMap::new();
-            for server in servers(own) {
+            for server in addresses(own) {
                 for &other in others_at.get(&server).into_iter().flatten() {
                     neighbours.entry(&other.name).or_insert((other, server));
+                }
+            }
+            for number in BTreeSet::from_iter(numbers(own)) {
+                for &other in others_by_number.get(&number).into_iter().flatten() {
+                    if let Some(server) = addresses(other).next() {
+                        neighbours.entry(&other.name).or_insert((other, server));
+                    }
                 }
             }
             if neighbours.is_empty() {
@@ -189,7 +183,9 @@ impl Change<'_> {
     }
 }
 
-/// The conflicts between the routes to the owners' `backend` and the routes to another backend at the same server.
+/// Returns the access rule conflicts between two backends on the same server. `own` has the routes
+/// to `backend`, which belongs to the team making the change, and `others` has the routes to
+/// another team's backend.
 fn between(
     fleet: &Fleet,
     backend: &Backend,

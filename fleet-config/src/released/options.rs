@@ -1,4 +1,6 @@
-//! The settings that the types of the first release have no field for. Their fields are those of the [model](crate::model).
+//! The settings that were added after the first release. They need separate structs, because adding
+//! fields to the released ones would break their users. The fields are documented in the
+//! [model](crate::model).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,17 +28,18 @@ use crate::{
     split::Shares,
 };
 
-/// Everything that a fleet file says.
+/// The complete contents of a fleet file, in the backwards-compatible types.
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub struct FleetFile {
-    /// POPs, services and their settings.
+    /// The POPs and services, with those settings that already existed in the first release.
     pub config: FleetConfig,
-    /// The other settings of its services.
+    /// The service settings that were added after the first release.
     pub options: FleetOptions,
 }
 
-/// With default options.
+/// Converts a `FleetConfig` into a complete fleet file, using defaults for all settings that were
+/// added after the first release.
 impl From<FleetConfig> for FleetFile {
     fn from(config: FleetConfig) -> Self {
         let options = FleetOptions::default();
@@ -44,11 +47,12 @@ impl From<FleetConfig> for FleetFile {
     }
 }
 
-/// The options of every service; cheap to clone.
+/// The settings of every service that were added after the first release. Cloning is cheap.
 #[derive(Debug, Clone, Default)]
 pub struct FleetOptions {
     pub(super) fleet: Arc<model::Fleet>,
-    /// Those that are not the defaults; made when they are first asked for.
+    /// Each service's settings that were added after the first release, computed on first use. A
+    /// service is left out if all of them have their default values.
     pub(super) services: Arc<OnceLock<BTreeMap<ServiceName, ServiceOptions>>>,
 }
 
@@ -71,23 +75,26 @@ impl FleetOptions {
         })
     }
 
-    /// The services whose routes can tie, in the file's order. The first wins.
+    /// Returns the services whose routes can tie, in file order. Two routes tie if they match a
+    /// request equally well, and the route of the earlier service then wins.
     pub fn route_order(&self) -> &[ServiceName] {
         &self.fleet.route_order
     }
 
-    /// Those of one service; the defaults for an unknown one.
+    /// Returns a service's settings that were added after the first release, or their defaults if
+    /// there is no such service.
     pub fn of(&self, service: &str) -> &ServiceOptions {
         static DEFAULTS: LazyLock<ServiceOptions> = LazyLock::new(ServiceOptions::default);
         self.services().get(service).unwrap_or(&DEFAULTS)
     }
 
-    /// Those of one backend, if it has any.
+    /// Returns a backend's settings that were added after the first release, or `None` if all of
+    /// them have their default values.
     pub fn of_backend(&self, name: &BackendName) -> Option<&BackendOptions> {
         self.of(name.service()).backends.get(name.region())
     }
 
-    /// The filters of all services and routes.
+    /// Returns the filters (access checks, header changes and so on) of all services and routes.
     pub fn filters(&self) -> impl Iterator<Item = &Filters> {
         self.services().values().flat_map(|service| {
             let of_routes = service.routes.iter().map(|route| &route.filters);
@@ -95,18 +102,20 @@ impl FleetOptions {
         })
     }
 
-    /// The files with values of header fields that each agent's host must have.
+    /// Returns the files from which header values are read. They must exist on each agent's host.
     pub fn value_files(&self) -> BTreeSet<&PathBuf> {
         self.fleet.value_files()
     }
 
-    /// See [`model::Fleet::splits`].
+    /// Returns each pair of a service and another service to which it sends part of its requests,
+    /// with the largest share that any one route sends there. See [`model::Fleet::splits`].
     pub fn splits(&self) -> BTreeMap<(ServiceName, ServiceName), f64> {
         self.fleet.splits()
     }
 }
 
-/// A service's settings beside its [`Service`](crate::Service).
+/// The newer settings of a service, which could not be added to the released
+/// [`Service`](crate::Service) struct.
 #[derive(Debug, Clone, Default, PartialEq)]
 #[non_exhaustive]
 pub struct ServiceOptions {
@@ -130,13 +139,15 @@ pub struct ServiceOptions {
 }
 
 impl ServiceOptions {
-    /// Those of the route at this place.
+    /// For the service's route at `index`, returns the settings that were added after the first
+    /// release, or their defaults if there is no such route.
     pub fn route(&self, index: usize) -> &RouteOptions {
         static DEFAULTS: LazyLock<RouteOptions> = LazyLock::new(RouteOptions::default);
         self.routes.get(index).unwrap_or(&DEFAULTS)
     }
 
-    /// The fields in which `access` tells backends who calls, on any route. No client may send them.
+    /// Returns the headers in which `access` passes the client's identity to backends, on any
+    /// route. Clients are not allowed to set them.
     pub fn identity_headers(&self) -> BTreeSet<&String> {
         let filters = self.routes.iter().map(|route| &route.filters);
         let checks = filters
@@ -147,13 +158,15 @@ impl ServiceOptions {
             .collect()
     }
 
-    /// Long connections leave a drained region within this time; zero: they stay.
+    /// Returns the grace period after a region is drained, within which long-lived connections to
+    /// it are closed. Zero means that they stay open.
     pub fn drain_time(&self) -> Duration {
         self.drain.unwrap_or(Duration::from_secs(30))
     }
 }
 
-/// A route's settings beside its [`Route`](crate::Route).
+/// The newer settings of a route, which could not be added to the released [`Route`](crate::Route)
+/// struct.
 #[derive(Debug, Clone, Default, PartialEq)]
 #[non_exhaustive]
 pub struct RouteOptions {
@@ -167,7 +180,8 @@ pub struct RouteOptions {
     pub repeatable: Repeatable,
 }
 
-/// A backend's settings beside its [`Backend`](crate::Backend).
+/// The newer settings of a backend, which could not be added to the released
+/// [`Backend`](crate::Backend) struct.
 #[derive(Debug, Clone, Default, PartialEq)]
 #[non_exhaustive]
 pub struct BackendOptions {
@@ -180,12 +194,14 @@ pub struct BackendOptions {
 }
 
 impl BackendOptions {
-    /// `envoy_weights`: the proportion among its clusters at one Envoy.
+    /// Returns the relative weights by which an Envoy divides this backend's traffic, if it has
+    /// several clusters for the backend.
     pub const fn envoy_weights(&self) -> &BTreeMap<String, u32> {
         &self.envoy_weights
     }
 
-    /// How to speak to the targets of its SRV records.
+    /// Returns the scheme (HTTP or HTTPS) used to connect to the targets of the backend's SRV
+    /// records.
     pub fn srv_scheme(&self) -> Scheme {
         if self.srv_speaks_tls {
             Scheme::Https
@@ -194,7 +210,7 @@ impl BackendOptions {
         }
     }
 
-    /// Whether its endpoints come and go.
+    /// Returns whether the backend's endpoints come from service discovery.
     pub fn is_discovered(&self) -> bool {
         self.kubernetes.is_some() || self.srv.is_some()
     }

@@ -1,4 +1,6 @@
-//! From the model to its released views, and back: programs may change a view, or make one by hand.
+//! Converts between the current configuration types (the model) and the types that earlier releases
+//! made public (the released types). Both directions are needed, because programs may modify a
+//! released type or build one by hand.
 
 use std::sync::Arc;
 
@@ -22,7 +24,8 @@ impl From<Arc<Fleet>> for FleetFile {
 }
 
 impl Fleet {
-    /// What released types hold of it.
+    /// Converts this configuration to `FleetConfig`, the public type from earlier releases.
+    /// Settings that were added later are left out.
     pub fn view(&self) -> FleetConfig {
         let services = self
             .services
@@ -35,7 +38,8 @@ impl Fleet {
         }
     }
 
-    /// The fleet that these views show.
+    /// Rebuilds a `Fleet` from the public types of earlier releases. `config` supplies the older
+    /// settings, including any that the caller has changed, and `options` supplies the newer ones.
     pub fn of_views(config: &FleetConfig, options: &FleetOptions) -> Arc<Self> {
         let known = &options.fleet;
         if known.view() == *config {

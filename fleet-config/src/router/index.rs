@@ -1,17 +1,19 @@
-//! Finds the few routes whose paths begin as a request's does, so that the others are not tried.
+//! Indexes routes by path prefix, so that the router tries only the few routes that could match a
+//! request.
 
 use std::collections::BTreeMap;
 
-/// Numbers of routes, by what their paths begin with.
+/// An index from path prefixes to route numbers, sorted by prefix.
 #[derive(Debug, Default)]
 pub(super) struct Index(Vec<Start>);
 
 #[derive(Debug)]
 struct Start {
     text: Box<str>,
-    /// The longest other one that it begins with.
+    /// The index position of the entry with the longest text that is a proper prefix of this
+    /// entry's `text`. Lookups follow these links to find every prefix of a path.
     parent: Option<usize>,
-    /// In rising order.
+    /// The numbers of the routes with this prefix, in ascending order.
     routes: Vec<usize>,
 }
 
@@ -30,7 +32,10 @@ impl Index {
         index
     }
 
-    /// Those that a path begins with, the longest first. Each is also a start of the last text that sorts before the path.
+    /// Returns the positions of the entries that are prefixes of `path`, longest first.
+    ///
+    /// A binary search finds the last entry that sorts at or before `path`. Every indexed prefix of
+    /// `path` is also a prefix of that entry, so following its `parent` links finds them all.
     #[inline]
     fn starts_of(&self, path: &str) -> impl Iterator<Item = usize> {
         let nearest = self
@@ -41,7 +46,8 @@ impl Index {
             .skip_while(move |at| !path.starts_with(&*self.0[*at].text))
     }
 
-    /// The lowest number that `matches`.
+    /// Returns the lowest route number that passes two tests: the route's prefix is a prefix of
+    /// `path`, and `matches` returns true for the number.
     #[inline]
     pub(super) fn first(&self, path: &str, matches: impl Fn(usize) -> bool) -> Option<usize> {
         self.starts_of(path).fold(None, |best, at| {

@@ -1,7 +1,9 @@
-//! Routes a CORS preflight like the request that it asks about, so that a route with `methods` gets its own preflights.
+//! Routes a CORS preflight by the method that it announces rather than by OPTIONS. For example, a
+//! route with `methods: [PUT]` receives the preflights for its PUT requests.
 //!
-//! Any client can send a request that looks like a preflight, and the backend then receives OPTIONS. A preflight
-//! therefore never leaves the route that OPTIONS matches for a route that would forward it with fewer checks.
+//! Any client can make an OPTIONS request look like a preflight, which must not let it avoid access
+//! checks. A preflight therefore stays with the route that matches OPTIONS if the route for the
+//! announced method would forward it with fewer checks.
 
 use std::collections::BTreeMap;
 
@@ -16,14 +18,17 @@ use crate::{
 
 const OPTIONS: &str = "OPTIONS";
 
-/// Which preflights of a service the agent responds to itself.
+/// Which of a service's CORS preflight requests the agent responds to itself, instead of forwarding
+/// them to a backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum OwnPreflights {
-    /// The service has no `cors`.
+    /// The agent responds to no preflight itself, because the service has no `cors` section.
     None,
-    /// Those that the agent would otherwise reject.
+    /// The agent responds itself only to a preflight that it would otherwise reject, and forwards
+    /// the others.
     Rejected,
-    /// With `answers: all`, no preflight reaches a backend.
+    /// The agent responds to every preflight itself, so no preflight reaches a backend. Selected by
+    /// `answers: all`.
     All,
 }
 
@@ -38,7 +43,9 @@ impl OwnPreflights {
 }
 
 impl<'a> RouteRequest<'a> {
-    /// Marks the request as a CORS preflight if it is one. `header` returns the first value for a name in lower case.
+    /// Marks the request as a CORS preflight if it is an OPTIONS request with `Origin` and
+    /// `Access-Control-Request-Method` headers. `header` must return the first value of the request
+    /// header with the given lower-case name.
     #[inline]
     #[must_use]
     pub fn detect_preflight(mut self, header: impl Fn(&str) -> Option<&'a str>) -> Self {
@@ -48,14 +55,15 @@ impl<'a> RouteRequest<'a> {
         self
     }
 
-    /// Whether [`detect_preflight`](Self::detect_preflight) found a preflight.
+    /// Returns whether [`detect_preflight`](Self::detect_preflight) found a preflight.
     pub fn is_preflight(&self) -> bool {
         self.requested_method.is_some()
     }
 }
 
 impl<T> Router<T> {
-    /// The rule for a preflight that asks about `method`. `by_options` is the rule that OPTIONS matches.
+    /// Returns the route for a CORS preflight that announces `method`. `by_options` is the route
+    /// that the request would take as an ordinary OPTIONS request.
     #[cold]
     pub(super) fn find_for_preflight<'r>(
         &'r self,
@@ -84,7 +92,9 @@ impl<T> Rule<T> {
         match self.own_preflights {
             OwnPreflights::All => true,
             OwnPreflights::Rejected => !skips_checks,
-            // A preflight has no credentials, so further checks would only reject it.
+            // Keep the preflight on the route that matches OPTIONS unless both routes have the same
+            // access checks. Fewer checks would let clients bypass them, and additional checks
+            // would reject the preflight because it has no credentials.
             OwnPreflights::None => !skips_checks && !self.asks_more_than(other.guard.as_ref()),
         }
     }
@@ -94,7 +104,8 @@ fn lists_options(route: &Route) -> bool {
     route.methods.iter().any(|method| method == OPTIONS)
 }
 
-/// Warns of routes with `cors` whose preflights get 404, or go to a service without `cors`.
+/// Warns about each route of a service with `cors` whose preflight requests would get 404 or go to
+/// a service without `cors`. Browsers would not send cross-origin requests to such a route.
 pub(crate) fn warn_of_lost(fleet: &Fleet, places: &BTreeMap<ServiceName, Vec<At<'_>>>) {
     let mut router = None;
     for entry in fleet.routes() {
@@ -114,7 +125,8 @@ pub(crate) fn warn_of_lost(fleet: &Fleet, places: &BTreeMap<ServiceName, Vec<At<
     }
 }
 
-/// What happens to the preflight for one example of the route's requests, if nothing handles it.
+/// Routes an example CORS preflight for `route`. Returns a description of the problem, such as
+/// "gets 404", or `None` if the preflight would be handled.
 fn lost_preflight(router: &Router<RouteEntry<'_>>, route: &Route) -> Option<String> {
     let host = HostPattern::example(route.hosts.first());
     let path = match route.regex() {

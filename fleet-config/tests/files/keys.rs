@@ -1,5 +1,5 @@
-//! docs/keys.md lists every key of both files, as the schemas have it. `UPDATE_DOCS=1 cargo test
-//! -p fleet-config keys::` writes it anew.
+//! Checks that the reference page of configuration keys matches the JSON schemas of the fleet file
+//! and the host file. Run `UPDATE_DOCS=1 cargo test -p fleet-config keys::` to regenerate the page.
 
 use std::{fmt::Write as _, fs, path::Path};
 
@@ -8,15 +8,24 @@ use serde::Deserialize;
 use serde_json::Value;
 
 const INTRODUCTION: &str = "\
-# Every key
+# Configuration keys
 
-This page lists the keys of the fleet file, which the control plane reads, and of the host file, which an agent may have
-(`--host-config`). It is made from [fleet.schema.json](fleet.schema.json) and [host.schema.json](host.schema.json), which
-editors can use; `rampctl validate FILE` checks everything. Keys in **bold** are required. A duration is written `250ms`,
-`30s` or `5m`, a share `50%` or `0.5`, a size `1MiB` or a number of bytes.
+This page lists every key of Rampmeter's two configuration files. Use it to look up a key's meaning, allowed values and
+default. The [fleet file](#fleet-file) is read by the control plane and applies to all agents. The optional
+[host file](#host-file) configures one agent's machine, and is passed to the agent with `--host-config`. For an
+introduction, read the [guide to the fleet file](../guides/fleet-file.md). The [glossary](glossary.md) defines the terms.
+
+Each heading is the path of a section in the file. `NAME` stands for a name that you choose, and `[]` for an item of a
+list. Keys in **bold** are required. A section that is allowed in several places, such as `access`, has only one table.
+
+Write a duration as `250ms`, `30s` or `5m`, a share as `50%` or `0.5`, and a size as `1MiB` or a number of bytes.
+
+This page is generated from the JSON schemas of the [fleet file](../fleet.schema.json) and the
+[host file](../host.schema.json), which editors can use for completion and basic checks. To check a file completely, run
+`rampctl validate FILE`.
 ";
 
-/// The part of a schema that the page shows.
+/// The parts of a JSON schema that the reference page shows.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 struct Schema {
@@ -38,7 +47,7 @@ struct Schema {
     maximum: Option<f64>,
 }
 
-/// The schema of values under names of the user's choice.
+/// The `additionalProperties` of a schema, which describes values under user-chosen keys.
 #[derive(Debug, Deserialize)]
 #[serde(untagged)]
 enum Named {
@@ -57,13 +66,13 @@ impl Schema {
         serde_json::from_str(text).expect("the schema is JSON")
     }
 
-    /// The schema that it refers to, or itself.
+    /// Returns the schema that `$ref` points to, or this schema if it has no reference.
     fn resolved<'a>(&'a self, root: &'a Self) -> &'a Self {
         let name = self.reference.strip_prefix("#/$defs/");
         name.map_or(self, |name| &root.defs[name])
     }
 
-    /// Its values, in a word or two.
+    /// Describes the allowed values in a few words.
     fn values(&self, root: &Self) -> String {
         let of = self.resolved(root);
         if let Some(items) = &of.items {
@@ -93,26 +102,42 @@ impl Schema {
         match (kind, of.minimum, of.maximum) {
             ("object", ..) => "section".to_owned(),
             ("boolean", ..) => "true, false".to_owned(),
-            ("string", ..) => "text".to_owned(),
+            ("string", ..) => "string".to_owned(),
             (_, Some(least), Some(most)) => format!("{least} to {most}"),
             _ => "number".to_owned(),
         }
     }
 }
 
-/// A table for `schema`, which stands under `path`, and for every section in it that has none
-/// yet.
+/// Turns the paths of manual pages in a description, such as `docs/guides/teams.md`, into links
+/// that work from `docs/reference/`. Each link's text is the title of its page.
+fn with_links(description: &str) -> String {
+    let words = description.split(' ').map(|word| {
+        let path = word.trim_end_matches(['.', ',']);
+        let Some(page) = path.strip_prefix("docs/") else {
+            return word.to_owned();
+        };
+        let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(path);
+        let text = fs::read_to_string(file).expect(path);
+        let title = text.lines().next().unwrap_or_default();
+        let title = title.trim_start_matches("# ");
+        format!("[{title}](../{page}){}", &word[path.len()..])
+    });
+    Vec::from_iter(words).join(" ")
+}
+
+/// Appends a table for `schema`, which is at the key `path`, and for each nested section that has
+/// no table yet.
 fn tables(page: &mut String, root: &Schema, schema: &Schema, path: &str, shown: &mut Vec<String>) {
     if !schema.properties.is_empty() {
-        let title = if path.is_empty() { "The file" } else { path };
         let title = if path.is_empty() {
-            title.to_owned()
+            "Top-level keys".to_owned()
         } else {
-            format!("`{title}`")
+            format!("`{path}`")
         };
         write!(
             page,
-            "\n### {title}\n\n| key | values | what |\n|---|---|---|\n"
+            "\n### {title}\n\n| Key | Values | Description |\n|---|---|---|\n"
         )
         .expect("a String");
         for (key, of) in &schema.properties {
@@ -125,12 +150,12 @@ fn tables(page: &mut String, root: &Schema, schema: &Schema, path: &str, shown: 
             } else {
                 ""
             };
-            let (values, text) = (of.values(root), text.replace('|', "\\|"));
+            let (values, text) = (of.values(root), with_links(text).replace('|', "\\|"));
             writeln!(page, "| {bold}`{key}`{bold} | {values} | {text} |").expect("a String");
         }
     }
     for (key, of) in &schema.properties {
-        // Settings of all services are those of one.
+        // Skip `defaults`, because its keys are the same as a service's.
         if key == "defaults" {
             continue;
         }
@@ -165,13 +190,13 @@ fn the_page_of_keys_is_as_the_schemas_are() {
         write!(page, "\n## {title}\n").expect("a String");
         tables(&mut page, &schema, &schema, "", &mut Vec::new());
     }
-    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/keys.md");
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/keys.md");
     if std::env::var_os("UPDATE_DOCS").is_some() {
         fs::write(&file, &page).expect("docs/ can be written");
     }
     let written = fs::read_to_string(&file).unwrap_or_default();
     assert!(
         written == page,
-        "docs/keys.md is not as the schemas: UPDATE_DOCS=1 writes it"
+        "docs/reference/keys.md does not match the schemas: run this test with UPDATE_DOCS=1"
     );
 }

@@ -1,8 +1,9 @@
-//! YAML examples in docs/ are accepted as printed.
+//! Tests that the YAML examples in `docs/` are valid exactly as printed.
 
 use fleet_config::{FleetConfig, HostConfig};
 
-/// Examples on a page: its YAML blocks, and lines that begin with a section's name.
+/// Extracts the examples from a documentation page: its YAML blocks, and indented lines that start
+/// with `health_check:`.
 fn examples(page: &str) -> Vec<String> {
     let blocks = page.split("```yaml\n").skip(1);
     let blocks = blocks.map(|rest| rest.split("```").next().unwrap_or_default().to_owned());
@@ -11,7 +12,7 @@ fn examples(page: &str) -> Vec<String> {
     blocks.chain(lines.map(str::to_owned)).collect()
 }
 
-/// The settings of a service in a fleet file that has all the rest.
+/// Wraps a service's settings in an otherwise complete fleet file.
 fn service(settings: &str) -> String {
     let mut file = "pops: {fra1: {region_order: [us-east]}}\nservices:\n  payments:\n".to_owned();
     for (key, value) in [
@@ -34,13 +35,13 @@ fn service(settings: &str) -> String {
 fn every_example_in_the_docs_is_accepted() {
     let mut seen = 0;
     for page in [
-        include_str!("../../../docs/gateway.md"),
-        include_str!("../../../docs/routes.md"),
-        include_str!("../../../docs/access.md"),
-        include_str!("../../../docs/splits.md"),
-        include_str!("../../../docs/discovery.md"),
-        include_str!("../../../docs/traffic.md"),
-        include_str!("../../../docs/fleet-file.md"),
+        include_str!("../../../docs/guides/gateway.md"),
+        include_str!("../../../docs/guides/routes.md"),
+        include_str!("../../../docs/guides/access.md"),
+        include_str!("../../../docs/guides/splits.md"),
+        include_str!("../../../docs/guides/discovery.md"),
+        include_str!("../../../docs/concepts/failover.md"),
+        include_str!("../../../docs/guides/fleet-file.md"),
     ] {
         for example in examples(page) {
             let parsed = match example.split(':').next() {

@@ -1,4 +1,4 @@
-//! Folders, teams' files, and what an owner may change.
+//! Tests configuration folders, team files, and the changes that an owner is allowed to make.
 
 use fleet_config::{
     files::{File, Files},
@@ -14,7 +14,7 @@ services:
   web: {routes: [{path_prefix: /}], backends: {r: {endpoints: ['http://web']}}}
 ";
 
-/// A team's file with one service.
+/// Builds a team file with one service.
 fn team(owner: &str, keys: &str) -> File {
     let backends = if keys.contains("backends") {
         String::new()
@@ -79,7 +79,7 @@ fn errors_name_their_file_and_line() {
         ),
         (
             File::new("shop.yaml", "owner: shop\ndefaults: {gzip: true}"),
-            "shop.yaml:2: defaults: holds for the whole fleet",
+            "shop.yaml:2: defaults: applies to the whole fleet",
         ),
         (
             File::new("list.yaml", "- a"),
@@ -117,21 +117,21 @@ fn an_owner_takes_neither_traffic_nor_secrets_of_others() {
         (&reads("/run/secrets/pay/key"), ""),
         (
             "{path_prefix: /, hosts: [api.example.com]}]",
-            "could take requests of",
+            "could take requests away from",
         ),
-        ("{path_prefix: /other}]", "requests of web (owner: none)"),
+        ("{path_prefix: /other}]", "away from web (owner: none)"),
         (
             "{path_prefix: /pay, hosts: ['*.example.com']}]",
-            "requests of shop",
+            "away from shop",
         ),
-        ("{path_regex: '/pay/.*'}]", "requests of shop"),
+        ("{path_regex: '/pay/.*'}]", "away from shop"),
         (
             "{path_prefix: /pay/cart, methods: [POST]}]",
-            "requests of shop",
+            "away from shop",
         ),
         (
             "{path_prefix: /pay/CART/x, respond: {status: 403}}]",
-            "requests of shop",
+            "away from shop",
         ),
         ("{path_prefix: /pay, mirror: {web: 1%}}]", "mirrors to web"),
         (

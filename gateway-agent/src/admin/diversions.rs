@@ -1,4 +1,5 @@
-//! The parts of `/state` that say why requests are moved away from a backend.
+//! Builds the parts of `/state` that explain why the agent diverts requests from a backend to other
+//! regions.
 
 use breaker_core::Timestamp;
 use fleet_client::admit::{
@@ -7,8 +8,9 @@ use fleet_client::admit::{
 };
 use serde_json::{Value, json};
 
-/// The reasons for which other regions are asked first now, and how long each lasts unless it is
-/// renewed; null where health checks end it.
+/// Lists the reasons why the agent currently avoids this backend and tries other regions first. For
+/// each reason, `ends_in_ms` is the time left until the reason expires if it is not renewed.
+/// `ends_in_ms` is null for a reason that has no deadline and lasts until health checks pass.
 pub(super) fn avoided(backend: &Backend, now: Timestamp) -> Vec<Value> {
     let avoid = &backend.shared.avoid;
     let entry = |reason: DiversionReason| {
@@ -21,7 +23,8 @@ pub(super) fn avoided(backend: &Backend, now: Timestamp) -> Vec<Value> {
     avoid.reasons(now).map(entry).collect()
 }
 
-/// Requests moved away since the start, by reason.
+/// Returns a JSON object that gives, for each reason, the number of requests that the agent has
+/// diverted from this backend to other regions since it started.
 pub(super) fn moved(backend: &Backend) -> Value {
     let counts = DiversionCounts::of(backend).by_reason();
     let counts = counts.map(|(reason, count)| (reason.as_str().to_owned(), count.moved.into()));

@@ -1,5 +1,5 @@
-//! All metrics of an agent, for `/metrics` and for a collector. Label values are configured names or fixed words,
-//! so their number is bounded.
+//! Builds the agent's metrics for `/metrics` and for an OpenTelemetry collector. Label values are
+//! configured names or fixed words, which keeps their cardinality bounded.
 
 mod backends;
 mod services;
@@ -14,25 +14,30 @@ use program::metrics::{Families, Labels};
 
 use crate::attached::Serving;
 
-/// The labels of a backend. `region` and `backend_name` are the control plane's, too, whose `backend` is the region.
+/// The names of the metric labels that identify a backend. `region` and `backend_name` have the
+/// same meaning here as in the control plane's metrics. Beware that the label `backend` holds the
+/// backend's name here, but holds the region in the control plane's metrics.
 pub(super) const BACKEND: [&str; 4] = ["service", "backend", "region", "backend_name"];
 
-/// The page of `/metrics`: of thousands of backends and services, those that are used.
+/// Renders the `/metrics` page. In a fleet with thousands of backends and services, only those in
+/// use are listed.
 pub fn page(control: &Control) -> String {
     of_control(control, false).to_string()
 }
 
-/// The page of `/metrics/all`.
+/// Renders the `/metrics/all` page, which lists every backend and service.
 pub fn page_of_all(control: &Control) -> String {
     of_control(control, true).to_string()
 }
 
-/// The metrics of `/metrics`, without samples for the agent's certificate and its host file's.
+/// Returns the metric families that `/metrics` serves, but without samples for the agent's own
+/// certificate or for the certificates listed in its host configuration file.
 pub fn families(control: &Shared) -> Families {
     super::port::families(control, None, None)
 }
 
-/// What the control side knows. `lists_all`: also unused backends and services.
+/// Collects the agent's backend, service and status metrics from its control state, `control`. If
+/// `lists_all` is set, unused backends and services are included even in a very large fleet.
 pub(crate) fn of_control(control: &Control, lists_all: bool) -> Families {
     let mut all = Families::default();
     agent(control, &mut all);
@@ -43,7 +48,7 @@ pub(crate) fn of_control(control: &Control, lists_all: bool) -> Families {
     all
 }
 
-/// Adds the agent's own certificate, if it has one.
+/// Adds the issue and expiry times of the agent's own certificate, if it has one.
 pub(super) fn add_certificate(certificate: Option<&Certificate>, all: &mut Families) {
     let times = certificate.map(Certificate::unix_seconds);
     let help = "When this agent's certificate became valid, in Unix time.";
@@ -65,50 +70,60 @@ fn agent(control: &Control, all: &mut Families) {
         identity.pop.as_str(),
         env!("CARGO_PKG_VERSION"),
     ]);
-    all.gauge("rampmeter_agent_info", "Who this is.")
-        .by(&["agent", "pop", "version"], [(who, true)]);
-    all.gauge("rampmeter_agent_ready", "A configuration is in force.")
-        .set(control.is_ready());
+    all.gauge(
+        "rampmeter_agent_info",
+        "The agent's name, POP and version, as labels. Always 1.",
+    )
+    .by(&["agent", "pop", "version"], [(who, true)]);
+    all.gauge(
+        "rampmeter_agent_ready",
+        "1 if the agent has an active configuration.",
+    )
+    .set(control.is_ready());
     all.gauge(
         "rampmeter_agent_config_revision",
-        "Revision of the configuration in force.",
+        "Revision of the active configuration.",
     )
     .set(control.config_revision());
     all.gauge(
         "rampmeter_agent_config_refused",
-        "The newest configuration was refused.",
+        "1 if the agent rejected the latest configuration.",
     )
     .set(control.config_error.is_some());
-    let help = "The newest host file, or a certificate it names, was refused.";
+    let help = "1 if the agent rejected the latest host file or a certificate listed in it.";
     all.gauge("rampmeter_agent_host_config_refused", help)
         .set(control.host_error.is_some());
     all.gauge(
         "rampmeter_agent_stream_up",
-        "The stream to the control plane is up.",
+        "1 if the agent is connected to the control plane.",
     )
     .set(status.connected.is_some());
     all.counter(
         "rampmeter_agent_streams_total",
-        "Streams that the control plane welcomed.",
+        "Connections (gRPC streams) from this agent that the control plane accepted.",
     )
     .set(status.streams);
     all.gauge(
         "rampmeter_agent_store_unavailable",
-        "The control plane cannot reach its store.",
+        "1 if the control plane cannot reach its store.",
     )
     .set(status.store_unavailable);
-    all.counter("rampmeter_agent_reports_total", "Reports sent.")
-        .set(status.reports);
+    all.counter(
+        "rampmeter_agent_reports_total",
+        "Reports sent to the control plane.",
+    )
+    .set(status.reports);
     all.counter(
         "rampmeter_agent_report_bytes_total",
-        "Bytes of reports sent.",
+        "Bytes of reports sent to the control plane.",
     )
     .set(status.report_bytes);
 }
 
-/// Clients' connections, the agent's own errors, the access log and tracing.
+/// Adds the metrics for client connections, errors generated by the agent, the access log and
+/// tracing.
 fn telemetry(control: &Control, all: &mut Families) {
-    all.gauge("rampmeter_agent_connections", "Connections from clients.")
+    all.gauge("rampmeter_agent_connections", "Open client connections.")
         .set(Serving::of(control).places.taken());
     let counts = &Serving::of(control).telemetry.counts;
     let labels = |service: &str, (reason, detail): What| Labels::of([service, reason, detail]);
@@ -119,34 +134,35 @@ fn telemetry(control: &Control, all: &mut Families) {
         let errors = service.errors().into_iter();
         errors.map(move |(what, count)| (labels(service.name.as_str(), what), count))
     });
-    let help =
-        "Requests that this agent answered itself with an error, each once, refusals included.";
+    let help = "Error responses generated by this agent, including rejections. Each request is counted \
+         once.";
     all.counter("rampmeter_agent_errors_total", help)
         .by(&["service", "reason", "detail"], unrouted.chain(services));
     for (name, help, count) in [
         (
             "rampmeter_agent_access_log_written_total",
-            "Lines of the access log that were written.",
+            "Access log lines written.",
             &counts.lines_written,
         ),
         (
             "rampmeter_agent_access_log_dropped_total",
-            "Lines of the access log that were lost: too many at once, or the file cannot be written.",
+            "Access log lines dropped because the buffer was full or the file could not be \
+             written.",
             &counts.lines_dropped,
         ),
         (
             "rampmeter_agent_access_log_suppressed_total",
-            "Failures that were not logged because there were too many.",
+            "Failed requests omitted from the access log because too many failed at once.",
             &counts.lines_suppressed,
         ),
         (
             "rampmeter_agent_spans_exported_total",
-            "Spans that the collector took.",
+            "Trace spans that the collector accepted.",
             &counts.spans_exported,
         ),
         (
             "rampmeter_agent_spans_dropped_total",
-            "Spans that were lost: too many at once, or the collector did not take them.",
+            "Trace spans dropped because the buffer was full or the collector did not accept them.",
             &counts.spans_dropped,
         ),
     ] {

@@ -1,5 +1,9 @@
-//! Most backends work on after a connection has closed. So while a learned limit is in force, a request whose caller
-//! has left stays open and keeps its place.
+//! Keeps a backend request open after its client has disconnected.
+//!
+//! Most backends keep working on a request after the connection has closed, so cancelling the
+//! request would hide load that is still there. While the backend has a learned (adaptive)
+//! concurrency limit, an abandoned request therefore stays open and still counts towards that
+//! limit.
 
 use std::{
     pin::Pin,
@@ -16,13 +20,17 @@ use crate::backend::{
     pool::Pool,
 };
 
-/// It is cancelled this long after its caller has left.
+/// How long a backend request stays open after its client has disconnected, before it is cancelled.
 const KEPT_FOR: Duration = Duration::from_secs(10);
 
-/// The wait for a response's header. If it is dropped before its end, the caller has left.
+/// A future that waits for a backend's response headers. Dropping it before it completes means that
+/// the client has disconnected. The backend request may then be kept open in the background, so
+/// that it still counts towards the backend's concurrency limit.
 pub(super) struct KeptOpen<'a, F: Future<Output = Sent> + 'static> {
     pub(super) header: Option<HeaderWithin<'a, Pin<Box<F>>>>,
-    /// `None`: it has ended, or is cancelled with its caller.
+    /// The connection pool of the request's endpoint, needed to keep the request counted as load
+    /// after its client disconnects. `None` if the wait for response headers has ended, or if the
+    /// request must be cancelled as soon as its client disconnects.
     pub(super) pool: Option<&'a Rc<Pool>>,
 }
 

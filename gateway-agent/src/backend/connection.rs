@@ -1,8 +1,10 @@
-//! An upstream connection while one request has it.
+//! An upstream connection, or an HTTP/2 stream of one, that is in use by a request.
 //!
-//! An HTTP/2 connection may be dead though it is open. It is silent once a request on it is
-//! overdue or given up, and nothing has arrived for a second since requests were sent. Then no
-//! request joins it until something does arrive. Its streams go on, and it closes with the last.
+//! An HTTP/2 connection can be open but dead. To detect this, the connection is checked whenever a
+//! request on it is overdue or abandoned. If nothing at all has been received for a second after
+//! sending a request, the connection is marked as "silent". A silent connection takes no new
+//! requests until data arrives again. Its existing streams continue, and it closes when the last
+//! one ends.
 
 use std::{cell::Cell, rc::Rc, time::Duration};
 
@@ -25,14 +27,17 @@ use crate::backend::{
     upload::Upload,
 };
 
-/// No response, and the request, if nothing of it was written.
+/// The error returned when sending a request to a backend produced no response. If no part of the
+/// request was written, the error contains the request so that it can be sent again.
 pub(crate) type Unsent = Box<TrySendError<Request<Upload>>>;
 
-/// A connection lent to one request.
+/// An upstream connection that one request has borrowed from a pool.
 #[derive(Debug)]
 pub(crate) struct Connection {
     kind: Kind,
-    /// It has been used before, so the endpoint may be closing it.
+    /// Whether the connection has carried an earlier request. The endpoint may close such a
+    /// connection just as it is reused, so a failed request may need to be resent on a new
+    /// connection.
     pub(crate) reused: bool,
     pub(crate) alarm: Alarm,
     pub(crate) owner: Owner,
@@ -50,7 +55,7 @@ enum Kind {
     Http1 {
         line: IdleHttp1,
         pool: Rc<Pool>,
-        /// How long the endpoint lets it idle.
+        /// How long the connection may stay idle before the endpoint is expected to close it.
         idle: Duration,
     },
     Http2 {
@@ -63,7 +68,7 @@ enum Kind {
 #[derive(Debug)]
 struct Http2Stream {
     all: Rc<Streams>,
-    /// Its request was sent, and has no response yet.
+    /// Whether the stream's request has been sent and is still waiting for a response.
     waits: bool,
 }
 
@@ -79,7 +84,7 @@ impl Drop for Http2Stream {
 }
 
 impl Connection {
-    /// An HTTP/1 connection of `pool`.
+    /// Wraps an HTTP/1 connection that belongs to `pool`.
     pub(crate) fn http1(line: IdleHttp1, pool: Rc<Pool>, reused: bool, alarm: Alarm) -> Self {
         let idle = pool.connections.limits().idle_timeout;
         let kind = Kind::Http1 { line, pool, idle };
@@ -91,7 +96,7 @@ impl Connection {
         }
     }
 
-    /// Sends a request; the future waits for the response.
+    /// Sends a request and returns a future that resolves to the response.
     pub(crate) fn send(
         &mut self,
         request: Request<Upload>,
@@ -110,30 +115,39 @@ impl Connection {
         sent.map(|sent| sent.map(Box::new).map_err(Box::new))
     }
 
-    /// The response's header has come.
+    /// Records that the response headers have arrived.
     pub(crate) fn answered(&mut self) {
         if let Kind::Http2 { stream, .. } = &mut self.kind {
             stream.waits = false;
         }
     }
 
-    /// Stops new requests from using this connection after a GOAWAY. hyper notices that only with the next request.
+    /// Records that the endpoint has sent an HTTP/2 GOAWAY, so that no new request uses this
+    /// connection. This is tracked here because hyper would notice the GOAWAY only when the next
+    /// request is sent.
     pub(crate) fn note_go_away(&self) {
         if let Kind::Http2 { stream, .. } = &self.kind {
             stream.all.going_away.set(true);
         }
     }
 
-    /// Its request has waited far longer than usual.
+    /// Records that the request has waited far longer than the backend's normal latency. If the
+    /// request's HTTP/2 connection is receiving no data at all, the connection is marked as
+    /// possibly dead ("silent") and gets no new requests.
     pub(crate) fn note_overdue(&self) {
         if let Kind::Http2 { stream, .. } = &self.kind {
             stream.all.check_silence(Instant::now());
         }
     }
 
-    /// A request has had no answer for so long, and is given up. Whether it may still have
-    /// waited for a stream, which says nothing about the endpoint. `by_caller`: the time was its
-    /// caller's deadline, which may be too short to tell that the connection is silent.
+    /// Records that the request timed out after `waited` without a response. Returns whether the
+    /// request may still have been queued for a free HTTP/2 stream, in which case the timeout is
+    /// not the endpoint's fault.
+    ///
+    /// If the HTTP/2 connection received no data during the wait, the connection is marked as
+    /// possibly dead ("silent") and gets no new requests. No mark is set if `by_caller` is true,
+    /// meaning that the client's own deadline expired, because such a deadline may be too short to
+    /// show that the connection is dead.
     pub(crate) fn ran_out_of_time(&self, waited: Duration, by_caller: bool) -> bool {
         let Kind::Http2 { stream, .. } = &self.kind else {
             return false;
@@ -145,12 +159,12 @@ impl Connection {
         open.get() as usize > line.allows()
     }
 
-    /// No other request is on it.
+    /// Returns whether the request has the connection to itself, as it does with HTTP/1.
     pub(crate) fn is_own(&self) -> bool {
         matches!(self.kind, Kind::Http1 { .. })
     }
 
-    /// It can take no more requests.
+    /// Returns whether the connection is closed to further requests.
     pub(crate) fn is_closed(&self) -> bool {
         match &self.kind {
             Kind::Http1 { line, .. } => line.sender.is_closed(),
@@ -158,21 +172,24 @@ impl Connection {
         }
     }
 
-    /// The endpoint closes it after this long without a request.
+    /// Lowers the idle timeout of an HTTP/1 connection to `promised`, the time after which the
+    /// endpoint says it closes idle connections.
     pub(crate) fn expires_after(&mut self, promised: Duration) {
         if let Kind::Http1 { idle, .. } = &mut self.kind {
             *idle = promised.min(*idle);
         }
     }
 
-    /// The answer is whole, and the request is still on its way.
+    /// Records that the backend has sent its complete response while the request body is still
+    /// being sent, so that no more data is expected from the backend on this HTTP/1 connection.
     pub(crate) fn answered_early(&self) {
         if let Kind::Http1 { line, .. } = &self.kind {
             line.owes.set(StillExpected::Nothing);
         }
     }
 
-    /// Returns the connection to its pool after a complete exchange.
+    /// Returns an HTTP/1 connection to its pool for reuse, once both the request and the response
+    /// are complete. An HTTP/2 stream is just released.
     pub(crate) fn give_back(self) {
         if let Kind::Http1 { line, pool, idle } = self.kind {
             pool.keep(line, idle, self.alarm, self.owner);
@@ -180,7 +197,7 @@ impl Connection {
     }
 }
 
-/// An HTTP/2 connection that requests share, each with a stream.
+/// An HTTP/2 connection to an endpoint. Several requests share it, each using its own stream.
 #[derive(Debug, Clone)]
 pub(crate) struct Multiplexed {
     sender: http2::SendRequest<Upload>,
@@ -192,27 +209,35 @@ struct Streams {
     line: Rc<Http2State>,
     open: Cell<u32>,
     used: Cell<bool>,
-    /// The endpoint has sent GOAWAY.
+    /// Whether the endpoint has sent GOAWAY.
     going_away: Cell<bool>,
-    /// The first request after the last read: [`Received::reads`] then, and its time.
+    /// The connection's read count ([`Received::reads`]) and the time, both recorded when a request
+    /// was sent. Later requests update this value only if data has arrived in between. It shows how
+    /// long the connection has been waiting for data, which is used to detect a dead connection.
     asked: Cell<Option<(u64, Instant)>>,
-    /// [`Received::reads`] when it was found silent.
+    /// Set when the connection is suspected to be dead ("silent"), to the connection's read count
+    /// ([`Received::reads`]) at that moment. The suspicion holds only while the read count is
+    /// unchanged, so any new data clears it.
     silent: Cell<Option<u64>>,
-    /// Most streams, and the idle time-out.
+    /// The configured maximum number of concurrent streams on the connection.
     most: u32,
     idle: Duration,
-    /// When the last one ended.
+    /// The time at which the connection's most recent stream ended, from which the idle timeout is
+    /// measured.
     ended: Cell<Instant>,
 }
 
 impl Streams {
-    /// Since when requests were sent and nothing has arrived.
+    /// Returns the time at which the connection began waiting for data, which is when the first
+    /// request was sent after data last arrived. Returns `None` if no request has been sent since
+    /// data last arrived.
     fn unanswered_since(&self) -> Option<Instant> {
         let (reads, since) = self.asked.get()?;
         (reads == self.line.received.reads()).then_some(since)
     }
 
-    /// A request is sent.
+    /// Records that a request is being sent. Starts measuring how long the connection waits for
+    /// data, unless an earlier request has already started the measurement.
     fn ask(&self) {
         if self.unanswered_since().is_none() {
             let reads = self.line.received.reads();
@@ -220,7 +245,8 @@ impl Streams {
         }
     }
 
-    /// A request is overdue or given up.
+    /// Marks the connection as possibly dead ("silent") if no data has arrived for at least the
+    /// duration `NOTICED` after a request was sent. Called when a request is overdue or abandoned.
     fn check_silence(&self, now: Instant) {
         if self
             .unanswered_since()
@@ -236,7 +262,7 @@ impl Streams {
 }
 
 impl Multiplexed {
-    /// A connection just made.
+    /// Wraps a newly established HTTP/2 connection.
     pub(crate) fn new(
         sender: http2::SendRequest<Upload>,
         line: Rc<Http2State>,
@@ -257,26 +283,29 @@ impl Multiplexed {
         Self { sender, streams }
     }
 
-    /// It is closed, going away, or silent and without a stream.
+    /// Returns whether the connection can no longer be used: it is closed, it has received GOAWAY,
+    /// or it has stopped receiving data and has no open streams.
     pub(crate) fn is_closed(&self) -> bool {
         self.sender.is_closed()
             || self.streams.going_away.get()
             || (self.streams.is_silent() && self.streams.open.get() == 0)
     }
 
-    /// It has had no stream for as long as it may.
+    /// Returns whether the connection has had no streams for its whole idle timeout.
     pub(crate) fn is_stale(&self, now: Instant) -> bool {
         self.idles_until().is_some_and(|until| until <= now)
     }
 
-    /// Until when it is kept, if it has no stream.
+    /// Returns when the connection's idle timeout expires, or `None` if it has open streams.
     pub(crate) fn idles_until(&self) -> Option<Instant> {
         let idles = self.streams.open.get() == 0;
         idles.then(|| self.streams.ended.get() + self.streams.idle)
     }
 
-    /// Whether another stream fits our limit and the endpoint's, if that is known. The first
-    /// always does; h2 would queue others.
+    /// Returns whether this HTTP/2 connection can take another stream without exceeding the
+    /// configured stream limit or the endpoint's own limit. Until the endpoint has announced its
+    /// limit, only one stream is allowed, because the h2 library would queue any streams over that
+    /// limit.
     pub(crate) fn has_room(&self) -> bool {
         let Streams {
             line, open, most, ..
@@ -289,13 +318,14 @@ impl Multiplexed {
         }
     }
 
-    /// Set while the endpoint's limit is not known yet.
+    /// Returns a handle with which to wait for the endpoint's HTTP/2 settings, which include its
+    /// stream limit. Returns `None` if there is no need to wait because the limit is already known.
     pub(crate) fn unsettled(&self) -> Option<Rc<Received>> {
         let received = &self.streams.line.received;
         (!received.is_settled()).then(|| received.clone())
     }
 
-    /// Lends a stream.
+    /// Reserves a stream on this connection for one request.
     pub(crate) fn lend(&self) -> Connection {
         let reused = self.streams.used.replace(true);
         self.streams.open.update(|n| n + 1);

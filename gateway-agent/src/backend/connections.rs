@@ -1,9 +1,13 @@
-//! One core's upstream connections over all backends and services of `forward_auth`, and their limits.
+//! Counts and limits one core's upstream connections, across all backends and `forward_auth`
+//! services.
 //!
-//! Each connection needs a descriptor, and some must be left for the control stream and the
-//! admin port. So their number is limited, and idle ones are closed for new ones. A backend
-//! that hangs keeps its connections; to leave some for others, each backend may have only a
-//! multiple of the free ones (the dynamic threshold of Choudhury and Hahne, 1998).
+//! Each connection needs a file descriptor, and some descriptors must remain for the control plane
+//! stream and the admin port. The number of connections is therefore limited, and idle ones are
+//! closed to allow new ones.
+//!
+//! A hung backend holds on to its connections, and could use up the whole limit. To prevent that, a
+//! backend's own limit is a multiple of the number of connections that are still free, so it
+//! shrinks as they run out (the dynamic threshold of Choudhury and Hahne, 1998).
 
 use std::{
     cell::{Cell, RefCell},
@@ -24,34 +28,40 @@ use crate::{
     limits::HeaderLimits,
 };
 
-/// That multiple: one backend alone can use four fifths of all.
+/// Limits one backend's connections to this multiple of the connections that are still free. For
+/// example, with a total limit of 1,000, a single backend can open 800, leaving 200 for others.
 const TIMES_WHAT_IS_LEFT: u32 = 4;
 
-/// That of a service of `forward_auth`: it can use half of all, as the requests that it admits need one, too.
+/// Limits one `forward_auth` service's connections to this multiple of the connections that are
+/// still free. A factor of 1 gives the service at most half of the total. The other half must stay
+/// free because each request that the service approves also needs a backend connection.
 const AUTH_TIMES_WHAT_IS_LEFT: u32 = 1;
 
-/// The copies of all mirrors together use at most one connection in so many.
+/// Limits mirrored requests to one per this many upstream connections that a core may open. With 4,
+/// all mirrors together may use at most a quarter of those connections.
 const CONNECTIONS_PER_COPY: u32 = 4;
 
-/// One core's.
+/// One core's upstream connection counts and limits.
 #[derive(Debug)]
 pub(crate) struct Connections {
     pub(crate) share: Share,
     host: SharedHost,
-    /// Connections to endpoints that there are descriptors for, all cores together.
+    /// The number of upstream connections that the file descriptor limit allows, across all cores.
     descriptors: u32,
-    /// Those of them that discovery uses.
+    /// The number of file descriptors that are reserved for endpoint discovery, and so cannot be
+    /// used for upstream connections.
     reserved: Cell<u32>,
-    /// Limits of the host file, refreshed every few seconds.
+    /// The upstream limits from the host file, refreshed every few seconds.
     limits: Cell<UpstreamLimits>,
     open: Cell<u32>,
     pools: RefCell<Vec<Weak<Pool>>>,
     auth_pools: RefCell<Vec<Weak<AuthPool>>>,
-    /// Has one further reference for each copy of a mirror in flight.
+    /// Counts the mirrored requests in flight, so that their number can be limited. Each mirrored
+    /// request holds a clone of this `Rc`, so the reference count serves as the counter.
     copies: Rc<()>,
 }
 
-/// Counts an open connection as long as it lives.
+/// A guard that counts one open connection until it is dropped.
 #[derive(Debug)]
 pub(crate) struct Counted {
     connections: Rc<Connections>,
@@ -66,7 +76,8 @@ impl Drop for Counted {
 }
 
 impl Connections {
-    /// `descriptors`: connections that the descriptor limit allows; `None`: no limit.
+    /// Creates the upstream connection counters for one core. `descriptors` is the number of
+    /// connections that the file descriptor limit allows across all cores, or `None` for no limit.
     pub(crate) fn new(share: Share, host: SharedHost, descriptors: Option<usize>) -> Rc<Self> {
         let descriptors = descriptors.and_then(|n| u32::try_from(n).ok());
         let limits = Cell::new(host.load().config.upstream);
@@ -83,12 +94,13 @@ impl Connections {
         })
     }
 
-    /// The limits in force, up to a few seconds old.
+    /// Returns the active upstream limits, which may be a few seconds out of date.
     pub(crate) fn limits(&self) -> UpstreamLimits {
         self.limits.get()
     }
 
-    /// Reads the current host file, removes dropped pools, and closes expired connections of `forward_auth`.
+    /// Rereads the upstream limits from the active host settings, unregisters connection pools that
+    /// have been dropped, and closes `forward_auth` connections whose idle timeout has expired.
     pub(crate) fn refresh(&self) {
         self.limits.set(self.host.load().config.upstream);
         let gone = |pool: &Weak<Pool>| pool.strong_count() == 0;
@@ -99,29 +111,35 @@ impl Connections {
             .retain(|pool| pool.upgrade().map(sweep).is_some());
     }
 
-    /// Leaves descriptors to so many sources of endpoints, but keeps half for requests.
+    /// Reserves one file descriptor for each endpoint discovery source, of which there are
+    /// `sources`. At most half of the descriptors are reserved, so that the rest remain for
+    /// requests.
     pub(crate) fn reserve(&self, sources: usize) {
         let sources = u32::try_from(sources).unwrap_or(u32::MAX);
         self.reserved.set(sources.min(self.descriptors / 2));
     }
 
-    /// Limits of a response's header.
+    /// Returns the size limits for response headers.
     pub(crate) fn header_limits(&self) -> HeaderLimits {
         HeaderLimits::from(&self.limits.get())
     }
 
-    /// Registers a pool whose connections may be closed for others.
+    /// Registers a backend's connection pool, so that its connections can be closed when the
+    /// connection limit is reached and another pool needs to open a connection.
     pub(crate) fn add(&self, pool: &Rc<Pool>) {
         self.pools.borrow_mut().push(Rc::downgrade(pool));
     }
 
-    /// Likewise.
+    /// Registers a `forward_auth` service's connection pool, so that its idle connections can be
+    /// closed when the connection limit is reached and another pool needs to open a connection.
     pub(crate) fn add_auth(&self, pool: &Rc<AuthPool>) {
         self.auth_pools.borrow_mut().push(Rc::downgrade(pool));
     }
 
-    /// Evicts the longest-stalled client in all pools that `fits` accepts, retired ones
-    /// included. Returns whether there was one.
+    /// Frees a connection or concurrency slot, as `wanted` specifies, by aborting the request whose
+    /// client has been stalled (not reading or sending) the longest. Searches all connection pools
+    /// for which `fits` returns true, including those of removed endpoints. Returns whether a
+    /// request was aborted.
     pub(crate) fn evict_one(
         &self,
         search: &Search,
@@ -133,7 +151,7 @@ impl Connections {
         search.evict_one(pools.filter(|pool| fits(pool)), wanted, Instant::now())
     }
 
-    /// Connections that this core may have.
+    /// Returns the maximum number of upstream connections for this core.
     fn most(&self) -> u32 {
         self.share.of(self
             .limits
@@ -142,23 +160,28 @@ impl Connections {
             .min(self.descriptors - self.reserved.get()))
     }
 
-    /// Those that it may still open.
+    /// Returns how many more upstream connections this core may open.
     fn left(&self) -> u32 {
         self.most().saturating_sub(self.open.get())
     }
 
-    /// Counts a mirror's copy for as long as the result lives, if there is room for one.
+    /// Counts one mirrored request until the returned value is dropped. Returns `None` if the limit
+    /// on mirrored requests is reached.
     pub(crate) fn count_copy(&self) -> Option<Rc<()>> {
         let most = self.most().div_ceil(CONNECTIONS_PER_COPY) as usize;
         (Rc::strong_count(&self.copies) <= most).then(|| self.copies.clone())
     }
 
-    /// Counts one more connection of a backend, if the limits allow it.
+    /// Counts a new backend connection in both the core's total and the backend's own counter,
+    /// `of_backend`, until the returned guard is dropped. Returns `None` if the connection limits
+    /// allow no more connections.
     pub(crate) fn count(self: &Rc<Self>, of_backend: &Rc<Cell<u32>>) -> Option<Counted> {
         self.count_within(of_backend, TIMES_WHAT_IS_LEFT)
     }
 
-    /// The same for a service of `forward_auth`. It closes an idle connection if it must, and evicts no client.
+    /// Counts a new connection to a `forward_auth` service until the returned guard is dropped.
+    /// Returns `None` if the connection limits allow no more connections. To get below the limits,
+    /// this may close idle connections, but it never aborts a stalled client's request.
     pub(crate) async fn count_auth(self: &Rc<Self>, of_service: &Rc<Cell<u32>>) -> Option<Counted> {
         let count = || self.count_within(of_service, AUTH_TIMES_WHAT_IS_LEFT);
         let mut counted = count();
@@ -185,9 +208,13 @@ impl Connections {
         })
     }
 
-    /// Closes the oldest idle connection or, if there is none, evicts the longest-stalled
-    /// client; only of `pool`'s backend, if that one is over its limit. Returns whether a
-    /// connection is about to close.
+    /// Frees a connection so that `pool` can open a new one, and returns whether a connection is
+    /// about to close.
+    ///
+    /// The oldest idle connection is closed if there is one. If no connection is idle, the request
+    /// whose client has been stalled longest is aborted. That request may belong to any backend if
+    /// the core's total limit is reached. If just the per-backend limit is reached, the request
+    /// must belong to the same backend as `pool`.
     pub(crate) fn make_room(&self, pool: &Pool) -> bool {
         let fits = |other: &Pool| self.left() == 0 || other.is_sibling_of(pool);
         self.close_idle() || self.evict_one(&pool.search, Wanted::Connection, fits)
@@ -217,8 +244,10 @@ pub(crate) async fn closed() {
     }
 }
 
-/// Drives a connection until it ends, in a task of its own: driving it from a request's task
-/// was 5 % slower. Its requests receive the error.
+/// Spawns a task that drives a backend connection until it closes, and then drops the guard `open`.
+/// A separate task is used because driving the connection from the request's task was measured to
+/// be 5% slower. Connection errors are ignored here, because they are reported to the affected
+/// requests.
 pub(crate) fn run(task: impl Future + 'static, open: impl Sized + 'static) {
     tokio::task::spawn_local(async move {
         task.await;
@@ -262,7 +291,7 @@ mod tests {
         assert_eq!(taken.len(), 80);
         let others = fill(&connections, &other);
         assert_eq!(others.len(), 16);
-        // What it gives back, it may take again only while enough is left.
+        // A backend that releases connections can reopen them only while enough remain free.
         taken.truncate(70);
         assert_eq!(fill(&connections, &greedy).len(), 0);
         drop(others);

@@ -1,5 +1,5 @@
-//! One core's connections to one backend's endpoints, and the choice of an endpoint for each
-//! request. Connections survive a change of the configuration and follow DNS.
+//! Holds one core's connection pools for a backend's endpoints, and picks an endpoint for each
+//! request. The pools survive configuration changes and follow changes in DNS.
 
 use std::{
     cell::{Cell, RefCell},
@@ -28,10 +28,12 @@ use crate::backend::{
     stalled::{Search, Wanted},
 };
 
-/// Most stalled clients that a core evicts at a time for requests of other cores.
+/// The maximum number of requests that a core aborts in one periodic cleanup because their clients
+/// have stopped sending or reading. Aborting these requests frees concurrency slots for requests on
+/// other cores.
 const ROOM_AT_ONCE: u32 = 16;
 
-/// A core's number and the number of all cores.
+/// A core's index and the total number of cores, used to divide limits between cores.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Share {
     pub(crate) core: usize,
@@ -39,7 +41,8 @@ pub(crate) struct Share {
 }
 
 impl Share {
-    /// This core's part of `all`, at least one; the first cores get the remainder.
+    /// Divides the agent-wide limit `all` evenly between the cores, and returns this core's share,
+    /// but never less than 1. The remainder of the division goes to the lowest-numbered cores.
     pub(crate) fn of(self, all: u32) -> u32 {
         let cores = u32::try_from(self.cores.max(1)).unwrap_or(u32::MAX);
         let more = (self.core as u64) < u64::from(all % cores);
@@ -47,33 +50,40 @@ impl Share {
     }
 }
 
-/// One backend's endpoints, as one core uses them.
+/// One core's connection pools for a backend's endpoints, from which it picks an endpoint for each
+/// request.
 #[derive(Debug)]
 pub(crate) struct Endpoints {
     shared: Arc<SharedState>,
     connections: Rc<Connections>,
-    /// Connections to all of them.
+    /// The number of connections that this core has open to all of the backend's endpoints.
     open: Rc<Cell<u32>>,
     siblings: Rc<Siblings>,
     search: Search,
-    /// `SharedState::missed` when it was last looked at.
+    /// The value of the counter `SharedState::missed` at the previous periodic cleanup. The counter
+    /// rises whenever a request on any core finds no free concurrency slot. If it has risen, this
+    /// core should free slots by aborting requests whose clients have stalled.
     missed: Cell<u32>,
     view: RefCell<View>,
 }
 
-/// The endpoints as last read.
+/// A cached view of the backend's endpoints, rebuilt when they change.
 #[derive(Debug, Default)]
 struct View {
-    /// `Reach::changes` at that time; `None`: not read yet.
+    /// The value that the change counter of the backend's address list had when this cached view
+    /// was built. If the counter now differs, the view must be rebuilt. `None` if the view has not
+    /// been built yet.
     seen: Option<u64>,
-    /// Expires when an ejection ends.
+    /// The time at which the next ejected (temporarily excluded) endpoint returns to service, so
+    /// that this view must be rebuilt.
     until: Option<Instant>,
-    /// One for each target.
+    /// One connection pool per endpoint address.
     pools: Vec<Rc<Pool>>,
-    /// Pools of addresses that DNS no longer returns, and since when. Their connections are
-    /// kept until they idle for too long, as the addresses may return.
+    /// The connection pools of addresses that DNS no longer returns, each with the time at which
+    /// its address disappeared. Their connections are kept until the idle timeout, because the
+    /// addresses may come back.
     resting: Vec<(Rc<Pool>, Instant)>,
-    /// Indexes of `pools` that may be used.
+    /// The indexes of the `pools` that may receive requests.
     usable: Vec<usize>,
 }
 
@@ -90,12 +100,12 @@ impl Endpoints {
         })
     }
 
-    /// The cheaper of two endpoints drawn at random among those that may be used.
+    /// Picks two usable endpoints at random and returns the one with the lower load-balancing cost.
     pub(crate) fn pick(&self, roll: u64) -> Option<Rc<Pool>> {
         self.refresh();
         let view = self.view.borrow();
         let at = match view.usable.as_slice() {
-            // Saves reading the clock.
+            // With a single endpoint there is no choice to make, so skip reading the clock.
             [only] => only,
             usable => {
                 let now = self.shared.addresses.since_start(clock::instant());
@@ -105,15 +115,19 @@ impl Endpoints {
         view.pools.get(*at).cloned()
     }
 
-    /// The endpoint that has a connection of this client's own.
+    /// Returns the pool of the endpoint that has a connection reserved for this client, if any.
+    /// Connections are reserved because NTLM and Negotiate authenticate a connection rather than a
+    /// request.
     pub(crate) fn pick_own(&self, tie: Tie<'_>) -> Option<Rc<Pool>> {
         self.refresh();
         let view = self.view.borrow();
         view.pools.iter().find(|pool| pool.has_own(tie)).cloned()
     }
 
-    /// The endpoint for this key, the same at every agent (rendezvous hashing). Another one
-    /// only while it cannot be used. `is_wanted` narrows the choice, by an endpoint's salt.
+    /// Picks the endpoint for a session affinity `key` by rendezvous hashing, so that every agent
+    /// picks the same endpoint. While that endpoint is unusable, another is picked. `is_wanted` is
+    /// called with the hash that identifies a candidate endpoint, and can return false to exclude
+    /// it.
     pub(crate) fn pick_for(
         &self,
         key: ShedKey,
@@ -132,8 +146,12 @@ impl Endpoints {
         Some(pool.clone())
     }
 
-    /// An endpoint not among `tried`: a usable one, else an ejected one, which may have
-    /// recovered, else any.
+    /// Picks an endpoint for a retry, in this order of preference:
+    ///
+    /// 1. A usable endpoint that is not in `tried`.
+    /// 2. An untried endpoint that was ejected from load balancing for failing, because it may have
+    ///    recovered.
+    /// 3. An endpoint that has already been tried.
     pub(crate) fn pick_other(&self, roll: u64, tried: &[Rc<Pool>]) -> Option<Rc<Pool>> {
         self.refresh();
         let view = self.view.borrow();
@@ -143,8 +161,9 @@ impl Endpoints {
         other.or_else(|| self.pick(roll))
     }
 
-    /// A usable endpoint that is not among `tried` and does not keep refusing. Where all are full,
-    /// more attempts would only cost them more refusals.
+    /// Picks a usable endpoint that is not in `tried` and is not repeatedly rejecting requests.
+    /// Returns `None` if no endpoint qualifies, because more attempts would only add load to
+    /// overloaded endpoints.
     pub(crate) fn pick_serving(&self, roll: u64, tried: &[Rc<Pool>]) -> Option<Rc<Pool>> {
         self.refresh();
         let view = self.view.borrow();
@@ -155,7 +174,8 @@ impl Endpoints {
         choice::untried(&view.pools, &view.usable, is_out, roll).cloned()
     }
 
-    /// Whether it has usable endpoints, and all of them keep refusing.
+    /// Returns whether the backend has usable endpoints and all of them are repeatedly rejecting
+    /// requests.
     pub(crate) fn keep_refusing(&self) -> bool {
         self.refresh();
         let view = self.view.borrow();
@@ -163,8 +183,8 @@ impl Endpoints {
         !view.usable.is_empty() && view.usable.iter().all(refuses)
     }
 
-    /// Counts a broken connection to one of them. Returns whether those to all usable ones keep
-    /// breaking.
+    /// Records a broken connection to the endpoint of `pool`. Returns whether connections to all
+    /// usable endpoints keep breaking.
     pub(crate) fn count_reset(&self, pool: &Pool) -> bool {
         let now = self.shared.addresses.since_start(clock::instant());
         pool.resets().update(|resets| resets.broke(now));
@@ -174,7 +194,8 @@ impl Endpoints {
         resets::keep_breaking(usable, now)
     }
 
-    /// Whether there is an endpoint not among `tried`; `usable`: that may be used.
+    /// Returns whether the backend has an endpoint that is not in `tried`. If `usable` is set, only
+    /// usable endpoints count.
     pub(crate) fn has_other(&self, tried: &[Rc<Pool>], usable: bool) -> bool {
         self.refresh();
         let view = self.view.borrow();
@@ -185,8 +206,9 @@ impl Endpoints {
         }
     }
 
-    /// Evicts one stalled client to free an in-flight slot. Returns whether there was one; if
-    /// not, another core may evict one in its [`Self::sweep`].
+    /// Frees one of the backend's concurrency slots by aborting a request whose client has stalled,
+    /// and returns whether a request was aborted. If this core has no such request, the shortage is
+    /// recorded so that another core can abort a request during its next [`Self::sweep`].
     pub(crate) fn make_room(&self) -> bool {
         let made = self.evict_one();
         if !made {
@@ -201,10 +223,12 @@ impl Endpoints {
             .evict_one(&self.search, Wanted::Place, ours)
     }
 
-    /// Closes connections that have idled for too long. Evicts stalled clients if requests
-    /// found no slot since the last call.
+    /// Closes connections that have exceeded the idle timeout. If requests have failed to get a
+    /// concurrency slot since the last call, also frees slots by aborting requests whose clients
+    /// have stalled.
     pub(crate) fn sweep(&self) {
-        // Pools are made for the first request.
+        // Skip a backend that this core has never used. Its connection pools are created on the
+        // first request, so there is nothing to clean up yet.
         if self.view.borrow().seen.is_none() {
             return;
         }
@@ -231,7 +255,8 @@ impl Endpoints {
         });
     }
 
-    /// The backend left the configuration.
+    /// Takes all of the backend's connection pools out of use. Called when the backend has been
+    /// removed from the configuration.
     pub(crate) fn retire(&self) {
         let view = self.view.borrow();
         let resting = view.resting.iter().map(|(pool, _)| pool);
@@ -241,7 +266,8 @@ impl Endpoints {
             .for_each(|pool| pool.retire());
     }
 
-    /// Applies changes of the endpoints. Mostly costs one read.
+    /// Rebuilds the cached list of connection pools and usable endpoints if the backend's endpoints
+    /// have changed. When nothing has changed, this costs only one read of a change counter.
     fn refresh(&self) {
         let changes = self.shared.addresses.changes();
         let view = &mut *self.view.borrow_mut();
@@ -254,7 +280,9 @@ impl Endpoints {
         self.sort_out(view);
     }
 
-    /// Makes pools for the current addresses. Others only finish their requests.
+    /// Updates `view` to match the backend's current addresses, creating a connection pool for each
+    /// new address. The pools of removed addresses take no new requests, but finish the requests in
+    /// flight.
     fn follow(&self, view: &mut View) {
         let targets = self.shared.addresses.undrained();
         let same = view.pools.len() == targets.len()
@@ -285,7 +313,7 @@ impl Endpoints {
         Pool::new(target.clone(), self.shared.clone(), connections, siblings)
     }
 
-    /// Sets which endpoints may be used.
+    /// Recomputes which endpoints are usable, based on health checks and ejections.
     fn sort_out(&self, view: &mut View) {
         let (addresses, now) = (&self.shared.addresses, clock::instant());
         let unhealthy = addresses.unhealthy();
@@ -321,7 +349,8 @@ mod tests {
     use super::*;
     use crate::{backend::stalled::Stands, config::host::SharedHost};
 
-    /// A request whose client has stalled since then, until it is evicted.
+    /// A fake request whose client has been stalled since the given time. The flag records its
+    /// eviction.
     struct StalledRequest(Instant, Cell<bool>);
 
     impl Stands for StalledRequest {

@@ -1,5 +1,5 @@
-//! The resources of one forwarded request: its permit, its part of the endpoint's load, its
-//! upstream connection.
+//! Holds the resources of one forwarded request, so that they are released together: its admission
+//! permit, its entry in the endpoint's load, and its upstream connection.
 
 use std::{
     cell::RefCell,
@@ -25,11 +25,13 @@ use crate::backend::{
     upload::{Progress, UploadFault},
 };
 
-/// One request at one endpoint. Dropping it frees everything and closes the connection, as its
-/// state is not known.
+/// One request in flight to one endpoint. Dropping an `Exchange` before the response is complete
+/// releases its resources and closes the connection, because a connection in an unknown state
+/// cannot be reused.
 #[derive(Debug)]
 pub(crate) struct Exchange {
-    /// `None` once settled.
+    /// The permit that admitted the request to the backend. It holds a concurrency slot and is used
+    /// to record the request's outcome. `None` once the outcome has been recorded.
     permit: Option<Permit>,
     pub(crate) connection: Connection,
     upload: Rc<Progress>,
@@ -51,17 +53,19 @@ impl Exchange {
         }
     }
 
-    /// Its backend.
+    /// Returns the shared state of the request's backend.
     pub(crate) fn shared(&self) -> &Arc<SharedState> {
         self.load.shared()
     }
 
-    /// Registers the client, which may stall and then be evicted.
+    /// Registers the request's client with the endpoint's connection pool, so that the request can
+    /// be aborted to free resources if the client stops sending or reading.
     pub(crate) fn may_stand(&self, client: Weak<dyn Stands>) {
         self.load.may_stand(client);
     }
 
-    /// Whether evicting it would free this resource.
+    /// Returns whether aborting this request would free the `wanted` resource, which is either a
+    /// concurrency slot or a connection.
     pub(crate) fn has(&self, wanted: Wanted) -> bool {
         match wanted {
             Wanted::Place => self.permit.is_some(),
@@ -69,35 +73,40 @@ impl Exchange {
         }
     }
 
-    /// Whether the backend waits for the client's body.
+    /// Returns whether the backend is waiting for more of the client's request body.
     pub(crate) fn client_owes(&self) -> bool {
         !self.upload.ended() && self.upload.waits_for_client()
     }
 
-    /// Records a failure; or none, if the client's body broke off and ended the connection.
+    /// Records a broken connection as a backend failure. Nothing is recorded against the backend if
+    /// a problem with the client's upload caused the break.
     pub(crate) fn broke(mut self, kind: FailureKind) {
         if self.upload.fault().is_none() {
             self.settle(Verdict::failure(kind));
         }
     }
 
-    /// A good header arrived after this time.
+    /// Records in the endpoint's load-balancing statistics that the headers of a successful
+    /// response took `waited` to arrive.
     pub(crate) fn observe(&self, waited: Duration, now: Instant) {
         self.load.observe(waited, now);
     }
 
-    /// The caller's deadline has passed. For the backend it counts as a client that left.
+    /// Abandons the request, for example because the client's deadline has passed. This counts as a
+    /// client disconnect, not as a backend failure.
     pub(crate) fn give_up(self) {
         self.upload.cut(UploadFault::Over);
     }
 
-    /// The backend gave up at the caller's deadline. Unless that left it time enough, it counts
-    /// as a client that left.
+    /// Decides who is at fault for a backend error that arrived just as the client's deadline
+    /// expired. If the backend had enough time to respond, the error counts against the backend. If
+    /// the deadline was too short, the error counts as a client disconnect.
     pub(crate) fn met_deadline(&mut self, waited: Duration) {
         self.permit.take_if(|permit| !permit.is_late(waited));
     }
 
-    /// Its stalled client is evicted. For the backend it counts as a client that left.
+    /// Aborts the request to free its resources, because its client has stopped sending or reading.
+    /// This counts as a client disconnect, not as a backend failure.
     pub(crate) fn evict(mut self) {
         if let Some(permit) = self.permit.take() {
             permit.evict();
@@ -105,7 +114,8 @@ impl Exchange {
         self.give_up();
     }
 
-    /// Records the outcome, once.
+    /// Records the request's outcome for its backend and endpoint. Only the first call has an
+    /// effect, so that each request is counted once.
     pub(crate) fn settle(&mut self, verdict: Verdict) {
         if let Some(mut permit) = self.permit.take() {
             self.load.judge_attempt(verdict.class, &mut permit);
@@ -113,15 +123,16 @@ impl Exchange {
         }
     }
 
-    /// Records the outcome of an attempt that may be retried.
+    /// Records the outcome of an attempt that may be retried. Returns the pending outcome, which
+    /// the retry code must settle, or `None` if an outcome has already been recorded.
     pub(crate) fn settle_attempt(&mut self, verdict: Verdict) -> Option<PendingOutcome> {
         let mut permit = self.permit.take()?;
         self.load.judge_attempt(verdict.class, &mut permit);
         Some(permit.finish_attempt(verdict.class, verdict.retry_after))
     }
 
-    /// The response is over: records its outcome and gives the connection back,
-    /// unless the backend answered before it had the whole request.
+    /// Records the outcome of a completed response and returns the connection to its pool. The
+    /// connection is not reused if the backend responded before it had received the whole request.
     pub(crate) fn complete(mut self, verdict: Verdict) {
         self.settle(verdict);
         match self.upload.ended() {
@@ -131,7 +142,9 @@ impl Exchange {
     }
 }
 
-/// A permit until the response begins. A client that does not finish its body may be evicted.
+/// Holds a request's admission permit, and with it a concurrency slot, until the response begins.
+/// If the client stalls while sending its body, the request can be aborted to release the permit
+/// for another request.
 #[derive(Debug)]
 pub(crate) enum SendingPermit {
     Whole(RefCell<Option<Permit>>),
@@ -146,7 +159,9 @@ pub(crate) struct Uploading {
 }
 
 impl SendingPermit {
-    /// Registers a request with this upload at its pool.
+    /// Wraps the admission permit of a request whose body is still being uploaded. Also registers
+    /// the request with its connection pool, so that the request can be aborted to free resources
+    /// if the upload stalls.
     pub(crate) fn part(
         permit: Permit,
         progress: Rc<Progress>,
@@ -162,17 +177,21 @@ impl SendingPermit {
         Self::Part(uploading)
     }
 
-    /// For a request whose client owes nothing.
+    /// Wraps the admission permit of a request that is never aborted for a stalled upload, such as
+    /// a gRPC call or a request without a body.
     pub(crate) fn whole(permit: Permit) -> Self {
         Self::Whole(RefCell::new(Some(permit)))
     }
 
-    /// The backend has owed a header for this time. Returns when to call this again.
+    /// Tells the request's admission permit that the request has so far waited for the duration
+    /// `owed` for the backend's response headers. Returns the total wait time at which to call this
+    /// again, or `None` if no further call is needed.
     pub(crate) fn owed_for(&self, owed: Duration) -> Option<Duration> {
         self.with(|permit| permit.owed_for(owed))
     }
 
-    /// Its client is still sending.
+    /// Stops counting the request towards the backend's learned concurrency limit. Used while the
+    /// client is still sending its body.
     pub(crate) fn give_back_place(&self) {
         self.permit()
             .borrow()
@@ -180,12 +199,14 @@ impl SendingPermit {
             .for_each(Permit::give_back_place);
     }
 
-    /// Asks the permit; `None`: the client was evicted.
+    /// Calls `ask` with the request's admission permit. Returns `None` if the permit is gone
+    /// because the request was aborted for stalling.
     pub(crate) fn with<T>(&self, ask: impl FnOnce(&Permit) -> Option<T>) -> Option<T> {
         ask(self.permit().borrow().as_ref()?)
     }
 
-    /// Takes the permit; `None`: the client was evicted.
+    /// Removes and returns the request's admission permit. Returns `None` if the permit is gone
+    /// because the request was aborted for stalling.
     pub(crate) fn end(&self) -> Option<Permit> {
         self.permit().take()
     }
@@ -205,7 +226,8 @@ impl Stands for Uploading {
         (frees && !evicted).then(|| self.progress.stands_since())?
     }
 
-    /// Ends the upload as if the client had paused for too long.
+    /// Aborts a stalled upload and releases its admission permit for another request. The client
+    /// gets the same error as if it had exceeded the body idle timeout.
     fn evict(&self) {
         if let Some(permit) = self.permit.take() {
             permit.evict();

@@ -1,9 +1,10 @@
-//! Sends one request to one endpoint and waits for the response's header. The outcome is
-//! counted exactly once.
+//! Sends one request to one endpoint and waits for the response headers. The outcome is counted
+//! exactly once.
 //!
-//! Time-outs count only the time spent waiting for the backend: `response_headers` starts when
-//! the client's data has been sent, and the rest of `total` is for the body. Streams (gRPC,
-//! server-sent events) pause by design, so only their idle time-out ends them.
+//! Timeouts count only the time spent waiting for the backend. The `response_headers` timeout
+//! starts once the client's data has been sent. Whatever then remains of the `total` timeout
+//! applies to the response body. Streams (gRPC, server-sent events) pause by design, so only their
+//! idle timeout ends them.
 
 use std::{pin::pin, rc::Rc, time::Duration};
 
@@ -41,23 +42,26 @@ use crate::{
     request::{agent_error::AgentError, body::BoxedResponse, trip::Trip},
 };
 
-/// Context of a request.
+/// The context and retry options for one attempt at a request.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Call<'a> {
     pub(crate) grpc: bool,
-    /// Its retry settings; `None`: no further attempt.
+    /// The service's retry settings, or `None` if the request may not be retried after this
+    /// attempt.
     pub(crate) retry: Option<&'a Retry>,
-    /// It may go to another endpoint or region if this one refuses it.
+    /// Whether the request may go to another endpoint or region if this endpoint rejects it.
     pub(crate) may_move: bool,
-    /// It may be sent elsewhere if the connection failed, also without `retry`.
+    /// Whether the request may be sent elsewhere after a connection failure, even when `retry` is
+    /// `None`.
     pub(crate) may_resend: bool,
-    /// Regions that it must not go back to.
+    /// The backends that this request has already tried and must not be sent to again.
     pub(crate) refused: &'a [BackendIndex],
     pub(crate) trip: &'a Trip<'a>,
 }
 
 impl Call<'_> {
-    /// Whether a failure now is due to its caller's deadline.
+    /// Returns whether the client's deadline has almost expired. A failure at that point is blamed
+    /// on the deadline rather than on the backend.
     pub(crate) fn runs_out(&self) -> bool {
         self.trip
             .deadline
@@ -65,27 +69,30 @@ impl Call<'_> {
     }
 }
 
-/// The result of one attempt.
+/// The result of one attempt to forward a request.
 #[derive(Debug)]
 pub(crate) struct Attempt {
     pub(crate) answer: Result<BoxedResponse, AgentError>,
     /// Time spent waiting for the backend.
     pub(crate) waited: Duration,
-    /// Set if it may be retried. Boxed to keep every request's future small.
+    /// The state needed for a retry, if the request may be retried. Boxed to keep every request's
+    /// future small.
     pub(crate) again: Option<Box<Again>>,
 }
 
-/// The state for another attempt.
+/// The request to resend in a retry, and the pending outcome of the failed attempt.
 #[derive(Debug)]
 pub(crate) struct Again {
     pub(crate) request: Box<Request<Upload>>,
     pub(crate) owed: PendingOutcome,
 }
 
-/// Sends an admitted request to an endpoint: at once, if a connection is free.
+/// Sends an admitted request to an endpoint and waits for the response headers. The request is sent
+/// immediately if a pooled connection is free.
 #[expect(
     clippy::manual_async_fn,
-    reason = "it would keep its arguments twice, and be too large for a cheap allocation"
+    reason = "an async fn would store its arguments twice, making the future too large for a cheap \
+         allocation"
 )]
 pub(crate) fn forward(
     permit: Permit,
@@ -97,7 +104,9 @@ pub(crate) fn forward(
     async move {
         let load = pool.enter();
         let progress = request.body().progress().clone();
-        // Streams of gRPC pause by design.
+        // Allow the request to be aborted if its upload stalls, unless the upload is already
+        // complete or the request is a gRPC call. gRPC streams are exempt because they pause by
+        // design.
         let sending = match progress.ended() || call.grpc {
             true => SendingPermit::whole(permit),
             false => {
@@ -164,32 +173,34 @@ pub(crate) fn forward(
             }
             Err(failed) => {
                 let endpoint = load.endpoint();
-                tracing::debug!(%endpoint, why = ?failed.why, "no response");
+                tracing::debug!(%endpoint, why = ?failed.why, "no response from the endpoint");
                 failed.conclude(permit, &load, waited, call)
             }
         }
     }
 }
 
-/// A response's header.
+/// A response whose headers have arrived, with the connection that carries it.
 pub(super) struct Answered {
     response: Box<Response<Incoming>>,
     connection: Connection,
-    /// How long making the connection took.
+    /// The time spent opening the connection, or zero if a pooled one was used.
     connecting: Duration,
     spare: Option<Box<RetryCopy>>,
 }
 
-/// No response.
+/// An attempt that produced no response.
 pub(crate) struct Failed {
     pub(crate) why: Failure,
-    /// The request, if it may be sent again: nothing of it was written, or it is safe to
-    /// repeat.
+    /// The request, kept so that it can be sent again. Present only if no part of the request was
+    /// written, or if the request is safe to repeat.
     pub(crate) again: Option<Box<Request<Upload>>>,
 }
 
 impl Failed {
-    /// Counts this failed attempt for its backend and endpoint, or leaves its outcome pending for a retry.
+    /// Records this failed attempt in the statistics of its backend and endpoint, and returns the
+    /// attempt's result. If the request may be retried, the outcome for the backend is not final
+    /// yet, and is returned for the retry code to record.
     pub(crate) fn conclude(
         self,
         mut permit: Permit,
@@ -202,7 +213,9 @@ impl Failed {
         let timed_out = matches!(self.why, Failure::Timeout { .. });
         let may_go_on = call.retry.is_some() || (call.may_resend && !timed_out);
         let mut kind = self.why.held_against_backend();
-        // Without a connection it may still wait for one.
+        // If connecting failed, keep the request for another attempt even when it has no retries
+        // left, because the request may be allowed to wait until an endpoint accepts connections
+        // again.
         let unsent = kind == Some(FailureKind::Connect);
         let leaves = call.trip.has_moved();
         let hopeful = unsent || leaves || (may_go_on && self.why.is_worth_it());
@@ -213,7 +226,8 @@ impl Failed {
         if !unsent && call.runs_out() && !permit.is_late(waited) {
             kind = None;
         }
-        // A hang was counted for its region.
+        // Count the failure against the endpoint, unless the request hung and was moved to another
+        // region. Such a request has already been counted against the region that it left.
         if let Some(kind) = kind.filter(|_| !leaves) {
             load.judge_attempt(OutcomeClass::Failure(kind), &mut permit);
             if kind == FailureKind::Timeout {
@@ -228,7 +242,8 @@ impl Failed {
             (Some(kind), None) => permit.finish(OutcomeClass::Failure(kind), None),
             (None, _) if fault == AgentError::Limit => permit.withdraw(RefusalReason::Limit),
             (None, _) if self.why.is_unfit_answer() => permit.unfit_answer(),
-            // Caused by the client: dropping the permit counts it as gone.
+            // The client caused the failure, so nothing is counted against the backend. Dropping
+            // the request's admission permit records the outcome as a client disconnect.
             (None, _) => {}
         }
         Attempt {
@@ -239,11 +254,11 @@ impl Failed {
     }
 }
 
-/// Sends a request. If the endpoint has closed the idle connection meanwhile, sends it again on
-/// a new one.
+/// Sends a request to the endpoint, on a pooled connection if one is free. If the endpoint turns
+/// out to have closed that connection, the request is resent on a new connection.
 ///
-/// New connections are rare and their futures large, so they are boxed to keep every request's
-/// future small.
+/// New connections are rare and their futures are large, so those futures are boxed to keep every
+/// request's future small.
 async fn attempt(
     pool: &Rc<Pool>,
     timeouts: &Timeouts,
@@ -305,7 +320,7 @@ async fn attempt(
     afresh.boxed_local().await
 }
 
-/// The protocol that a request is sent in.
+/// Returns the HTTP version to use for sending `request`.
 pub(crate) fn protocol_of(request: &Request<Upload>) -> Protocol {
     match request.version() {
         http::Version::HTTP_2 => Protocol::Http2,
@@ -313,7 +328,7 @@ pub(crate) fn protocol_of(request: &Request<Upload>) -> Protocol {
     }
 }
 
-/// Sends it and waits for the response's header.
+/// Sends the request on `connection` and returns a future that waits for the response headers.
 fn send<'a>(
     (pool, connection): (&'a Rc<Pool>, &'a mut Connection),
     (request, spare): (Box<Request<Upload>>, Option<&'a RetryCopy>),
@@ -340,7 +355,8 @@ fn send<'a>(
     }
 }
 
-/// Makes a connection. A caller's deadline ends the wait for it, and is no failed connection.
+/// Opens a connection to the endpoint. If the client's deadline expires first, the result is a
+/// request timeout rather than a connection failure.
 async fn connect(
     pool: &Rc<Pool>,
     protocol: Protocol,
@@ -416,7 +432,8 @@ pub(super) async fn attempt_afresh(
     }
 }
 
-/// A failed send, with the request if nothing of it was written.
+/// The reason why sending a request failed, together with the request itself if no part of it was
+/// written, so that it can be sent again.
 struct FailedSend {
     why: Failure,
     unsent: Option<Box<Request<Upload>>>,
@@ -424,7 +441,8 @@ struct FailedSend {
 
 pub(super) type Sent = Result<Box<Response<Incoming>>, Unsent>;
 
-/// Turns the result of a send into a response or a failure; `None`: it timed out.
+/// Converts the result of a send into a response or a failure. `answered` is `None` if the wait
+/// timed out.
 fn judge(
     answered: Option<Sent>,
     Limit { per_try, time }: Limit,
@@ -441,7 +459,8 @@ fn judge(
             },
             unsent: None,
         }),
-        // The client did not ask for it: `Upgrade` does not pass.
+        // Treat 101 Switching Protocols as a failure, because the request was forwarded without an
+        // `Upgrade` header and so did not ask to switch protocols.
         Some(Ok(response)) if response.status() == StatusCode::SWITCHING_PROTOCOLS => {
             Err(FailedSend {
                 why: Failure::Upgraded,
@@ -468,15 +487,21 @@ fn judge(
     }
 }
 
-/// A copy of the request, if it may be sent twice and its body is kept.
+/// Returns a copy of the request for a retry, if the request may be sent twice and its body is
+/// empty or buffered.
 fn spare(request: &Request<Upload>, call: Call<'_>) -> Option<Box<RetryCopy>> {
     let is_free = call.trip.is_repeatable && request.body().is_end_stream();
     let http2 = request.version() == http::Version::HTTP_2;
     (is_free || retention(http2, call).is_some()).then(|| RetryCopy::of(request))?
 }
 
-/// Why a request's body is kept for another send; `None`: it is not kept. Keeping a body takes memory, so for HTTP/1
-/// the fleet file must ask for it. An HTTP/2 server can say that it did not process a request ([`unprocessed`]).
+/// Returns the reason to buffer a request's body for a retry, or `None` if the body is not
+/// buffered.
+///
+/// Buffering costs memory, so for HTTP/1 backends it must be enabled in the fleet file. For HTTP/2
+/// backends, even requests that are unsafe to repeat are buffered, because an HTTP/2 server can
+/// report that it did not process a request, which makes resending the request safe (see
+/// [`unprocessed`]).
 pub(crate) fn retention(http2: bool, call: Call<'_>) -> Option<Retention> {
     if !call.may_resend {
         None
@@ -489,7 +514,8 @@ pub(crate) fn retention(http2: bool, call: Call<'_>) -> Option<Retention> {
     }
 }
 
-/// The connection ended before a byte of the response came.
+/// Returns whether the attempt failed because the connection closed before any byte of the response
+/// arrived. On a reused connection, this suggests that the endpoint had already closed it as idle.
 fn went_stale(why: &Failure, connection: &Connection) -> bool {
     matches!(why, Failure::Reset(error) if !error.is_parse()) && connection.is_closed()
 }

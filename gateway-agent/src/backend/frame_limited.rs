@@ -1,5 +1,6 @@
-//! An HTTP/2 connection to a backend that limits useless frames, as is done for clients: h2
-//! answers pings and settings and accepts empty frames without limit.
+//! Limits how many HTTP/2 control frames and empty frames a backend may send, as the agent also
+//! does for clients. Otherwise a backend could flood the agent, because h2 acknowledges PING and
+//! SETTINGS frames and accepts empty frames without limit.
 
 use std::{
     io::{self, IoSlice},
@@ -19,22 +20,27 @@ use crate::{
     stream::Stream,
 };
 
-/// Frames that a backend may send for each request: header, trailers, reset and window updates.
+/// The number of additional HTTP/2 frames that a backend may send for each request without being
+/// treated as flooding the agent. These frames cover the response headers, trailers, a reset and
+/// window updates.
 const FRAMES_PER_REQUEST: u32 = 4;
 
-/// The connection.
+/// An HTTP/2 backend connection that fails if the backend floods it with control frames or empty
+/// frames.
 #[derive(Debug)]
 pub(crate) struct FrameLimited {
     inner: StillReadable,
     received: Rc<Received>,
     came: FrameLimit,
     sent: Frames,
-    /// Frames that it may send in answer to ours, not yet added to `came`.
+    /// The number of additional frames that the backend may send in response to the frames that the
+    /// agent has sent since the last read. The next read credits this number to `came`, the limiter
+    /// for incoming frames.
     owed: u32,
 }
 
 impl FrameLimited {
-    /// A new connection.
+    /// Wraps a newly opened connection.
     pub(crate) fn new(inner: Stream, received: Rc<Received>) -> Self {
         Self {
             inner: inner.into(),
@@ -64,7 +70,8 @@ impl FrameLimited {
 }
 
 impl Drop for FrameLimited {
-    /// Wakes requests that wait for the settings.
+    /// Wakes any requests that are waiting for the backend's HTTP/2 settings, because the settings
+    /// can no longer arrive once the connection is dropped.
     fn drop(&mut self) {
         self.received.settle();
     }

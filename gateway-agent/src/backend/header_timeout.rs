@@ -1,4 +1,5 @@
-//! The time-out for a response's header. Time spent waiting for the client does not count.
+//! Implements the timeout for response headers. Time spent waiting for the client's request body
+//! does not count, so a slow client cannot make the backend look slow.
 
 use std::{
     ops::ControlFlow,
@@ -15,22 +16,28 @@ use tokio::time::{Instant, Sleep, sleep_until};
 
 use crate::backend::{exchange::SendingPermit, lookout::Lookout, upload::Progress};
 
-/// A timer that fires this late means that the process was suspended or its core busy.
+/// The threshold for treating a timer as late. A timer that fires at least this long after its due
+/// time indicates that the process was suspended or the core was busy.
 const LATE: Duration = Duration::from_millis(250);
 
-/// Extra time then, to read answers that have arrived meanwhile.
+/// How long the timeout is extended if its timer fired late, so that the agent can read a response
+/// that arrived while it was not running.
 const GRACE: Duration = Duration::from_secs(1);
 
-/// The time that is left for a header.
+/// The time remaining for the response headers to arrive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Limit {
     pub(crate) time: Duration,
-    /// It is the time-out of one attempt.
+    /// Whether the limit comes from the per-attempt timeout (`per_try`).
     pub(crate) per_try: bool,
 }
 
-/// The time left for a header after `spent` on the connection. `total` bounds all attempts
-/// together, since a trial's lease relies on it.
+/// Returns the time remaining for the response headers, after the duration `spent` was used for
+/// connecting.
+///
+/// The result never exceeds what is left of the `total` timeout, which covers all attempts
+/// together. A half-open breaker's trial request relies on this, because the control plane's
+/// permission to send the trial expires on the assumption that the request ends within `total`.
 pub(crate) fn header_limit(timeouts: &Timeouts, spent: Duration) -> Limit {
     let left = timeouts.total.saturating_sub(spent);
     let limit = timeouts.response_headers.min(left);
@@ -46,24 +53,28 @@ pub(crate) fn header_limit(timeouts: &Timeouts, spent: Duration) -> Limit {
     }
 }
 
-/// A timer that a connection keeps between requests. Letting it run on is cheaper than setting
-/// and cancelling one for each request, as the next request mostly needs a later time.
+/// A timer for the response header timeout, which a connection keeps between requests. Leaving the
+/// timer running is cheaper than setting and cancelling one per request, because the next request
+/// usually needs a later deadline.
 #[derive(Debug, Default)]
 pub(crate) struct Alarm {
     sleep: Option<Pin<Box<Sleep>>>,
-    /// When the current wait is due to be checked.
+    /// The time at which the timer should next fire while waiting for response headers. It is
+    /// compared with the actual time to detect that the process was suspended.
     due: Option<Instant>,
-    /// It fired late during this wait.
+    /// Whether the timer fired late while waiting for the current response's headers, which
+    /// indicates that the process was suspended or the core was busy.
     late: bool,
 }
 
 impl Alarm {
-    /// Whether the process was suspended during the wait, so that the latency is not known.
+    /// Returns whether the process seems to have been suspended while waiting for the response
+    /// headers, judging by how late the timer is. The measured latency is meaningless in that case.
     pub(crate) fn overslept(&self, now: Instant) -> bool {
         self.late || self.due.is_some_and(|due| now >= due + LATE)
     }
 
-    /// Ready at `at`, or soon after.
+    /// Polls the timer, which becomes ready at `at` or shortly after.
     fn poll(&mut self, cx: &mut Context<'_>, at: Instant) -> Poll<()> {
         let sleep = self.sleep.get_or_insert_with(|| Box::pin(sleep_until(at)));
         if at < sleep.deadline() {
@@ -79,38 +90,45 @@ impl Alarm {
     }
 }
 
-/// The wait for a response's header.
+/// The parameters of a wait for response headers.
 #[derive(Debug)]
 pub(crate) struct Wait<'a> {
-    /// While the backend owes it.
+    /// The timeout for the response headers. It counts only time spent waiting for the backend, not
+    /// time spent waiting for the client's request body.
     pub(crate) limit: Duration,
-    /// When the request was sent.
+    /// The time at which the request was sent.
     pub(crate) since: Instant,
-    /// Progress of the upload.
+    /// The progress of the request body's upload.
     pub(crate) progress: Rc<Progress>,
     pub(crate) alarm: Alarm,
-    /// Notified when the header is overdue.
+    /// The permit that admitted the request to the backend. The permit is told how long the request
+    /// has waited whenever the response headers are overdue.
     pub(crate) sending: Option<&'a SendingPermit>,
-    /// Called now and then; it may end the wait.
+    /// A periodic check that can end the wait early to move the request to another region.
     pub(crate) lookout: Option<Lookout<'a>>,
 }
 
 pin_project! {
-    /// Resolves to the response, or to `None` after the time-out or if the lookout ends it.
+    /// A future that resolves to the response. It resolves to `None` if the timeout expires, or if
+    /// the periodic check (`Lookout`) moves the request to another region.
     pub(crate) struct HeaderWithin<'a, F> {
         #[pin]
         sent: F,
         wait: Wait<'a>,
         until: Instant,
-        // The wait after which `sending` is to be notified.
+        // The total wait time at which the request's admission permit (`wait.sending`) must next be
+        // told that the response headers are overdue, or `None` if no further notice is needed.
         overdue: Option<Duration>,
-        // The extra time after a late timer was used.
+        // Whether the timeout has already been extended because its timer fired late. It is
+        // extended at most once.
         forgiven: bool,
     }
 }
 
 impl<'a> Wait<'a> {
-    /// Waits for the header. Returns the timer for reuse.
+    /// Returns a future that waits for `sent` to yield the response headers, subject to the
+    /// timeout. The future's output includes the timer, so that the connection can reuse the timer
+    /// for its next request.
     pub(crate) fn header<F: Future>(self, sent: F) -> HeaderWithin<'a, F> {
         let first = self.lookout.as_ref().map_or(NOTICED, Lookout::first);
         let until = self.since + self.limit.min(first);
@@ -123,7 +141,9 @@ impl<'a> Wait<'a> {
         }
     }
 
-    /// `Ok`: the wait is over; `Err`: when to check again.
+    /// Checks whether to stop waiting for the response headers. Returns `Ok` if the timeout has
+    /// expired or the request has been moved to another region. Returns `Err` with the time of the
+    /// next check if the wait continues.
     fn is_over(&mut self, now: Instant, overdue: &mut Option<Duration>) -> Result<(), Instant> {
         let owed_since = self.progress.owed_since(self.since).unwrap_or(now);
         let owed = now.saturating_duration_since(owed_since);
@@ -162,7 +182,9 @@ impl<F: Future> Future for HeaderWithin<'_, F> {
             Poll::Pending => loop {
                 ready!(this.wait.alarm.poll(cx, *this.until));
                 let now = Instant::now();
-                // Data may have arrived that was not read yet.
+                // If the timer fired late, the agent was suspended or busy, and a response may have
+                // arrived without being read. Extend the timeout once, so that the response can
+                // still be read.
                 if now >= *this.until + LATE && !*this.forgiven {
                     *this.forgiven = true;
                     *this.until = now + GRACE;
@@ -210,7 +232,7 @@ mod tests {
         .header(pending::<()>())
         .await;
         assert_eq!(started.elapsed(), LIMIT);
-        // Sooner than it is set for, later, and once it has rung.
+        // Reuse the timer with an earlier deadline, with a later one, and after it has fired.
         for limit in [LIMIT / 2, 2 * LIMIT, LIMIT] {
             let started = Instant::now();
             let wait = Wait {

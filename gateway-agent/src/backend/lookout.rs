@@ -1,4 +1,5 @@
-//! What happens while a request waits for a response's header, and when its caller leaves then.
+//! Monitors a request while it waits for response headers, and records the outcome if a gRPC client
+//! cancels it at its deadline.
 
 use std::{ops::ControlFlow, time::Duration};
 
@@ -14,17 +15,20 @@ use crate::{
     request::{deadline::Deadline, hanging::ShutWatch},
 };
 
-/// Time between two looks. It grows to an eighth of the wait, so that long polls cost little.
+/// The minimum interval between checks on a request that is waiting for response headers. The
+/// interval grows to an eighth of the time waited, so that checking on long polls costs little.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 
-/// Looks after one request without a header: has a silent HTTP/2 connection replaced, and lets
-/// the request leave a region that has opened.
+/// Periodically checks one request that is waiting for response headers. If the request's HTTP/2
+/// connection has stopped receiving data, the connection is flagged for replacement. If the breaker
+/// of the request's region has opened, the request is moved to another region.
 #[derive(Debug)]
 pub(crate) struct Lookout<'a> {
     sending: &'a SendingPermit,
     connection: &'a Connection,
     call: &'a Call<'a>,
-    /// Its copy, if it may go to another region.
+    /// A copy of the request to send to another region if the current region's breaker opens.
+    /// `None` if the request may not be moved to another region.
     spare: Option<&'a RetryCopy>,
     shut: ShutWatch,
 }
@@ -46,7 +50,8 @@ impl<'a> Lookout<'a> {
         }
     }
 
-    /// The wait before the first look.
+    /// Returns how long the request waits for response headers before it is first checked for a
+    /// dead connection or an open breaker.
     pub(crate) fn first(&self) -> Duration {
         match self.spare {
             Some(_) => LOOK_EVERY,
@@ -54,8 +59,10 @@ impl<'a> Lookout<'a> {
         }
     }
 
-    /// The backend has owed the header for this time. `Break`: another region has admitted the
-    /// request. Else the wait, from the same start, before the next look.
+    /// Checks on a request that has waited for response headers for the duration `owed`. Returns
+    /// `Break` if the request should stop waiting because another region has admitted it. Returns
+    /// `Continue` with the total wait time at which to check again, or with `None` if no further
+    /// check is needed.
     pub(crate) fn look(&mut self, owed: Duration) -> ControlFlow<(), Option<Duration>> {
         if owed < self.first() {
             return ControlFlow::Continue(Some(self.first()));
@@ -81,8 +88,9 @@ impl<'a> Lookout<'a> {
     }
 }
 
-/// Judges a call that its caller cancels at its deadline, when it is dropped. The caller's timer
-/// and ours race, and the winner must not matter.
+/// A guard that, when dropped, records the outcome of a gRPC call that the client has cancelled
+/// because its deadline expired. The guard is needed because the client's timer races with the
+/// agent's timer, and the recorded outcome must be the same whichever fires first.
 pub(crate) struct Cancelled<'a> {
     pub(crate) deadline: &'a Deadline,
     pub(crate) sending: &'a SendingPermit,
@@ -98,7 +106,9 @@ impl Drop for Cancelled<'_> {
             return;
         };
         let waited = since.elapsed();
-        // Without a usual latency it is a client that left, like any other.
+        // If the backend's normal latency is not known yet, there is no way to tell whether the
+        // backend was too slow. In that case, return early so that the call counts as an ordinary
+        // client disconnect.
         let Some(had_time) = permit.had_time(waited) else {
             return;
         };

@@ -1,7 +1,8 @@
-//! Connections reserved for one client. NTLM, and Negotiate at many servers, authenticate a
-//! connection once and take all later requests on it for the same user (RFC 4559). So a
-//! connection that carried such credentials is only reused for the client's connection that
-//! sent them.
+//! Pins backend connections to a single client connection.
+//!
+//! NTLM, and Negotiate on many servers, authenticate a connection once and attribute all later
+//! requests on it to the same user (RFC 4559). A backend connection that has carried such
+//! credentials is therefore reused only for the client connection that sent them.
 
 use std::{
     cell::OnceCell,
@@ -10,24 +11,28 @@ use std::{
 
 use http::{HeaderMap, header};
 
-/// Identifies a client's connection that has backend connections of its own.
+/// Identifies a client connection, so that backend connections can be reserved for it. The identity
+/// is created when the client first sends NTLM or Negotiate credentials.
 #[derive(Debug, Default)]
 pub(crate) struct Ties(OnceCell<Rc<()>>);
 
-/// The client's connection, for one of its requests.
+/// A handle to the client connection that a request arrived on. It is used to reserve a backend
+/// connection for that client, or to find one that is already reserved.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Tie<'a> {
     to: &'a Rc<()>,
-    /// This request has such credentials.
+    /// Whether this request carries NTLM or Negotiate credentials.
     ties: bool,
 }
 
-/// The client that a backend connection is reserved for, if any.
+/// The client connection that a backend connection is reserved for because of NTLM or Negotiate
+/// authentication, or `None` if any client may use the backend connection.
 pub(crate) type Owner = Option<Weak<()>>;
 
 impl Ties {
-    /// For a request with this header. `None`: no backend connection is reserved for its
-    /// client.
+    /// Returns the handle with which a request with these headers reserves or finds a backend
+    /// connection for its client. Returns `None` if the client connection has never sent NTLM or
+    /// Negotiate credentials, and so needs no reserved connection.
     pub(crate) fn of(&self, headers: &HeaderMap) -> Option<Tie<'_>> {
         let ties = names_a_connection(headers);
         let to = match ties {
@@ -37,21 +42,23 @@ impl Ties {
         Some(Tie { to, ties })
     }
 
-    /// Whether the client has sent such credentials, so that backends may take its later requests for that user's.
+    /// Returns whether the client has sent NTLM or Negotiate credentials, so that backends may
+    /// attribute later requests on the connection to that user.
     pub(crate) fn is_authenticated(&self) -> bool {
         self.0.get().is_some()
     }
 }
 
 impl Tie<'_> {
-    /// Reserves the connection if the request has such credentials.
+    /// Reserves the backend connection for this client if the request carries NTLM or Negotiate
+    /// credentials.
     pub(crate) fn own(self, owner: &mut Owner) {
         if self.ties {
             *owner = Some(Rc::downgrade(self.to));
         }
     }
 
-    /// Whether a connection is reserved for this client.
+    /// Returns whether the backend connection with this `owner` is reserved for this client.
     pub(crate) fn is(self, owner: &Owner) -> bool {
         let owner = owner.as_ref();
         owner.is_some_and(|owner| std::ptr::eq(owner.as_ptr(), Rc::as_ptr(self.to)))

@@ -1,6 +1,8 @@
-//! Passes a backend's response body to a client. It holds the request's permit and records its
-//! outcome exactly once: at the end, when it breaks or stalls, or, if dropped before, as a
-//! client that left.
+//! Streams a backend's response body to the client.
+//!
+//! The `Relay` holds the request's permit (its admission to the backend) and records the request's
+//! outcome exactly once: when the body ends, breaks or stalls. A `Relay` that is dropped before
+//! then records a client disconnect.
 
 use std::{
     cell::RefCell,
@@ -27,29 +29,33 @@ use crate::{
     request::deadline,
 };
 
-/// Why a response's body ended early. The client sees its connection or stream cut, as the
-/// header was sent.
+/// The reason why a response body ended early. The headers have already been sent, so the client
+/// sees its connection or stream aborted.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Broken {
-    /// The backend broke off.
-    #[error("the backend broke off: {0}")]
+    /// The backend closed the connection or reset the stream.
+    #[error("the backend aborted the response: {0}")]
     Reset(#[from] hyper::Error),
-    /// The time-out setting that ended it.
-    #[error("{0} ended it")]
+    /// The response body timed out. The value is the name of the setting whose timeout expired.
+    #[error("the response body timed out ({0})")]
     Stalled(&'static str),
-    /// The caller's deadline has passed.
-    #[error("the caller's deadline passed")]
+    /// The deadline that the client set for the request passed before the response body ended.
+    #[error("the client's deadline passed")]
     Deadline,
-    /// The client was stalled, and its slot was needed.
-    #[error("the client stood still")]
+    /// The response was aborted because its client had stopped reading, and another request needed
+    /// its concurrency slot or connection.
+    #[error(
+        "the client stopped reading, so its response was aborted to make room for another request"
+    )]
     Evicted,
-    /// A bug of ours.
-    #[error("the body panicked")]
+    /// Polling the body panicked, which indicates a bug in the agent.
+    #[error("streaming the response body panicked")]
     Panicked,
 }
 
 impl Broken {
-    /// The reason, as in `x-rampmeter`.
+    /// Returns a short code for why the response body ended early, in the form used by the
+    /// `x-rampmeter` header.
     pub(crate) const fn reason(&self) -> &'static str {
         match self {
             Self::Reset(_) => "reset",
@@ -60,7 +66,7 @@ impl Broken {
         }
     }
 
-    /// The setting that ended it.
+    /// Returns the name of the timeout setting that ended the body, if any.
     pub(crate) const fn ended_by(&self) -> Option<&'static str> {
         match self {
             Self::Stalled(setting) => Some(setting),
@@ -73,35 +79,41 @@ impl Broken {
 #[derive(Debug)]
 enum Source {
     Backend(Incoming),
-    /// The stalled client was evicted.
+    /// There is no body any more, because the client stopped reading and the response was aborted
+    /// to free capacity.
     Evicted,
-    /// The deadline has passed or the region is drained, and the end was sent.
+    /// The agent has already ended the body early, because the client's deadline passed or the
+    /// region was drained.
     Expired,
 }
 
-/// Time-outs of a response's body.
+/// The timeouts that apply to a response body.
 #[derive(Debug)]
 pub(crate) struct Patience {
     pub(crate) watchdog: Watchdog,
-    /// The setting behind the longest pause.
+    /// The name of the timeout setting that limits how long the backend may pause within the
+    /// response body. Error reports name this setting.
     pub(crate) pause: &'static str,
-    /// It has a length, so a pause is the backend's failure. Without one it may be a stream
-    /// that pauses by design.
+    /// Whether the body has a known length, in which case a stall counts as a backend failure. A
+    /// body of unknown length may be a stream that pauses by design.
     pub(crate) sized: bool,
 }
 
-/// The caller's deadline for a response.
+/// The deadline that a gRPC client set for its call. The agent ends the response at this time.
 #[derive(Debug)]
 struct Expiry {
     sleep: Pin<Box<Sleep>>,
-    /// The caller reads trailers.
+    /// Whether the client can receive trailers, and so can be sent a gRPC status at the deadline.
     trailers: bool,
 }
 
-/// Whether a stream ends when its region is drained.
+/// Tracks whether a streaming response must end because the backend's region is being drained of
+/// traffic.
 enum Leaving {
     Never,
-    /// It has not waited for its backend yet, as most calls never do.
+    /// The stream must end if its region is drained, but nothing is watching for a drain yet.
+    /// Watching starts when the stream first has to wait for the backend, which most calls never
+    /// do.
     Later,
     When(LocalBoxFuture<'static, ()>),
 }
@@ -112,11 +124,13 @@ impl std::fmt::Debug for Leaving {
     }
 }
 
-/// A relay that its pool may evict.
+/// A shared handle to a response body that is being streamed. It is shared so that the connection
+/// pool can abort the response if the client stops reading.
 pub(crate) type SharedRelay = Rc<RefCell<Relay>>;
 
-/// The next frame. A response with more than one frame is registered at its pool, as its client
-/// may stall.
+/// Polls for the next frame of the response body. A response with more than one frame is registered
+/// with the connection pool, so that it can be aborted to free capacity if the client stops
+/// reading.
 pub(crate) fn poll(
     relay: &SharedRelay,
     cx: &mut Context<'_>,
@@ -135,15 +149,18 @@ pub(crate) fn poll(
     polled
 }
 
-/// A response's body and its resources.
+/// A backend's response body, together with the resources that the request holds.
 #[derive(Debug)]
 pub(crate) struct Relay {
     body: Source,
-    /// `None` once settled and given back.
+    /// The resources that the request holds, such as its backend connection. `None` once the
+    /// request's outcome has been recorded and the resources released.
     exchange: Option<Exchange>,
-    /// Since when its client has been stalled.
+    /// The time at which the agent began waiting for the client to take the next frame of the
+    /// response. Used to find clients that have stopped reading.
     stands_since: Option<Instant>,
-    /// It is registered at its pool.
+    /// Whether the response has been registered with the connection pool, which may then abort the
+    /// response if the client stops reading.
     known: bool,
     patience: Patience,
     expiry: Option<Expiry>,
@@ -204,7 +221,8 @@ impl Relay {
         self.patience.watchdog.fed();
         match next {
             None => self.end(None),
-            // The body is complete by its length; only its end is missing.
+            // All bytes of the declared length have arrived, so ignore an error that affects only
+            // the end-of-stream marker.
             Some(Err(_)) if !self.grpc && self.size_hint().exact() == Some(0) => {
                 self.end(None);
                 return Poll::Ready(None);
@@ -228,7 +246,7 @@ impl Relay {
         Poll::Ready(next.map(|frame| frame.map_err(Broken::from)))
     }
 
-    /// A time-out expired.
+    /// Handles an expired body timeout: records the outcome and returns the error for the client.
     fn run_out(&mut self) -> Broken {
         let too_long = self.patience.watchdog.is_spent();
         if self.patience.sized && !too_long {
@@ -242,13 +260,15 @@ impl Relay {
         })
     }
 
-    /// Ends it at its caller's deadline.
+    /// Arranges for the response to end at the client's deadline, `at`. `trailers` says whether the
+    /// client can receive a gRPC status in trailers at that point.
     pub(crate) fn expire_at(&mut self, at: Instant, trailers: bool) {
         let sleep = Box::pin(sleep_until(at));
         self.expiry = Some(Expiry { sleep, trailers });
     }
 
-    /// Ends it during a drain of its region, at a moment when the backend sends nothing.
+    /// Arranges for this streaming response to end if the backend's region is drained of traffic.
+    /// The response is ended only while the backend has no data ready to send.
     pub(crate) fn leave_when_drained(&mut self) {
         self.leaving = Leaving::Later;
     }
@@ -263,7 +283,8 @@ impl Relay {
         due.poll_unpin(cx).is_ready()
     }
 
-    /// Ends it so that its client asks again: gRPC with `UNAVAILABLE`.
+    /// Ends a streaming response from a region that is being drained, in a way that makes the
+    /// client reconnect. A gRPC call ends with `UNAVAILABLE`.
     fn leave(&mut self) -> Poll<Option<Result<Frame<Bytes>, Broken>>> {
         self.body = Source::Expired;
         if let Some(exchange) = self.exchange.take() {
@@ -271,7 +292,7 @@ impl Relay {
         }
         let fields = [
             ("grpc-status", "14"),
-            ("grpc-message", "its region is drained"),
+            ("grpc-message", "the backend's region is being drained"),
         ];
         let fields = fields.map(|(name, value)| {
             (
@@ -290,7 +311,8 @@ impl Relay {
         self.expiry.as_ref().is_some_and(late)
     }
 
-    /// Ends it at the deadline: with trailers if the caller reads them, else by cutting it.
+    /// Ends the response because the client's deadline has passed. A client that can receive
+    /// trailers gets a gRPC status; for any other client, the response is aborted.
     fn expire(&mut self) -> Poll<Option<Result<Frame<Bytes>, Broken>>> {
         self.body = Source::Expired;
         if let Some(exchange) = self.exchange.take() {
@@ -303,7 +325,8 @@ impl Relay {
         }))
     }
 
-    /// Whether the last frame was taken. For gRPC that is the trailers.
+    /// Returns whether the last frame of the body has been read. Always false for gRPC, where only
+    /// the trailers end the response.
     fn ends_here(&self) -> bool {
         !self.grpc && self.body().is_none_or(Incoming::is_end_stream)
     }
@@ -314,8 +337,9 @@ impl Relay {
         }
     }
 
-    /// Whether the backend waits for the client's body. Then a pause is not its fault; the
-    /// upload's own time-out ends both.
+    /// Returns whether the backend is waiting for more of the client's request body. If so, a pause
+    /// in the response is not the backend's fault, and it is left to the upload timeout to end the
+    /// request and the response.
     fn client_owes(&self) -> bool {
         self.exchange.as_ref().is_some_and(Exchange::client_owes)
     }
@@ -354,7 +378,8 @@ impl Stands for RefCell<Relay> {
         exchange.has(wanted).then_some(relay.stands_since)?
     }
 
-    /// Cuts the response. For the backend it counts as a client that left.
+    /// Aborts the response to free capacity, because its client has stopped reading. This counts as
+    /// a client disconnect, not as a backend failure.
     fn evict(&self) {
         let mut relay = self.borrow_mut();
         relay.body = Source::Evicted;
@@ -365,8 +390,8 @@ impl Stands for RefCell<Relay> {
 }
 
 impl Drop for Relay {
-    /// hyper stops reading once the length is complete, though the backend may end its HTTP/2
-    /// stream later. That is a success and not a client that left.
+    /// Records a success rather than a client disconnect if the whole declared length was sent.
+    /// hyper stops reading at that point, although the backend may end its HTTP/2 stream later.
     fn drop(&mut self) {
         if !self.grpc && self.size_hint().exact() == Some(0) {
             self.end(None);

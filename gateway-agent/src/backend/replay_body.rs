@@ -1,8 +1,9 @@
-//! Keeps a request's body while it is sent, for a retry: the bytes themselves, without copies,
-//! up to [`MAX_KEPT_BYTES`], or on a route with `repeatable` up to [`MAX_LARGE_BYTES`].
+//! Buffers a request body while it is being sent, so that a retry can replay it. The chunks are
+//! retained without copying, up to [`MAX_KEPT_BYTES`], or up to [`MAX_LARGE_BYTES`] on a route with
+//! `repeatable`.
 //!
-//! One attempt reads it at a time. The connection of a failed attempt may live a moment longer,
-//! so attempts are numbered and only the newest gets data.
+//! Only one attempt reads the body at a time. The connection of a failed attempt may linger
+//! briefly, so attempts are numbered and only the newest receives data.
 
 use std::{
     cell::{Cell, RefCell},
@@ -17,38 +18,48 @@ use http_body::{Body as _, Frame, SizeHint};
 
 use crate::{backend::upload::UploadFault, serve::client_body::ClientBody};
 
-/// Most of a request's body that is kept.
+/// The maximum number of bytes of a request body that are buffered for a retry.
 const MAX_KEPT_BYTES: usize = 64 << 10;
 
-/// Most of a large one, such as the prompt of a language model.
+/// The maximum number of bytes buffered on a route with `repeatable`, whose bodies may be large,
+/// such as prompts for a language model.
 const MAX_LARGE_BYTES: usize = 1 << 20;
 
-/// The budget of one core, for what large bodies have beyond [`MAX_KEPT_BYTES`] and for bodies that the fleet file
-/// does not ask to keep.
+/// One core's memory budget for buffering request bodies for retries, in bytes. If the fleet file
+/// enables retries for a request, only the part of its body beyond [`MAX_KEPT_BYTES`] counts
+/// against the budget. A body counts in full if it is buffered only because an HTTP/2 backend may
+/// ask for it to be resent.
 const BUDGET_BYTES: usize = 32 << 20;
 
-/// A piece counts as at least so many bytes, as each has overhead however small it is.
+/// The minimum number of bytes that each buffered chunk of a request body counts towards the buffer
+/// limits, because even a tiny chunk has memory overhead.
 const PIECE_BYTES: usize = 256;
 
 thread_local! {
-    /// The part of [`BUDGET_BYTES`] that is in use.
+    /// The number of bytes of the [`BUDGET_BYTES`] budget that this core is using.
     static CHARGED_BYTES: Cell<usize> = const { Cell::new(0) };
 }
 
-/// Why a body is kept, which decides how much memory it may use.
+/// The reason for buffering a request body, which determines how much memory the body may use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Retention {
-    /// An HTTP/2 server may leave the request unprocessed.
+    /// The body is buffered because an HTTP/2 backend may report that it did not process the
+    /// request, which must then be resent.
     Http2,
-    /// The service has `retry:`.
+    /// The body is buffered because the service has a `retry:` section in the fleet file.
     Retry,
-    /// The route has `repeatable`.
+    /// The body is buffered because the route's `repeatable` setting declares that its requests are
+    /// safe to send twice.
     RepeatableRoute,
 }
 
 impl Retention {
-    /// The bytes that a body of this size takes from the core's budget, of which other bodies have `others`; `None`: the
-    /// body cannot be kept. Bodies that the fleet file does not ask to keep leave half of the budget to large ones.
+    /// Returns how many bytes a body of `size` bytes takes from the core's buffering budget, or
+    /// `None` if the body cannot be buffered. `others` is the number of bytes that other bodies
+    /// have taken.
+    ///
+    /// A body that is buffered only because the backend uses HTTP/2 must fit within the first half
+    /// of the budget. The other half stays available for the large bodies of `repeatable` routes.
     fn charge(self, size: usize, others: usize) -> Option<usize> {
         let (uncharged, largest, budget) = match self {
             Self::Http2 => (0, MAX_KEPT_BYTES, BUDGET_BYTES / 2),
@@ -60,42 +71,47 @@ impl Retention {
     }
 }
 
-/// A body that several attempts read one after the other.
+/// A request body that successive attempts can each read from the start.
 #[derive(Debug)]
 pub(crate) struct ReplayBody(RefCell<Inner>);
 
 #[derive(Debug)]
 struct Inner {
-    /// The rest of the client's body; `None` at its end.
+    /// The unread part of the client's body, or `None` once it has ended.
     rest: Option<ClientBody>,
-    /// Bytes that the client may send in all.
+    /// The largest request body that the client is allowed to send, in bytes.
     max_bytes: u64,
     bytes: Vec<Bytes>,
     size: usize,
     retention: Retention,
-    /// Its part of `CHARGED_BYTES`.
+    /// The number of bytes that this body takes from the core's buffering budget. They are included
+    /// in `CHARGED_BYTES`.
     charged: usize,
     trailers: Option<HeaderMap>,
-    /// It exceeds the limit and cannot be sent again.
+    /// Whether the body can no longer be replayed, for example because it exceeded the buffer
+    /// limit.
     lost: bool,
-    /// Number of the attempt that reads it.
+    /// The number of the newest attempt to send the request. Only that attempt may read the body,
+    /// because a failed attempt's connection may linger.
     attempt: u32,
 }
 
-/// One attempt's position in a kept body.
+/// A read position in a buffered request body. Each attempt to send the request has its own, so
+/// that a retry can read the body from the start.
 #[derive(Debug)]
 pub(crate) struct Cursor {
     kept: Rc<ReplayBody>,
     attempt: u32,
-    /// How many of the kept pieces it has.
+    /// The number of buffered chunks that this attempt has read.
     pieces: u32,
-    /// Bytes in the pieces that it has.
+    /// The number of buffered bytes that this attempt has read.
     read: u32,
     has_trailers: bool,
 }
 
 impl Cursor {
-    /// Starts with an unread body.
+    /// Starts buffering a request body that has not been read yet, and returns the cursor from
+    /// which the first attempt to send the request reads it.
     pub(crate) fn new(body: ClientBody, max_bytes: u64, retention: Retention) -> Self {
         let inner = Inner {
             rest: Some(body),
@@ -121,27 +137,30 @@ impl Cursor {
         }
     }
 
-    /// The cursor for another attempt, which begins with [`Self::restart`].
+    /// Creates a cursor at the start of the buffered request body, for a retry. Call
+    /// [`Self::restart`] on the new cursor before reading.
     pub(crate) fn another(&self) -> Self {
         Self::at_start(self.kept.clone(), self.attempt + 1)
     }
 
-    /// Bytes that the client may send in all.
+    /// Returns the size of the largest request body that the client is allowed to send, in bytes.
     pub(crate) fn max_bytes(&self) -> u64 {
         self.kept.0.borrow().max_bytes
     }
 
-    /// Takes over from the attempt before.
+    /// Makes this cursor the only one that may read the request body, so that the previous attempt
+    /// to send the request receives no more data.
     pub(crate) fn restart(&self) {
         self.kept.0.borrow_mut().attempt = self.attempt;
     }
 
-    /// Everything that was sent is still there.
+    /// Returns whether everything read from the client so far is still buffered, so that the body
+    /// can be replayed.
     pub(crate) fn is_whole(&self) -> bool {
         !self.kept.0.borrow().lost
     }
 
-    /// The next piece: one that was kept, else one from the client.
+    /// Polls for the next frame, replaying buffered chunks before reading more from the client.
     pub(crate) fn poll(
         &mut self,
         cx: &mut Context<'_>,
@@ -173,7 +192,8 @@ impl Cursor {
                 Some(Err(UploadFault::of(&error)))
             }
             Some(Ok(frame)) => {
-                // Pieces need not be kept when no other attempt can follow.
+                // Stop buffering if no other cursor refers to this request body, because a retry
+                // would need a cursor of its own.
                 match Rc::strong_count(&self.kept) {
                     1 => inner.lose(),
                     _ => inner.keep(&frame),
@@ -189,7 +209,7 @@ impl Cursor {
         })
     }
 
-    /// Nothing more will come.
+    /// Returns whether this cursor has reached the end of the body, including any trailers.
     pub(crate) fn is_end(&self) -> bool {
         let inner = self.kept.0.borrow();
         let replayed = self.pieces as usize == inner.bytes.len();
@@ -198,12 +218,12 @@ impl Cursor {
         replayed && trailers_replayed && ended
     }
 
-    /// The size of the rest.
+    /// Returns the size of the part of the body that this cursor has not read yet.
     pub(crate) fn size_hint(&self) -> SizeHint {
         let inner = self.kept.0.borrow();
         let kept = (inner.size as u64).saturating_sub(u64::from(self.read));
         match &inner.rest {
-            // Trailers do not go with a length.
+            // Report an unknown size, because a body with a `Content-Length` cannot carry trailers.
             None if inner.trailers.is_some() => SizeHint::default(),
             None => SizeHint::with_exact(kept),
             Some(rest) => {

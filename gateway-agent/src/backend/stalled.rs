@@ -1,6 +1,9 @@
-//! Stalled clients: they do not read a long response, or do not finish their body. Each holds
-//! an in-flight slot and mostly a connection, so a few could block a backend for all others.
-//! When no slot is left, the client stalled longest is evicted.
+//! Finds and evicts stalled clients, which have stopped reading a long response or sending their
+//! request body. To evict a client means to abort its request.
+//!
+//! Each stalled client holds one of the backend's concurrency slots, and usually a connection, so a
+//! few of them could block the backend for everyone. When no slot is free, the client that has been
+//! stalled longest is evicted.
 
 use std::{
     cell::{Cell, RefCell},
@@ -13,33 +16,39 @@ use tokio::time::Instant;
 
 use crate::backend::pool::Pool;
 
-/// A client that makes no progress for this long is stalled. Responses are sent in pieces of up
-/// to 64 KiB, so this means less than 13 KB/s.
+/// How long a client must make no progress to count as stalled. Responses are sent in chunks of up
+/// to 64 KiB, so this corresponds to reading less than 13 KB/s.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// Pause after a search without a result, since it looks at every client and refusals must stay
-/// cheap.
+/// How long to skip further searches for stalled clients after a search found none. A search visits
+/// every client, so repeating it for each rejected request would be too expensive.
 const SEARCH_AGAIN: Duration = Duration::from_millis(100);
 
-/// A resource that a new request needs.
+/// The resource that a new request lacks, and that the agent tries to free by aborting the request
+/// of a stalled client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Wanted {
-    /// An in-flight slot.
+    /// One of the slots that limit the number of concurrent requests to the backend.
     Place,
-    /// A connection. HTTP/2 requests share theirs.
+    /// A connection to the backend. Aborting an HTTP/2 request frees no connection, because other
+    /// requests share it.
     Connection,
 }
 
-/// A request whose client may stall.
+/// A request that can be aborted to free capacity if its client stops reading the response or
+/// sending the request body.
 pub(crate) trait Stands {
-    /// Since when its client has been stalled, if evicting it frees what is `wanted`.
+    /// Returns the time at which the client stopped making progress. Returns `None` if the client
+    /// is still making progress, or if aborting its request would not free the `wanted` resource.
     fn stands_since(&self, wanted: Wanted) -> Option<Instant>;
 
-    /// Ends it. Its slot is free at once, its connection when its task has ended.
+    /// Aborts the request. Its concurrency slot is freed immediately, and its connection once the
+    /// connection's task has ended.
     fn evict(&self);
 }
 
-/// Requests of one pool whose clients may stall.
+/// The requests in one connection pool that can be aborted to free capacity if their clients stop
+/// reading or sending.
 #[derive(Default)]
 pub(crate) struct Clients(RefCell<Vec<Weak<dyn Stands>>>);
 
@@ -53,7 +62,8 @@ impl Clients {
     pub(crate) fn add(&self, client: Weak<dyn Stands>) {
         let mut clients = self.0.borrow_mut();
         if clients.len() == clients.capacity() {
-            // Most have ended, so the list grows only with live ones.
+            // The list is full, but most entries belong to finished requests. Remove those first,
+            // so that the list grows only when more requests are in flight.
             clients.retain(|client| client.strong_count() > 0);
             let more = clients.len().max(16);
             clients.reserve(more);
@@ -61,13 +71,14 @@ impl Clients {
         clients.push(client);
     }
 
-    /// Removes ended requests.
+    /// Removes finished requests from this list of requests that can be aborted.
     pub(crate) fn sweep(&self) {
         let mut clients = self.0.borrow_mut();
         clients.retain(|client| client.strong_count() > 0);
     }
 
-    /// The client stalled longest, and since when.
+    /// Returns the client that has been stalled longest, with the time at which it stalled. Only
+    /// clients whose eviction would free the `wanted` resource are considered.
     fn longest(&self, wanted: Wanted, now: Instant) -> Option<(Instant, Rc<dyn Stands>)> {
         let clients = self.0.borrow();
         let standing = clients.iter().filter_map(|client| {
@@ -79,15 +90,18 @@ impl Clients {
     }
 }
 
-/// Searches for stalled clients.
+/// A search for clients that have stopped reading or sending, whose requests can be aborted to free
+/// capacity. It is rate-limited because it visits every client.
 #[derive(Debug, Default)]
 pub(crate) struct Search {
-    /// Time of the last search without a result.
+    /// The time of the last search that found no stalled client. Further searches are skipped for
+    /// `SEARCH_AGAIN` after this time.
     in_vain: Cell<Option<Instant>>,
 }
 
 impl Search {
-    /// Evicts the client stalled longest in these pools. Returns whether there was one.
+    /// Frees the `wanted` resource by aborting the request of the client that has been stalled
+    /// longest in `pools`. Returns whether a request was aborted.
     pub(crate) fn evict_one(
         &self,
         pools: impl Iterator<Item = Rc<Pool>>,

@@ -1,4 +1,5 @@
-//! Sends a client's requests to the same endpoint, for services that keep sessions in memory.
+//! Session affinity: sends all of a client's requests to the same endpoint, for services that keep
+//! sessions in memory.
 
 pub(crate) mod cross_site;
 pub(crate) mod pins;
@@ -16,7 +17,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, header};
 use self::pins::{NewPins, Pins};
 use crate::{backend::pool::Pool, core::Upstream, request::client_request::Client};
 
-/// What identifies a client.
+/// The part of a request that identifies a client for session affinity.
 #[derive(Debug)]
 pub(crate) enum Affinity {
     Address,
@@ -41,7 +42,8 @@ impl Affinity {
         }
     }
 
-    /// `None`: any endpoint will do.
+    /// Returns the hash that identifies the request's client for session affinity. Returns `None`
+    /// if the request lacks the configured header or cookie, and so may go to any endpoint.
     pub(crate) fn key(&self, client: &Client, headers: &HeaderMap) -> Option<ShedKey> {
         match self {
             Self::Address => Some(client.address_key(headers)),
@@ -50,7 +52,9 @@ impl Affinity {
         }
     }
 
-    /// A client's endpoint, and its new pins if that is another one than they name.
+    /// Picks the endpoint for a client with session affinity, preferring the one that the client
+    /// used before, as recorded in its pin cookie. If that cookie does not name the picked
+    /// endpoint, an updated cookie is also returned.
     pub(crate) fn pick(
         &self,
         client: &Client,
@@ -80,7 +84,9 @@ impl Affinity {
         ))
     }
 
-    /// With their cookie's name and `SameSite`. A client that does not return that cookie is not sent it again.
+    /// Returns the name, `SameSite` attribute and value of the request's pin cookie, which records
+    /// the endpoints that the client has used. Returns `None` if the request lacks the cookie, so a
+    /// client that ignores cookies is not sent updates to it.
     fn pins<'h>(&self, headers: &'h HeaderMap) -> Option<(&str, SameSite, Pins<'h>)> {
         let Self::Cookie {
             of_pins, same_site, ..
@@ -96,12 +102,13 @@ impl Affinity {
     }
 }
 
-/// Whether the cookies get `SameSite=None`. Browsers accept that only with `Secure`, so plain HTTP always gets `Lax`.
+/// Returns whether the session affinity cookies are set with `SameSite=None`. Browsers accept that
+/// value only together with `Secure`, so over plain HTTP the cookies always get `SameSite=Lax`.
 pub(super) fn is_sent_cross_site(same_site: SameSite, scheme: Scheme) -> bool {
     same_site == SameSite::None && scheme == Scheme::Https
 }
 
-/// The `Set-Cookie` for `NAME=VALUE`.
+/// Builds the `Set-Cookie` header value for a `NAME=VALUE` pair.
 pub(super) fn set_cookie(pair: &str, same_site: SameSite, scheme: Scheme) -> Option<HeaderValue> {
     let attributes = if is_sent_cross_site(same_site, scheme) {
         "SameSite=None; Secure"
@@ -115,7 +122,7 @@ pub(super) fn set_cookie(pair: &str, same_site: SameSite, scheme: Scheme) -> Opt
         .ok()
 }
 
-/// The value of a request's first cookie of this name that has one.
+/// Returns the first non-empty value of the request cookie `name`.
 pub(super) fn cookie<'h>(headers: &'h HeaderMap, name: &str) -> Option<&'h [u8]> {
     let fields = headers.get_all(header::COOKIE).into_iter();
     let pairs = fields.flat_map(|field| field.as_bytes().split(|byte| *byte == b';'));

@@ -1,5 +1,5 @@
-//! From a routed request to a backend's response: admits it, picks an endpoint, forwards it,
-//! and retries where that is safe.
+//! Takes a routed request to a backend: admits the request, picks an endpoint, forwards it, and
+//! retries where that is safe.
 
 use std::rc::Rc;
 
@@ -34,7 +34,8 @@ use crate::{
     telemetry::request_record::RequestRecord,
 };
 
-/// Gets a service's answer to a request.
+/// Counts the request against the service's quota, chooses a region whose backend admits it,
+/// forwards it there, and returns the response.
 pub(crate) async fn run(
     context: &Context,
     asked: Box<ClientRequest>,
@@ -57,7 +58,7 @@ pub(crate) async fn run(
     forward(&trip, permit, asked, record).await
 }
 
-/// Gets the answer to an admitted request.
+/// Forwards an admitted request, retrying if allowed, and returns the response.
 pub(crate) async fn forward(
     trip: &Trip<'_>,
     permit: Permit,
@@ -83,7 +84,7 @@ pub(crate) async fn forward(
         answer.extensions_mut().insert(*pins);
     }
     let mut answer = match attempt.again.is_some() {
-        // Retry: the rare case, so its future is boxed.
+        // Retries are rare, so their future is boxed to keep the common path's future small.
         true => {
             let attempts = Attempts::new(trip, upstream, pool);
             Box::pin(attempts.go_on(attempt, decision, renamed.as_deref(), record)).await?
@@ -96,20 +97,24 @@ pub(crate) async fn forward(
     Ok(answer)
 }
 
-/// A first attempt on its way.
+/// The first attempt to send a request to a backend, with the state needed to handle the response.
 struct Begun<'a> {
     attempt: LocalBoxFuture<'a, Attempt>,
     upstream: &'a Upstream,
     pool: Rc<Pool>,
     decision: Version,
-    /// `None`: all backends get the client's host and path.
+    /// The state for rewriting the host and path for each backend. `None` if all backends get the
+    /// client's host and path unchanged.
     renamed: Option<Box<Renamed>>,
     origin: ClientOrigin,
     pins: Option<Box<NewPins>>,
 }
 
-/// Sends an admitted request. No `async fn`, as nothing in it waits: what it needs
-/// for a moment would be part of every request's future, which hyper moves.
+/// Picks an endpoint for an admitted request, builds the backend request and starts the first
+/// attempt to send it.
+///
+/// This is deliberately not an `async fn`, because it never waits. As an `async fn`, its local
+/// variables would enlarge every request's future, which hyper copies in memory.
 fn begin<'a>(
     trip: &'a Trip<'a>,
     permit: Permit,
@@ -131,7 +136,7 @@ fn begin<'a>(
             decision,
         ));
     };
-    // A request to switch protocols is never retried, as the backend may have acted on it.
+    // An upgrade request is never retried, because the backend may have acted on it.
     let upgrade = asked.upgrade.take();
     let retries = upstream.retries.as_deref().filter(|_| upgrade.is_none());
     if let Some(retries) = retries {
@@ -166,7 +171,10 @@ fn begin<'a>(
     })
 }
 
-/// The endpoint that has the client's own connection, else that of its affinity, else the cheaper of two.
+/// Picks the endpoint for a request, in this order of preference:
+/// 1. An endpoint with a connection that is reserved for this client (NTLM or Negotiate).
+/// 2. The endpoint that session affinity selects.
+/// 3. The less loaded of two random endpoints.
 #[inline]
 fn pick_endpoint(
     trip: &Trip<'_>,
@@ -184,8 +192,9 @@ fn pick_endpoint(
         .or_else(|| Some((endpoints.pick(trip.core.dice.roll())?, None)))
 }
 
-/// The request for a backend, with the routed path and a cleaned header, and the origin that its client asked for.
-/// `http2`: the endpoint's scheme, if it gets HTTP/2.
+/// Builds the request for the backend, with the routed path and sanitised headers. Also returns the
+/// scheme and host that the client requested. `http2` holds the endpoint's scheme if the request is
+/// sent over HTTP/2.
 #[inline]
 fn build_request(
     call: Call<'_>,
@@ -208,7 +217,8 @@ fn build_request(
     let is_cleaned = headers::prepare_request(&mut parts.headers, &trip.client, &host);
     trip.core.via.add_to(&mut parts.headers, parts.version);
     match upstream.keeps_case {
-        // hyper keeps the case of names there, in a type of its own.
+        // hyper stores the original case of header names in a private extension, so the extensions
+        // cannot all be cleared.
         true => {
             parts.extensions.remove::<OnUpgrade>();
             parts.extensions.remove::<Protocol>();
@@ -237,11 +247,13 @@ fn build_request(
     Ok((request, ClientOrigin { host, scheme }))
 }
 
-/// The body for backends. With a `retention` it is kept for another send.
+/// Wraps the client's body for sending to a backend. If `retention` is set, the body is buffered
+/// for a retry.
 #[inline]
 fn upload(trip: &Trip<'_>, body: ClientBody, retention: Option<Retention>) -> Upload {
     let (limits, most) = (trip.limits(), trip.destination.max_request_bytes);
-    // gRPC streams pause on both sides.
+    // A gRPC stream may pause in either direction, so its request body gets the stream idle
+    // timeout.
     let pace = match trip.grpc {
         true => BodyPace {
             idle: limits.stream_idle_timeout,
@@ -258,7 +270,8 @@ fn upload(trip: &Trip<'_>, body: ClientBody, retention: Option<Retention>) -> Up
     }
 }
 
-/// The time-outs of the first attempt. The backend is told of its caller's deadline.
+/// Returns the timeouts for the first attempt to send a request. If the client set a gRPC deadline,
+/// the timeouts are capped at it, and the deadline is passed on to the backend.
 #[inline]
 fn timeouts(trip: &Trip<'_>, permit: &Permit, request: &mut Request<Upload>) -> Timeouts {
     let timeouts = patience(trip.destination.timeouts, trip.grpc, permit);
@@ -270,7 +283,9 @@ fn timeouts(trip: &Trip<'_>, permit: &Permit, request: &mut Request<Upload>) -> 
     deadline.bound(timeouts)
 }
 
-/// Time-outs of an attempt: longer for gRPC streams, and within the lease for trials.
+/// Returns the timeouts for one attempt to send a request. gRPC calls get longer timeouts, because
+/// they may be streams. The exception is a trial request that tests a half-open breaker: it must
+/// finish before the control plane's permission to send it expires.
 pub(crate) fn patience(timeouts: Timeouts, grpc: bool, permit: &Permit) -> Timeouts {
     match grpc && !permit.is_trial() {
         true => timeouts.of_call(),
@@ -278,8 +293,9 @@ pub(crate) fn patience(timeouts: Timeouts, grpc: bool, permit: &Permit) -> Timeo
     }
 }
 
-/// Makes one attempt. Boxed, so that what is around it stays small: hyper moves a
-/// request's future into place, and to move kilobytes for each request shows.
+/// Starts one attempt to send a request to an endpoint. The returned future is boxed to keep the
+/// request's own future small: hyper moves that future, and moving kilobytes per request has a
+/// measurable cost.
 pub(crate) fn send<'a>(
     permit: Permit,
     (upstream, pool): (&Upstream, Rc<Pool>),
@@ -300,10 +316,12 @@ pub(crate) fn send<'a>(
     }
 }
 
-/// The last attempt's answer is the request's, except for a 409 that the agent's own retry may have caused.
+/// Converts the result of the last attempt into the result of the request. If the agent's own retry
+/// may have caused a 409, the status is changed to 504.
 ///
-/// A server responds with 409 while it still processes a request with the same `Idempotency-Key`. The client would take
-/// that for a final rejection, although the first attempt may succeed. A 504 says that the outcome is unknown.
+/// A server responds to a retry with 409 if it is still processing an earlier attempt with the same
+/// `Idempotency-Key`. The client would treat the 409 as a final rejection, although the earlier
+/// attempt may still succeed. A 504 correctly says that the outcome is unknown.
 pub(crate) fn conclude(
     trip: &Trip<'_>,
     answer: Result<BoxedResponse, AgentError>,
@@ -321,8 +339,9 @@ pub(crate) fn conclude(
     answer.map_err(|fault| Rejection::ErrorAt(fault, upstream.name.clone(), decision))
 }
 
-/// The client's host, or the endpoint's own for a client that named none, or an empty one. Also
-/// returns whether the header has it already.
+/// Returns the host to send to the backend, and a flag that says whether the `Host` header already
+/// has this value. The host is the one that the client requested, or the endpoint's own if the
+/// client's is missing or empty.
 fn client_host(parts: &Parts, pool: &Pool) -> (HeaderValue, bool) {
     let target = parts.uri.authority();
     let target = target.and_then(|target| HeaderValue::from_str(target.as_str()).ok());
@@ -345,7 +364,8 @@ fn as_http2(parts: &mut Parts) -> Result<(), AgentError> {
     Ok(())
 }
 
-/// `host`: set if the header may lack it.
+/// Converts a request to HTTP/1.1 for sending to a backend. If `host` is given, it replaces the
+/// `Host` header.
 #[inline]
 fn as_http1(parts: &mut Parts, body: &Upload, host: Option<&HeaderValue>) {
     if parts.version == http::Version::HTTP_2 {
@@ -358,7 +378,8 @@ fn as_http1(parts: &mut Parts, body: &Upload, host: Option<&HeaderValue>) {
     framed::say_length(&parts.method, &mut parts.headers, body);
 }
 
-/// The path that was routed, with the query as it came; absolute for HTTP/2.
+/// Builds the URI for the backend from the routed path and the original query. The URI is absolute
+/// for HTTP/2.
 fn upstream_uri(
     uri: &Uri,
     path: Option<&str>,

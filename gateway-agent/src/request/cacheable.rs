@@ -1,4 +1,5 @@
-//! What a request needs from the cache.
+//! Decides how a request uses the cache: whether it can be served from the cache, invalidates
+//! entries, or bypasses it.
 
 use std::{
     collections::BTreeSet,
@@ -27,23 +28,31 @@ use crate::request::{
     path_headers::overrides_path,
 };
 
-/// What the fleet file says about who may share a route's answers.
+/// The settings from the fleet file that determine which clients may share a route's cached
+/// responses.
 #[derive(Debug, Default)]
 pub(crate) struct Sharing {
-    /// Stands for the route and for what it does to requests, so that its answers outlast other changes of the file.
+    /// A hash of the route and of the changes it makes to requests. Cached responses stay valid
+    /// across fleet file changes that leave this hash the same.
     route: u64,
-    /// The fields by which the file tells callers apart.
+    /// The request headers that the fleet file uses to distinguish clients. The cache treats them
+    /// as credentials, because the response may depend on the user.
     credentials: Vec<HeaderName>,
-    /// The service's `harmless_headers`.
+    /// The request headers that the service's `harmless_headers` setting declares not to identify a
+    /// user, so that they do not prevent sharing a cached response.
     harmless: Vec<HeaderName>,
-    /// The headers that the route matches, so that all its requests have the same value in them.
+    /// The request headers that the route matches on. They cannot identify a user, because all
+    /// requests on the route have the same values in them.
     matched: Vec<HeaderName>,
-    /// It tells all callers apart: by a check of `access`, or by their address.
+    /// Whether the cache treats every request on the route as identifying a user. This is the case
+    /// if the route has an `access` check or tells clients apart by their address.
     identifies_all: bool,
 }
 
 impl Sharing {
-    /// For the requests of a route that go to `target`: its own service, or that of a split.
+    /// Works out which clients may share the cached responses to a route's requests. `target` is
+    /// the service that receives the requests: the route's own service or the target of a traffic
+    /// split.
     pub(crate) fn new(entry: RouteEntry<'_>, target: &Service) -> Self {
         if target.fallback.is_none() {
             return Self::default();
@@ -89,7 +98,9 @@ impl Sharing {
         }
     }
 
-    /// What could identify the user of a request. `sent` are the client's headers, and `forwarded` those for backends.
+    /// Finds anything in a request that could identify its user, which limits whether the cached
+    /// response may be shared. `sent` are the headers from the client, and `forwarded` are the
+    /// headers that backends receive.
     fn identify(
         &self,
         client: &Client,
@@ -106,14 +117,17 @@ impl Sharing {
             self.harmless.contains(name)
                 || !forwarded.contains_key(name)
                 || (self.matched.contains(name) && sent.get_all(name).iter().count() == 1)
-                // These are part of the key.
+                // A header that overrides the request path does not count as a credential, because
+                // its value is already part of the cache key.
                 || overrides_path(name)
         };
         let (credentials, name) = Credentials::find(sent, &self.credentials, is_exempt);
         (credentials, name.cloned().map(Identifier::Header))
     }
 
-    /// Stands for the route, and for the headers with which a trusted proxy changes the path that backends serve.
+    /// Returns the hash that separates this request's cache entries from those of other routes. It
+    /// also covers any headers with which a trusted proxy overrides the request path, because they
+    /// change what the backend serves.
     fn route_of(&self, forwarded: &HeaderMap) -> u64 {
         let overrides = forwarded.iter().filter(|(name, _)| overrides_path(name));
         overrides.fold(self.route, |route, header| {
@@ -124,19 +138,22 @@ impl Sharing {
     }
 }
 
-/// Why a request counts as one user's. `Cache-Status` shows it, so that operators can see why a response was not stored.
+/// The part of a request that may identify a user, and so keeps its response out of the shared
+/// cache. It is shown in `Cache-Status`, so that operators can see why a response was not stored.
 #[derive(Debug)]
 pub(crate) enum Identifier {
-    /// The route checks or counts each client.
+    /// The route identifies every client, through an `access` check or by client address.
     Route,
-    /// The client has used NTLM or Negotiate on this connection.
+    /// The client has authenticated this connection with NTLM or Negotiate, so every request on it
+    /// identifies that user.
     Connection,
     Certificate,
     Header(HeaderName),
 }
 
 impl Identifier {
-    /// A trusted proxy's certificate does not count, because it identifies the proxy and not a user.
+    /// Returns how the client's connection identifies a user, if it does. A trusted proxy's
+    /// certificate does not count, because it identifies the proxy and not a user.
     fn of_connection(client: &Client) -> Option<Self> {
         if client.ties.is_authenticated() {
             return Some(Self::Connection);
@@ -156,7 +173,9 @@ impl fmt::Display for Identifier {
     }
 }
 
-/// Hashes which requests a route has, and what the backends of `service` get for them.
+/// Hashes the route's match conditions, and the settings that change what the backends of `service`
+/// receive. Cached responses are tied to this hash, so changing any of these settings stops them
+/// from being served.
 fn hash_route(entry: RouteEntry<'_>, service: &Service, hasher: &mut impl Hasher) {
     let route = entry.route;
     (entry.name, &route.hosts, &route.path).hash(hasher);
@@ -171,33 +190,33 @@ fn hash_route(entry: RouteEntry<'_>, service: &Service, hasher: &mut impl Hasher
     BTreeSet::from_iter(names).hash(hasher);
 }
 
-/// A request's relation to the cache.
+/// How a request interacts with the cache.
 #[derive(Debug)]
 pub(crate) enum Question {
-    /// It may be answered from the cache.
+    /// The request may be served from the cache.
     Get(Box<Get>),
-    /// Its success invalidates cached answers.
+    /// The request has an unsafe method, so its success invalidates cached responses for its URL.
     Change(Box<BaseUrl>),
-    /// Nothing.
+    /// The request bypasses the cache.
     Other,
 }
 
-/// A request that may be answered from the cache.
+/// A GET or HEAD request that may be served from the cache.
 #[derive(Debug)]
 pub(crate) struct Get {
     pub(crate) key: Key,
     route: u64,
     pub(crate) credentials: Credentials,
     identifier: Option<Identifier>,
-    /// Its fields as backends get them.
+    /// The request headers, as backends would receive them.
     pub(crate) headers: HeaderMap,
     pub(crate) said: Directives,
-    /// It wants the header only.
+    /// Whether this is a HEAD request.
     pub(crate) head: bool,
 }
 
 impl Question {
-    /// Reads a request to a service.
+    /// Classifies a request to a service that has a cache.
     pub(crate) fn of(context: &Context, asked: &ClientRequest) -> Self {
         let service = context.service().name.as_str();
         let scheme = match context.client.scheme_of(&asked.parts.headers) {
@@ -216,8 +235,8 @@ impl Question {
                 path: asked.path().to_owned(),
             }));
         }
-        // Only the backend knows what the body of a GET means, so such requests are forwarded
-        // (CVE-2025-4366).
+        // Bypass the cache for a GET that has a body, because only the backend knows how the body
+        // affects the response (CVE-2025-4366).
         if !get || !asked.body.is_end_stream() || is_not_for_caches(&parts.headers) {
             return Self::Other;
         }
@@ -249,7 +268,8 @@ impl Question {
     }
 }
 
-/// Whether it asks for an upgrade or for the current state only.
+/// Returns whether the request must bypass the cache because it asks for a protocol upgrade or has
+/// a precondition that only the backend can evaluate.
 fn is_not_for_caches(headers: &HeaderMap) -> bool {
     let names = [
         header::UPGRADE,
@@ -272,8 +292,8 @@ fn said(headers: &HeaderMap) -> Directives {
 }
 
 impl Get {
-    /// Checks the connection again once the response has arrived. Another request of the client may have authenticated
-    /// the connection while this one waited.
+    /// Checks again, after the response has arrived, whether the client's connection identifies a
+    /// user. Another request on the same connection may have authenticated it in the meantime.
     pub(crate) fn recheck_connection(&mut self, client: &Client) {
         if self.credentials != Credentials::Explicit
             && let Some(connection) = Identifier::of_connection(client)
@@ -283,7 +303,9 @@ impl Get {
         }
     }
 
-    /// The part of this request that keeps a response out of the cache, if any does.
+    /// Returns the part of this request that may identify a user and so keeps the response out of
+    /// the shared cache. Returns `None` if there is no such part, or if the `response` headers
+    /// explicitly allow sharing.
     pub(crate) fn prevents_sharing(&self, response: &HeaderMap) -> Option<&Identifier> {
         let identifier = self.identifier.as_ref();
         identifier.filter(|_| !keeping::is_marked(&freshness::directives(response)))
@@ -293,12 +315,14 @@ impl Get {
         Asker::new(self.route, &self.headers, self.credentials)
     }
 
-    /// Requests with the same one may wait for each other's answer.
+    /// Returns the key by which concurrent cache misses are grouped, so that requests with the same
+    /// key can wait for one backend response.
     pub(crate) fn flight(&self) -> Key {
         self.key.of_route(self.route)
     }
 
-    /// Whether it asks for a complete answer, so that others may wait for it.
+    /// Returns whether the request is an unconditional, unauthenticated GET for the full response.
+    /// Only such requests may share one backend response after a cache miss.
     pub(crate) fn is_plain(&self, sent: &HeaderMap) -> bool {
         let names = [
             header::AUTHORIZATION,
@@ -309,7 +333,8 @@ impl Get {
         !self.head && !names.iter().any(|name| sent.contains_key(name))
     }
 
-    /// Whether the cache may add its own validators.
+    /// Returns whether the cache may add its own validators (such as `If-None-Match`) to the
+    /// request.
     pub(crate) fn may_validate(&self) -> bool {
         !self.head && !self.headers.contains_key(header::RANGE)
     }

@@ -1,5 +1,9 @@
-//! Counts each request under the route that the file in force gives it, whatever a staged file does with it. So a service
-//! whose requests are swallowed or lost shows that itself.
+//! Counts request outcomes per route, always using the routes of the active fleet file.
+//!
+//! During a rollout, this agent may actually route requests with a staged (new) fleet file. Each
+//! request is still counted under the route that the active file would have chosen. So if the
+//! staged file misroutes or drops a service's requests, the damage shows in that service's
+//! statistics.
 
 use std::sync::Arc;
 
@@ -19,7 +23,8 @@ use super::{agent_error::GRPC_STATUS, body::BoxedResponse, client_request::Clien
 #[derive(Debug)]
 pub(crate) struct Counting {
     answers: Arc<Answers>,
-    /// Only while another file is staged.
+    /// A router for the active fleet file. It is set only while a rollout makes this agent route
+    /// requests with a different, staged file.
     in_force: Option<Router<usize>>,
 }
 
@@ -32,7 +37,9 @@ impl Counting {
         Self { answers, in_force }
     }
 
-    /// `route`: the number of the one that the request takes.
+    /// Starts tracking a request for the per-route outcome statistics. `route` is the number of the
+    /// route that actually handles the request. During a rollout, the request is instead counted
+    /// under the route that the active fleet file would choose.
     #[inline]
     pub(super) fn begin(
         &self,
@@ -66,7 +73,8 @@ impl Counting {
     }
 }
 
-/// What an answer is that is no refusal of ours.
+/// Classifies a response for the per-route statistics as served, failed or a client error. Not for
+/// responses with which the agent itself rejects a request.
 #[inline]
 pub(super) fn answer_of(response: &BoxedResponse, grpc: bool) -> Answer {
     let (status, fields) = (response.status(), response.headers());

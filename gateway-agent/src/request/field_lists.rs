@@ -1,22 +1,28 @@
-//! Header fields that never pass, or only from some clients: the lists, and one quick look-up.
+//! Lists the headers that are never forwarded, or are forwarded only from trusted proxies, and
+//! provides a fast lookup for them.
 
 use http::{HeaderMap, HeaderName, HeaderValue, header};
 
-/// The path prefix removed for the backend, so that it can make links.
+/// The header that tells a backend which path prefix was stripped, so that it can build correct
+/// links.
 pub(crate) const FORWARDED_PREFIX: HeaderName = HeaderName::from_static("x-forwarded-prefix");
 
-/// Fields that never pass, from any client.
+/// The request headers that are never forwarded, even from a trusted proxy.
 pub(super) static NEVER: [HeaderName; 3] = [
-    // The agent answers it itself.
+    // `Expect` is not forwarded, because the agent handles it itself.
     header::EXPECT,
-    // The identity in a client's certificate, which only we could verify, and do not pass on.
+    // Never forwarded, because this header tells a backend who a client certificate belongs to.
+    // Only the agent could verify that, and it never sets the header, so any incoming value is
+    // unverified.
     HeaderName::from_static("x-forwarded-client-cert"),
-    // CGI makes `HTTP_PROXY` of it, and libraries send what they ask for there
-    // (CVE-2016-5385).
+    // Never forwarded, because CGI turns this header into the variable `HTTP_PROXY`, which makes
+    // libraries send their requests to the address in it (CVE-2016-5385).
     HeaderName::from_static("proxy"),
 ];
 
-/// Other fields about a client's address or target that backends trust.
+/// Headers that describe the client's address or the original URL, other than those that the agent
+/// always sets itself. Backends trust their values, so they are forwarded only if they come from a
+/// trusted proxy.
 pub(super) static CLAIMS: [HeaderName; 5] = [
     header::FORWARDED,
     FORWARDED_PREFIX,
@@ -27,8 +33,8 @@ pub(super) static CLAIMS: [HeaderName; 5] = [
 
 pub(crate) const KEEP_ALIVE: HeaderName = HeaderName::from_static("keep-alive");
 
-/// Fields of one connection (RFC 9110 §7.6.1), without `Trailer`, which is needed to pass
-/// trailers on.
+/// The hop-by-hop headers (RFC 9110 §7.6.1). `Trailer` is excluded, because it is needed to forward
+/// trailers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OfConnection {
     Connection,
@@ -51,20 +57,21 @@ pub(super) static HOP_BY_HOP: [(OfConnection, HeaderName); 6] = [
     (OfConnection::Te, header::TE),
 ];
 
-/// The list that a name is in.
+/// The category of a header name, which determines whether the header is forwarded.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Group {
-    /// [`HOP_BY_HOP`].
+    /// A hop-by-hop header, listed in [`HOP_BY_HOP`].
     HopByHop(OfConnection),
-    /// [`CLAIMS`].
+    /// A header that is accepted only from trusted proxies, listed in [`CLAIMS`].
     Claim,
-    /// [`NEVER`].
+    /// A header that is never forwarded, listed in [`NEVER`].
     Never,
     Other,
 }
 
-/// A `match` compares lengths first, which for most names is all: each field of each message is
-/// looked at.
+/// Returns the category of the header `name`, which determines whether it is forwarded. This runs
+/// for every header of every message, so it uses a `match`, which rules out most names by length
+/// alone.
 pub(super) fn group(name: &HeaderName) -> Group {
     match name.as_str() {
         "connection" => Group::HopByHop(OfConnection::Connection),
@@ -80,8 +87,9 @@ pub(super) fn group(name: &HeaderName) -> Group {
     }
 }
 
-/// Which of [`HOP_BY_HOP`] a header has, as bits. Found in one pass over its names, as each
-/// look-up costs a hash.
+/// A mask with one bit for each hop-by-hop header in [`HOP_BY_HOP`], set if a message has that
+/// header. It is built in one pass over the header names, because looking up each header would cost
+/// a hash.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct HopByHop(u8);
 
@@ -102,7 +110,8 @@ impl HopByHop {
         self.0 & 1 << field as u8 != 0
     }
 
-    /// Removes them, and the fields that `Connection` names.
+    /// Removes from `headers` the hop-by-hop headers that this mask records, and any headers listed
+    /// in `Connection`.
     pub(crate) fn strip(self, headers: &mut HeaderMap) {
         let named = match self.has(OfConnection::Connection) {
             true => connection_options(headers),
@@ -115,15 +124,17 @@ impl HopByHop {
     }
 }
 
-/// Removes the fields of one connection, and those that `Connection` names.
+/// Removes all hop-by-hop headers, including those that `Connection` names.
 pub(crate) fn strip_hop_by_hop(headers: &mut HeaderMap) {
     HopByHop::of(headers).strip(headers);
 }
 
-/// Removes `Connection` and the end-to-end fields that it names. For use before a field is written that backends must
-/// get: a client could have it removed by naming it there.
+/// Removes `Connection` and the end-to-end headers that it names. Call this before adding a header
+/// that the backend must receive, because a client could otherwise get that header stripped by
+/// naming it in `Connection`.
 pub(crate) fn remove_connection_options(headers: &mut HeaderMap) {
-    // The request is still read by these.
+    // Keep `Host` and the hop-by-hop headers even if `Connection` lists them, because later steps
+    // still read them.
     let is_end_to_end =
         |name: &&HeaderName| !matches!(group(name), Group::HopByHop(_)) && **name != header::HOST;
     for name in connection_options(headers).iter().filter(is_end_to_end) {
@@ -132,10 +143,10 @@ pub(crate) fn remove_connection_options(headers: &mut HeaderMap) {
     headers.remove(header::CONNECTION);
 }
 
-/// The fields that `Connection` names.
+/// Returns the header names listed in `Connection`.
 pub(crate) fn connection_options(headers: &HeaderMap) -> Vec<HeaderName> {
     let values = headers.get_all(header::CONNECTION).iter();
-    // Mostly, the whole value is one of these words.
+    // The whole value is usually `close` or `keep-alive`, so check for that before splitting it.
     let values = values.map(HeaderValue::as_bytes);
     let values = values.filter(|value| !is_about_connection(value));
     let tokens = values.flat_map(|value| value.split(|byte| *byte == b','));
@@ -145,7 +156,8 @@ pub(crate) fn connection_options(headers: &HeaderMap) -> Vec<HeaderName> {
     names.collect()
 }
 
-/// `close` and `keep-alive` name no other field.
+/// Returns whether a token in the `Connection` header is `close` or `keep-alive`. Unlike other
+/// tokens, these two do not name a header to remove.
 fn is_about_connection(token: &[u8]) -> bool {
     token.eq_ignore_ascii_case(b"close") || token.eq_ignore_ascii_case(b"keep-alive")
 }

@@ -1,5 +1,6 @@
-//! Requests that hang in a region whose breaker has opened go to another region. They stay where
-//! they are until that has admitted them.
+//! Moves a request that is still waiting for its response to another region, when the circuit
+//! breaker of its current region opens. The request keeps waiting in its current region until
+//! another region has admitted it.
 
 use std::time::Duration;
 
@@ -8,23 +9,28 @@ use fleet_client::admit::{backend::BackendIndex, permit::Permit};
 
 use crate::request::trip::Trip;
 
-/// How long the region must have been shut. The fleet closes it again within this time if other
-/// regions are too small.
+/// How long a region's breaker must have been open before requests that hang there are moved to
+/// another region. The delay avoids pointless moves: if the other regions lack capacity, the fleet
+/// closes the breaker again within this time.
 const SHUT_FOR: Duration = Duration::from_secs(1);
 
-/// What one waiting request has seen of its region.
+/// Tracks how long a region's breaker has been open while a request waits for a response from that
+/// region, in order to decide when to move the request elsewhere.
 #[derive(Debug, Default)]
 pub(crate) enum ShutWatch {
     #[default]
     Admitting,
     ShutSince(Timestamp),
-    /// Other regions had no room. Asking again and again would get it past their share.
+    /// The request tried to move, but no other region had spare capacity, so it stays where it is.
+    /// It gets only one try, because repeated tries would let more requests into those regions than
+    /// they are meant to admit.
     Stays,
 }
 
 impl ShutWatch {
-    /// Looks at the region of `permit`. Returns whether it is time to leave. A trial never does,
-    /// as it was sent to a shut region on purpose.
+    /// Returns whether the breaker of the region that issued `permit` has been open long enough for
+    /// the request to move to another region. Always false for a trial request, which was sent on
+    /// purpose to test whether that region has recovered.
     pub(crate) fn has_lasted(&mut self, permit: &Permit, now: Timestamp) -> bool {
         let is_shut = !permit.is_trial() && permit.shard.shared.stance.load().is_shut();
         match *self {
@@ -38,8 +44,9 @@ impl ShutWatch {
 }
 
 impl Trip<'_> {
-    /// A permit of another region than that of `permit`, and none of `refused`. Not of a shut
-    /// one: the request would only be its trial.
+    /// Tries to get a permit from another region for a request that is hanging in the region of
+    /// `permit`. Skips the regions in `refused`. Also skips regions whose breaker is open, because
+    /// they could accept the request only as a trial to test their recovery.
     pub(crate) fn leave(
         &self,
         permit: &Permit,
@@ -58,7 +65,9 @@ impl Trip<'_> {
         gate.readmit(self.service(), &self.info, permit.backend(), &out)
     }
 
-    /// The same within the retry budget, for a request that a backend may be working on.
+    /// Tries to get a permit from another region for a hanging request, as `leave` does. The move
+    /// is charged to the retry budget, because the first backend may still be working on the
+    /// request.
     pub(crate) fn leave_paid(
         &self,
         permit: &Permit,

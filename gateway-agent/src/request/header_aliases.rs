@@ -1,11 +1,14 @@
-//! Field names that servers may confuse with others. CGI and similar interfaces treat `_` as
-//! `-` (RFC 3875 §4.1.18), and some treat every other sign like that: `X_Real_IP` becomes
-//! `X-Real-IP`, which only the gateway or a trusted proxy may write.
+//! Detects and removes header names that a backend may confuse with headers that only the agent or
+//! a trusted proxy may set.
+//!
+//! CGI and similar interfaces treat `_` as `-` (RFC 3875 §4.1.18), and some treat all punctuation
+//! that way. A client's `X_Real_IP` would then be read as `X-Real-IP`.
 
 use http::{HeaderMap, HeaderName};
 use response_cache::sharing::is_read_as;
 
-/// Names that must not be imitated.
+/// The framing and forwarding headers that the agent controls. Clients must not imitate them with a
+/// different spelling, such as `x_real_ip`.
 static OWNED: [&str; 13] = [
     "content-length",
     "grpc-timeout",
@@ -22,9 +25,12 @@ static OWNED: [&str; 13] = [
     "x-real-ip",
 ];
 
+/// A mask in which bit n is set if a header name in `OWNED` has n characters. It rules out most
+/// request headers without comparing strings.
 static LENGTHS: u32 = lengths(&OWNED);
 
-/// The lengths of these names, as bits: most names of a request are ruled out by theirs.
+/// Returns a mask in which bit n is set if one of `names` has n characters. The mask rules out most
+/// headers without comparing strings.
 pub(super) const fn lengths(names: &[&str]) -> u32 {
     let (mut lengths, mut at) = (0, 0);
     while at < names.len() {
@@ -34,7 +40,9 @@ pub(super) const fn lengths(names: &[&str]) -> u32 {
     lengths
 }
 
-/// Whether a server may read `name` as one of `names`, which have these [`lengths`].
+/// Returns whether a server that treats any punctuation as `-` would read the header `name` as one
+/// of `names`. To speed up the check, the last argument must be the mask that [`lengths`] computes
+/// for `names`.
 #[inline]
 pub(super) fn passes_for(name: &HeaderName, names: &[&str], lengths: u32) -> bool {
     let name = name.as_str().as_bytes();
@@ -49,13 +57,15 @@ pub(super) fn passes_for(name: &HeaderName, names: &[&str], lengths: u32) -> boo
         .any(|known| name.len() == known.len() && name.iter().zip(known.as_bytes()).all(same))
 }
 
-/// Whether a field may be confused with one of [`OWNED`].
+/// Returns whether `name` is an alternative spelling, such as `x_real_ip`, that a backend could
+/// mistake for one of the headers that the agent controls ([`OWNED`]).
 pub(crate) fn is_disguised(name: &HeaderName) -> bool {
     let odd = |byte: u8| !byte.is_ascii_alphanumeric() && byte != b'-';
     passes_for(name, &OWNED, LENGTHS) && name.as_str().bytes().any(odd)
 }
 
-/// Removes the fields that may be confused with one of `names`, and are not that one.
+/// Removes headers that a backend could mistake for one of `names` because they differ only in
+/// punctuation, such as `_` for `-`. Headers that match one of `names` exactly are kept.
 pub(crate) fn strip_aliases<'n>(
     headers: &mut HeaderMap,
     names: impl Iterator<Item = &'n HeaderName> + Clone,
@@ -69,7 +79,8 @@ pub(crate) fn strip_aliases<'n>(
     }
 }
 
-/// Removes all fields that may be confused with one of [`OWNED`].
+/// Removes all headers with an alternative spelling, such as `x_real_ip`, that a backend could
+/// mistake for one of the headers that the agent controls ([`OWNED`]).
 pub(crate) fn strip_disguised(headers: &mut HeaderMap) {
     let disguised = headers.keys().filter(|name| is_disguised(name));
     for name in disguised.cloned().collect::<Vec<_>>() {

@@ -1,4 +1,5 @@
-//! Retries: when and where. [`retry`] decides which failures are retried.
+//! Runs the retries of a request, and chooses the time and the endpoint or region for each.
+//! [`retry`] decides which failures are retried.
 
 use std::{pin::pin, rc::Rc, time::Duration};
 
@@ -34,22 +35,24 @@ use crate::{
     telemetry::request_record::RequestRecord,
 };
 
-/// Once this many endpoints have failed a request, the fault is likely their region's, and
-/// another region comes first.
+/// The number of endpoints that a request tries in one region before its retries prefer another
+/// region. If this many endpoints have failed, the whole region is probably at fault.
 const ENDPOINTS_FIRST: u32 = 2;
 
-/// Why an attempt did not serve its request.
+/// The reason why an attempt to forward a request failed. It determines whether, when and where the
+/// request is retried.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Cause {
-    /// There was no connection, so nothing was sent.
+    /// No connection could be opened, so nothing was sent.
     Unsent(AgentError),
-    /// The connection broke.
+    /// The connection broke before a response arrived.
     Reset,
-    /// The endpoint refused it: 503.
+    /// The endpoint rejected the request as overloaded (503).
     Busy,
-    /// The backend refused it: 429. Its other endpoints would apply the same quota.
+    /// The backend rejected the request with 429. Retrying at another of its endpoints is
+    /// pointless, because they apply the same quota.
     OverQuota,
-    /// Any other failure.
+    /// The attempt failed in another way, such as a response timeout or a 502.
     Failed,
 }
 
@@ -59,8 +62,9 @@ impl Cause {
     }
 }
 
-/// Whether the application may still be processing an attempt that ended like this. A 502 or 504 comes from a proxy in
-/// front of the application.
+/// Returns whether the application may still be processing an attempt that ended with `answer`.
+/// That includes a 502 or 504, because these come from a proxy in front of the application and not
+/// from the application itself.
 fn may_still_run(answer: &Result<BoxedResponse, AgentError>) -> bool {
     match answer {
         Ok(response) => matches!(
@@ -71,36 +75,42 @@ fn may_still_run(answer: &Result<BoxedResponse, AgentError>) -> bool {
     }
 }
 
-/// Where a request goes next.
+/// The target of a request's next attempt.
 enum NextTry {
-    /// This endpoint of the same backend.
+    /// Retry at this endpoint of the same backend.
     Here(Rc<Pool>),
-    /// Another region.
+    /// Retry in another region, which has issued this permit.
     Elsewhere(Permit),
 }
 
-/// The attempts of a request so far.
+/// The retry state of one request.
 pub(crate) struct Attempts<'a> {
     trip: &'a Trip<'a>,
-    /// The backend of the last one, and how many it has had.
+    /// The backend that the request's latest attempt went to. The field `here` counts the attempts
+    /// made at this backend.
     upstream: &'a Upstream,
     here: u32,
     tried: Vec<Rc<Pool>>,
-    /// Those of them that refused it.
+    /// The endpoints that rejected this request as overloaded. A retry never goes back to them.
     busy: Vec<Rc<Pool>>,
-    /// Backends that it has left.
+    /// The backends that this request has already tried and then left for another region.
     left: Vec<BackendIndex>,
-    /// Those of them that it does not go back to: they refused it, or there is no `retry:`.
+    /// The backends that this request has left and must not be retried at. A backend is listed if
+    /// it rejected the request, or if the service has no `retry:` section.
     refused: Vec<BackendIndex>,
-    /// Of `timeouts.total`.
+    /// The time that the request has spent on attempts and waiting so far, which counts against
+    /// `timeouts.total`.
     spent: Duration,
     retries: u32,
-    /// Every attempt so far [waited for packets](Self::waits_for_packets), and the file sets no `retry:`.
+    /// Whether every attempt so far ended in a connect timeout [attributed to packet
+    /// loss](Self::waits_for_packets). If so, those attempts stop counting as retries once a
+    /// connection succeeds. Always false if the service has a `retry:` section.
     has_only_waited: bool,
 }
 
 impl<'a> Attempts<'a> {
-    /// After the first one.
+    /// Creates a request's retry state after its first attempt, which went to the endpoint whose
+    /// connection pool is `pool`.
     pub(crate) fn new(trip: &'a Trip<'a>, upstream: &'a Upstream, pool: Rc<Pool>) -> Self {
         Self {
             trip,
@@ -116,8 +126,8 @@ impl<'a> Attempts<'a> {
         }
     }
 
-    /// Retries until an attempt succeeds or no further one is allowed. Then the last attempt's
-    /// answer is passed on, since a backend's own error says more than ours.
+    /// Retries until an attempt succeeds or no more are allowed. Returns the last attempt's
+    /// response, because a backend's own error is more informative than the agent's.
     pub(crate) async fn go_on(
         mut self,
         mut last: Attempt,
@@ -164,7 +174,9 @@ impl<'a> Attempts<'a> {
             let call = trip.call(upstream, &pool, retries, used, &self.refused);
             let at = (upstream, pool.clone());
             last = send(permit, at, timeouts, (request, None), call, record).await;
-            // A drill may have ended the attempt before it took the connection.
+            // Discard any backend connection that was opened in advance for this attempt but not
+            // used. A connection is left over if a drill (an injected fault) ended the attempt
+            // first.
             trip.connected.take();
             if let Some(renamed) = renamed {
                 renamed.answered(&mut last.answer, (upstream, &pool));
@@ -175,14 +187,17 @@ impl<'a> Attempts<'a> {
         conclude(trip, last.answer, self.upstream, decision)
     }
 
-    /// With `retry:`, a 503 without `Retry-After` is a failure like 502.
+    /// Classifies why an attempt failed, which determines how the request is retried. A 503 without
+    /// `Retry-After` normally counts as an overload rejection, but if the service has a `retry:`
+    /// section, it counts as an ordinary failure, like a 502.
     fn cause(&self, answer: &Result<BoxedResponse, AgentError>) -> Cause {
         let (status, fields) = match answer {
             Ok(answer) => (answer.status(), answer.headers()),
             Err(error @ (AgentError::Connect | AgentError::ConnectTimeout)) => {
                 return Cause::Unsent(*error);
             }
-            // A drill has no connection to wait for.
+            // Treat a drill's simulated connect failure as a reset, because there is no real
+            // connection to wait for.
             Err(AgentError::Reset | AgentError::Drill(FailureKind::Connect)) => {
                 return Cause::Reset;
             }
@@ -203,14 +218,19 @@ impl<'a> Attempts<'a> {
         retries.is_some_and(|retries| retries.configured)
     }
 
-    /// The service's retries, if this request may have another.
+    /// Returns the service's retry settings if this request has retries left.
     fn retries_left(&self) -> Option<&'a Retries> {
         let retries = self.upstream.retries.as_deref();
         retries.filter(|retries| retries.may_resend(self.retries))
     }
 
-    /// Where the request goes: to the region that took it while it hung, to a retry, or to the
-    /// connection that it waits for. A wait in vain changes `answer`.
+    /// Chooses where the request's next attempt goes, trying these options in order:
+    ///
+    /// 1. Move to another region, if one already admitted the request while the last attempt was
+    ///    hanging.
+    /// 2. Make a normal retry.
+    /// 3. Wait until an endpoint accepts a connection. If none does, `answer` is replaced with the
+    ///    connection error.
     async fn next(
         &mut self,
         cause: Cause,
@@ -263,14 +283,18 @@ impl<'a> Attempts<'a> {
         })
     }
 
-    /// Packets arrive again. The attempts before sent nothing, and say nothing about their endpoints.
+    /// Resets the retry counts when a connection succeeds after packet loss. The earlier attempts
+    /// are not counted, because they never sent the request and do not show that their endpoints
+    /// are faulty.
     fn count_from_last_attempt(&mut self) {
         self.tried.drain(..self.tried.len() - 1);
         (self.here, self.retries) = (1, 0);
     }
 
-    /// Whether packets to its only region are lost and may soon arrive again. A caller that leaves then
-    /// does not shorten our time-out.
+    /// Returns whether the request should be treated as waiting for packet loss to end. That is the
+    /// case if connecting timed out, no other region is available, and this region may recover
+    /// soon. Such a request still counts as waiting for the backend, so the agent's timeout is not
+    /// cut short if the client disconnects.
     fn waits_for_packets(&self, cause: Cause, owed: &PendingOutcome) -> bool {
         let may_recover =
             |permit: &Permit| permit.shard.shared.may_recover(self.trip.core.gate.now());
@@ -280,10 +304,12 @@ impl<'a> Attempts<'a> {
             && owed.permit().is_some_and(may_recover)
     }
 
-    /// Waits for a retry and finds its place, if one is allowed.
+    /// Waits for the backoff delay and chooses where to retry the request. Returns `None` if no
+    /// retry is allowed.
     ///
-    /// The budget is for retries that add load. A request that was never sent adds none, nor one
-    /// whose connection broke and that goes to another endpoint.
+    /// Only retries that add load are charged to the retry budget. A retry is free in two cases:
+    /// the request was never sent, or its connection broke and the retry goes to a different
+    /// endpoint.
     async fn retry(&mut self, cause: Cause, owed: &mut PendingOutcome) -> Option<NextTry> {
         let (retries, upstream) = (self.retries_left()?, self.upstream);
         if !retries.regions && self.endpoint(cause).is_none() {
@@ -318,7 +344,8 @@ impl<'a> Attempts<'a> {
         next
     }
 
-    /// The wait before the next retry, none after a refusal; `None`: no time is left.
+    /// Returns the delay before the next retry. The delay is zero if the backend rejected the last
+    /// attempt. Returns `None` if waiting would exceed the total timeout or the client's deadline.
     fn backoff(&self, retries: &Retries, cause: Cause) -> Option<Duration> {
         let roll = unit(self.trip.core.dice.roll());
         let wait = match cause.is_refusal() {
@@ -329,7 +356,8 @@ impl<'a> Attempts<'a> {
         (!given_up && self.spent + wait < self.trip.destination.timeouts.total).then_some(wait)
     }
 
-    /// Takes a retry out of the budget. Returns the second that has paid.
+    /// Charges one retry to the backend's retry budget. Returns the clock second in which the retry
+    /// was counted, which is needed for a refund, or `None` if the budget is exhausted.
     fn pay(&self, retries: &Retries) -> Option<u64> {
         let second = self.trip.core.second();
         let affordable = retries.take(second);
@@ -339,8 +367,11 @@ impl<'a> Attempts<'a> {
         affordable.then_some(second)
     }
 
-    /// Whether the backend's breaker learns of a failure before the backoff. Not while another
-    /// of its endpoints may serve the request, nor while that waits for the only backend.
+    /// Returns whether to report a failed attempt to the backend's breaker immediately, before the
+    /// retry backoff. Reporting is postponed if one of these holds:
+    ///
+    /// - Another endpoint of the same backend may still serve the request.
+    /// - The request is waiting for a connection and has no other region to go to.
     fn counts_at_once(&self, cause: Cause) -> bool {
         let (endpoints, only) = (
             &self.upstream.endpoints,
@@ -354,7 +385,7 @@ impl<'a> Attempts<'a> {
         }
     }
 
-    /// Whether a region that it has not been to takes requests.
+    /// Returns whether a region that this request has not tried yet is admitting requests.
     fn another_region_serves(&self) -> bool {
         let is_new = |index| index != self.upstream.index() && !self.left.contains(&index);
         let mut regions = self.trip.service().regions.iter();
@@ -365,8 +396,12 @@ impl<'a> Attempts<'a> {
         self.tried.iter().any(|tried| Rc::ptr_eq(tried, pool))
     }
 
-    /// An endpoint of the same backend: after a refusal one that serves; after a failure any that
-    /// it has not tried, and with `retry:` one that it has tried. Never one that refused it.
+    /// Picks an endpoint of the same backend for a retry. An endpoint that has rejected this
+    /// request is never picked.
+    ///
+    /// After a rejection, picks an untried endpoint that is not repeatedly rejecting other
+    /// requests. After a failure, picks any untried endpoint. If none is left and the service has
+    /// `retry:`, an endpoint that failed may be tried again.
     fn endpoint(&self, cause: Cause) -> Option<Rc<Pool>> {
         let endpoints = &self.upstream.endpoints;
         let not = |these: &[Rc<Pool>]| {
@@ -376,7 +411,9 @@ impl<'a> Attempts<'a> {
         match cause {
             Cause::OverQuota => None,
             Cause::Busy => endpoints.pick_serving(self.trip.core.dice.roll(), &self.tried),
-            // Waiting tries them again, and sooner.
+            // The request was never sent, so retry only at an untried endpoint. If all have been
+            // tried, the request waits for a connection instead, because that reconnects to them
+            // sooner than a retry with backoff would.
             Cause::Unsent(error) if self.trip.may_wait(error).is_some() => not(&self.tried),
             Cause::Unsent(_) | Cause::Reset | Cause::Failed => {
                 let once_more = || self.is_configured().then(|| not(&self.busy))?;
@@ -385,8 +422,8 @@ impl<'a> Attempts<'a> {
         }
     }
 
-    /// The next target: a second endpoint of the same backend, else another region, else any
-    /// other [endpoint](Self::endpoint).
+    /// Chooses the target of a retry. The order of preference is a second endpoint of the same
+    /// backend, another region, and then any other [endpoint](Self::endpoint).
     fn place(&self, cause: Cause, owed: &PendingOutcome) -> Option<NextTry> {
         let (core, service, info) = (&self.trip.core, self.trip.service(), &self.trip.info);
         let here = || {
@@ -405,7 +442,9 @@ impl<'a> Attempts<'a> {
         }
     }
 
-    /// Backends that it must not go to. After a refusal, also those that keep refusing others.
+    /// Returns the backends that this request's retry must avoid, such as those that already
+    /// rejected it. If the last attempt was rejected, backends that keep rejecting other requests
+    /// are avoided too.
     fn shunned(&self, cause: Cause) -> Vec<BackendIndex> {
         let keeps_refusing = |index: &BackendIndex| {
             let upstream = self.trip.table.upstream(*index);
@@ -421,7 +460,8 @@ impl<'a> Attempts<'a> {
         full.chain(self.refused.iter().copied()).collect()
     }
 
-    /// Settles the last attempt, and returns the permit and the endpoint of the next one.
+    /// Records the final outcome of the previous attempt, and returns the admission permit and the
+    /// endpoint for the next attempt.
     fn enter(
         &mut self,
         next: NextTry,

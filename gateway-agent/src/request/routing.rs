@@ -1,7 +1,9 @@
-//! Finds a request's route, and checks that it fits there.
+//! Finds the route for a request, and checks that the request is acceptable on that route.
 //!
-//! A route can match a field that `access` sets, such as a plan from a token. A client's own value of that field only
-//! picks whose `access` looks at the request first. Then it is routed again, by the verified value.
+//! A route can match on a header that the `access` filter sets, such as a subscription plan taken
+//! from a token. A client cannot gain access by sending that header itself. The client's value only
+//! decides which route's `access` filter runs first. The request is then routed again, using the
+//! value that the filter has verified.
 
 use std::{borrow::Cow, collections::BTreeSet, rc::Rc};
 
@@ -27,17 +29,22 @@ use crate::{
     serve::client_body::ClientBody,
 };
 
-/// What one route has to do with the fields that `access` sets and that routes match. Mostly there are none.
+/// The identity headers that affect routing for one route. An identity header is one that an
+/// `access` filter sets to describe the client, such as a subscription plan. Most fleets have no
+/// routes that match on such headers.
 #[derive(Debug, Default)]
 pub(crate) struct IdentityFields {
-    /// Those that it matches, and that its own `access` does not set.
+    /// The headers describing the client's identity that this route matches on, but cannot verify,
+    /// because only another route's `access` filter sets them.
     unverified: Vec<String>,
-    /// Those that it takes from no client.
+    /// The headers describing the client's identity that this route strips from incoming requests,
+    /// because only an `access` filter may set them.
     removed: Vec<String>,
 }
 
 impl IdentityFields {
-    /// All such fields of a fleet.
+    /// Returns the names of all headers in the fleet that an `access` filter sets and a route
+    /// matches on.
     pub(crate) fn routed_by(fleet: &Fleet) -> Vec<&str> {
         let set = identity_headers::of_services(fleet.services.keys(), fleet);
         let routes = fleet.services.values().flat_map(|service| &service.routes);
@@ -71,20 +78,23 @@ impl IdentityFields {
         }
     }
 
-    /// Whether a request may have another route after this one's `access`.
+    /// Returns whether a request must be routed again after this route's `access` filter has run,
+    /// because headers that other routes match on may have been removed or replaced.
     pub(crate) fn may_change_route(&self) -> bool {
         !self.removed.is_empty()
     }
 }
 
-/// A request's route.
+/// The result of routing a request.
 struct Routed {
     destination: Rc<Destination>,
-    /// The backend's path if it differs, and the request's offer to switch protocols.
+    /// The result of checking the request against the route. On success, holds the normalised path
+    /// (if it must replace the original) and the request's offer to switch protocols.
     fit: Result<(Option<String>, Offer), AgentError>,
 }
 
-/// Whether a request fits its route, and if so whether it is the last on its connection.
+/// The result of checking a request against its route. `Ok(true)` means that the connection must be
+/// closed after this request.
 pub(super) type Checked = Result<bool, AgentError>;
 
 impl Routed {
@@ -99,7 +109,8 @@ impl Routed {
     }
 }
 
-/// Normalises a request and finds its route. Not an `async fn`, whose locals would enlarge every request's future.
+/// Normalises a request and finds its route. This is deliberately not an `async fn`, because its
+/// local variables would enlarge the future of every request.
 pub(super) fn route(
     core: &Core,
     table: &Table,
@@ -115,7 +126,11 @@ pub(super) fn route(
     Ok(routed.apply(asked))
 }
 
-/// The route that the request would have without the fields that `claimed` cannot verify, if that one sets any of them.
+/// Handles a request that matched the route `claimed` on headers describing the client's identity,
+/// which `claimed` cannot verify. Looks for another route whose `access` filter can verify them.
+///
+/// To do so, the request is routed again without those headers. The resulting route is returned
+/// only if its `access` filter sets at least one of them.
 #[cold]
 fn verifier(
     claimed: &Destination,
@@ -123,7 +138,9 @@ fn verifier(
     by: impl Fn(&HeaderMap) -> Result<Routed, AgentError>,
 ) -> Option<Routed> {
     let mut names = claimed.identity.unverified.clone();
-    // Each round removes a field that a route has matched.
+    // Keep removing unverified identity headers and routing again, until the request reaches a
+    // route that matches on no such header. The loop ends because each iteration removes at least
+    // one header.
     loop {
         for name in &names {
             fields.remove(name);
@@ -141,8 +158,10 @@ fn verifier(
     }
 }
 
-/// Runs the route's filters up to `access`, and routes the request by the fields that it then has. It must pass the
-/// checks of its new route, too, and still match that afterwards.
+/// Runs the route's filters up to and including `access`, then routes the request again using the
+/// identity headers that `access` has verified. If that gives a different route, the new route's
+/// filters are run in the same way. If the request then no longer matches the new route, because
+/// those filters changed the headers again, it is rejected.
 pub(super) async fn route_by_identity(
     context: &mut Context,
     asked: &mut ClientRequest,
@@ -173,7 +192,7 @@ pub(super) async fn route_by_identity(
     Err(AgentError::Forbidden.into())
 }
 
-/// The route of a request if it had these `fields`.
+/// Finds the route that the request would match if its headers were `fields`.
 #[inline]
 fn find(
     core: &Core,
@@ -224,8 +243,8 @@ fn find(
     })
 }
 
-/// Checks the service's limits. Returns the backend's path if it differs, and the accepted
-/// upgrade.
+/// Checks the request against the service's body size limit and allowed upgrades. Returns the
+/// normalised path if it must replace the original, and the request's offer to switch protocols.
 fn fit(
     destination: &Destination,
     parts: &Parts,
@@ -241,8 +260,8 @@ fn fit(
     Ok((path, offer))
 }
 
-/// An unchanged path must match this route however the backend treats `..` and repeated
-/// slashes.
+/// Checks a path that is forwarded without normalisation. The path must match the same route
+/// regardless of whether the backend resolves `..` and merges repeated slashes.
 fn check_as_it_came(path: &str, leads_here: impl Fn(&str) -> bool) -> Result<(), AgentError> {
     let stays = |path: String| {
         leads_here(&path) && paths::normalise(&path).is_ok_and(|resolved| leads_here(&resolved))
@@ -256,7 +275,7 @@ fn check_as_it_came(path: &str, leads_here: impl Fn(&str) -> bool) -> Result<(),
     }
 }
 
-/// Refuses a body with too large a length before it is forwarded.
+/// Rejects a request whose declared body length exceeds the limit, before anything is forwarded.
 fn check_declared_length(destination: &Destination, body: &ClientBody) -> Result<(), AgentError> {
     let declared = body.size_hint().lower();
     match destination.max_request_bytes {

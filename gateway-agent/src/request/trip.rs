@@ -1,4 +1,7 @@
-//! What all attempts of one request share.
+//! State that is shared by all attempts to send one request, including retries and failovers.
+//!
+//! The request is classified only once, so every attempt has the same priority, deadline and shed
+//! key (the value, such as a user ID, that groups requests for load shedding).
 
 use std::{cell::Cell, fmt, ops::Deref, pin::pin, rc::Rc, slice, time::Instant};
 
@@ -23,25 +26,30 @@ use crate::{
     serve::caller::Caller,
 };
 
-/// A request's context, with what its attempts at one service share.
+/// The state shared by all attempts to send one request to a service, including retries and
+/// failovers, together with the request's context.
 pub(crate) struct Trip<'a> {
     context: &'a Context,
     pub(crate) info: RequestInfo,
     pub(crate) grpc: bool,
-    /// It may be sent again although a backend may have acted on it.
+    /// Whether the request may be sent again even though a backend may already have processed it.
     pub(crate) is_repeatable: bool,
     pub(crate) caller: Caller,
-    /// When a gRPC caller gives it up.
+    /// The deadline set by a gRPC client, after which the client abandons the call.
     pub(crate) deadline: Option<&'a Deadline>,
-    /// Its client's connection, for NTLM and Negotiate.
+    /// Ties the backend connection to the client's connection. NTLM and Negotiate authentication
+    /// need this, because they authenticate connections instead of requests.
     pub(crate) tie: Option<Tie<'a>>,
-    /// For the next attempt: another region's permit, which it got while it hung.
+    /// Another region's permit to send the request there, obtained while the current attempt was
+    /// still waiting for a response. The next attempt uses this permit to move the request.
     pub(crate) moved: Cell<Option<Permit>>,
-    /// For the next attempt: the connection that it has waited for.
+    /// A backend connection that was established while the request waited for an endpoint to accept
+    /// connections. The next attempt uses this connection.
     pub(crate) connected: Cell<Option<Box<Connection>>>,
-    /// How often it was resent because an HTTP/2 endpoint did not process it.
+    /// The number of times the request was resent because an HTTP/2 endpoint did not process it.
     pub(crate) resends: Cell<u8>,
-    /// Its `Idempotency-Key` was sent again while an earlier attempt may still have been running.
+    /// Whether the request's `Idempotency-Key` was sent again while an earlier attempt may still
+    /// have been running.
     has_duplicate_key: Cell<bool>,
 }
 
@@ -54,7 +62,9 @@ impl Deref for Trip<'_> {
 }
 
 impl<'a> Trip<'a> {
-    /// Classifies a request: its priority, shed key and caller.
+    /// Creates the state that all attempts of a request share. This also determines the request's
+    /// priority, its client, and its shed key (the value, such as a user ID, that groups requests
+    /// for load shedding).
     #[inline]
     pub(crate) fn new(
         context: &'a Context,
@@ -86,7 +96,8 @@ impl<'a> Trip<'a> {
 }
 
 impl Trip<'_> {
-    /// Admits a request whose quota is paid to the region that the plan picks.
+    /// Admits the request to the region that the failover plan selects. The request must already
+    /// have been charged to its quota.
     #[inline]
     pub(crate) fn admit(&self, now: Instant) -> Result<Permit, Denied> {
         let left = self.deadline.map(|deadline| deadline.left());
@@ -96,7 +107,9 @@ impl Trip<'_> {
             .admit_paid(self.service(), &self.info, (now, left), &make_room)
     }
 
-    /// Lets a request that was not admitted wait, where it may. Waiting is rare, so its futures are boxed.
+    /// Handles a request that was denied admission. If the reason is the backend's concurrency
+    /// limit, the request waits in a queue for a permit. Otherwise it is rejected. Queueing is
+    /// rare, so its future is boxed to avoid enlarging the future of every request.
     pub(crate) async fn wait_or_refuse(
         &self,
         denied: Denied,
@@ -125,7 +138,9 @@ impl Trip<'_> {
             .map_err(|denied| self.rejection(denied))
     }
 
-    /// The gate takes a backend without endpoints for one without a free slot.
+    /// Converts a denied admission into the rejection that the client gets. The admission check
+    /// reports a backend without endpoints as being at its concurrency limit, so that case is
+    /// corrected to a `NoEndpoints` error here.
     fn rejection(&self, denied: Denied) -> Rejection {
         match denied {
             Denied::Refused(refusal) | Denied::Full(refusal)
@@ -148,7 +163,9 @@ impl Trip<'_> {
         upstream.is_some_and(|upstream| upstream.endpoints.make_room())
     }
 
-    /// The context of an attempt at `pool` after `nth` retries.
+    /// Builds the settings for one attempt to send the request, including whether it may be retried
+    /// if it fails. `pool` is the connection pool of the chosen endpoint, and `nth` is the number
+    /// of retries so far.
     pub(crate) fn call<'a>(
         &'a self,
         upstream: &Upstream,
@@ -169,30 +186,35 @@ impl Trip<'_> {
         }
     }
 
-    /// Whether it may be sent again after an answer that `retry:` names. For calls, `grpc_codes` is the owner's word
-    /// unless the route has its own.
+    /// Returns whether the request is safe to retry after a response whose status is listed under
+    /// `retry:`. That is true for any request that is safe to send twice. It is also true for gRPC
+    /// calls, because listing a code in `grpc_codes` declares the retry safe. If the route has its
+    /// own `repeatable` setting, that setting decides for gRPC calls too.
     pub(crate) fn may_retry_answer(&self) -> bool {
         self.is_repeatable || (self.grpc && self.destination.repeatable == Repeatable::ByMethod)
     }
 
-    /// Whether its route, and not only its method, makes it repeatable.
+    /// Returns whether the route explicitly allows this request to be sent twice, as opposed to
+    /// relying on an idempotent method.
     pub(crate) fn is_declared_repeatable(&self) -> bool {
         self.is_repeatable && self.destination.repeatable != Repeatable::ByMethod
     }
 
-    /// Records that the request is sent again with these headers, although an earlier attempt may still be running.
+    /// Records that a retry resends the `Idempotency-Key` in `headers`, if there is one, while an
+    /// earlier attempt with that key may still be running.
     pub(crate) fn note_possible_duplicate(&self, headers: &HeaderMap) {
         if headers.contains_key(retry::IDEMPOTENCY_KEY) {
             self.has_duplicate_key.set(true);
         }
     }
 
-    /// Whether a backend may see two attempts with the same `Idempotency-Key` at once.
+    /// Returns whether a backend may see two attempts with the same `Idempotency-Key` at once.
     pub(crate) fn may_conflict_with_itself(&self) -> bool {
         self.has_duplicate_key.get()
     }
 
-    /// Whether the attempt was ended for another region.
+    /// Returns whether the current attempt was cancelled so that the request can go to another
+    /// region.
     pub(crate) fn has_moved(&self) -> bool {
         let permit = self.moved.take();
         let has = permit.is_some();

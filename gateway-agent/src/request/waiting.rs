@@ -1,9 +1,11 @@
-//! A request without a connection and without another place to go waits for one: while packets
-//! are lost, and with `timeouts.wait_for_endpoint` while an instance restarts.
+//! Keeps trying to connect for a request that has no other endpoint or region to go to. This lets
+//! the request survive brief packet loss and, with `timeouts.wait_for_endpoint`, the restart of a
+//! backend instance.
 //!
-//! Nothing of it was sent, so its method does not matter. It keeps its slot in `max_concurrency`,
-//! which bounds how many wait. Its failure counts only once it gives up or its caller leaves, and
-//! a breaker that opens meanwhile does not end it. An operator who forces it open does.
+//! No part of the request has been sent, so waiting is safe for any method. The request keeps its
+//! `max_concurrency` slot, which bounds the number of waiting requests. A failure is recorded only
+//! when the request gives up or its client disconnects. The wait continues if the breaker opens in
+//! the meantime, unless an operator forces the breaker open.
 
 use std::{pin::pin, rc::Rc, time::Duration};
 
@@ -23,25 +25,29 @@ use crate::{
     request::{agent_error::AgentError, hanging::ShutWatch, rejection::Rejection, trip::Trip},
 };
 
-/// Time after a try that was refused: from this to twice as much, so that waiting requests
-/// do not all arrive at once.
+/// The minimum pause before a request tries to connect again after an endpoint refused the
+/// connection. The actual pause is random, up to twice as long, so that waiting requests do not all
+/// reconnect at once.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// The time for a connection doubles with each time-out, up to this. A longer try would be slow
-/// to notice that packets arrive again, as the kernel's pauses double, too.
+/// The maximum timeout of one attempt to connect to an endpoint. The timeout doubles after each
+/// attempt that times out, until it reaches this value. Longer attempts would be slow to notice
+/// that the network has recovered, because the kernel waits longer and longer between
+/// retransmissions within one attempt.
 const LONGEST_TRY: Duration = Duration::from_secs(8);
 
-/// The end of a wait.
+/// The result of waiting for a backend connection.
 pub(crate) enum Waited {
     Connected(Rc<Pool>, Box<Connection>),
-    /// Its region has opened, and another one admits it.
+    /// The breaker of the request's region has opened, and another region has admitted the request.
     Moved(Permit),
-    /// Its time is over; this was the last error.
+    /// No endpoint accepted a connection before the time ran out. Holds the last connection error.
     InVain(AgentError),
 }
 
 impl Trip<'_> {
-    /// How long after its start the request may wait for a connection after this error.
+    /// Returns how long the request may wait for a connection after `error`, measured from the
+    /// start of the request. Returns `None` if the request may not wait.
     pub(crate) fn may_wait(&self, error: AgentError) -> Option<Duration> {
         let destination = &self.destination;
         match error {
@@ -53,8 +59,12 @@ impl Trip<'_> {
         }
     }
 
-    /// Waits for a connection. `failed`: the last error, and how much of its total is spent. `refused`: regions that it
-    /// must not go to; `None`: all.
+    /// Keeps trying to connect to the backend's endpoints, for a request that could not be sent
+    /// yet.
+    ///
+    /// `failed` holds the last connection error and the time that the request has already used.
+    /// While it waits, the request may move to any region that is not in `refused`. If `refused` is
+    /// `None`, it may not move at all.
     pub(crate) async fn wait_for_connection(
         &self,
         to: (&Upstream, Protocol),
@@ -74,7 +84,8 @@ impl Trip<'_> {
         }
     }
 
-    /// Tries the backend's endpoints in turn.
+    /// Tries to connect to the backend's endpoints in turn, until one accepts, the request moves to
+    /// another region, or the time runs out.
     async fn try_endpoints(
         &self,
         (upstream, protocol): (&Upstream, Protocol),
@@ -122,7 +133,8 @@ impl Trip<'_> {
                     wait_for_turn(end - Instant::now()).await;
                     return Waited::Connected(pool, Box::new(connection));
                 }
-                // Others that have waited may soon be done with theirs.
+                // The limit on backend connections is reached. Keep trying to connect, because
+                // other requests that were also waiting may soon release their connections.
                 Ok(Err(ConnectError::Limit)) => {}
                 Ok(Err(why)) => error = Failure::Connect(why).fault(),
                 Err(_) => break,

@@ -1,9 +1,10 @@
-//! Interim responses over HTTP/2 (RFC 9110 §15.2): 100 Continue and a backend's early hints.
-//! hyper's server cannot send them, so they are written between two of its frames.
+//! Sends interim responses over HTTP/2 (RFC 9110 §15.2): 100 Continue, and early hints from a
+//! backend. hyper's server cannot send them, so this module writes them between two of hyper's
+//! frames.
 //!
-//! hyper does not expose a request's stream, but requests arrive in the order of their streams.
-//! If h2 refuses a stream itself, the order is lost, and no more interim responses are sent on
-//! that connection.
+//! hyper does not expose a request's stream ID. The ID is inferred, because requests arrive in the
+//! order in which their streams were opened. If h2 itself rejects a stream, streams and requests no
+//! longer match up, and the connection sends no more interim responses.
 
 use std::{
     cell::RefCell,
@@ -16,42 +17,48 @@ use http::{HeaderMap, StatusCode};
 
 use crate::serve::frame_limit::{END_HEADERS, Frame, HEADERS, SETTINGS};
 
-/// Most opened streams without a request yet.
+/// The maximum number of HTTP/2 streams that are tracked between being opened and hyper delivering
+/// their request. If there are more, the connection stops sending interim (1xx) responses.
 const MAX_OPENED: usize = 1024;
 
-/// Most bytes of interim responses for one request: one frame (RFC 9113 §4.2).
+/// The maximum size in bytes of all interim responses for one request, which is the size of one
+/// frame (RFC 9113 §4.2).
 const MAX_BYTES: usize = 16 << 10;
 
-/// SETTINGS_HEADER_TABLE_SIZE, and what holds without it.
+/// The identifier of SETTINGS_HEADER_TABLE_SIZE, and the setting's default value.
 const TABLE_SIZE: [u8; 2] = [0, 1];
 const DEFAULT_TABLE_SIZE: u32 = 4096;
 
-/// Interim responses of one connection.
+/// The pending interim (1xx) responses of one HTTP/2 connection.
 #[derive(Debug, Default)]
 pub(crate) struct Interim {
     opened: RefCell<OpenedStreams>,
     unanswered: RefCell<Vec<Said>>,
-    /// The connection's task.
+    /// The waker of the connection's task, which writes the frames.
     writer: RefCell<Option<Waker>>,
 }
 
-/// Streams in the order in which they were opened, until their requests come.
+/// The IDs of the HTTP/2 streams whose requests hyper has not delivered yet, oldest first. hyper
+/// does not expose stream IDs, so each delivered request is matched to the oldest ID here.
 #[derive(Debug)]
 struct OpenedStreams {
     streams: VecDeque<u32>,
     last: u32,
     table_size: u32,
-    /// The order was lost.
+    /// Whether interim responses are disabled on this connection. This happens if stream IDs can no
+    /// longer be matched to requests, or if the client may have reduced the size of its HPACK
+    /// header table.
     lost: bool,
 }
 
-/// One stream's interim responses.
+/// The interim (1xx) responses queued for one HTTP/2 stream that has not had its final response
+/// yet.
 #[derive(Debug)]
 struct Said {
     stream: u32,
-    /// Frames not written yet.
+    /// The encoded frames that have not been written yet.
     frames: Vec<u8>,
-    /// Bytes of these responses in all.
+    /// The total size of this stream's interim responses so far, in bytes.
     bytes: usize,
 }
 
@@ -75,8 +82,9 @@ impl OpenedStreams {
         }
     }
 
-    /// After a reduction of the header table, the next header block must announce it, which h2
-    /// does in its own. So nothing may be sent before that.
+    /// Disables interim (1xx) responses on this connection if the client's `settings` shrink the
+    /// HPACK header table. After such a change, the next header block must announce the new table
+    /// size, and the header blocks of interim responses do not do that.
     fn set(&mut self, settings: &[u8]) {
         for setting in settings.chunks_exact(6) {
             if let [a, b, c, d, e, f] = *setting
@@ -90,11 +98,12 @@ impl OpenedStreams {
 }
 
 impl Interim {
-    /// Tracks a client's frame and the received part of its payload.
+    /// Inspects a frame from the client for new streams and changed settings. `payload` starts with
+    /// the part of the frame's payload received so far.
     pub(crate) fn note(&self, frame: Frame, payload: &[u8]) {
         let mut opened = self.opened.borrow_mut();
         match frame.kind {
-            // On a known stream they are trailers.
+            // A HEADERS frame on an existing stream carries trailers, not a new request.
             HEADERS if frame.stream > opened.last => opened.open(frame.stream),
             SETTINGS => match payload.get(..frame.length as usize) {
                 Some(settings) => opened.set(settings),
@@ -104,12 +113,13 @@ impl Interim {
         }
     }
 
-    /// The stream of the request that has just arrived, if known.
+    /// Returns the stream ID of the request that hyper has just delivered, if it is known.
     pub(crate) fn next_request(&self) -> Option<u32> {
         self.opened.borrow_mut().streams.pop_front()
     }
 
-    /// Appends waiting interim responses. Call it between whole frames.
+    /// Appends the encoded interim (1xx) responses that are waiting to be sent to `frames`, the
+    /// output buffer. Must be called only when hyper is not in the middle of writing a frame.
     pub(crate) fn add_to(&self, frames: &mut Vec<u8>, cx: &Context<'_>) {
         let mut unanswered = self.unanswered.borrow_mut();
         if unanswered.is_empty() {
@@ -128,7 +138,8 @@ impl Interim {
     }
 }
 
-/// A request without an answer, for which interim responses may be sent.
+/// A guard that allows interim (1xx) responses to be sent for an HTTP/2 request. It is dropped when
+/// the final response is ready, because no interim response may follow that.
 #[derive(Debug)]
 pub(crate) struct Unanswered {
     interim: Rc<Interim>,
@@ -136,7 +147,7 @@ pub(crate) struct Unanswered {
 }
 
 impl Unanswered {
-    /// Registers a stream without an answer yet.
+    /// Registers a stream that has not had its final response yet.
     pub(crate) fn new(interim: &Rc<Interim>, stream: u32) -> Self {
         interim.unanswered.borrow_mut().push(Said {
             stream,
@@ -149,7 +160,8 @@ impl Unanswered {
         }
     }
 
-    /// A sender for interim responses, valid until the answer.
+    /// Returns a sender of interim responses for this request. The sender works until the final
+    /// response is ready.
     pub(crate) fn voice(&self) -> Voice {
         Voice {
             interim: self.interim.clone(),
@@ -165,7 +177,8 @@ impl Drop for Unanswered {
     }
 }
 
-/// Sends interim responses for one request.
+/// A handle for sending interim responses, such as 100 Continue or 103 Early Hints, to the client
+/// of one HTTP/2 request.
 #[derive(Debug)]
 pub(crate) struct Voice {
     interim: Rc<Interim>,
@@ -173,7 +186,8 @@ pub(crate) struct Voice {
 }
 
 impl Voice {
-    /// Sends one; dropped if the answer has begun or the limit is reached.
+    /// Queues an interim response. The response is dropped if the final response has begun or the
+    /// size limit is reached.
     pub(crate) fn say(&self, status: StatusCode, fields: &HeaderMap) {
         let mut unanswered = self.interim.unanswered.borrow_mut();
         let said = unanswered
@@ -198,9 +212,11 @@ impl Voice {
     }
 }
 
-/// Encodes fields without indexing (RFC 7541 §6.2.2), as h2 does not know of them.
+/// Encodes an interim (1xx) response as an HPACK header block. Nothing is added to the connection's
+/// HPACK table (RFC 7541 §6.2.2), because h2's encoder shares that table and would not know about
+/// the new entries.
 fn block(status: StatusCode, fields: &HeaderMap) -> Vec<u8> {
-    // `:status` by its number.
+    // 8 is the index of `:status` in HPACK's static table.
     let mut block = vec![8];
     text(&mut block, status.as_str().as_bytes());
     for (name, value) in fields {
@@ -211,7 +227,8 @@ fn block(status: StatusCode, fields: &HeaderMap) -> Vec<u8> {
     block
 }
 
-/// Its length, in seven bits and, for what does not fit, seven more at a time (§5.1, §5.2).
+/// Appends an HPACK string literal: the length as an integer with a 7-bit prefix, followed by the
+/// bytes (RFC 7541 §5.1, §5.2).
 fn text(into: &mut Vec<u8>, text: &[u8]) {
     const MOST: usize = 127;
     into.push(text.len().min(MOST) as u8);

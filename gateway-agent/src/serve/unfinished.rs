@@ -1,30 +1,35 @@
-//! Tracks unfinished bodies of an HTTP/2 connection, so that a truncated one is not taken for
-//! complete.
+//! Tracks the unfinished bodies on an HTTP/2 connection, so that a truncated body is not mistaken
+//! for a complete one.
 //!
-//! hyper treats RST_STREAM with NO_ERROR like END_STREAM. Servers may send it after a complete
-//! response (RFC 9113 §8.1), but proxies also send it within a body when their own backend
-//! fails. So a reset before the end gets another error code on its way to hyper.
+//! hyper treats RST_STREAM with NO_ERROR like END_STREAM. Servers may send such a reset after a
+//! complete response (RFC 9113 §8.1), but proxies also send it in the middle of a body when their
+//! own backend fails. So if a stream is reset before its end, this module changes the error code
+//! before hyper sees it.
 
 use crate::serve::frame_limit::{Frame, HEADERS, RST_STREAM};
 
-/// Most streams that are tracked, more than can be open at once.
+/// The maximum number of HTTP/2 streams with an unfinished body that are tracked per connection.
+/// This is more than the number of streams that can be open at once.
 const MAX_STREAMS: usize = 1024;
 
-/// NO_ERROR and INTERNAL_ERROR, by the last of their four bytes.
+/// The last byte of the four-byte HTTP/2 error codes NO_ERROR and INTERNAL_ERROR.
 const NO_ERROR: u8 = 0;
 const INTERNAL_ERROR: u8 = 2;
 const REASON: usize = 4;
 
-/// Bodies that have begun.
+/// The HTTP/2 streams whose body has started but not ended. They are tracked so that a reset in the
+/// middle of a body is not mistaken for its normal end.
 #[derive(Debug, Default)]
 pub(crate) struct Unfinished {
     streams: Vec<u32>,
-    /// Bytes to the end of an error code that must be changed.
+    /// Set while an RST_STREAM frame's error code still has to be rewritten. The value is the
+    /// number of bytes left until the end of that code, which may be split across reads.
     reason: Option<usize>,
 }
 
 impl Unfinished {
-    /// Notes a frame and the received part of its payload.
+    /// Updates the tracked streams for a received frame. `payload` starts with the part of the
+    /// frame's payload received so far.
     pub(crate) fn note(&mut self, frame: Frame, payload: &mut [u8]) {
         let ends = frame.ends_stream() || frame.kind == RST_STREAM;
         if !ends && frame.kind != HEADERS {
@@ -49,12 +54,14 @@ impl Unfinished {
         }
     }
 
-    /// Removes a stream.
+    /// Removes `stream` from the list of HTTP/2 streams whose body is unfinished.
     pub(crate) fn forget(&mut self, stream: u32) {
         self.streams.retain(|id| *id != stream);
     }
 
-    /// Changes an error code that ends in these bytes.
+    /// Changes the error code of an RST_STREAM frame that cut off a body from NO_ERROR to
+    /// INTERNAL_ERROR, so that hyper does not treat the body as complete. The code may be split
+    /// across reads, so it is changed only once its last byte is in `bytes`.
     pub(crate) fn go_on(&mut self, bytes: &mut [u8]) {
         let Some(left) = self.reason else {
             return;

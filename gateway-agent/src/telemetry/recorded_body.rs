@@ -1,4 +1,5 @@
-//! Counts a response's body for its request's record.
+//! Wraps a response body to count its bytes and detect its end, so that the request is logged only
+//! once its response has finished.
 
 use std::{
     pin::Pin,
@@ -12,7 +13,8 @@ use crate::{
     backend::relay::Broken, request::body::Body, telemetry::request_record::RequestRecord,
 };
 
-/// A body with its request's record.
+/// A response body that notes the bytes sent, and how the response ended, in the request's record
+/// for the access log and traces.
 #[derive(Debug)]
 pub(crate) struct RecordedBody {
     body: Body,
@@ -40,7 +42,8 @@ impl RecordedBody {
                 if let Some(trailers) = trailers {
                     self.record.trailers(trailers);
                 }
-                // hyper does not poll again after trailers or the end.
+                // Mark the response as complete now, because hyper does not poll a body again after
+                // its trailers or its last frame.
                 if trailers.is_some() || self.body.is_end_stream() {
                     self.record.complete();
                 }
@@ -59,7 +62,9 @@ impl RecordedBody {
 }
 
 impl Drop for RecordedBody {
-    /// hyper stops polling once the length is complete.
+    /// Records the response as complete if the whole body was sent. This is needed because hyper
+    /// stops polling once it has read the declared length, so `poll_frame` may never see the end of
+    /// the body.
     fn drop(&mut self) {
         if self.body.size_hint().exact() == Some(0) {
             self.record.complete();

@@ -1,72 +1,74 @@
-//! OTLP's messages, as far as we fill them in, by the field numbers of opentelemetry-proto v1. The
-//! tests read them with that project's own types. Its crate would be the obvious source, but
-//! brings the OpenTelemetry SDK along.
+//! Hand-written definitions of the OTLP messages and fields that Rampmeter uses, with the field
+//! numbers of opentelemetry-proto v1. The `opentelemetry-proto` crate is avoided because it pulls
+//! in the OpenTelemetry SDK. Only the tests use that crate, to check that these messages decode
+//! correctly.
 
 use prost::{Message, Oneof};
 
-/// `opentelemetry.proto.collector.metrics.v1.MetricsService/Export`.
+/// The gRPC path of `opentelemetry.proto.collector.metrics.v1.MetricsService/Export`.
 pub(super) const EXPORT_METRICS: &str =
     "/opentelemetry.proto.collector.metrics.v1.MetricsService/Export";
 
-/// Sums since the start.
+/// The OTLP aggregation temporality for values that accumulate from the program's start.
 pub(super) const CUMULATIVE: i32 = 2;
 
-/// Who sends something.
+/// The OTLP resource, which identifies the program instance that produced the metrics or spans.
 #[derive(Clone, PartialEq, Message)]
 pub struct Resource {
-    /// What is known of it.
+    /// The attributes that identify the program instance, such as `service.name`.
     #[prost(message, repeated, tag = "1")]
     pub attributes: Vec<KeyValue>,
 }
 
-/// The part of a program that made something.
+/// The instrumentation scope, which is the part of a program that produced the telemetry.
 #[derive(Clone, PartialEq, Message)]
 pub struct Scope {
-    /// Its name.
+    /// The name of the instrumentation scope, which is the library or component that produced the
+    /// telemetry.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// Its version.
+    /// The version of the library or component that produced the telemetry.
     #[prost(string, tag = "2")]
     pub version: String,
 }
 
-/// An attribute.
+/// An OTLP attribute: a key and value that describe a resource, a span or a metric data point.
 #[derive(Clone, PartialEq, Message)]
 pub struct KeyValue {
-    /// Its name.
+    /// The attribute's name.
     #[prost(string, tag = "1")]
     pub key: String,
-    /// Its value.
+    /// The attribute's value.
     #[prost(message, optional, tag = "2")]
     pub value: Option<AnyValue>,
 }
 
-/// An attribute's value.
+/// The OTLP wrapper for an attribute's value, which may have one of several types.
 #[derive(Clone, PartialEq, Message)]
 pub struct AnyValue {
-    /// One of the kinds that we send.
+    /// The attribute's value: a string or an integer, the only types that Rampmeter sends.
     #[prost(oneof = "Value", tags = "1, 3")]
     pub value: Option<Value>,
 }
 
-/// The kinds of values that we send.
+/// The types of attribute value that Rampmeter sends.
 #[derive(Clone, PartialEq, Oneof)]
 pub enum Value {
-    /// Text.
+    /// A string value.
     #[prost(string, tag = "1")]
     Text(String),
-    /// A whole number.
+    /// An integer value.
     #[prost(int64, tag = "3")]
     Number(i64),
 }
 
 impl KeyValue {
-    /// A text.
+    /// Creates an attribute with a string value.
     pub fn text(key: &str, value: impl Into<String>) -> Self {
         Self::of(key, Value::Text(value.into()))
     }
 
-    /// A whole number.
+    /// Creates an attribute with an integer value.
     pub fn number(key: &str, value: impl Into<i64>) -> Self {
         Self::of(key, Value::Number(value.into()))
     }

@@ -1,4 +1,5 @@
-//! Reads a Prometheus page as OTLP's metrics, for the released [`Collector::send`](super::Collector::send). Our
+//! Converts text in the Prometheus format to OTLP metrics. This module exists only because
+//! [`Collector::send`](super::Collector::send) is part of the released API. Rampmeter's own
 //! programs do not use it.
 
 use super::messages::{
@@ -6,8 +7,8 @@ use super::messages::{
 };
 use super::otlp::unit;
 
-/// The metrics of a page. `times`: when the program started and when it wrote the page, in
-/// nanoseconds of Unix time.
+/// Converts `page`, which is text in the Prometheus format, to OTLP metrics. `times` holds the
+/// program's start time and the time when the text was written, in Unix nanoseconds.
 pub(super) fn metrics(page: &str, times: (u64, u64)) -> Vec<Metric> {
     let mut metrics: Vec<Metric> = Vec::new();
     let mut help = ("", "");
@@ -51,11 +52,11 @@ fn empty(kind: &str) -> Data {
     }
 }
 
-/// One line of a page.
+/// One line of the Prometheus text format, giving a metric's name, labels and value.
 struct Sample<'a> {
     name: &'a str,
     attributes: Vec<KeyValue>,
-    /// A bucket's upper bound.
+    /// The upper bound (`le` label), if the sample is a histogram bucket.
     below: Option<f64>,
     value: f64,
 }
@@ -110,7 +111,9 @@ impl<'a> Sample<'a> {
         }
     }
 
-    /// Prometheus counts what is below a bound, and OTLP what is between two.
+    /// Adds this Prometheus sample (a bucket, a sum or a count) to an OTLP histogram. A bucket's
+    /// count must be converted, because Prometheus buckets are cumulative, whereas an OTLP bucket
+    /// counts only the values between two bounds.
     fn add_to_histogram(self, point: &mut HistogramPoint) {
         if self.name.ends_with("_sum") {
             point.sum = Some(self.value);
@@ -127,7 +130,7 @@ impl<'a> Sample<'a> {
     }
 }
 
-/// `a="b",c="d"` in pairs.
+/// Parses a label list such as `a="b",c="d"` into name and value pairs.
 fn labels_of(mut rest: &str) -> impl Iterator<Item = (&str, String)> {
     std::iter::from_fn(move || {
         let (label, after) = rest.trim_start_matches(',').split_once("=\"")?;

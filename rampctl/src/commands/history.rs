@@ -1,4 +1,7 @@
-//! Outages and graphs. Older control planes have neither, and other commands then do without.
+//! Implements `rampctl outages` and `rampctl outage`.
+//!
+//! Also fetches outages and traffic graphs for other commands. Those fetches treat an error as an
+//! empty result, because older control planes provide neither outages nor graphs.
 
 use std::time::Duration;
 
@@ -7,7 +10,7 @@ use rampmeter_api::v1::{GetOutageRequest, Graph, ListGraphsRequest, ListOutagesR
 use super::{Io, read::PAGE_SIZE};
 use crate::{cli::Output, client::Client, failure::Failure, view::outages};
 
-/// Most pages of outages or graphs that another command asks for.
+/// The maximum number of pages to fetch when a command adds outages or graphs to its output.
 const MAX_PAGES: usize = 20;
 
 pub(super) async fn list(
@@ -43,7 +46,8 @@ pub(super) async fn show(
     })
 }
 
-/// The ongoing outages of a backend or a service, or of all.
+/// Fetches the ongoing outages of the backend or service `name`, or of the whole fleet if `name` is
+/// empty.
 pub(crate) async fn ongoing(client: &Client, name: &str) -> outages::Ongoing {
     let mut request = ListOutagesRequest::default();
     (request.name, request.ongoing, request.page_size) = (name.to_owned(), true, PAGE_SIZE);
@@ -65,7 +69,7 @@ pub(crate) async fn ongoing(client: &Client, name: &str) -> outages::Ongoing {
         .collect()
 }
 
-/// The graph of a backend, or of all.
+/// Fetches the traffic graph of `backend`, or of every backend if `backend` is empty.
 pub(crate) async fn graphs(client: &Client, backend: &str, span: Duration) -> Vec<Graph> {
     let mut request = ListGraphsRequest::default();
     (request.backend, request.span) = (backend.to_owned(), span.try_into().ok());

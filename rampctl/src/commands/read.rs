@@ -1,4 +1,5 @@
-//! Questions about the fleet.
+//! Implements the read-only commands that show the state of the fleet. Also provides the paginated
+//! queries that these commands share with `rampctl top`.
 
 use std::convert::Infallible;
 
@@ -6,7 +7,7 @@ use rampmeter_api::v1::{
     Backend, BreakerState, ExplainBackendRequest, GetFleetRequest, GetFleetResponse,
     GetServiceRequest, ListAgentsRequest, ListAgentsResponse, ListBackendsRequest,
     ListBackendsResponse, ListEventsRequest, ListHostsRequest, ListHostsResponse,
-    ListServicesRequest, WatchBackendsRequest,
+    ListRegionsRequest, ListServicesRequest, RegionOutage, WatchBackendsRequest,
 };
 
 use super::{Io, history};
@@ -21,12 +22,12 @@ use crate::{
     },
 };
 
-/// Items asked for at a time.
+/// The number of items requested in each page of a list call.
 pub(crate) const PAGE_SIZE: u32 = 1000;
-/// Events that an explanation has at most.
+/// The maximum number of events that the control plane includes in a backend's explanation.
 const HISTORY: usize = 20;
-/// Most pages that are asked for: a million items, and a server that never ends
-/// its list ends here.
+/// The maximum number of pages to fetch, which allows a million items. The limit prevents an
+/// endless loop if a server never ends its list.
 const MAX_PAGES: usize = 1000;
 
 pub(super) async fn show_status(
@@ -39,13 +40,33 @@ pub(super) async fn show_status(
         Output::Table if fleet.backends_open > 0 => some_open(client).await,
         _ => Vec::new(),
     };
+    let outages = match output {
+        Output::Table => region_outages(client, &fleet).await,
+        _ => Vec::new(),
+    };
     io.answer(output, &fleet, |fleet, eye| {
-        status::render(fleet, &open, eye)
+        status::render(fleet, &open, &outages, eye)
     })
 }
 
-/// The open backends that the status names; none if the control plane does not tell, as the
-/// status has their number.
+/// Fetches the latest outage of each region. Returns an empty list on error, for example from an
+/// older control plane. Errors can be ignored because `fleet.problems` also mentions the ongoing
+/// outages.
+pub(crate) async fn region_outages(client: &Client, fleet: &GetFleetResponse) -> Vec<RegionOutage> {
+    // Every ongoing outage also appears in `fleet.problems`, so skip the call if that list is
+    // empty.
+    if fleet.problems.is_empty() {
+        return Vec::new();
+    }
+    let request = client.request(ListRegionsRequest::default());
+    let answer = client.regions().list_regions(request).await;
+    let regions = answer.map_or_else(|_| Vec::new(), |answer| answer.into_inner().regions);
+    regions.into_iter().filter_map(|one| one.outage).collect()
+}
+
+/// Fetches the first few backends whose breaker is open, so that `rampctl status` can list them by
+/// name. Returns an empty list on error, because the status output still shows the number of open
+/// breakers.
 async fn some_open(client: &Client) -> Vec<Backend> {
     let request = client.request(ListBackendsRequest {
         states: vec![BreakerState::Open.into()],
@@ -56,20 +77,24 @@ async fn some_open(client: &Client) -> Vec<Backend> {
     answer.map_or_else(|_| Vec::new(), |answer| answer.into_inner().backends)
 }
 
-/// The fleet; an error if the server is no control plane.
+/// Fetches the fleet summary. Returns an error if the server is not a Rampmeter control plane.
 pub(crate) async fn fleet(client: &Client) -> Result<GetFleetResponse, Failure> {
     let request = client.request(GetFleetRequest {});
     let fleet = client.answer(client.fleet().get_fleet(request).await)?;
-    // Each replica knows at least itself. An empty message is a valid one, too.
+    // Check that the server really is a control plane. An empty response from any gRPC server
+    // decodes successfully, but a control plane always reports its version and at least one
+    // replica.
     if fleet.version.is_empty() || fleet.replicas.is_empty() {
-        return Err(
-            client.unreachable("something else answers there: it names no version or no replica")
-        );
+        return Err(client.unreachable(
+            "the server is not a control plane: its response has no version or no replicas",
+        ));
     }
     Ok(fleet)
 }
 
-/// Checks after an empty answer that the server is a control plane: any gRPC server may send one.
+/// Verifies that the server really is a control plane if `of_nothing` is true, which means that a
+/// call has just returned an empty list. The check is needed because an empty response from any
+/// other gRPC server would look like an empty fleet.
 async fn be_sure(client: &Client, of_nothing: bool) -> Result<(), Failure> {
     if of_nothing {
         fleet(client).await?;
@@ -184,12 +209,15 @@ pub(crate) async fn show_explanation(
         (Output::Table, Some((service, _))) => service.to_owned(),
         _ => return io.answer(output, &answer, explain::render),
     };
-    // The backend's part of the plan, which is optional in an explanation.
+    // Fetch the service's failover plan, to show this backend's share of the service's traffic. If
+    // this call fails, the explanation is printed without the share.
     let request = client.request(GetServiceRequest { name: service });
     let service = client.fleet().get_service(request).await;
     let plan = service.ok().and_then(|answer| answer.into_inner().plan);
     let graph = history::graphs(client, &name, graph::HOUR).await.pop();
-    // A full history may be nothing but trials.
+    // If the backend's event history was cut off at its size limit, it may hold nothing but
+    // repeated events about the breaker's trial requests. Fetch more events, so that older ones
+    // appear once the repeats are combined.
     let shown = answer.history.len();
     if shown >= HISTORY {
         let request = ListEventsRequest {
@@ -234,7 +262,8 @@ pub(super) async fn show_agents(
     io.print(&text)
 }
 
-/// None from an older control plane.
+/// Fetches details about the machine that each agent runs on, keyed by agent name. The result is
+/// empty if the control plane is too old to provide these details.
 pub(crate) async fn list_hosts(client: &Client) -> agents::Hosts {
     let (mut all, mut request) = (agents::Hosts::new(), ListHostsRequest::default());
     request.page_size = PAGE_SIZE;
@@ -283,7 +312,8 @@ pub(crate) async fn list_agents(
     Ok(all)
 }
 
-/// Continues at another control plane, if there is one, when the stream ends.
+/// Prints backend changes as they happen. If the stream breaks, reconnects to any listed control
+/// plane that is reachable.
 pub(super) async fn watch(
     client: &Client,
     output: Output,
@@ -309,7 +339,7 @@ async fn watch_one(
     let request = WatchBackendsRequest {
         service: service.to_owned(),
     };
-    // No deadline: it goes on until it is interrupted.
+    // The call has no deadline, because the stream runs until the user interrupts it.
     let call = client.fleet().watch_backends(request).await;
     let mut stream = client.answer(call)?;
     if output == Output::Table && shown.is_none() {

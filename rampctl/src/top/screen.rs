@@ -1,4 +1,6 @@
-//! What the operator looks at, and what keys do. Pure: a key goes in, a wish may come out.
+//! Holds the user interface state of `rampctl top`, and handles key presses. This module does no
+//! I/O. If a key press requires an action, such as quitting, the handler returns a `Wish` for the
+//! event loop to carry out.
 
 use std::time::SystemTime;
 
@@ -14,10 +16,10 @@ use super::{
 };
 use crate::view::Eye;
 
-/// Lines of a report that are not its own: its title, and the keys.
+/// The number of lines that a text page uses for its title and key hints.
 pub(super) const FRAME: u16 = 2;
 
-/// What covers the fleet.
+/// The page that is currently shown.
 #[derive(Debug, Default)]
 pub(super) enum Page {
     #[default]
@@ -31,16 +33,18 @@ pub(super) struct Screen {
     pub(super) size: Size,
     pub(super) page: Page,
     pub(super) filter: String,
-    /// Keys go to the filter, or to a report's search.
+    /// Whether the user is typing search text, so that key presses edit the backend filter or the
+    /// open page's search instead of acting as shortcuts.
     pub(super) is_typing: bool,
-    /// The chosen backend; empty: the first, whichever it is.
+    /// The name of the selected backend. If empty, the first row is selected.
     pub(super) chosen: String,
     pub(super) form: Option<Form>,
-    /// What the last change led to.
+    /// The message to show in the bottom line of the screen, such as the result of the user's last
+    /// override or drain.
     pub(super) said: String,
 }
 
-/// What a key asks for beyond another picture.
+/// An action requested by a key press, which the event loop must carry out.
 #[derive(Debug)]
 pub(super) enum Wish {
     Leave,
@@ -48,7 +52,7 @@ pub(super) enum Wish {
 }
 
 impl Screen {
-    /// The topic of the open report.
+    /// Returns the topic of the open text page, if there is one.
     pub(super) fn topic(&self) -> Option<&Topic> {
         match &self.page {
             Page::Report(report) => Some(&report.topic),
@@ -56,7 +60,9 @@ impl Screen {
         }
     }
 
-    /// The pages of Tab, with the service on the screen or that of the chosen backend.
+    /// Returns the pages that the Tab key cycles through, including one page about a single
+    /// service. If a service or backend page is open, that page determines the service. On other
+    /// pages, the selected backend determines it.
     pub(super) fn tabs(&self, fleet: &Fleet) -> Vec<Option<Topic>> {
         if let Some(Topic::Backend(name) | Topic::Service(name)) = self.topic() {
             return Topic::tabs(Some(service_of(name)));
@@ -66,17 +72,20 @@ impl Screen {
         Topic::tabs(names.nth(self.position(names.clone())).map(service_of))
     }
 
-    /// Where the chosen backend is among the rows.
+    /// Returns the row index of the selected backend, or 0 if it is not among `names`.
     pub(super) fn position<'a>(&self, mut names: impl Iterator<Item = &'a str>) -> usize {
         names.position(|name| name == self.chosen).unwrap_or(0)
     }
 
-    /// The answer to a change.
+    /// Handles the control plane's response to the user's override or drain. On success, closes the
+    /// form and shows the result in the bottom line. On failure, shows the error.
     pub(super) fn answer(&mut self, answer: Result<String, String>) {
         match answer {
             Ok(said) => {
                 self.form = None;
-                // There is one line, and a warning comes last.
+                // Join the command's output into one status line, in reverse order. Commands print
+                // their warnings last, so reversing keeps the warnings from being cut off at the
+                // edge of the screen.
                 let lines: Vec<&str> = said.trim().lines().rev().collect();
                 self.said = lines.join("; ");
             }
@@ -111,7 +120,7 @@ impl Screen {
         None
     }
 
-    /// Opens the next page, or the one before.
+    /// Switches to the next page for Tab, or to the previous one for Shift-Tab.
     fn turn(&mut self, code: KeyCode, fleet: &Fleet) {
         let mut tabs = self.tabs(fleet);
         let at = tabs.iter().position(|tab| tab.as_ref() == self.topic());
@@ -125,7 +134,8 @@ impl Screen {
     }
 
     fn find(&mut self, key: KeyEvent) {
-        // The place in the list is given up, as it may be hidden now.
+        // Reset the scroll position or the selected backend, because the edited search text may
+        // hide the row that the user was on.
         let words = match &mut self.page {
             Page::Report(report) => {
                 report.top = 0;
@@ -185,7 +195,8 @@ impl Screen {
         let lines = report.lines(fleet, self.size.width.into(), eye).len();
         let shown = usize::from(self.size.height.saturating_sub(FRAME)).max(1);
         if let Some(step) = step(key.code, shown, lines) {
-            // The notice of an outage takes some lines.
+            // While the control plane is unreachable, a warning covers part of the page. Allow
+            // scrolling further, so that the last lines can still be read.
             let shown = if fleet.silent.is_some() { 1 } else { shown };
             let last = lines.saturating_sub(shown);
             report.top = report.top.saturating_add_signed(step).min(last);
@@ -202,7 +213,7 @@ impl Screen {
         }
     }
 
-    /// Opens the form of a change.
+    /// Opens the override, drain or undo form for the backend `name`, depending on the key.
     fn ask(&mut self, code: KeyCode, name: &str, fleet: &Fleet) {
         self.form = match code {
             KeyCode::Char('o') => Some(Form::new(Kind::Override, name)),
@@ -210,20 +221,21 @@ impl Screen {
             KeyCode::Char('u') => {
                 let form = fleet.backends.get(name).and_then(Form::undo);
                 if form.is_none() {
-                    self.said = format!("{name} has no override and no drain to end");
+                    self.said = format!("{name} has no override or drain to undo");
                 }
                 form
             }
             _ => None,
         };
         if self.form.is_some() {
-            // It stays the chosen one, wherever it moves.
+            // Select this backend by name, so that it stays selected if the override or drain moves
+            // it to another row.
             self.chosen = name.to_owned();
         }
     }
 }
 
-/// By how many lines a key moves.
+/// Returns the number of lines that a navigation key moves by, or `None` for other keys.
 fn step(code: KeyCode, page: usize, lines: usize) -> Option<isize> {
     let signed = |lines: usize| isize::try_from(lines).unwrap_or(isize::MAX);
     Some(match code {

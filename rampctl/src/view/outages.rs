@@ -1,4 +1,4 @@
-//! Outages, a line each.
+//! Renders the table of outages.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use crate::{
     view::Eye,
 };
 
-/// Outages that have not ended, by backend.
+/// The ongoing outages, keyed by backend name.
 pub(crate) type Ongoing = BTreeMap<String, Outage>;
 
 pub(crate) fn list(outages: &[Outage], eye: Eye) -> String {
@@ -26,7 +26,9 @@ pub(crate) fn list(outages: &[Outage], eye: Eye) -> String {
     table.render(eye.colour)
 }
 
-/// Since when a backend is as it is. Each trial changes its state, so an outage counts from its start.
+/// Returns the start of the backend's ongoing outage, or the time of its last breaker state change
+/// if it has no outage. During an outage, the time of the last state change would be misleading,
+/// because every trial request resets that time.
 pub(crate) fn since(backend: &Backend, outages: &Ongoing) -> Option<prost_types::Timestamp> {
     let outage = outages.get(&backend.name);
     outage.map_or(backend.state_time, |outage| outage.start_time)

@@ -1,4 +1,5 @@
-//! Regions: their outages, their loss and their drills; and SHADOW's report.
+//! Renders region outages, predictions of a region's loss, region-wide drills, and the report on
+//! SHADOW mode.
 
 use breaker_core::text::{escape, whole};
 use rampmeter_api::v1::{
@@ -13,12 +14,65 @@ use crate::{
     words,
 };
 
-/// A drill with fewer requests need not have been noticed.
+/// The minimum number of requests that a drill must have seen for a "failed" result to be
+/// meaningful. With fewer requests, the fleet cannot be expected to detect the injected fault.
 const ENOUGH_REQUESTS: u64 = 10;
 
-/// The sentence of a problem that is a region's outage.
-pub(crate) fn outage_in(problem: &str) -> Option<&str> {
-    problem.strip_suffix(": `rampctl regions`")
+/// The suffix that marks an entry in the control plane's list of fleet problems as a region outage.
+/// The suffix names the command that shows the details.
+const SEE_REGIONS: &str = ": `rampctl regions`";
+
+/// The description of a region that is down.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Down<'a> {
+    /// The region and its state, such as "us-east is down since 16:54 UTC".
+    pub(crate) headline: &'a str,
+    /// What happened to the region's services.
+    pub(crate) details: &'a str,
+}
+
+impl<'a> Down<'a> {
+    /// Parses an entry from the fleet's list of problems as a region outage. Returns `None` unless
+    /// the entry has the form "HEADLINE: DETAILS", followed by `SEE_REGIONS`.
+    fn parse(problem: &'a str) -> Option<Self> {
+        let (headline, details) = problem.strip_suffix(SEE_REGIONS)?.split_once(": ")?;
+        Some(Self { headline, details })
+    }
+
+    /// Returns the outage as one line for a list of problems.
+    pub(crate) fn line(self) -> String {
+        format!("{}: {}{SEE_REGIONS}", self.headline, self.details)
+    }
+}
+
+/// Splits the fleet's problems into two lists: first the regions that are down, and second all
+/// other problems.
+///
+/// The regions normally come from the headlines of the ongoing `outages`. Headlines are missing if
+/// the control plane is older or the outages could not be fetched. The regions are then parsed from
+/// the text of `problems` instead.
+pub(crate) fn separate<'a>(
+    problems: &'a [String],
+    outages: &'a [RegionOutage],
+) -> (Vec<Down<'a>>, Vec<&'a String>) {
+    let mut down: Vec<Down<'a>> = outages
+        .iter()
+        .filter(|outage| outage.end_time.is_none() && !outage.headline.is_empty())
+        .map(|outage| Down {
+            headline: &outage.headline,
+            details: &outage.details,
+        })
+        .collect();
+    if down.is_empty() {
+        down.extend(problems.iter().filter_map(|problem| Down::parse(problem)));
+    }
+    // Drop the entries of `problems` that repeat a region outage. The control plane also lists each
+    // outage in `problems`, so that older versions of rampctl show it.
+    let others = problems
+        .iter()
+        .filter(|problem| !down.iter().any(|one| problem.starts_with(one.headline)))
+        .collect();
+    (down, others)
 }
 
 pub(crate) fn list(answer: &ListRegionsResponse, eye: Eye) -> String {
@@ -28,7 +82,7 @@ pub(crate) fn list(answer: &ListRegionsResponse, eye: Eye) -> String {
         .filter(|outage| outage.end_time.is_none())
         .map(|one| outage(one, eye))
         .collect();
-    let mut table = Table::new(&["REGION", "WOULD WE SURVIVE ITS LOSS?"]);
+    let mut table = Table::new(&["REGION", "ALL REQUESTS SERVED WITHOUT IT?"]);
     for region in &answer.regions {
         table.row([Word::plain(&region.name), total(region.loss.as_ref())]);
     }
@@ -40,14 +94,14 @@ pub(crate) fn list(answer: &ListRegionsResponse, eye: Eye) -> String {
 }
 
 fn outage(outage: &RegionOutage, eye: Eye) -> String {
-    let mut table = Table::new(&["SERVICE", "CALLERS", "HURT/S", "FAILED", "REFUSED"]);
+    let mut table = Table::new(&["SERVICE", "OUTCOME", "AFFECTED/S", "FAILED", "REJECTED"]);
     for one in &outage.services {
         let fate = match one.fate() {
-            _ if one.recovered => Word::new("back", Tone::Good),
-            Fate::Shed => Word::new("shed in part", Tone::Bad),
-            Fate::NeedsApproval => Word::new("wait for approval", Tone::Bad),
-            Fate::Stays => Word::new("stay there", Tone::Bad),
-            Fate::Nowhere => Word::new("nowhere to go", Tone::Bad),
+            _ if one.recovered => Word::new("recovered", Tone::Good),
+            Fate::Shed => Word::new("partly shed", Tone::Bad),
+            Fate::NeedsApproval => Word::new("awaiting approval", Tone::Bad),
+            Fate::Stays => Word::new("not moved", Tone::Bad),
+            Fate::Nowhere => Word::new("no other region", Tone::Bad),
             _ => Word::plain("moved"),
         };
         table.row([
@@ -89,7 +143,7 @@ pub(crate) fn loss(region: &str, answer: &PredictLossResponse, eye: Eye) -> Stri
         total(answer.peak.as_ref()),
     ]);
     format!(
-        "Would we survive losing {}?\n{}\n{}",
+        "Would all requests be served without {}?\n{}\n{}",
         escape(region),
         totals.render(eye.colour),
         services(answer, eye)
@@ -108,14 +162,14 @@ pub(crate) fn services(answer: &PredictLossResponse, eye: Eye) -> String {
             },
         )
     };
-    let mut table = Table::new(&["SERVICE", "NOW", "AT ITS PEAK"]);
+    let mut table = Table::new(&["SERVICE", "NOW", "AT PEAK"]);
     for one in &answer.services {
         table.row([Word::plain(&one.service), word(&one.now), word(&one.peak)]);
     }
     table.render(eye.colour)
 }
 
-/// Whether it failed for lack of requests.
+/// Returns whether a drill failed and saw too few requests for that result to be meaningful.
 pub(crate) fn has_too_few_requests(drill: &Drill) -> bool {
     drill.state() == DrillState::Failed
         && drill
@@ -126,7 +180,7 @@ pub(crate) fn has_too_few_requests(drill: &Drill) -> bool {
 
 pub(crate) fn drills(answer: &ListDrillsResponse, eye: Eye) -> String {
     let mut table = Table::new(&[
-        "BACKEND", "RESULT", "REQUESTS", "FAILED", "REFUSED", "DRILL",
+        "BACKEND", "RESULT", "REQUESTS", "FAILED", "REJECTED", "DRILL",
     ]);
     for drill in &answer.drills {
         let result = if has_too_few_requests(drill) {
@@ -148,7 +202,12 @@ pub(crate) fn drills(answer: &ListDrillsResponse, eye: Eye) -> String {
 }
 
 pub(crate) fn shadow(report: &GetShadowReportResponse, eye: Eye) -> String {
-    let mut table = Table::new(&["SERVICE", "SAVED", "REFUSED", "OF THOSE, SERVED IN SHADOW"]);
+    let mut table = Table::new(&[
+        "SERVICE",
+        "SAVED",
+        "REJECTED",
+        "REJECTED BUT SERVED IN SHADOW",
+    ]);
     for one in &report.services {
         table.row([
             Word::plain(&one.service),
@@ -161,8 +220,54 @@ pub(crate) fn shadow(report: &GetShadowReportResponse, eye: Eye) -> String {
     match report.services.is_empty() {
         true => format!("{summary}\n"),
         false => format!(
-            "{summary}.\nThese are estimates, which assume that the other regions were well.\n\n{}",
+            "{summary}.\nThese estimates assume that the other regions were healthy.\n\n{}",
             table.render(eye.colour)
         ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::view::tests::{at, east_down};
+
+    const OTHER: &str = "POP iad1 has no agent";
+    const EAST: Down<'static> = Down {
+        headline: "us-east is down since 14:00 UTC",
+        details: "2 services moved",
+    };
+
+    #[test]
+    fn an_outage_comes_from_its_fields_and_is_not_repeated_as_a_problem() {
+        let reworded = format!("{} (in other words)", EAST.headline);
+        let (problems, outages) = ([reworded, OTHER.to_owned()], [east_down()]);
+        let (down, others) = separate(&problems, &outages);
+        assert_eq!(down, [EAST]);
+        assert_eq!(others, [&problems[1]]);
+    }
+
+    #[test]
+    fn without_the_fields_an_outage_is_parsed_from_its_problem() {
+        let sentence = "us-east is down since 14:00 UTC: 2 services moved: `rampctl regions`";
+        let problems = [sentence.to_owned(), OTHER.to_owned()];
+        let mut older = east_down();
+        older.headline.clear();
+        older.details.clear();
+        for outages in [vec![], vec![older]] {
+            let (down, others) = separate(&problems, &outages);
+            assert_eq!(down, [EAST]);
+            assert_eq!(others, [&problems[1]]);
+        }
+        assert_eq!(EAST.line(), sentence);
+    }
+
+    #[test]
+    fn an_outage_that_has_ended_is_ignored() {
+        let mut ended = east_down();
+        ended.end_time = at(0);
+        let (problems, outages) = ([OTHER.to_owned()], [ended]);
+        let (down, others) = separate(&problems, &outages);
+        assert!(down.is_empty(), "{down:?}");
+        assert_eq!(others, [&problems[0]]);
     }
 }

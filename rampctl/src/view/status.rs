@@ -1,6 +1,6 @@
-//! The fleet in a few lines.
+//! Renders the fleet summary for `rampctl status`.
 
-use rampmeter_api::v1::{Backend, GetFleetResponse, PopSummary, Replica};
+use rampmeter_api::v1::{Backend, GetFleetResponse, PopSummary, RegionOutage, Replica};
 
 use crate::{
     style::{Tone, Word},
@@ -9,11 +9,17 @@ use crate::{
     words,
 };
 
-/// Open backends that are named.
+/// The maximum number of backends with an open breaker that `rampctl status` lists by name.
 pub(crate) const NAMED: u32 = 5;
 
-/// `open` are the first open backends, at most [`NAMED`].
-pub(crate) fn render(fleet: &GetFleetResponse, open: &[Backend], eye: Eye) -> String {
+/// Renders the fleet summary, starting with any regions that are down according to `outages`.
+/// `open` holds at most [`NAMED`] backends with an open breaker, which are listed by name.
+pub(crate) fn render(
+    fleet: &GetFleetResponse,
+    open: &[Backend],
+    outages: &[RegionOutage],
+    eye: Eye,
+) -> String {
     let mut facts = Table::plain();
     let mut fact = |name: &str, value: Word| facts.row([Word::new(name, Tone::Faint), value]);
     fact("version", Word::plain(&fleet.version));
@@ -27,19 +33,16 @@ pub(crate) fn render(fleet: &GetFleetResponse, open: &[Backend], eye: Eye) -> St
         fact("open", names(open, fleet.backends_open));
     }
     if let Some(by_hand) = by_hand(fleet) {
-        fact("by hand", by_hand);
+        fact("manual", by_hand);
     }
     fact("agents", agents(fleet));
     for replica in &fleet.replicas {
         fact("replica", Word::plain(describe(replica)));
     }
-    let (of_regions, problems): (Vec<_>, Vec<_>) = fleet
-        .problems
-        .iter()
-        .partition(|problem| regions::outage_in(problem).is_some());
+    let (down, problems) = regions::separate(&fleet.problems, outages);
     let mut out = String::new();
-    for problem in of_regions {
-        Word::new(problem, Tone::Bad).write(&mut out, 0, eye.colour);
+    for region in down {
+        Word::new(region.line(), Tone::Bad).write(&mut out, 0, eye.colour);
         out += "\n\n";
     }
     out += &facts.render(eye.colour);
@@ -61,13 +64,17 @@ fn store(fleet: &GetFleetResponse) -> Word {
     match fleet.store_available {
         true => Word::plain(format_args!("{}, available", fleet.store)),
         false => Word::new(
-            format_args!("{}, NOT available: decisions stay as they are", fleet.store),
+            format_args!(
+                "{}, NOT available: fleet-wide decisions cannot change",
+                fleet.store
+            ),
             Tone::Bad,
         ),
     }
 }
 
-/// Green only where all is.
+/// Returns the colour for a healthy line of the status output: green if the whole fleet has no
+/// problems, and plain if there is a problem elsewhere.
 fn well(fleet: &GetFleetResponse) -> Tone {
     match fleet.problems.is_empty() {
         true => Tone::Good,
@@ -93,7 +100,8 @@ fn backends(fleet: &GetFleetResponse) -> Word {
     Word::new(text, tone)
 }
 
-/// `payments/us-east, search/eu-west and 3 more`, of `all`.
+/// Lists the names of the backends in `some`, and says how many more there are out of the total
+/// `all`, as in `payments/us-east, search/eu-west and 3 more`.
 fn names(some: &[Backend], all: u32) -> Word {
     let names: Vec<_> = some.iter().map(|backend| backend.name.as_str()).collect();
     let more = match (all as usize).saturating_sub(names.len()) {
@@ -103,7 +111,8 @@ fn names(some: &[Backend], all: u32) -> Word {
     Word::new(names.join(", ") + &more, Tone::Bad)
 }
 
-/// Overrides and drains by operators, which explain more than the breakers do; `None`: none.
+/// Summarises the operators' drains, overrides and drills, because breaker states alone do not
+/// reveal these actions. Returns `None` if no such action is in effect.
 fn by_hand(fleet: &GetFleetResponse) -> Option<Word> {
     let counts = [
         (fleet.backends_drained, "drained"),
@@ -134,7 +143,7 @@ fn describe(replica: &Replica) -> String {
     let last_report = words::wire_duration(replica.last_heard);
     let Replica { name, agents, .. } = replica;
     let plural = if *agents == 1 { "" } else { "s" };
-    format!("{name}, {agents} agent{plural}, heard {last_report} ago")
+    format!("{name}, {agents} agent{plural}, last seen {last_report} ago")
 }
 
 fn pops(pops: &[PopSummary]) -> Table {

@@ -1,8 +1,10 @@
-//! Pages about commands: those in docs/ name commands of this version, and each has a manual page.
+//! Checks that the rampctl commands in `docs/` are valid, and that manual pages are generated for
+//! the commands.
 
 use clap::error::ErrorKind;
 
-/// Code on a page that begins with `rampctl`, as a shell splits it.
+/// Returns the code spans in a Markdown page that start with `rampctl`, split into words as a shell
+/// would.
 fn commands(page: &str) -> Vec<Vec<String>> {
     let spans = page.split('`').skip(1).step_by(2);
     let spans = spans.filter(|code| code.starts_with("rampctl "));
@@ -26,21 +28,21 @@ fn commands(page: &str) -> Vec<Vec<String>> {
 fn every_command_in_the_docs_is_one_that_rampctl_takes() {
     let mut seen = 0;
     for page in [
-        include_str!("../../../docs/decisions.md"),
-        include_str!("../../../docs/endpoints.md"),
-        include_str!("../../../docs/envoy.md"),
-        include_str!("../../../docs/haproxy.md"),
-        include_str!("../../../docs/fleet-file.md"),
-        include_str!("../../../docs/gateway.md"),
-        include_str!("../../../docs/routes.md"),
-        include_str!("../../../docs/splits.md"),
-        include_str!("../../../docs/on-call.md"),
-        include_str!("../../../docs/keys.md"),
-        include_str!("../../../docs/operations.md"),
-        include_str!("../../../docs/traffic.md"),
+        include_str!("../../../docs/concepts/circuit-breaking.md"),
+        include_str!("../../../docs/concepts/endpoints.md"),
+        include_str!("../../../docs/guides/envoy.md"),
+        include_str!("../../../docs/guides/haproxy.md"),
+        include_str!("../../../docs/guides/fleet-file.md"),
+        include_str!("../../../docs/guides/gateway.md"),
+        include_str!("../../../docs/guides/routes.md"),
+        include_str!("../../../docs/guides/splits.md"),
+        include_str!("../../../docs/guides/on-call.md"),
+        include_str!("../../../docs/reference/keys.md"),
+        include_str!("../../../docs/guides/operations.md"),
+        include_str!("../../../docs/concepts/failover.md"),
     ] {
         for command in commands(page) {
-            // Values for the placeholders.
+            // Replace the documentation's placeholders with example values.
             let typed = command.iter().map(|word| match word.as_str() {
                 "NAME" => "payments/us-east",
                 "N" => "6",
@@ -50,7 +52,7 @@ fn every_command_in_the_docs_is_one_that_rampctl_takes() {
                 seen += 1;
                 continue;
             };
-            // A command's name alone stands for the command.
+            // The documentation may mention a command by name, without its required arguments.
             let named = command
                 .iter()
                 .skip(1)
@@ -75,7 +77,7 @@ fn every_command_has_a_manual_page() {
     assert!(page("rampctl.1").contains("rampctl\\-top(1)"));
     let approve = page("rampctl-plan-approve.1");
     assert!(
-        approve.contains("Put the plan that waits into force"),
+        approve.contains("Approve the pending failover plan"),
         "{approve}"
     );
     assert!(approve.contains("RAMPMETER_CTL_REASON"), "{approve}");

@@ -1,4 +1,5 @@
-//! All end-to-end tests. They are one program, so that those that wait run side by side.
+//! All end-to-end tests. They form a single executable, so that tests which mostly wait can run in
+//! parallel.
 
 mod alone;
 mod bad_input;
@@ -20,7 +21,6 @@ mod outside;
 mod probing;
 mod programs;
 mod quota;
-mod readme;
 mod recovery;
 mod regions;
 mod released;
@@ -33,4 +33,5 @@ mod shedding;
 mod steady;
 mod traffic;
 mod trials;
+mod tutorial;
 mod vantage;

@@ -1,63 +1,79 @@
-//! How many requests one agent may have in flight at a region that other POPs prefer.
+//! Limits the requests that one agent has in flight to a failover region.
 //!
-//! Each quick answer raises this limit and each slow request lowers it. Agents use the
-//! [learned limit](crate::backpressure) instead.
+//! Each fast response raises the limit, and each slow request lowers it. This module is kept for
+//! its released API. Agents use the [learned limit](crate::backpressure) instead.
 
 use std::time::Duration;
 
 use crate::queue::{OVERTAKES, QueueMonitor, patience::REMEMBERED};
 use crate::waits::{Ages, Waits};
 
-/// An answer is quick within this multiple of the latency at home, and so many seconds for the distance;
+/// The extra latency that is tolerated from a failover region before its requests in flight are
+/// limited. A response counts as fast if it takes at most `OF_HOME` times the preferred region's
+/// latency, plus `FOR_DISTANCE` seconds for the longer network path.
 const OF_HOME: f64 = 1.3;
 const FOR_DISTANCE: f64 = 0.4;
 
-/// or within this multiple of the region's own quickest answer;
+/// A response from the failover region counts as fast if it takes at most this multiple of that
+/// region's lowest observed latency. Fast responses raise the limit on requests in flight.
 const OF_QUICKEST: f64 = 1.5;
 
-/// or within this share of the time that callers were seen to wait.
+/// A response from the failover region counts as fast if it takes at most this share of the time
+/// that clients are known to wait. Fast responses raise the limit on requests in flight.
 const OF_PATIENCE: f64 = 0.3;
 
-/// So many slow requests in a row show a queue.
+/// After this many consecutive slow requests, the failover region is assumed to have a queue, and
+/// its requests in flight are limited.
 const IN_A_ROW: f64 = 3.0;
 
-/// A limit of less than no request is a pause.
+/// The lowest value of the limit on requests in flight to a failover region. While the limit is
+/// negative, requests are paused until it has risen again.
 const LEAST: f64 = -2.0;
 
-/// Limits the requests that one agent fails over to one backend.
+/// Limits how many failover requests one agent has in flight to a backend, so that they do not
+/// queue there.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct FailoverLimit {
-    /// Requests in flight; `None`: any number.
+    /// The maximum number of requests in flight, or `None` for no limit.
     limit: Option<f64>,
-    /// Seconds within which an answer is quick.
+    /// The latency, in seconds, within which a response counts as fast.
     quick_within: Option<f64>,
-    /// Requests that still wait and were counted as slow.
+    /// The number of pending requests that were already counted as slow, so that the next sample
+    /// does not count them again.
     counted: f64,
-    /// Requests that have waited so long that they may be long polls. They do not use the limit.
+    /// The number of requests that have been pending for so long that they may be long polls. They
+    /// do not count against the limit on requests in flight.
     overtaken: u64,
-    /// Slow requests that no quick answer has made up for.
+    /// A running count that rises with each slow request and falls with each fast response.
+    /// Limiting starts when it reaches `IN_A_ROW`.
     slow: f64,
-    /// Seconds that its quickest answer took.
+    /// The latency of the backend's fastest response, in seconds.
     quickest: Option<f64>,
-    /// Slow answers in a row at a limit of one request or none.
+    /// The latencies of consecutive slow responses received while at most one request was allowed
+    /// in flight. Several such responses show that the backend is slow regardless of its load.
     slow_alone: Ages,
-    /// The longest wait of a held request; older waits count less.
+    /// The longest time that a request has waited in the agent's queue, which shows how long
+    /// clients are willing to wait. The value decays over time.
     held_for: Duration,
 }
 
-/// What became of requests since the last sample.
+/// The numbers of fast, slow and abandoned requests since the limit on requests in flight was last
+/// updated.
 #[derive(Clone, Copy)]
 struct Sample {
     quick: f64,
-    /// Each counts once, as soon as it has waited too long.
+    /// The number of slow requests. Each is counted once, as soon as it has waited too long.
     slow: f64,
-    /// Slow ones whose callers left.
+    /// The number of slow requests whose clients gave up.
     left: f64,
 }
 
 impl FailoverLimit {
-    /// Adds the `waits` of the time that has `passed`, which `monitor` has just observed. Meanwhile a
-    /// caller was seen to wait at the agent for `held_for`.
+    /// Updates the limit on requests in flight to the failover region.
+    ///
+    /// `waits` holds the request counts and latencies for the time `passed` since the last call,
+    /// and `monitor` must have just observed them. `held_for` is how long a client was seen to wait
+    /// in the agent's queue during that time.
     pub fn observe(
         &mut self,
         monitor: &QueueMonitor,
@@ -77,7 +93,8 @@ impl FailoverLimit {
         self.overtaken = waits.waiting.longer_than(OVERTAKES * quick_within).total();
         let queued = waits.in_flight.saturating_sub(self.overtaken);
         self.limit = match self.limit {
-            // Nothing is slow until a usual latency is known.
+            // Apply no limit until a baseline latency is known, because no request can be judged
+            // slow without one.
             _ if monitor.expected() <= 0.0 => {
                 self.slow = 0.0;
                 None
@@ -88,18 +105,20 @@ impl FailoverLimit {
                 None
             }
             Some(limit) => {
-                // Without requests only time can raise it.
+                // Fast responses normally raise the limit on requests in flight. With nothing in
+                // flight, no response can arrive, so raise the limit as time passes instead.
                 let idle = match queued {
                     0 => passed.as_secs_f64() / quick_within,
                     _ => 0.0,
                 };
-                // The backend may still work on a request whose caller has left, so its place is not free.
+                // Lower the limit by the number of abandoned requests (`left`), because the backend
+                // may still be working on them.
                 Some((limit + quick + (idle - slow) / 2.0 - left).max(LEAST))
             }
         };
     }
 
-    /// Requests that may be in flight; `None`: any number.
+    /// Returns the maximum number of requests in flight, or `None` if there is no limit.
     pub fn get(&self) -> Option<u32> {
         self.limit
             .map(|limit| (limit.round() as u32).saturating_add(self.overtaken as u32))
@@ -117,15 +136,20 @@ impl FailoverLimit {
     }
 
     fn quick_within(&self, monitor: &QueueMonitor) -> f64 {
-        // A few patient callers do not speak for the others, once those were seen to leave.
+        // `held_for` is the longest that any client has waited, which a few patient clients can
+        // inflate. Cap it at the time after which most clients give up, if that is known.
         let patience = monitor.state().patience.unwrap_or(f64::INFINITY);
         (OF_HOME * monitor.expected() + FOR_DISTANCE)
             .max(OF_QUICKEST * self.quickest.unwrap_or_default())
             .max(OF_PATIENCE * patience.min(self.held_for.as_secs_f64()))
     }
 
-    /// Learns how quick the backend can be. If single requests are slow again and again, the limit shortens
-    /// no wait: the backend has become slower. That is accepted until a caller leaves.
+    /// Learns the backend's best achievable latency, against which responses are judged fast or
+    /// slow.
+    ///
+    /// If requests are repeatedly slow even when sent one at a time, the backend itself has become
+    /// slower and limiting it cannot help. The higher latency then counts as the best achievable
+    /// one, until a client gives up.
     fn learn(&mut self, answered: &Ages, sample: Sample, at_home: f64) {
         let known = [
             self.quickest,
@@ -149,7 +173,8 @@ mod tests {
     use super::*;
     use crate::Timestamp;
 
-    /// A second in which requests were answered after, and still wait for, these milliseconds.
+    /// Simulates one second, given the latencies of the served requests and the ages of the pending
+    /// ones in milliseconds.
     fn second(limit: &mut FailoverLimit, answered: &[u64], waiting: &[u64]) -> Option<u32> {
         let mut waits = Waits {
             in_flight: waiting.len() as u64,

@@ -1,4 +1,5 @@
-//! `StreamLoadStats`: takes in an Envoy's reports, says how often they are to come, and keeps its layer up to date.
+//! Implements `StreamLoadStats`: receives an Envoy's load reports, sets their interval, and keeps
+//! the Envoy's runtime layer up to date.
 
 use std::{
     convert::Infallible,
@@ -33,32 +34,44 @@ use crate::{
     plane::Plane,
 };
 
-/// The default of the shortest time between two reports. Half of it passes until the fleet learns of a failure.
+/// The default minimum interval between an Envoy's load reports. On average, a backend failure is
+/// reported after half this interval.
 const REPORT_EVERY: Duration = Duration::from_millis(100);
 
-/// The time between two reports of an idle Envoy; no Envoy reports less often than every [`LONGEST`].
+/// `IDLE_EVERY` is the interval between the load reports of an Envoy without traffic. [`LONGEST`]
+/// caps the report interval, which grows as more Envoys connect to the replica.
 const IDLE_EVERY: Duration = Duration::from_secs(1);
 const LONGEST: Duration = Duration::from_secs(2);
 
-/// While a trial is offered: the offer ends with the first report that counts it.
+/// The interval between load reports while an Envoy is expected to send a trial request to a
+/// backend whose breaker is half-open. The interval is short because the Envoy keeps routing
+/// requests to the backend until a report shows that the trial request was sent.
 const TRIAL_EVERY: Duration = Duration::from_millis(10);
 
-/// Reports a second that one replica asks of all its Envoys together: 18 MB, and less than a fifth of a core.
+/// The total number of load reports per second that a replica aims to receive from all its Envoys.
+/// Receiving this many reports costs 18 MB/s and less than a fifth of a core.
 const REPORTS_A_SECOND: u32 = 300;
 
-/// An Envoy reports no more often than so many times for each of its requests.
+/// The cap on an Envoy's report rate, as a multiple of its request rate, so that an Envoy with
+/// little traffic reports less often. For example, one that gets 1 request/s reports at most 4
+/// times per second.
 const REPORTS_A_REQUEST: f64 = 4.0;
 
-/// A report on a longer time, as after an interruption, does not say when its requests failed.
+/// The longest period that an Envoy's load report may cover. A report that covers more, for example
+/// after an interruption, is ignored because it does not show when its requests failed.
 const EVIDENCE_WITHIN: Duration = Duration::from_secs(3);
 
-/// Longest pause between two looks at decisions that time changes, such as a ramp.
+/// The longest time between two computations of an Envoy's routing weights while a control plane
+/// decision affects them. The weights are recomputed regularly because some decisions, such as
+/// ramping traffic back up, change them over time.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 
-/// Most services without weights that are named.
+/// The maximum number of warnings that `rampctl agents` shows for one Envoy about services that get
+/// no routing weights.
 const PROBLEMS_NAMED: usize = 5;
 
-/// A runtime stream that has not come by then is missed.
+/// The time allowed for an Envoy to open its runtime stream, over which it receives routing
+/// weights. After this time, the stream is reported as missing.
 const PAIRED_WITHIN: Duration = Duration::from_secs(3);
 
 pub(crate) fn serve(
@@ -93,26 +106,29 @@ pub(crate) fn serve(
     })
 }
 
-/// One Envoy that reports.
+/// The state of one Envoy's load report stream.
 struct Envoy {
     proxy: Proxy,
     paired: Paired,
     outbound: mpsc::Sender<Outbound>,
     clusters: Clusters,
     steered: Steered,
-    /// The revision of the configuration that `clusters` are mapped by; `None` before the first report.
+    /// The configuration revision that was used to map the Envoy's clusters to backends, or `None`
+    /// before the first load report. The mapping is rebuilt when the revision changes.
     revision: Option<u64>,
-    /// What `rampctl agents` says of its clusters.
+    /// The notes about this Envoy's clusters that `rampctl agents` shows.
     cluster_notes: Vec<String>,
-    /// The interval that it was asked for.
+    /// The report interval that was last requested from the Envoy.
     interval: Duration,
     connected: Instant,
-    /// The end of the time that its reports have covered.
+    /// The estimated end of the period that the Envoy's latest load report covered. The next
+    /// report's period is assumed to start at this time.
     covered: Instant,
 }
 
 impl Envoy {
-    /// Reads the first message, whose counts are of the time before.
+    /// Waits for the Envoy's first message, and registers the Envoy as an agent. Any request counts
+    /// in that message are ignored, because they predate the stream.
     async fn join(
         plane: &Arc<Plane>,
         caller: &Caller,
@@ -125,7 +141,7 @@ impl Envoy {
         *id = node.id.chars().take(80).collect();
         let fleet = plane
             .fleet()
-            .ok_or_else(|| Status::unavailable("there is no configuration yet"))?;
+            .ok_or_else(|| Status::unavailable("the control plane has no configuration yet"))?;
         let mut envoy = Self {
             proxy: node::join(plane, &fleet, &node, caller)?,
             paired: plane
@@ -141,7 +157,8 @@ impl Envoy {
             connected: Instant::now(),
             covered: Instant::now(),
         };
-        // Its first report names its clusters.
+        // Ask the Envoy to send its first load report soon, because the control plane learns the
+        // Envoy's cluster names only from load reports.
         envoy.ask(REPORT_EVERY)?;
         Ok(envoy)
     }
@@ -165,7 +182,9 @@ impl Envoy {
                 report = inbound.next::<LoadStatsRequest>() => Some(report?),
                 _ = decided.changed() => None,
             };
-            // Also if this process was stalled: what has piled up is old.
+            // Close the stream if no load report was read for too long. This also applies if the
+            // cause was a stall of this process, because the reports that queued up during the
+            // stall are stale.
             if heard.elapsed() >= SILENCE {
                 return Err(silent());
             }
@@ -200,10 +219,14 @@ impl Envoy {
         for (name, outcomes) in &mut counts {
             outcomes.waited =
                 length.saturating_mul(u32::try_from(outcomes.in_flight).unwrap_or(u32::MAX));
-            // A request that found no connection is an error, but was not issued.
+            // Derive the number of requests that began in this period from those that ended or are
+            // in flight. Envoy's own count of issued requests omits requests that got no
+            // connection.
             let begun =
                 (outcomes.ended() + outcomes.in_flight).saturating_sub(self.proxy.in_flight(name));
-            // One whose client left was issued, and no more.
+            // Estimate how many requests lost their client, because Envoy reports no outcome for a
+            // request whose client disconnected. These are the requests that were sent, but have
+            // neither ended nor are still in flight.
             outcomes.client_gone = outcomes.sent.saturating_sub(begun);
             outcomes.sent = outcomes.sent.max(begun);
         }
@@ -211,7 +234,9 @@ impl Envoy {
             self.covered = now;
             return;
         }
-        // Reports that were held up come together. A tenth more lets the dates catch up with a clock that is slow.
+        // Assume that each load report's period starts where the previous one ended. The arrival
+        // time is unreliable, because delayed reports arrive together. Add 10% to the period's
+        // length, so that the estimate does not fall behind if the Envoy's clock runs slow.
         self.covered = (self.covered + length.mul_f64(1.1))
             .clamp(now.checked_sub(SILENCE).unwrap_or(now), now);
         self.proxy.report(
@@ -233,9 +258,19 @@ impl Envoy {
                 .map(|(backend, _)| backend.clone())
                 .collect(),
         );
-        let unknown = self.steered.unknown.iter().take(PROBLEMS_NAMED).map(|(backend, names)| {
-            format!("{} is not steered, as {backend} has the clusters {}: state their proportion in envoy_weights", backend.service(), some(names.iter()))
-        });
+        let unknown = self
+            .steered
+            .unknown
+            .iter()
+            .take(PROBLEMS_NAMED)
+            .map(|(backend, names)| {
+                format!(
+                    "{} gets no routing weights, because {backend} has several Envoy clusters \
+                     ({}): set the clusters' proportions in envoy_weights",
+                    backend.service(),
+                    some(names.iter())
+                )
+            });
         let unmapped = Some(self.clusters.unmapped()).filter(|names| !names.is_empty());
         self.cluster_notes = unknown
             .chain(unmapped.map(|names| format!("unmapped clusters: {}", some(names.into_iter()))))
@@ -255,13 +290,23 @@ impl Envoy {
             .send_if_modified(|layer| std::mem::replace(layer, next) != *layer);
 
         let obeys = self.paired.0.has(Role::Runtime);
-        let reports_only = (!obeys && self.connected.elapsed() >= PAIRED_WITHIN)
-            .then(|| "reports only: it asks for no runtime layer".to_owned());
+        let reports_only = (!obeys && self.connected.elapsed() >= PAIRED_WITHIN).then(|| {
+            "reports only: this Envoy has not requested a runtime layer, so it applies no \
+                 decisions"
+                .to_owned()
+        });
         let disobeyed = self.proxy.disobeyed().next().filter(|_| obeys).map(|name| {
-            format!("a route to {name} has ignored its weight: it needs runtime_key_prefix rampmeter.{}", name.service())
+            format!(
+                "a route to {name} ignored its weight: set runtime_key_prefix to rampmeter.{} on \
+                 the route",
+                name.service()
+            )
         });
         let stopped = self.proxy.stopped().next().map(|name| {
-            format!("requests to {name} have stopped: Envoy reports none while a cluster has no healthy host")
+            format!(
+                "requests to {name} have stopped: Envoy reports no requests while a cluster has \
+                 no healthy host"
+            )
         });
         self.proxy.set_notes(
             [reports_only, disobeyed, stopped]
@@ -284,7 +329,8 @@ impl Envoy {
         let often =
             (REPORTS_A_REQUEST * self.proxy.demand(None)).max(1.0 / IDLE_EVERY.as_secs_f64());
         let wanted = shortest.max(Duration::from_secs_f64(1.0 / often));
-        // Each change restarts Envoy's timer, so small ones are left out.
+        // Keep the current report interval if it is close to the wanted one, because every change
+        // restarts Envoy's report timer.
         let is_near = self.interval >= shortest.mul_f64(0.8)
             && (0.5..2.0).contains(&self.interval.div_duration_f64(wanted));
         match is_near && (wanted > shortest || self.interval <= shortest.mul_f64(1.2)) {
@@ -319,5 +365,8 @@ impl Drop for Envoy {
 }
 
 fn silent() -> Status {
-    Status::deadline_exceeded(format!("no report came within {} s", SILENCE.as_secs()))
+    Status::deadline_exceeded(format!(
+        "no load report was received within {} s",
+        SILENCE.as_secs()
+    ))
 }

@@ -1,4 +1,4 @@
-//! An Envoy's name and POP, from its `node` and its token or certificate.
+//! Derives an Envoy's agent name and POP from its `node` message and its token or certificate.
 
 use std::sync::Arc;
 
@@ -20,10 +20,11 @@ use crate::{
     status,
 };
 
-/// Most characters of a node's id that are read.
+/// The maximum number of characters that are read from a node ID.
 const ID_LIMIT: usize = 256;
 
-/// Most characters of a name, and of its start if a hash follows.
+/// The maximum length of an agent name, and the length to which an Envoy's node ID is truncated to
+/// leave room for a hash suffix in that name.
 const MAX_NAME_CHARS: usize = 63;
 const MAX_CHARS_BEFORE_HASH: usize = 54;
 
@@ -36,7 +37,9 @@ pub(super) fn decode(plane: &Plane, bytes: Bytes) -> Result<Node, Status> {
     Ok(node)
 }
 
-/// Registers an Envoy. Many fleets give all their Envoys one id, or none: all but the first then get a longer name.
+/// Registers an Envoy as an agent, normally named after its node ID. If that name is already in
+/// use, a hash is appended, because many fleets give all their Envoys the same node ID or an empty
+/// one.
 pub(super) fn join(
     plane: &Arc<Plane>,
     fleet: &Fleet,
@@ -76,13 +79,13 @@ pub(super) fn join(
         };
         Proxy::join(plane, who, ip).ok()
     };
-    names
-        .into_iter()
-        .find_map(join)
-        .ok_or_else(|| Status::already_exists("another live agent has this Envoy's name"))
+    names.into_iter().find_map(join).ok_or_else(|| {
+        Status::already_exists("another connected agent already has this Envoy's name")
+    })
 }
 
-/// The caller's proof under an agent's name, so that revoking that name ends it.
+/// Returns a copy of the Envoy's credential with the Envoy's agent name as its holder, so that
+/// revoking that name disconnects the Envoy.
 pub(super) fn proof(caller: &Caller, who: &Identity) -> Option<Known> {
     let holder = Holder::Agent {
         pop: who.pop.clone(),
@@ -94,7 +97,9 @@ pub(super) fn proof(caller: &Caller, who: &Identity) -> Option<Known> {
     })
 }
 
-/// A node's id as an agent's name. `twin` tells it from another Envoy with this id.
+/// Converts an Envoy's node ID to a valid agent name. To distinguish Envoys with the same ID, pass
+/// a string that is unique to this Envoy as `twin`. A hash that includes `twin` is then appended to
+/// the name.
 fn name(id: &str, twin: Option<&str>) -> Option<AgentId> {
     let allowed = |c: char| {
         if c.is_ascii_alphanumeric() || "._-".contains(c) {
@@ -115,7 +120,11 @@ fn name(id: &str, twin: Option<&str>) -> Option<AgentId> {
     AgentId::new(&name).ok()
 }
 
-/// A token or a certificate decides; else the only POP, or the first of the node's region, zone and cluster that is a POP.
+/// Determines an Envoy's POP, using the first of these that applies:
+///
+/// 1. The POP in its token or certificate.
+/// 2. The fleet's only POP, if there is just one.
+/// 3. The node's region, zone or cluster, whichever is the first to match a POP name.
 fn pop(fleet: &Fleet, node: &Node, caller: &Caller) -> Result<PopId, Status> {
     let locality = node.locality.clone().unwrap_or_default();
     let pops = &fleet.config.pops;
@@ -130,7 +139,7 @@ fn pop(fleet: &Fleet, node: &Node, caller: &Caller) -> Result<PopId, Status> {
         let known = status::few(&given, pops.keys().map(PopId::as_str));
         status::invalid(
             "node.locality.region",
-            format!("{given:?} is no POP of the configuration: known are {known}"),
+            format!("{given:?} is not a POP in the configuration; the POPs are {known}"),
         )
     })
 }

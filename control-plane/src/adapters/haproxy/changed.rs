@@ -1,4 +1,5 @@
-//! The backends whose weights we have changed at one HAProxy. Only those get one: any weight undoes an operator's `set weight`.
+//! Tracks the backends whose weights we have changed at one HAProxy. Only these backends get a
+//! weight in agent check responses, because sending any weight undoes an operator's `set weight`.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -7,15 +8,20 @@ use tokio::time::Instant;
 
 use super::lines::percent;
 
-/// The whole weight is sent for this long, so that each server of the backend has asked.
+/// How long agent check responses keep including the full weight after a backend recovers. This
+/// gives every server of the backend time to receive that weight.
 const RESTORED_FOR: Duration = Duration::from_secs(15);
 
-/// With the time since which the whole weight is sent again.
+/// The backends whose weight the control plane has changed at one HAProxy. Each backend maps to the
+/// time at which the control plane began to restore its full weight, or to `None` while the weight
+/// is still reduced.
 #[derive(Debug, Default)]
 pub(super) struct Changed(BTreeMap<BackendName, Option<Instant>>);
 
 impl Changed {
-    /// Whether the answer must have a weight.
+    /// Tracks whether a backend's weight is reduced at this HAProxy. Returns `true` if the response
+    /// to the agent check must include a weight, which is the case while the weight is reduced and
+    /// for a short time after it is restored.
     pub(super) fn follow(&mut self, backend: &BackendName, weight: Option<Weight>) -> bool {
         let is_down = percent(weight).is_none() && weight.is_some_and(|weight| weight.is_out);
         if percent(weight).is_some_and(|percent| percent < 100) {

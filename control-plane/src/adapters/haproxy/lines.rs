@@ -1,4 +1,4 @@
-//! HAProxy's log lines, its agent checks, and our answers.
+//! Parses HAProxy's log lines and agent checks, and formats the responses to agent checks.
 
 use std::time::Duration;
 
@@ -11,20 +11,24 @@ use tokio::time::Instant;
 use super::{Refused, pace::Paces};
 use crate::adapters::{Message, outcomes::Outcomes};
 
-/// Longest line.
+/// The maximum length of a log line or agent check, in bytes.
 pub(super) const LINE_LIMIT: usize = 512;
 
-/// Parts of the names of further lines for one machine: one that gets requests only while its region has a weight, and the last resort.
+/// Markers in the names of extra HAProxy `server` lines that point to the same machine as a normal
+/// line. A `ramp` server gets requests only while the control plane sets a weight for its region. A
+/// `last` server is used only as a last resort.
 const RAMP: &str = "ramp";
 const LAST: &str = "last";
 
-/// Begins the word with the bytes that the client has sent, and the size of its whole request.
+/// The prefix of the log field that gives the number of bytes received from the client and the size
+/// of the whole request.
 const UPLOAD: &str = "upload=";
 
-/// A request that took longer counts with this time.
+/// The cap on the request durations that are read from a log line.
 const LONGEST: Duration = Duration::from_hours(24);
 
-/// The backend of `SERVICE/REGION`, which may be followed by a dot and anything.
+/// Returns the backend that an HAProxy server name refers to. The name has the form
+/// `SERVICE/REGION`, optionally followed by a dot and any suffix.
 pub(super) fn backend<'c>(config: &'c FleetConfig, server: &str) -> Option<&'c BackendName> {
     let (service, mut region) = server.split_once('/')?;
     let backends = &config.services.get(service)?.backends;
@@ -38,28 +42,34 @@ fn text(line: &[u8]) -> Result<&str, Refused> {
     if line.len() > LINE_LIMIT {
         return Err((
             Message::Oversized,
-            format!("it has more than {LINE_LIMIT} bytes"),
+            format!("the line is longer than {LINE_LIMIT} bytes"),
         ));
     }
     let line = line.trim_ascii();
     let text = str::from_utf8(line)
         .ok()
         .filter(|_| line.iter().all(|byte| (b' '..=b'~').contains(byte)));
-    text.ok_or_else(|| (Message::Malformed, "it is no printable ASCII".to_owned()))
+    text.ok_or_else(|| {
+        (
+            Message::Malformed,
+            "the line is not printable ASCII".to_owned(),
+        )
+    })
 }
 
-/// `%b/%s %ST %Tr %Ta %ts %rc`, then optionally `upload=RECEIVED/EXPECTED`, then optionally the HAProxy's name.
+/// A log line in the format `%b/%s %ST %Tr %Ta %ts %rc`, optionally followed by
+/// `upload=RECEIVED/EXPECTED`, and then optionally by the HAProxy's name.
 #[derive(Debug, PartialEq)]
 pub(super) struct LogLine<'a> {
     pub(super) server: &'a str,
-    /// `None`: HAProxy itself has ended the request.
+    /// The request's outcome, or `None` if HAProxy itself ended the request.
     class: Option<OutcomeClass>,
-    /// Whether the client sent its whole request; `None` if the line does not say.
+    /// Whether the client sent its whole request, or `None` if the log line does not say.
     is_complete: Option<bool>,
-    /// Until the response's header.
+    /// The time until the response headers arrived.
     latency: Option<Duration>,
     pub(super) took: Duration,
-    /// It has failed at another server before, which the line does not name.
+    /// Whether the request first failed at another server, which the log line does not name.
     pub(super) is_redispatched: bool,
     pub(super) name: &'a str,
 }
@@ -79,7 +89,8 @@ impl<'a> LogLine<'a> {
     fn of_words(text: &'a str) -> Option<Self> {
         let mut words = text.split_ascii_whitespace().peekable();
         let server = words.next().filter(|server| server.contains('/'))?;
-        // -1 stands for none.
+        // Define a parser for the log line's next numeric field. A negative number is read as
+        // missing, because HAProxy logs -1 for a missing value.
         let mut number = || {
             words
                 .next()?
@@ -98,7 +109,8 @@ impl<'a> LogLine<'a> {
         let line = Self {
             server,
             class: match (is_complete, state) {
-                // The server was still waiting for the client when it timed out or closed the connection.
+                // The client had not sent its whole request when the server timed out or closed the
+                // connection, so do not count this as a server failure.
                 (Some(false), [b's' | b'S', b'H']) => Some(OutcomeClass::ClientGone),
                 _ => class(
                     status.and_then(|status| status.try_into().ok()),
@@ -115,8 +127,13 @@ impl<'a> LogLine<'a> {
         words.next().is_none().then_some(line)
     }
 
-    /// Attributes a timeout to the client if the request may be incomplete and the server keeps its pace. Every line must
-    /// pass through here, as `paces` also learns from the responses.
+    /// Reclassifies a timeout as the client's fault if both of these hold:
+    ///
+    /// * The log line does not say whether the client sent its whole request.
+    /// * The server is still responding to other clients at its normal rate.
+    ///
+    /// Call this for every log line, because it also counts successful responses in `paces` to
+    /// measure that rate.
     pub(super) fn check_timeout(&mut self, paces: &mut Paces, now: Instant) {
         match self.class {
             Some(OutcomeClass::Success) => {
@@ -131,7 +148,7 @@ impl<'a> LogLine<'a> {
         }
     }
 
-    /// As `<NOSRV>` or `<STATS>`.
+    /// Returns whether the request reached no server, which HAProxy logs as `<NOSRV>` or `<STATS>`.
     pub(super) fn reached_no_server(&self) -> bool {
         self.server.ends_with('>')
     }
@@ -175,29 +192,36 @@ impl<'a> LogLine<'a> {
     }
 }
 
-/// Reads `upload=RECEIVED/EXPECTED`. HAProxy writes `-` for a size that it does not know, as of a chunked body.
+/// Returns whether the log field `upload=RECEIVED/EXPECTED` shows that the client sent its whole
+/// request. Returns `None` if HAProxy logged `-` for an unknown size, as it does for a chunked
+/// body.
 fn is_complete(word: &str) -> Option<bool> {
     let (received, expected) = word.strip_prefix(UPLOAD)?.split_once('/')?;
     Some(received.parse::<u64>().ok()? >= expected.parse().ok()?)
 }
 
-/// By the termination state: who ended the request, and in which phase.
+/// Classifies a request by HAProxy's termination state, which says who ended the request and in
+/// which phase.
 fn class(status: Option<u16>, state: [u8; 2], has_header: bool) -> Option<OutcomeClass> {
     let failure = |kind| Some(OutcomeClass::Failure(kind));
     match state {
-        // A body may be silent by design, as a stream of events is.
+        // Classify the request by its HTTP status if it ended normally, or if a timeout or the
+        // client cut off the response body. A timeout during the body is not a failure, because a
+        // body such as an event stream may be idle by design.
         [b'-', _] | [b'C' | b'c' | b's', b'D' | b'L'] => status.map(OutcomeClass::of_http_status),
         [b'C' | b'c', _] => Some(OutcomeClass::ClientGone),
         [b'S' | b's', b'C'] => failure(FailureKind::Connect),
         [b's', b'H'] => failure(FailureKind::Timeout),
-        // A client's bad upload, or one of HAProxy's own rules on responses.
+        // HAProxy aborted the request because the client sent a bad upload or one of HAProxy's own
+        // response rules applied. Count it as a success, because the backend is not at fault.
         [b'P', b'H'] if has_header || status != Some(502) => Some(OutcomeClass::Success),
         [b'S', b'D' | b'L'] | [b'S' | b'P', b'H'] => failure(FailureKind::Reset),
         _ => None,
     }
 }
 
-/// `SERVICE/REGION`, and perhaps the HAProxy's name.
+/// An agent check, with which an HAProxy asks for the state and weight of one server. It has the
+/// form `SERVICE/REGION`, optionally followed by the HAProxy's name.
 #[derive(Debug, PartialEq)]
 pub(super) struct Question<'a> {
     pub(super) server: &'a str,
@@ -216,8 +240,15 @@ impl<'a> Question<'a> {
         }
     }
 
-    /// `weight` is `None` while HAProxy's own configuration stands. Only a ramp's server is made `ready`, as that would
-    /// undo an operator's `maint`. For the same reason, the others get a weight only if we have changed it: `is_changed`.
+    /// Formats the response to this HAProxy agent check. `weight` is `None` while HAProxy's own
+    /// configuration applies.
+    ///
+    /// The response avoids undoing an operator's manual changes:
+    ///
+    /// * `ready` would end an operator's maintenance mode, so it is sent only for servers with
+    ///   `ramp` in their name.
+    /// * A weight would replace an operator's weight, so other servers get a weight only if the
+    ///   control plane has changed it (`is_changed`).
     pub(super) fn answer(&self, weight: Option<Weight>, is_changed: bool) -> String {
         match (
             percent(weight),
@@ -228,14 +259,16 @@ impl<'a> Question<'a> {
             (None, false) if weight.is_some_and(|weight| weight.is_out) => {
                 "down #Rampmeter\n".to_owned()
             }
-            // A backup that is not needed stays usable.
+            // Report the server as up, with its weight. If its region should get no traffic, send
+            // 100% rather than 0%, so that HAProxy can still use a backup server in that region.
             (percent, false) if is_changed => format!("up {}%\n", percent.unwrap_or(100)),
             (_, false) => "up\n".to_owned(),
         }
     }
 }
 
-/// The weight of a region that gets requests.
+/// Converts a region's share of traffic to the percentage that is sent to HAProxy as a weight,
+/// which is at least 1. Returns `None` if the region should get no requests.
 pub(super) fn percent(weight: Option<Weight>) -> Option<u8> {
     weight
         .filter(|weight| weight.share > 0.0 && weight.refused < 1.0)

@@ -1,4 +1,5 @@
-//! Writes a proxy's counts as the report that an agent would have sent.
+//! Converts the request counts of an Envoy or HAProxy to the report format of Rampmeter's own
+//! agents, so that the rest of the control plane can treat all kinds of agent alike.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,10 +18,11 @@ use crate::{
     figures::SPAN,
 };
 
-/// A proxy's demand is a mean over about this time.
+/// The time constant of the moving average of a proxy's request rate.
 const DEMAND_OVER: Duration = Duration::from_secs(1);
 
-/// One report in the making.
+/// The two reports that are built from a proxy's request counts: one on request outcomes, and one
+/// on requests that were moved to another region or rejected.
 #[derive(Default)]
 struct Reports {
     outcomes: v1::Report,
@@ -28,7 +30,8 @@ struct Reports {
 }
 
 impl Proxy {
-    /// Takes in its counts of a span of time.
+    /// Converts the proxy's request counts for the period `span` to an agent report, and submits
+    /// the report to the control plane.
     pub(in crate::adapters) fn report(
         &mut self,
         fleet: &Fleet,
@@ -36,7 +39,9 @@ impl Proxy {
         span: Span,
     ) {
         let now = self.plane.clock.now();
-        // A backend without requests is reported too, or its last seconds would count as not known yet.
+        // Include recently used backends in the report even if they had no requests in this period.
+        // Without an entry, the control plane would assume that a backend's last few seconds of
+        // traffic have yet to be reported.
         let lately = self
             .backends
             .iter()
@@ -73,7 +78,8 @@ impl Proxy {
         }
     }
 
-    /// Returns how many requests wanted the service.
+    /// Adds the proxy's request counts for one service to `reports`, and returns the total number
+    /// of requests for the service.
     fn add_service(
         &mut self,
         fleet: &Fleet,
@@ -120,7 +126,8 @@ impl Proxy {
             of_service.succeeded += outcomes.served;
             of_service.failed += outcomes.failed + outcomes.overloads;
             of_service.refused += outcomes.refused;
-            // As at an agent, a request that went to a later region has wanted the earlier ones.
+            // Count a request that went to a fallback region as demand for that region and for
+            // every more preferred region. Rampmeter's own agents count demand the same way.
             let demand = routed
                 .get(at..in_order)
                 .filter(|later| !later.is_empty())
@@ -144,7 +151,8 @@ impl Proxy {
             drop(recent);
             used.record(&self.plane, name, &mut outcomes, now);
 
-            // The proxy does not count what a weight moves, so that is estimated.
+            // Estimate how many requests the routing weights moved from this backend to another
+            // region, because Envoy and HAProxy do not count such requests.
             let weight = steering
                 .and_then(|steering| steering.weight(name))
                 .unwrap_or_default();
@@ -195,19 +203,24 @@ impl Proxy {
     }
 }
 
-/// Of the requests that were `routed` to a region, those that these weights would have kept from it.
+/// Estimates how many requests a region would not have received if the routing weight `would` had
+/// been applied. SHADOW (observe-only) mode reports these requests as ones that would have been
+/// moved or rejected. `routed` is the number of requests that the region did receive, and `total`
+/// is the service's number over all regions.
 fn held_back(would: &Weight, routed: u64, total: u64) -> f64 {
     (routed as f64 - would.share * (1.0 - would.refused) * total as f64).max(0.0)
 }
 
-/// Adds to a sum, and takes its whole part.
+/// Converts the fractional estimate `more` to a whole number of requests. The remainder accumulates
+/// in `carried` and is added on the next call, so that rounding loses nothing over time.
 fn whole(carried: &mut f64, more: f64) -> u64 {
     let sum = *carried + more;
     *carried = sum.fract();
     sum as u64
 }
 
-/// Such a proxy knows no priorities.
+/// Converts a request count to counts per priority. All requests get NORMAL priority, because Envoy
+/// and HAProxy do not report priorities.
 fn normal(requests: u64) -> v1::ByPriority {
     let mut all = ByPriority::default();
     all[Priority::Normal] = requests as f64;

@@ -1,16 +1,22 @@
-//! Names the endpoint that fails while its siblings serve, as an agent does.
+//! Uses the request counts of an Envoy or HAProxy to identify an endpoint that fails while other
+//! endpoints of the same backend succeed. Rampmeter's own agents report such endpoints in the same
+//! way.
 
 use breaker_core::{Accused, Timestamp, Window, shed::ShedKey};
 use rampmeter_api::v1;
 
 use crate::{adapters::outcomes::AtEndpoint, figures::SPAN};
 
-/// The two endpoints of a backend that served last and have not failed since, with the time.
+/// Up to two healthy endpoints of a backend, kept as evidence that another endpoint's failures do
+/// not affect the whole backend. They are the endpoints that succeeded most recently and have not
+/// failed afterwards. Each is stored with the time of its success.
 #[derive(Debug, Default)]
 pub(super) struct Siblings(Vec<(ShedKey, Timestamp)>);
 
 impl Siblings {
-    /// Takes in one report with these `slots`.
+    /// Looks in one report's endpoint counts for an endpoint that fails while another endpoint of
+    /// the backend is healthy. If there is one, returns the endpoint with the most failures, and
+    /// spreads its failures over the report's time `slots`.
     pub(super) fn accuse(
         &mut self,
         endpoints: &[AtEndpoint],

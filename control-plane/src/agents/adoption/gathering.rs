@@ -1,6 +1,7 @@
-//! Collects decisions of agents for a store without an identity: a new one, or one that lost
-//! its data. A single agent may belong to another fleet or be wrong, so all that connect in the
-//! first moments are considered together.
+//! Collects the decisions that agents send while the store does not know which fleet it belongs to,
+//! because it is new or has lost its data. A single agent may be wrong or belong to another fleet,
+//! so the decisions of all agents that connect in the first moments are compared before any are
+//! restored.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,48 +15,57 @@ use tokio::time::Instant;
 use super::HELD_KEPT;
 use crate::store::plausible;
 
-/// Fleets that agents may come from: the right one, and some mistakes.
+/// The maximum number of different fleets whose decisions are collected from connecting agents.
+/// This leaves room for this control plane's own fleet, and for a few agents of other fleets that
+/// connect by mistake.
 const FLEETS_KEPT: usize = 16;
 
-/// Overrides and drains are restored if this many agents hold them, or all that hold anything.
+/// How many agents must report the same operator override or drain before it is restored to a store
+/// that has lost its data. If fewer agents than this sent any decisions, all of those agents must
+/// report the override or drain.
 const CONFIRMED_BY: usize = 2;
 
-/// What one agent holds.
+/// The decisions that one agent sent when it connected. They are used to restore the store if it
+/// has lost its data.
 #[derive(Debug, Default)]
 pub struct Brought {
-    /// The fleet whose decisions it holds; empty if it does not know.
+    /// The identity of the fleet that the decisions belong to, or empty if the agent does not know
+    /// it.
     pub fleet: String,
-    /// Its decisions about backends.
+    /// The agent's decisions about backends.
     pub backends: Vec<Decision>,
-    /// Its decisions about services.
+    /// The agent's decisions about services.
     pub services: Vec<(ServiceName, Steering)>,
 }
 
-/// See the module.
+/// The decisions that agents sent before this replica knew the ID of its own fleet, grouped by the
+/// fleet ID that each agent reported.
 #[derive(Debug, Default)]
 pub struct Gathering(Mutex<Came>);
 
 #[derive(Debug, Default)]
 struct Came {
     first: Option<Instant>,
-    /// Agents that connected, with the fleet that each names.
+    /// The agents that have connected, each with the fleet identity that it sent.
     agents: BTreeMap<AgentId, String>,
     fleets: BTreeMap<String, OfFleet>,
 }
 
-/// The newest decision of each backend and service, and the agents that hold each override or
-/// drain.
+/// What the connecting agents of one fleet have sent: the newest decision for each backend and
+/// service, and which agents reported each operator override or drain.
 #[derive(Debug, Default)]
 struct OfFleet {
     backends: BTreeMap<BackendName, Decision>,
     services: BTreeMap<ServiceName, Steering>,
-    /// Agents that brought any; no more than [`CONFIRMED_BY`].
+    /// The agents that sent any decisions, up to [`CONFIRMED_BY`] of them. The size of this set is
+    /// the number of agents that must report an override or drain for it to be restored.
     holders: BTreeSet<AgentId>,
     orders: BTreeMap<String, BTreeSet<AgentId>>,
 }
 
 impl Gathering {
-    /// Adds what a connecting agent holds.
+    /// Collects the decisions that an agent sent when it connected, under the fleet ID that the
+    /// agent reported.
     pub fn add(&self, agent: &AgentId, brought: Brought) {
         let mut came = self.lock();
         came.first.get_or_insert_with(Instant::now);
@@ -88,13 +98,15 @@ impl Gathering {
         }
     }
 
-    /// When the first agent connected.
+    /// Returns when the first agent connected and the collection of decisions began, or `None` if
+    /// no agent has connected yet.
     pub fn first(&self) -> Option<Instant> {
         self.lock().first
     }
 
-    /// How many agents connected, by the fleet that they name. Those that hold nothing and
-    /// name none are not counted.
+    /// Returns how many agents reported each fleet ID. These counts are the votes for choosing the
+    /// ID of a store that has none. Agents that sent neither an ID nor any decisions are not
+    /// counted.
     pub fn votes(&self) -> BTreeMap<String, u32> {
         let came = self.lock();
         let mut votes = BTreeMap::new();
@@ -108,8 +120,9 @@ impl Gathering {
         votes
     }
 
-    /// Takes what agents of `fleet` hold, without overrides and drains that only one of several
-    /// holds; and the number of other agents. The rest is forgotten.
+    /// Removes and returns the decisions collected for `fleet`, together with the number of agents
+    /// that belong to other fleets. If several agents sent decisions, an override or drain that
+    /// only one of them holds is left out. The other fleets' decisions are discarded.
     pub fn take(&self, fleet: &str) -> (Brought, usize) {
         let mut came = std::mem::take(&mut *self.lock());
         let Some(mut of_fleet) = came.fleets.remove(fleet) else {
@@ -122,8 +135,9 @@ impl Gathering {
         if let Some(first) = left_out.first() {
             tracing::warn!(
                 count = left_out.len(), %first,
-                "only one of the agents that came back holds what an operator set: it is not taken \
-                 over unless a backup has it; else set it again if it is wanted"
+                "only one of the reconnected agents holds an override or drain, so it is \
+                 restored only if a backup contains it; otherwise, set it again if it is still \
+                 needed"
             );
         }
         for decision in of_fleet.backends.values_mut() {
@@ -151,7 +165,8 @@ impl Gathering {
 }
 
 impl Came {
-    /// Drops the fleet with the fewest agents to make room.
+    /// Makes room for collecting the decisions of `fleet`. If the maximum number of fleets is
+    /// already tracked, discards the decisions of the fleet with the fewest agents.
     fn make_room(&mut self, fleet: &str) {
         if self.fleets.len() < FLEETS_KEPT || self.fleets.contains_key(fleet) {
             return;
@@ -174,7 +189,9 @@ impl OfFleet {
     }
 }
 
-/// An override for comparison, without its expiry, which agents send as the time left.
+/// Returns a key for recognising the same operator override in different agents' decisions, or
+/// `None` if `decision` has no override. The key omits the expiry time, which varies between agents
+/// because they send it as the time remaining.
 fn order_of(decision: &Decision) -> Option<String> {
     let over = decision.over.as_ref()?;
     let name = &decision.backend;

@@ -1,5 +1,5 @@
-//! Recognizes held decisions by their bytes. After a restart thousands of agents bring the same ones,
-//! and most are known.
+//! Recognises decisions that the control plane already has by their encoded bytes. After a restart,
+//! thousands of reconnecting agents send the same decisions, and this avoids decoding every copy.
 
 use std::{
     collections::HashSet,
@@ -11,7 +11,8 @@ use bytes::Bytes;
 
 use super::HELD_KEPT;
 
-/// Hashes of encoded decisions that the control plane has, or newer ones.
+/// The hashes of encoded decisions that agents have sent and that the control plane already has in
+/// the same or a newer version. Such decisions need not be decoded again.
 #[derive(Debug, Default)]
 pub struct KnownBytes {
     inner: Mutex<Inner>,
@@ -20,27 +21,31 @@ pub struct KnownBytes {
 
 #[derive(Debug, Default)]
 struct Inner {
-    /// Of the configuration that they are known for: a backend that leaves is forgotten.
+    /// The configuration revision for which the hashes of known decisions are valid. The hashes are
+    /// cleared when the revision changes, because a new configuration may remove backends.
     revision: u64,
     hashes: HashSet<u64>,
 }
 
 impl KnownBytes {
-    /// Those of `held` that are not known for this revision of the configuration.
+    /// Filters the encoded decisions that an agent sent (`held`), and returns only those that are
+    /// not yet known under the configuration `revision`.
     pub fn without(&self, revision: u64, mut held: Vec<Bytes>) -> Vec<Bytes> {
         let inner = self.of(revision);
         held.retain(|bytes| !inner.hashes.contains(&self.hasher.hash_one(bytes)));
         held
     }
 
-    /// Takes note that these are known.
+    /// Remembers that the control plane already has these encoded decisions, so that they are
+    /// skipped when another agent sends them.
     pub fn add(&self, revision: u64, known: &[Bytes]) {
         if known.is_empty() {
             return;
         }
         let mut inner = self.of(revision);
         for bytes in known {
-            // Agents may send anything. What is forgotten is only looked at again.
+            // Clear the set of hashes when it is full, because agents can send any number of
+            // different decisions. This is harmless: a forgotten decision is merely decoded again.
             if inner.hashes.len() >= 4 * HELD_KEPT {
                 inner.hashes.clear();
             }

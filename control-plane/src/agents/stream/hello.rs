@@ -1,4 +1,5 @@
-//! Lets agents in: checks their names, keeps ids unique, and takes the decisions that they hold.
+//! Handles the `Hello` message that opens an agent's stream. Validates the agent's names, keeps
+//! agent IDs unique, and accepts the decisions that the agent brings.
 
 use std::{
     fmt,
@@ -29,30 +30,34 @@ use crate::{
     status,
 };
 
-/// Longest free text of a hello: instance, version, address.
+/// The maximum length of a free-text field in a `Hello` (instance, version or address), in bytes.
 const TEXT_LIMIT: usize = 200;
 
-/// How long the first message may take.
+/// The timeout for the first message of a stream.
 const HELLO_WITHIN: Duration = SILENCE;
 
-/// When to try again with an id in use: by then other replicas have reported agents that left.
+/// The retry delay for an agent that was rejected because its ID is already in use. It gives other
+/// replicas time to report that the previous user of the ID has disconnected.
 const RETRY_DUPLICATE: Duration = Duration::from_secs(1);
 
-/// How long another replica's list may still have an agent that has left: a second to write it, and one
-/// to read it. Agents wait 3 s for Welcome.
+/// How long another replica may still list an agent as connected after it has disconnected. That
+/// replica takes one second to write its agent list to the store, and this replica one more to read
+/// it. The value must stay below the 3 s that a connecting agent waits for `Welcome`.
 const LISTED_FOR: Duration = Duration::from_millis(2200);
 
-/// A stream that was let in.
+/// An agent's stream that passed the `Hello` checks.
 pub(super) struct Accepted {
     pub(super) session: Arc<Session>,
     pub(super) granted: mpsc::Receiver<Grant>,
-    /// It reconnects, and gets no decisions before those that it holds were checked.
+    /// Whether the agent is reconnecting after an earlier session with a control plane. If so, it
+    /// is sent no decisions until the decisions in its `Hello` have been checked.
     pub(super) returns: bool,
-    /// Hash of the fleet file that it holds.
+    /// The hash of the fleet file that the agent already has.
     pub(super) config_hash: u64,
 }
 
-/// Waits for the hello. Its decisions are still in the message that comes with it.
+/// Waits for the `Hello` that opens an agent's stream. Returns the `Hello` and the message that
+/// enclosed it, which contains the agent's current decisions in encoded form.
 pub(super) async fn receive(
     inbound: &mut (impl Stream<Item = Result<Inbound, Status>> + Unpin),
 ) -> Result<(v1::Hello, Inbound), Status> {
@@ -60,11 +65,11 @@ pub(super) async fn receive(
     let Ok(first) = first else {
         let within = HELLO_WITHIN.as_secs();
         return Err(Status::deadline_exceeded(format!(
-            "no hello came within {within} s"
+            "no Hello message was received within {within} s"
         )));
     };
     let Some(mut first) = first? else {
-        let ended = "the stream ended before its hello";
+        let ended = "the stream ended before a Hello message was received";
         return Err(status::invalid("message", ended));
     };
     match first.message.take() {
@@ -76,7 +81,8 @@ pub(super) async fn receive(
     }
 }
 
-/// Lets an agent in, or refuses it with a reason. `known` is from the connection's certificate.
+/// Validates and registers an agent, or rejects it with a reason. `known` is the identity from the
+/// connection's certificate.
 pub(super) async fn accept(
     plane: &Arc<Plane>,
     hello: v1::Hello,
@@ -102,8 +108,8 @@ pub(super) async fn accept(
     let holds = !(held.backends.is_empty() && held.services.is_empty());
     let brought = brought(plane, &identity, &hello.fleet, held);
     adoption::take(plane, &identity.agent, brought).await;
-    // Nothing is awaited from here until the stream runs: a caller that gives up
-    // would leave an agent behind that never leaves.
+    // The agent is registered next. Do not await between here and the start of its stream, because
+    // cancelling the call at such an await would leave the agent registered forever.
     let reported = Told {
         config_revision: hello.config_revision,
         ..Told::default()
@@ -112,7 +118,9 @@ pub(super) async fn accept(
         .agents
         .join(identity.clone(), reported, plane.clock.now());
     let (session, granted) = joined.map_err(|other| duplicate(&identity, &other))?;
-    // It may have been revoked since its call came; from now on that ends its session.
+    // Check the agent's certificate again, because it may have been revoked after the call was
+    // authorised. From now on, the agent is registered, so a revocation closes its session
+    // directly.
     let counts = known.map_or(Ok(()), |known| {
         plane.access.still_counts(known, SystemTime::now())
     });
@@ -132,7 +140,8 @@ pub(super) async fn accept(
     })
 }
 
-/// Waits while another replica lists the id: that may be this agent's process before a restart.
+/// Waits while another replica lists an agent with the same ID. The entry may be left over from
+/// before this agent restarted, in which case it disappears soon.
 async fn wait_for_id(plane: &Plane, identity: &Identity, longest: Duration) -> Result<(), Status> {
     let started = tokio::time::Instant::now();
     while let Some(other) = plane
@@ -147,7 +156,8 @@ async fn wait_for_id(plane: &Plane, identity: &Identity, longest: Duration) -> R
     Ok(())
 }
 
-/// An agent's certificate decides its name and its POP: it cannot pass for another vantage.
+/// Checks that the agent's name and POP match its certificate, so that it cannot report as another
+/// agent or POP.
 fn check_holder(identity: &Identity, holder: &Holder) -> Result<(), Status> {
     let claimed = Holder::Agent {
         pop: identity.pop.clone(),
@@ -156,14 +166,14 @@ fn check_holder(identity: &Identity, holder: &Holder) -> Result<(), Status> {
     match claimed == *holder {
         true => Ok(()),
         false => Err(Status::permission_denied(format!(
-            "the agent says that it is {}, but its certificate is of {}",
+            "the agent claims to be {}, but its certificate was issued to {}",
             claimed.in_words(),
             holder.in_words()
         ))),
     }
 }
 
-/// A name that an agent claims may have any length.
+/// Truncates a claimed agent name for display, because an unvalidated name may have any length.
 pub(super) fn shown(name: &str) -> String {
     name.chars().take(80).collect()
 }
@@ -184,7 +194,7 @@ fn read_identity(hello: &v1::Hello, fleet: Option<&Fleet>) -> Result<Identity, S
         ));
     }
     if hello.fleet.contains(char::is_whitespace) {
-        let error = "must be the identity that a control plane told";
+        let error = "must be the fleet identity that a control plane sent";
         return Err(status::invalid("hello.fleet", error));
     }
     text("hello.fleet", &hello.fleet)?;
@@ -197,14 +207,15 @@ fn read_identity(hello: &v1::Hello, fleet: Option<&Fleet>) -> Result<Identity, S
     })
 }
 
-/// The configuration's own copy of the name: all agents of a POP share it, so comparing is cheap.
+/// Looks up `pop` in the configuration, and returns the configuration's copy of the name. All
+/// agents of a POP share that copy, which makes comparisons cheap.
 fn known_pop(pop: &PopId, fleet: &Fleet) -> Result<PopId, Status> {
     if let Some((known, _)) = fleet.config.pops.get_key_value(pop) {
         return Ok(known.clone());
     }
     let known = fleet.config.pops.keys().map(PopId::as_str);
     let message = format!(
-        "POP {pop} is not in the configuration (revision {}): known are {}",
+        "POP {pop} is not in the configuration (revision {}); the POPs are {}",
         fleet.revision,
         status::few(pop.as_str(), known)
     );
@@ -222,12 +233,12 @@ fn text(field: &'static str, value: &str) -> Result<String, Status> {
 fn duplicate(identity: &Identity, other: &Duplicate) -> Status {
     tracing::warn!(
         agent = %identity.agent, refused = %identity.address, serving = %other.address,
-        "two agents use one id: the one that is connected keeps it"
+        "two agents use the same ID: rejecting the new one and keeping the connected one"
     );
     status::already_exists(
         format!(
-            "agent id {:?} is in use by another live agent at {:?} (instance {:?}): \
-             give each agent an id of its own",
+            "agent id {:?} is in use by another live agent at {:?} (instance {:?}): give each \
+             agent a unique id",
             identity.agent.as_str(),
             other.address,
             other.instance
@@ -236,8 +247,9 @@ fn duplicate(identity: &Identity, other: &Duplicate) -> Status {
     )
 }
 
-/// The decisions that the agent holds, as far as they can be read and are news. They go to the
-/// store before the agent is answered.
+/// Decodes the decisions that a connecting agent sent in its `Hello`, skipping unreadable and
+/// already known ones. The returned decisions are written to the store before the agent gets a
+/// response.
 fn brought(plane: &Plane, identity: &Identity, fleet: &str, held: HeldDecisions) -> Brought {
     let now = plane.clock.now();
     let version = |wire: Option<v1::Version>| wire.map(Version::from).unwrap_or_default();
@@ -260,14 +272,17 @@ fn brought(plane: &Plane, identity: &Identity, fleet: &str, held: HeldDecisions)
     }
 }
 
-/// Of these encoded decisions those that are not known yet.
+/// Decodes the decisions that a connecting agent sent (`held`), and returns those that the control
+/// plane does not have yet.
 fn news<Wire: prost::Message + Default, Decision>(
     plane: &Plane,
     identity: &Identity,
     held: Vec<Bytes>,
     read: impl Fn(Wire) -> (bool, Result<Decision, WireError>),
 ) -> Vec<Decision> {
-    // Until the fleet is known, its agents are compared with each other.
+    // While this replica does not know its fleet's ID, do not skip already known decisions. In that
+    // phase, the decisions of all agents are compared with each other to determine which ones to
+    // restore.
     let compares = plane.identity.borrow().is_none();
     let revision = plane.fleet().map_or(0, |fleet| fleet.revision);
     let held = match compares {
@@ -275,7 +290,7 @@ fn news<Wire: prost::Message + Default, Decision>(
         false => plane.held.known.without(revision, held),
     };
     let unread = |error: &dyn fmt::Display| {
-        tracing::warn!(agent = %identity.agent, %error, "a held decision cannot be read");
+        tracing::warn!(agent = %identity.agent, %error, "cannot decode a saved decision that an agent sent when it connected");
     };
     let (mut news, mut known) = (Vec::new(), Vec::new());
     for bytes in held {

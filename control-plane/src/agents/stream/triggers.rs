@@ -1,5 +1,6 @@
-//! What makes the writing half send, besides decisions. Each source is polled only after it woke,
-//! so a decision for thousands of agents touches none of them.
+//! Defines the triggers: the events, other than new decisions, that cause a message to be sent to
+//! an agent. A trigger's source is polled only after it has signalled a change, so that sending a
+//! decision to thousands of agents does not also poll all these sources.
 
 use std::{sync::Arc, time::Duration};
 
@@ -21,42 +22,49 @@ use crate::{
     plane::Plane,
 };
 
-/// An agent that was silent for this long gets a heartbeat, and has time to answer before it is
-/// lost.
+/// How long an agent may be silent before the control plane sends it a heartbeat. The time is short
+/// enough for the agent to respond before it would be considered lost.
 const QUIET: Duration = Duration::from_secs(2);
 
-/// Every agent gets one this often, to measure the round trip.
+/// The interval at which every agent is sent a heartbeat, to measure the round-trip time.
 const MEASURED: Duration = Duration::from_secs(10);
 
-/// The first measurement is confirmed after this time.
+/// The delay between the first and second heartbeats that measure the round-trip time to a newly
+/// connected agent. The second measurement confirms the first.
 const CONFIRMED: Duration = Duration::from_secs(4);
 
-/// Heartbeats go out this often to agents that do not answer.
+/// The interval between heartbeats to an agent that does not respond.
 const HEARTBEAT: Duration = Duration::from_secs(1);
 
 pub(super) enum Trigger {
-    /// The configuration, a rollout or the fleet's identity changed, decisions may be sent, or the agent must go.
+    /// State that the agent's stream depends on has changed, in one of these ways:
+    ///
+    /// * The configuration, a rollout or the fleet's identity changed.
+    /// * Decisions became ready to send.
+    /// * The agent must disconnect.
     State,
-    /// The certificate authorities changed.
+    /// The trusted CAs have changed, so the agent must be sent the new list.
     Authority,
     Probes(Option<Arc<Assignment>>),
     Trial(Grant),
     Quotas,
     Allowances,
-    /// The list of drained endpoints is known, or has changed.
+    /// The list of drained endpoints was loaded or has changed, and must be sent to the agent.
     DrainedEndpoints,
-    /// The same of the splits that are rolled back.
+    /// The list of traffic splits that were rolled back was loaded or has changed, and must be sent
+    /// to the agent.
     Rollbacks,
     Backup(Step),
-    /// Reports are wanted.
+    /// The agent should be asked to report immediately.
     Ask,
-    /// A heartbeat is due.
+    /// It is time to send a heartbeat to the agent.
     Ping,
-    /// The agent's heartbeat needs its answer.
+    /// The agent sent a heartbeat with this nonce, which needs a response.
     Pong(u64),
-    /// Time to look for decisions that wake no stream.
+    /// A periodic check for decision changes that are not urgent enough to wake the stream.
     Tick,
-    /// The reading half has ended, perhaps by refusing a message.
+    /// The task that reads the agent's messages has ended, so the stream must close. Holds an error
+    /// status if that task rejected a message.
     End(Option<Box<Status>>),
 }
 
@@ -64,7 +72,8 @@ type Source = BoxStream<'static, Trigger>;
 
 pub(super) type Triggers = SelectAll<Source>;
 
-/// The triggers of one stream, from now on.
+/// Returns a combined stream of all the events, other than new decisions, that cause a message to
+/// be sent to this agent.
 pub(super) fn all(
     plane: &Arc<Plane>,
     session: &Arc<Session>,
@@ -121,7 +130,9 @@ fn state<T: Clone + Send + Sync + 'static>(value: &watch::Sender<T>) -> Source {
     changes.map(|_| Trigger::State).boxed()
 }
 
-/// A heartbeat or a tick at least every [`QUIET`]. The first heartbeat measures the round trip soon.
+/// Returns the periodic triggers for an agent's stream, at least one every [`QUIET`]. Each trigger
+/// either sends a heartbeat or starts a check for non-urgent decision changes. The first one sends
+/// a heartbeat, so that the round-trip time is measured early.
 fn timer(plane: Arc<Plane>, session: Arc<Session>) -> Source {
     let start = (plane, session, QUIET, None::<Instant>);
     let timer = unfold(start, |(plane, session, wait, due)| async move {

@@ -1,16 +1,18 @@
-//! Links from the page to the team's own dashboards.
+//! Parses `--dashboard-link`, which adds links from the dashboard to a team's own dashboards.
 
 use std::str::FromStr;
 
-/// What a link may name, each in braces.
+/// The names of the placeholders, such as `{service}`, that the URL of a `--dashboard-link` may
+/// contain.
 const PLACES: [&str; 5] = ["service", "region", "backend", "pop", "agent"];
 
-/// A link to a dashboard elsewhere, which the page shows wherever it knows all that the link names.
+/// A link from Rampmeter's dashboard to an external dashboard. The link is shown wherever the page
+/// has a value for every placeholder in the link's URL.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Link {
-    /// What people read.
+    /// The text of the link.
     pub name: String,
-    /// Its address, with places such as `{backend}`.
+    /// The URL, which may contain placeholders such as `{backend}`.
     pub url: String,
 }
 
@@ -27,7 +29,7 @@ impl FromStr for Link {
             let place = place.split_once('}').map(|(place, _)| place);
             if !place.is_some_and(|place| PLACES.contains(&place)) {
                 return Err(format!(
-                    "in braces only {} may stand, {example}",
+                    "the only placeholders allowed in braces are {}, {example}",
                     PLACES.join(", ")
                 ));
             }

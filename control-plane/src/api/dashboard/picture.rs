@@ -1,7 +1,8 @@
-//! What the page shows of the fleet, and what changed of it since the last look.
+//! Builds the dashboard's snapshot of the fleet, and the changes since the previous snapshot.
 //!
-//! Messages are the API's as JSON, by kind and name, without what only the page of one backend
-//! shows. Figures are rounded to two digits, as what does not change is not sent.
+//! The snapshot holds API messages as JSON, grouped by kind and name. It omits the details that
+//! only a backend's own page shows. Only changed values are sent, so statistics are rounded to two
+//! digits to make them change less often.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -25,25 +26,30 @@ use crate::{
     traffic,
 };
 
-/// Events that a new reader gets; the page asks for older ones.
+/// The number of recent events that a newly opened dashboard receives. The dashboard requests older
+/// events separately.
 const EVENTS: usize = 100;
 
-/// How soon an event is found whose hint was lost.
+/// The interval at which the store is polled for new events, in case the notification about an
+/// event was lost.
 const LOOK_AGAIN: Duration = Duration::from_secs(2);
 
-/// The fleet as readers have it.
+/// The state of the fleet as it was last sent to dashboard readers.
 pub(super) struct Picture {
     reader: Reader,
-    /// By kind, then by name.
+    /// The API messages as they were last sent to dashboards, keyed by kind (such as `backends`)
+    /// and then by name. They are kept so that only changes need to be sent.
     known: BTreeMap<&'static str, BTreeMap<String, Known>>,
-    /// Newest first.
+    /// The recent events with their IDs, newest first.
     events: Vec<(String, Value)>,
     news: watch::Receiver<u64>,
-    /// When events were last looked for.
+    /// When the store was last polled for new events, or `None` before the first poll.
     looked: Option<Instant>,
-    /// Parts of the whole picture that stay as they are: the page's version and links.
+    /// The JSON fields that are the same for every newly opened dashboard, such as the page's
+    /// version and links.
     fixed: Map<String, Value>,
-    /// All of it as text, until it changes.
+    /// The fleet's full state, serialised for newly opened dashboards. It is cached until the state
+    /// changes.
     whole: Option<Bytes>,
 }
 
@@ -53,14 +59,16 @@ struct Known {
 }
 
 impl Picture {
-    /// Nothing yet, for a page of this version.
+    /// Creates an empty snapshot of the fleet. `version` is the hash of the dashboard's static
+    /// files, which is sent to each newly opened page.
     pub(super) fn new(plane: &Arc<Plane>, version: String) -> Self {
         let links = plane.links.iter();
         let links = links.map(|link| serde_json::json!({"name": link.name, "url": link.url}));
         let mut fixed = Map::new();
         fixed.insert("links".to_owned(), links.collect());
         fixed.insert("page".to_owned(), version.into());
-        // Tells it from a message with changes only.
+        // The `whole` flag tells the dashboard that a message holds the fleet's full state and not
+        // only changes.
         fixed.insert("whole".to_owned(), true.into());
         Self {
             reader: Reader::new(plane.clone()),
@@ -73,12 +81,12 @@ impl Picture {
         }
     }
 
-    /// Whether nobody has looked yet.
+    /// Returns whether the fleet's state has not been collected yet.
     pub(super) fn is_empty(&self) -> bool {
         self.known.is_empty()
     }
 
-    /// Everything, for a new reader.
+    /// Returns the fleet's full state as a server-sent event, for a newly opened dashboard.
     pub(super) fn whole(&mut self, plane: &Plane) -> Bytes {
         if let Some(whole) = &self.whole {
             return whole.clone();
@@ -94,7 +102,8 @@ impl Picture {
         self.whole.insert(message(all, plane)).clone()
     }
 
-    /// Looks at the fleet; returns what changed, for readers who have the rest.
+    /// Collects the fleet's current state, and returns the changes since the previous call as a
+    /// server-sent event for open dashboards.
     pub(super) async fn look(&mut self, plane: &Plane) -> Bytes {
         let mut overview = self.reader.overview();
         shorten(&mut overview);
@@ -130,6 +139,8 @@ impl Picture {
         compare("refused", "RefusedAgent", named(refused, caller));
         let outages = outages::ongoing(plane);
         compare("outages", "Outage", named(outages, |o| o.backend.clone()));
+        let down = named(region_outages(plane), |outage| outage.region.clone());
+        compare("regionOutages", "RegionOutage", down);
         compare("hosts", "Host", named(hosts, |host| host.agent.clone()));
         let drains = endpoint_drains::in_force(plane);
         let drained = |d: &v1::EndpointDrain| format!("{} {}", d.backend, d.endpoint);
@@ -166,10 +177,10 @@ impl Picture {
         message(changes, plane)
     }
 
-    /// Events that readers do not have, newest first.
+    /// Returns the events that have not been sent to open dashboards yet, newest first.
     async fn new_events(&mut self, plane: &Plane) -> Vec<Value> {
         let is_due = self.looked.is_none_or(|at| at.elapsed() >= LOOK_AGAIN);
-        // The sender lives in the plane: no errors.
+        // `has_changed` cannot fail, because `plane` keeps the sender of the `news` channel alive.
         if !is_due && !self.news.has_changed().unwrap_or_default() {
             return Vec::new();
         }
@@ -179,7 +190,7 @@ impl Picture {
             limit: EVENTS,
             ..EventQuery::default()
         };
-        // If the store is away, the next look tries again.
+        // Treat an unreachable store as having no new events, because the next poll tries again.
         let found = plane.events(query).await.unwrap_or_default().events;
         let found = found.into_iter().filter_map(|event| {
             let event = v1::Event {
@@ -203,7 +214,19 @@ impl Picture {
     }
 }
 
-/// The hosts of these agents, without their times.
+/// Returns the ongoing region outages. Fields that change constantly are cleared, to keep dashboard
+/// updates small.
+fn region_outages(plane: &Plane) -> Vec<v1::RegionOutage> {
+    let mut ongoing = outages::region::ongoing(plane);
+    for outage in &mut ongoing {
+        outage.update_time = None;
+        outage.services.clear();
+    }
+    ongoing
+}
+
+/// Returns the records that describe the hosts on which `agents` run. Timestamps are cleared, so
+/// that a new timestamp alone causes no dashboard update.
 fn hosts_of(plane: &Plane, agents: &[v1::Agent]) -> Vec<v1::Host> {
     let hosts = &plane.journal.lock().hosts;
     let host = |agent: &v1::Agent| {
@@ -222,7 +245,8 @@ fn named<M: Message>(
     messages.map(|m| (name(&m), m.encode_to_vec())).collect()
 }
 
-/// Brings `known` up to date. Returns the fields that changed, by name; `null` is what is gone.
+/// Replaces the previously sent messages in `known` with the current ones in `now`. Returns the
+/// fields that changed, keyed by message name, with `null` for a field or message that was removed.
 fn changed(
     known: &mut BTreeMap<String, Known>,
     message: &str,
@@ -253,29 +277,32 @@ fn changed(
     changes
 }
 
-/// A message as JSON, without fields that have their default.
+/// Converts an encoded message to JSON, omitting fields that have their default value.
 fn fields(name: &str, encoded: &[u8]) -> Map<String, Value> {
     let message = json::decode(&format!("rampmeter.v1.{name}"), encoded);
     match message.map(|message| serde_json::to_value(&message)) {
         Ok(Ok(Value::Object(fields))) => fields,
-        // Our own messages are in our own descriptor set.
+        // Decoding cannot fail, because the compiled-in protobuf descriptors cover every Rampmeter
+        // message type.
         _ => Map::new(),
     }
 }
 
-/// An event of the stream, with the time of the store's clock.
+/// Formats `fields` as a server-sent event, and adds the current time on the store's clock.
 fn message(mut fields: Map<String, Value>, plane: &Plane) -> Bytes {
     fields.insert("time".to_owned(), plane.clock.now().as_millis().into());
     format!("data: {}\n\n", Value::Object(fields)).into()
 }
 
-/// Leaves out what changes all the time and what the overview does not show.
+/// Removes the fields that change constantly or that the dashboard's overview does not show, to
+/// keep dashboard updates small.
 fn shorten(all: &mut Overview) {
     for replica in &mut all.fleet.replicas {
         replica.last_heard = None;
     }
     for service in &mut all.services {
-        // It counts seconds; the plan has a summary of its own.
+        // Drop the service summary, because its countdowns would change every second. The page can
+        // show the failover plan's summary instead.
         service.summary.clear();
         service.quotas.clear();
         if let Some(of) = &mut service.service {
@@ -290,7 +317,8 @@ fn shorten(all: &mut Overview) {
     }
     for agent in &mut all.agents {
         agent.round_trip = None;
-        // In minutes, and only for the lost.
+        // Send `last_heard` only for agents that have lost contact, and round it down to minutes so
+        // that it rarely causes a dashboard update.
         let silence = agent.last_heard.take().filter(|_| agent.lost);
         agent.last_heard = silence.map(|silence| prost_types::Duration {
             seconds: silence.seconds / 60 * 60,
@@ -319,7 +347,8 @@ fn shorten_traffic(traffic: &mut v1::ServiceTraffic) {
 
 fn shorten_backend(backend: &mut v1::Backend) {
     backend.mix = None;
-    // The page has the outage by itself.
+    // Remove the outage description at the start of `last_change`, because the dashboard shows
+    // outages separately.
     if let Some((_, last)) = backend.last_change.rsplit_once(". Last change: ") {
         backend.last_change = last.to_owned();
     }
@@ -356,7 +385,8 @@ fn shorten_backend(backend: &mut v1::Backend) {
     }
 }
 
-/// Rounded, but all only if it is all.
+/// Rounds a share (0 to 1) to two digits. A share below 1 is never rounded up to 1, because that
+/// would hide that some requests are being restricted.
 fn share(share: f64) -> f64 {
     match share < 1.0 {
         true => two_digits(share).min(0.999),
@@ -369,7 +399,7 @@ fn two_digits(value: f64) -> f64 {
         return value;
     }
     let digits = 1 - value.abs().log10().floor() as i32;
-    // Dividing by a whole number gives the value with the fewest digits.
+    // Scale by a whole power of ten, so that the result prints with the fewest digits.
     match digits {
         0.. => (value * 10f64.powi(digits)).round() / 10f64.powi(digits),
         _ => (value / 10f64.powi(-digits)).round() * 10f64.powi(-digits),

@@ -1,4 +1,5 @@
-//! `ConfigService`.
+//! Implements `ConfigService`, which checks, applies and reverts changes to the fleet file, and
+//! lists owners.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -18,7 +19,8 @@ use crate::{
     status, traffic,
 };
 
-/// Most objections that a refusal names.
+/// The maximum number of forbidden changes that the error message lists when a client lacks
+/// permission to apply a configuration.
 const NAMED: usize = 5;
 
 pub(super) struct Configs(pub(super) Arc<Plane>);
@@ -32,7 +34,8 @@ impl ConfigService for Configs {
     }
 
     async fn check_config(&self, mut request: Request<v1::ChangeConfigRequest>) -> Answer {
-        // A team's job learns what its own apply would be refused.
+        // If the client may change only the services of certain owners (teams), enforce that in
+        // this dry run too, so that a team's CI job learns what a real apply would reject.
         let OwnerRoles(roles) = request.extensions().get().cloned().unwrap_or_default();
         if !roles.is_empty() && !is_admin(&self.0, &request) {
             request
@@ -54,7 +57,8 @@ impl ConfigService for Configs {
         let (asked, previous) = (request.get_mut(), current - 1);
         if !is_admin && ![0, previous].contains(&asked.revision) {
             return Err(Status::permission_denied(format!(
-                "an operator may go back only to the previous revision, {previous}: others need the role admin"
+                "an operator may only revert to the previous revision, {previous}: other \
+                 revisions need the role admin"
             )));
         }
         for (given, default) in [
@@ -66,7 +70,7 @@ impl ConfigService for Configs {
         if asked.revision == 0 {
             return Err(status::precondition(
                 "NO_PREVIOUS_REVISION",
-                "revision 1 is the first",
+                "there is no revision before revision 1",
             ));
         }
         self.change(request, false).await
@@ -149,7 +153,7 @@ impl Configs {
         if asked.files.is_empty() == (revision == 0) || size > MAX_FILE_BYTES {
             return Err(status::invalid(
                 "files",
-                "give either files of 4 MiB together at most, or a revision",
+                "give either a revision, or files of at most 4 MiB in total",
             ));
         }
         if revision == 0 {
@@ -167,7 +171,8 @@ impl Configs {
     }
 }
 
-/// Those of the fleet file, and those that a caller has a role for.
+/// Returns the service owners (teams) that the fleet file names, and any other owners for which the
+/// client has a role in `roles`.
 pub(in crate::api) fn owners(plane: &Plane, roles: &OwnerRoles) -> Vec<v1::Owner> {
     let (file, mut all) = (
         plane.in_force().map(|live| live.file).unwrap_or_default(),

@@ -1,11 +1,13 @@
-//! Room in other regions for the requests of a backend that would be open.
+//! Estimates how much of a backend's traffic other regions could take over. This is used to
+//! simulate the backend's breaker opening under a candidate (proposed) configuration.
 
 use breaker_core::{BackendName, Timestamp};
 
 use crate::{config::Fleet, plane::Plane};
 
-/// Requests a second that the service's other regions have room for beside their own callers; without end where a
-/// capacity is not known.
+/// Returns how many requests per second the service's other regions could take over from the
+/// backend `name`, on top of their own traffic. The result is infinite if a region's capacity is
+/// unknown.
 pub fn room(plane: &Plane, fleet: &Fleet, name: &BackendName, now: Timestamp) -> f64 {
     let Some(service) = fleet.config.services.get(name.service()) else {
         return 0.0;
@@ -37,7 +39,9 @@ pub fn room(plane: &Plane, fleet: &Fleet, name: &BackendName, now: Timestamp) ->
     rooms.sum()
 }
 
-/// Room in one region, which `fills` up to so many requests a second.
+/// Returns one region's spare capacity in requests per second. `fills` is the highest total request
+/// rate that the region may reach through failover. `admission` is the share of requests that its
+/// breaker admits, and `load` is its own traffic.
 fn room_in(fills: Option<f64>, admission: f64, load: f64) -> f64 {
     match fills {
         _ if admission <= 0.0 => 0.0,

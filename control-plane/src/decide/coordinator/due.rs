@@ -1,4 +1,5 @@
-//! Schedules backends and services.
+//! Schedules the evaluations of backends and services. Urgent ones go first, but are spaced out so
+//! that frequent reports cannot use all of the CPU.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -9,24 +10,29 @@ use tokio::time::Instant;
 
 use super::{CALM, HOT, SPACING};
 
-/// Entries due this soon are included, to share one call to the store.
+/// Backends or services that will be due within this time are evaluated early, so that they share
+/// one store call with those that are due now.
 const NEARLY: Duration = Duration::from_millis(2);
 
-/// Looking takes at most a third of the time.
+/// The minimum interval between evaluations, as a multiple of the duration of an evaluation. A
+/// value of 3 limits evaluations to a third of the coordinator's time.
 const SHARE: u32 = 3;
 
-/// Looks at one name within [`CALM`] that need no spacing: see [`Due::hurry`].
+/// How many times per [`CALM`] period a backend or service may skip the minimum interval between
+/// evaluations. [`Due::hurry`] skips the interval when a breaker is about to open.
 const HURRIED: u8 = 16;
 
-/// Names by the time at which they are due.
+/// A schedule of backend or service names, ordered by when each must next be evaluated.
 #[derive(Debug)]
 pub(super) struct Due<Name> {
     entries: BTreeMap<Name, Entry>,
-    /// Those that are due at some time, the first first.
+    /// The scheduled backends or services, each with the time of its next evaluation, earliest
+    /// first.
     order: BTreeSet<(Instant, Name)>,
-    /// Of them, those that something has happened to.
+    /// The scheduled backends or services that are evaluated first, because an event rather than a
+    /// timer made them due.
     urged: BTreeSet<Name>,
-    /// Least time between two looks at one.
+    /// The minimum time between two evaluations of the same backend or service.
     spacing: Duration,
 }
 
@@ -34,7 +40,8 @@ pub(super) struct Due<Name> {
 struct Entry {
     due: Option<Instant>,
     looked: Option<Instant>,
-    /// Looks without spacing since a moment.
+    /// Limits how often this entry may skip the minimum interval between evaluations. Holds the
+    /// start of the current counting period, and the number of skips since then.
     hurried: Option<(Instant, u8)>,
 }
 
@@ -50,19 +57,22 @@ impl<Name> Default for Due<Name> {
 }
 
 impl<Name: Ord + Clone> Due<Name> {
-    /// Looks at one that is urgent every `took` × [`SHARE`], but not more often than every
-    /// [`SPACING`]: where a look takes long, looking leaves time for everything else.
+    /// Adapts the minimum interval between evaluations, so that slow evaluations still leave time
+    /// for other work. `took` is the duration of the last evaluations. The interval becomes
+    /// [`SHARE`] times `took`, but at least [`SPACING`].
     pub(super) fn space(&mut self, took: Duration) {
         self.spacing = (took * SHARE).clamp(SPACING, HOT);
     }
 
-    /// Due now, but not too soon after the last look.
+    /// Marks the backend or service `name` as urgent, and schedules its evaluation as soon as the
+    /// minimum interval between evaluations allows.
     pub(super) fn urge(&mut self, name: Name, now: Instant) {
         self.urged.insert(name.clone());
         self.at(name, now);
     }
 
-    /// The next report may decide, so its look need not wait for the spacing.
+    /// Lets the next evaluation of the backend `name` skip the minimum interval between
+    /// evaluations. Used when the next report from an agent may open the backend's breaker.
     pub(super) fn hurry(&mut self, name: &Name, now: Instant) {
         let Some(entry) = self.entries.get_mut(name) else {
             return;
@@ -75,7 +85,8 @@ impl<Name: Ord + Clone> Due<Name> {
         }
     }
 
-    /// Due at `at`, or before if it already is.
+    /// Schedules an evaluation of the backend or service `name` for the time `at`, unless one is
+    /// already scheduled earlier.
     pub(super) fn at(&mut self, name: Name, at: Instant) {
         let entry = self.entries.entry(name.clone()).or_default();
         let spaced = match entry.looked {
@@ -91,13 +102,14 @@ impl<Name: Ord + Clone> Due<Name> {
         self.order.insert((spaced, name));
     }
 
-    /// When the first is due.
+    /// Returns the time of the earliest scheduled evaluation.
     pub(super) fn next(&self) -> Option<Instant> {
         self.order.first().map(|(at, _)| *at)
     }
 
-    /// Takes at most `limit` that are due, or nearly, the longest due first. Urged ones go before
-    /// the others and without them, unless one has waited for [`HOT`].
+    /// Removes and returns up to `limit` backends or services that are due or nearly due for
+    /// evaluation, earliest first. If some are urgent, only those are returned. Urgency is ignored
+    /// once any entry is overdue by [`HOT`], so that no entry starves.
     pub(super) fn take(&mut self, now: Instant, limit: usize) -> Vec<Name> {
         let due = self.order.iter().take_while(|(at, _)| *at <= now + NEARLY);
         let due = due.map(|(_, name)| name);
@@ -115,7 +127,7 @@ impl<Name: Ord + Clone> Due<Name> {
         taken
     }
 
-    /// It is looked at, and due no more.
+    /// Records that `name` was evaluated, and removes it from the schedule.
     fn look(&mut self, name: &Name, now: Instant) {
         self.urged.remove(name);
         let entry = self.entries.entry(name.clone()).or_default();
@@ -125,8 +137,9 @@ impl<Name: Ord + Clone> Due<Name> {
         }
     }
 
-    /// Takes one that is not due yet along with others, unless it was looked at less
-    /// than `spacing` ago, or is unknown.
+    /// Removes the service `name` from the schedule before it is due, so that it can be evaluated
+    /// together with one of its backends. Does nothing and returns false if the service is unknown
+    /// or was evaluated less than `spacing` ago.
     pub(super) fn take_along(&mut self, name: &Name, spacing: Duration, now: Instant) -> bool {
         let Some(entry) = self.entries.get(name) else {
             return false;
@@ -138,14 +151,15 @@ impl<Name: Ord + Clone> Due<Name> {
         true
     }
 
-    /// Keeps only these: an agent may name any backend in a trial's result.
+    /// Removes the backends or services for which `keep` returns false. Without this, the schedule
+    /// could grow without limit, because an agent's trial result can name any backend.
     pub(super) fn retain(&mut self, keep: impl Fn(&Name) -> bool) {
         self.entries.retain(|name, _| keep(name));
         self.urged.retain(&keep);
         self.order.retain(|(_, name)| keep(name));
     }
 
-    /// Forgets everything.
+    /// Removes all entries from the schedule.
     pub(super) fn clear(&mut self) {
         self.entries.clear();
         self.urged.clear();

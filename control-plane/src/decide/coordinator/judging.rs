@@ -1,5 +1,5 @@
-//! Drives the controller of one backend: gathers figures, commits its decisions, and publishes
-//! them. Every rule is in [`breaker_core::controller`].
+//! Runs one backend's controller: gathers its statistics, then commits and publishes its decisions.
+//! The rules themselves are all in [`breaker_core::controller`].
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ use crate::{
 };
 
 impl Coordinator {
-    /// Decides about one backend; returns when to look again.
+    /// Evaluates one backend and commits its decisions. Returns the time until its next evaluation.
     pub(super) async fn decide(
         &mut self,
         state: BackendState,
@@ -83,14 +83,16 @@ impl Coordinator {
                     look.applied(&step);
                     report_suppressed(plane, &record, recent, &step.happenings, now).await;
                 }
-                // The record now is the other replica's, and the controller decides again.
+                // Another replica committed first. `record` now holds that replica's breaker state,
+                // and the next iteration decides again on that basis.
                 Attempt::Lost => {}
             }
             now = plane.clock.now();
         }
         let conclusion = look.finish(&record.breaker, now);
 
-        // This replica's agents are a sample of all.
+        // The backend's request queue is measured only from this replica's agents, so scale the
+        // measurement up to the whole fleet's demand.
         let own_demand = memory.view.as_ref().map_or(0, |own| own.demand_milli);
         let factor = figures.demand_milli.max(1) as f64 / own_demand.max(1) as f64;
         memory.queue = memory.controller.queue().times(factor);
@@ -111,15 +113,18 @@ impl Coordinator {
             wake_at: conclusion.wake_at,
         };
         plane.board.show(name, seen);
-        // A region that takes another one's callers may be full any moment.
+        // Evaluate more often while traffic fails over to this region, because it may become
+        // overloaded at any moment.
         Ok(match others.elsewhere.sends_callers {
             true => conclusion.next_look.min(HOT),
             false => conclusion.next_look,
         })
     }
 
-    /// Whether this replica sets a backend's throttle: the first by name of those whose agents send
-    /// it much.
+    /// Returns whether this replica is responsible for setting a backend's throttle (the fraction
+    /// of requests admitted). A replica qualifies if its agents' demand for the backend is at least
+    /// half that of the busiest replica. Of the qualifying replicas, the one whose name sorts first
+    /// is chosen.
     fn meters(&self, state: &BackendState) -> bool {
         let own = self.memory.get(&state.name).and_then(|m| m.view.as_ref());
         let own = (&self.plane.name, own.map_or(0, |view| view.demand_milli));
@@ -137,7 +142,8 @@ impl Coordinator {
         busy.map(|(id, _)| id).min() == Some(own.0)
     }
 
-    /// The sum of all replicas' views, with the agents that are known, report and are connected.
+    /// Sums a backend's statistics over all replicas, and adds the counts of known, reporting and
+    /// connected agents.
     fn figures(&mut self, state: &BackendState) -> ReplicaView {
         let own = self.memory.get(&state.name).and_then(|m| m.view.clone());
         let others = state.others.iter().map(|(_, view)| view.clone());
@@ -150,7 +156,8 @@ impl Coordinator {
     }
 }
 
-/// Sends the leases that a committed step granted.
+/// Sends agents the trial leases (permissions to send a trial request) that a committed breaker
+/// change has just granted them.
 fn send_leases(plane: &Plane, name: &BackendName, happenings: &[Happening]) {
     for happening in happenings {
         if let Happening::TrialGranted(lease) = happening {
@@ -169,12 +176,15 @@ fn send_lease(plane: &Plane, name: &BackendName, lease: &TrialLease) {
     let session = plane.agents.get(&lease.agent);
     let sent = session.is_some_and(|s| s.grants.try_send(grant).is_ok());
     if !sent {
-        // Its lease runs out, then another agent gets one.
-        tracing::warn!(agent = %lease.agent, backend = %name, "a trial lease found no agent");
+        // No retry is needed, because the undelivered trial lease (permission to send a trial
+        // request) expires, and another agent then gets a new one.
+        tracing::warn!(agent = %lease.agent, backend = %name, "could not deliver a trial lease to its agent");
     }
 }
 
-/// Writes events of suppressed trips, which change nothing and have no commit.
+/// Records an event when a breaker met the conditions to open but was kept from opening. The event
+/// is written separately, because the breaker's state did not change and so there is no commit to
+/// carry it.
 async fn report_suppressed(
     plane: &Plane,
     record: &BackendRecord,
@@ -182,7 +192,8 @@ async fn report_suppressed(
     happenings: &[Happening],
     now: Timestamp,
 ) {
-    // Every replica sees it, and one writes the event.
+    // Every replica sees that the breaker was kept from opening, but only the replica whose name
+    // sorts first records the event.
     if happenings.is_empty() || !plane.peers.is_first(&plane.name) || !recent.shadowed(now) {
         return;
     }
@@ -191,8 +202,8 @@ async fn report_suppressed(
     plane.append(record.name.clone(), news).await;
 }
 
-/// Writes events about agents whose failures no other agent confirms, while the backend admits
-/// requests.
+/// Records an event for each agent that reports failures of a backend which no other agent
+/// confirms. This is done only while the backend's breaker is closed.
 async fn report_suspects(
     plane: &Plane,
     record: &BackendRecord,
@@ -204,7 +215,8 @@ async fn report_suspects(
         return;
     }
     let mut new = recent.new_suspects(evidence, now);
-    // Each replica writes of its own agents.
+    // Keep only the agents that are connected to this replica, because the other replicas record
+    // the events about their own agents.
     new.retain(|suspect| plane.agents.get(&suspect.agent).is_some());
     if new.is_empty() {
         return;
@@ -213,7 +225,7 @@ async fn report_suspects(
         tracing::warn!(
             backend = %record.name, agent = %suspect.agent, pop = %suspect.pop,
             bad = suspect.score.bad, requests = suspect.score.requests,
-            "an agent sees failures that nobody else confirms"
+            "an agent reports failures that no other agent confirms"
         );
     }
     let news = new

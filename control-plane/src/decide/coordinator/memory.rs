@@ -1,4 +1,4 @@
-//! The coordinator's state of a backend between two looks.
+//! Holds the in-memory state that the coordinator keeps for each backend between evaluations.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -11,35 +11,40 @@ use fleet_config::Endpoint;
 use super::health::EndpointHealth;
 use crate::{config::Fleet, store::ReplicaView};
 
-/// Time without suspicion after which a new event is written.
+/// The quiet period that prevents repeated events about an agent whose failures no other agent
+/// sees. The agent must go this long without such failures before another event is recorded.
 const SUSPECT_AGAIN: Duration = Duration::from_secs(60);
 
-/// Time for the reports of far POPs to confirm what an agent sees.
+/// How long to wait for other agents, including those in distant POPs, to confirm an agent's
+/// failures before an event reports the failures as unconfirmed.
 const CONFIRMED_WITHIN: Duration = Duration::from_secs(2);
 
-/// Interval of events about a suppressed trip.
+/// The minimum time between two events saying that a backend's breaker was kept from opening.
 const SHADOW_AGAIN: Duration = Duration::from_secs(30);
 
-/// One backend between two looks.
+/// The coordinator's state for one backend between evaluations.
 #[derive(Debug, Default)]
 pub(super) struct BackendMemory {
     pub(super) controller: Controller,
-    /// Its queue, for the requests of all replicas.
+    /// The estimated queue of requests at the backend. It is measured from this replica's agents
+    /// and scaled up to the whole fleet's traffic.
     pub(super) queue: QueueState,
-    /// This replica's register, as last sent.
+    /// This replica's statistics for the backend, as last written to the store.
     pub(super) view: Option<ReplicaView>,
-    /// Endpoints without requests, as last sent to agents; `None` before
-    /// anything was found.
+    /// The unhealthy endpoints as last sent to agents, or `None` before the first health check
+    /// results.
     pub(super) health: Option<EndpointHealth>,
-    /// The newest epoch in which it was seen.
+    /// The newest store epoch seen in the backend's record. An increase shows that the store has
+    /// lost data and started a new history.
     pub(super) epoch: u64,
     pub(super) recent_events: RecentEvents,
-    /// As configured at the last look.
+    /// The backend's configured endpoints at the last evaluation, kept to detect when a new fleet
+    /// file replaces them.
     endpoints: Vec<Endpoint>,
 }
 
 impl BackendMemory {
-    /// Returns whether the fleet file has replaced its endpoints since the last call.
+    /// Returns whether the fleet file has replaced the backend's endpoints since the last call.
     pub(super) fn follow_endpoints(&mut self, fleet: &Fleet, name: &BackendName) -> bool {
         let configured = fleet
             .config
@@ -54,16 +59,21 @@ impl BackendMemory {
     }
 }
 
-/// When events without a commit were written, so that not every look repeats them.
+/// Remembers a backend's recent events that involved no state change, so that they are not recorded
+/// again at every evaluation.
 #[derive(Debug, Default)]
 pub(super) struct RecentEvents {
-    /// When each was first suspected, unless it has had its event, and when last.
+    /// The agents that report failures which no other agent confirms. Each agent has two
+    /// timestamps. The first is when the failures were first seen, or `None` once an event has been
+    /// recorded. The second is when the failures were last seen.
     suspects: BTreeMap<AgentId, (Option<Timestamp>, Timestamp)>,
     shadowed: Option<Timestamp>,
 }
 
 impl RecentEvents {
-    /// Suspects without an event yet, whom others have had time to confirm.
+    /// Returns the agents that should now be reported in an event, because no other agent has
+    /// confirmed their failures within the time allowed. Agents that have already been reported are
+    /// left out.
     pub(super) fn new_suspects<'a>(
         &mut self,
         evidence: &'a Evidence,
@@ -82,7 +92,8 @@ impl RecentEvents {
         evidence.suspects.iter().filter(is_due).collect()
     }
 
-    /// A trip is suppressed; `true` if an event is due.
+    /// Notes that the breaker was kept from opening, and returns whether enough time has passed to
+    /// write another event about that.
     pub(super) fn shadowed(&mut self, now: Timestamp) -> bool {
         let again = self
             .shadowed

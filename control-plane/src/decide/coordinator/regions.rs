@@ -1,4 +1,5 @@
-//! Whether a backend's callers could be served in its service's other regions, and how well.
+//! Estimates whether a service's other regions could take over a backend's traffic, and how much
+//! spare capacity they have.
 
 use breaker_core::{
     BackendName, Breaker, TripReason,
@@ -11,16 +12,17 @@ use fleet_config::{Backend, Service};
 use super::{Coordinator, health::is_all_unhealthy, policy};
 use crate::config::Fleet;
 
-/// The other regions of one backend.
+/// A summary of whether a service's other regions could take over one backend's traffic.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Others {
-    /// None can take its callers.
+    /// Whether the other regions lack the capacity to take over the backend's traffic.
     pub(super) is_alone: bool,
     pub(super) elsewhere: Elsewhere,
 }
 
 impl Coordinator {
-    /// The other regions as of the last looks at them.
+    /// Summarises whether the service's other regions could take over the traffic of the backend
+    /// `name`, based on their last evaluations.
     pub(super) fn others(&self, fleet: &Fleet, name: &BackendName, breaker: &Breaker) -> Others {
         let service = fleet.config.backend(name).map(|(service, _)| service);
         let regions = service.iter().flat_map(|service| service.backends.values());
@@ -89,8 +91,9 @@ impl Coordinator {
         }
     }
 
-    /// Adds the room of regions that refuse nothing, and that every agent which uses this backend
-    /// may use instead.
+    /// Adds up the spare capacity that the service's other regions have for the traffic of the
+    /// backend `name`, and stores it in `elsewhere`. A region counts only if it admits all requests
+    /// and every agent that uses the backend can fail over to that region.
     fn find_room(
         &self,
         fleet: &Fleet,
@@ -126,7 +129,9 @@ impl Coordinator {
         self.memory.get(name).map(|m| m.queue).unwrap_or_default()
     }
 
-    /// A backend as of the last look at it. One that was not judged yet counts as healthy.
+    /// Returns a backend's availability: the share of requests that its breaker admits, and whether
+    /// it is drained or unhealthy. The result is based on the backend's last evaluation. A backend
+    /// that has not been evaluated yet counts as healthy.
     fn availability(&self, fleet: &Fleet, name: &BackendName) -> Availability {
         let (board, now) = (&self.plane.board, self.plane.clock.now());
         let judged = board.get(name).map(|seen| {
@@ -142,7 +147,8 @@ impl Coordinator {
             .unhealthy(is_all_unhealthy(fleet, name, health, None))
     }
 
-    /// Requests a second that a region may get with other regions' callers.
+    /// Returns the highest total request rate, per second, that a region may reach by taking over
+    /// other regions' traffic. The result is infinite if the region's capacity is unknown.
     fn room(&self, service: Option<&Service>, backend: &Backend) -> f64 {
         let failover = service.and_then(|service| service.failover);
         let utilization = failover.unwrap_or_default().target_utilization;

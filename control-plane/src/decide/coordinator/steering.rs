@@ -1,5 +1,5 @@
-//! Plans one service from its regions' breakers and capacities and the demand of all replicas'
-//! agents.
+//! Computes a service's failover plan from its regions' breakers and capacities, and from the
+//! demand at all replicas' agents.
 
 mod regions;
 
@@ -27,29 +27,33 @@ use crate::{
 };
 use regions::Regions;
 
-/// Change of demand between two calm looks that switches to the hot rate.
+/// The largest relative change in a service's demand between two evaluations that still counts as
+/// steady. After a larger change, the service is evaluated more often.
 const STEADY: f64 = 0.2;
 
-/// An origin with this share of its demand in its first region counts as being there.
+/// The threshold for detecting that traffic has failed over. A group of POPs has failed over if the
+/// failover plan sends less than this share of its requests to its first-choice region.
 const HOME: f64 = 0.99;
 
-/// What the coordinator remembers of a service between two looks.
+/// The coordinator's state for one service between evaluations.
 #[derive(Debug)]
 pub(super) struct ServiceSteering {
-    /// Its record, as last read from the store.
+    /// The service's failover state and its version, as last read from the store.
     known: KnownService,
-    /// The other replicas' views, merged.
+    /// The other replicas' statistics for the service, summed.
     others: ServiceView,
-    /// The breakers that the last decision was made on.
+    /// The version of each region's breaker when the failover plan was last computed. A different
+    /// version means that the plan must be recomputed.
     breakers: BTreeMap<RegionName, Version>,
-    /// Learned capacities of regions without a configured one.
+    /// The capacity of each region that has none configured, as estimated from the traffic that the
+    /// region has served.
     capacities: BTreeMap<RegionName, LearnedCapacity>,
-    /// Requests a second at the last look.
+    /// The service's demand at the last evaluation, in requests per second.
     demand: f64,
 }
 
 impl Coordinator {
-    /// Views of services for a sync.
+    /// Returns this replica's statistics for the `due` services, to send to the store in a sync.
     pub(super) fn request_services(
         &mut self,
         due: &[ServiceName],
@@ -61,7 +65,8 @@ impl Coordinator {
         views
     }
 
-    /// Takes in the store's state of a service.
+    /// Updates this replica's copy of a service's failover state, its quotas and the other
+    /// replicas' statistics for it, from the store's response.
     pub(super) fn update_service(&mut self, state: ServiceState, fleet: &Fleet) {
         let Some(service) = fleet.config.services.get(&state.name) else {
             return;
@@ -70,7 +75,8 @@ impl Coordinator {
             let quotas = state.others.iter().map(|(id, view)| (id, &view.quotas));
             self.plane.quotas.learn(&state.name, quotas);
         }
-        // Agents that have moved here are in this replica's own view.
+        // Scale down each other replica's statistics by the share of its agents that have since
+        // moved to this replica. Otherwise those agents would be counted twice.
         let (_, moved) = &self.moved;
         let others = state.others.iter().map(|(replica, view)| {
             let left = 1.0 - moved.get(replica).copied().unwrap_or_default();
@@ -96,8 +102,8 @@ impl Coordinator {
         }
     }
 
-    /// The service of a backend whose breaker is not the one that its plan was
-    /// made on.
+    /// Returns the backend's service if its failover plan must be recomputed, because the backend's
+    /// breaker has changed since the plan was made.
     pub(super) fn unsettled(&self, backend: &BackendName) -> Option<ServiceName> {
         let (name, held) = self.services.get_key_value(backend.service())?;
         let seen = self.plane.board.get(backend)?;
@@ -105,25 +111,29 @@ impl Coordinator {
         (decided != Some(&seen.breaker.version)).then(|| name.clone())
     }
 
-    /// Whether callers wait in a queue, so that those of other regions should return at once.
+    /// Returns whether requests are queueing at any region of the service. If so, failed-over
+    /// traffic should return to its own region immediately.
     fn is_any_region_full(&self, name: &ServiceName, fleet: &Fleet) -> bool {
         let service = fleet.config.services.get(name);
         let mut backends = service.iter().flat_map(|service| service.backends.values());
         backends.any(|backend| self.queue(&backend.name).is_full)
     }
 
-    /// Decides about one service; returns when to look again.
+    /// Evaluates one service and commits its failover plan. Returns the time until the service's
+    /// next evaluation.
     pub(super) async fn steer(
         &mut self,
         name: &ServiceName,
         fleet: &Fleet,
     ) -> Result<Duration, StoreError> {
-        // Wait for agents: after a loss of the store, they may hold drains that a first plan
-        // must respect.
+        // Compute no failover plan until agents have had time to reconnect at start-up. Agents keep
+        // copies of operators' region drains and may restore them if the store has lost its data.
+        // The first plan must respect those drains.
         if !*self.plane.settled.borrow() {
             return Ok(HOT);
         }
-        // A plan needs to know all breakers.
+        // Compute no failover plan while the stored breaker state of any of the service's backends
+        // cannot be read.
         if self
             .unread
             .iter()
@@ -143,7 +153,9 @@ impl Coordinator {
         let figures: ServiceView = own.into_iter().chain([held.others.clone()]).sum();
         plane.board.services.show_figures(name, figures.clone());
         let mut settings = config::settings(service);
-        // Agents may have returned by themselves while the store was away.
+        // Return failed-over traffic to its own region at once, rather than gradually, if any
+        // region is overloaded. Do the same just after a store outage, because agents may already
+        // have moved the traffic back by themselves.
         if (is_full || plane.store_has_just_returned())
             && settings.failback_per_second == SteeringSettings::default().failback_per_second
         {
@@ -157,7 +169,9 @@ impl Coordinator {
         let observed = Observed {
             regions: regions.inputs(),
             demand: of_orders(fleet, name, &figures),
-            // Replicas have learned from different times, and would overwrite each other.
+            // Only the replica whose name sorts first commits the region capacities that it has
+            // learned from traffic. Each replica has observed a different period, so several
+            // replicas would keep overwriting each other's values.
             learned: match plane.peers.is_first(&plane.name) {
                 true => held.learned(),
                 false => BTreeMap::new(),
@@ -177,7 +191,8 @@ impl Coordinator {
         let steering = &held.known.steering;
         let rehearsed = steering.running_drill().is_some();
         if rehearsed {
-            // The drill's guard needs frequent looks.
+            // Evaluate the service's backends frequently during a failover drill (a simulated
+            // outage), so that the drill's abort conditions are checked in time.
             let next = Instant::now() + HOT;
             for backend in service.backends.values() {
                 self.due.at(backend.name.clone(), next);
@@ -212,8 +227,8 @@ impl ServiceSteering {
         }
     }
 
-    /// Decides on what is observed, and commits; `None` if other replicas were faster
-    /// each time.
+    /// Computes the service's next failover state and commits it to the store. Returns `None` if
+    /// another replica committed first on every attempt.
     async fn decide(
         &mut self,
         plane: &Plane,
@@ -235,7 +250,8 @@ impl ServiceSteering {
         Ok(None)
     }
 
-    /// Drains, and a drill, of regions that are no longer configured.
+    /// Cleans up after regions that have been removed from the service's configuration: clears
+    /// their drains, and stops a failover drill that targets one of them.
     async fn forget_gone_regions(
         &mut self,
         plane: &Plane,
@@ -251,7 +267,8 @@ impl ServiceSteering {
         for region in gone.cloned().collect::<Vec<_>>() {
             let input = SteeringInput::Drain(region, None);
             let now = plane.clock.now();
-            // Lost: the next look tries again.
+            // If another replica commits first, the drain is cleared at the service's next
+            // evaluation instead.
             self.known
                 .attempt(plane, settings, input, now, None)
                 .await?;
@@ -289,8 +306,9 @@ impl ServiceSteering {
             .collect()
     }
 
-    /// Some traffic is not in its first region: others are fuller than usual, or requests are
-    /// shed, so demand is followed closely.
+    /// Returns whether the failover plan sends some traffic away from its first-choice region, or
+    /// sheds it. Demand must then be tracked closely, because other regions are closer to their
+    /// capacity or requests are being rejected.
     fn away_from_home(&self) -> bool {
         let plan = self.known.steering.plan.iter();
         let mut origins = plan.flat_map(|plan| plan.origins.values());
@@ -299,8 +317,9 @@ impl ServiceSteering {
     }
 }
 
-/// The share of each origin's demand that comes from POPs with a bad path to their first
-/// region, while others reach it.
+/// Estimates how much demand comes from POPs that are cut off from their first-choice region. A POP
+/// is cut off if its own breaker blocks the region while the fleet-wide breaker does not. Returns a
+/// share from 0 to 1 for each group of POPs with the same region order.
 fn cut_off(
     plane: &Plane,
     fleet: &Fleet,
@@ -328,7 +347,9 @@ fn cut_off(
             let demand = wants.clone().map(|c| c.demand).sum::<f64>();
             let shut_out = wants.filter(|c| shut(&c.pop)).map(|c| c.demand);
             let by_demand = shut_out.sum::<f64>() / demand.max(1e-9);
-            // The list of agents is limited, so use the larger of both estimates.
+            // Take the larger of two estimates of the traffic from POPs that cannot use this
+            // region: their share of the demand, and their share of the agents. The first alone may
+            // be too low, because it is computed from a truncated list of agents.
             let part = by_demand.max(population.share(of_order, shut));
             if part > 0.0 {
                 shares.insert(order, part.min(1.0));
@@ -338,7 +359,7 @@ fn cut_off(
     shares
 }
 
-/// This replica's view; `None` without activity.
+/// Returns this replica's statistics for a service, or `None` if it has had no activity.
 fn own_view(plane: &Plane, name: &ServiceName, fleet: &Fleet) -> Option<ServiceView> {
     let order = |pop: &PopId| fleet.order(pop, name);
     let (figures, now) = (&plane.figures, plane.clock.now());
@@ -365,8 +386,9 @@ fn own_view(plane: &Plane, name: &ServiceName, fleet: &Fleet) -> Option<ServiceV
     }
 }
 
-/// The demand of every order that agents may have. Those of another revision of
-/// the configuration are left out: its regions may be gone.
+/// Returns a service's demand, grouped by the order in which the sending POPs prefer its regions.
+/// Orders that are not in the current configuration are left out, because their regions may no
+/// longer exist.
 fn of_orders(
     fleet: &Fleet,
     name: &ServiceName,

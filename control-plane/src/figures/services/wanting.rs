@@ -1,4 +1,5 @@
-//! What one agent's callers want of one service, spread over the time in which they did.
+//! Tracks one agent's demand for one service. Each report's requests are spread over the period in
+//! which they arrived, which keeps the measured rate smooth.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -7,40 +8,46 @@ use indexmap::IndexMap;
 
 use super::CALM_REPORT;
 
-/// A calm report may come this much too late.
+/// How late an agent's regular once-per-second report may arrive and still count as on time.
 const LATE: Duration = Duration::from_millis(100);
 
-/// Reports closer together than this are kept as one, so that an agent costs a
-/// dozen entries at any rate of reporting.
+/// An agent's reports that arrive within this time of each other are merged into one entry of its
+/// demand history. The history then needs only about a dozen entries, however often the agent
+/// reports.
 const STRETCH: Duration = Duration::from_millis(250);
 
-/// Weight of earlier reports in the share that was not believed.
+/// The factor by which earlier reports lose weight with each new report, when computing what
+/// fraction of an agent's demand was discarded as implausible.
 const KEEPS: f64 = 0.9;
 
 /// One agent's demand for one service.
 #[derive(Debug)]
 pub(super) struct Wanting {
     pub(super) pop: PopId,
-    /// Where the agent was among all that report: saves hashing its name at each look.
+    /// The agent's last known index in the map of reporting agents. Caching it avoids hashing the
+    /// agent's name on every evaluation.
     pub(super) index: usize,
-    /// Oldest first.
+    /// The agent's recent demand for the service, as request counts with the periods in which the
+    /// requests arrived, oldest first.
     pub(super) stretches: VecDeque<Stretch>,
-    /// Requests a second as shown to other replicas and the planner, the last two
-    /// times.
+    /// The last two values of this agent's demand, in requests per second, that were passed on to
+    /// other replicas and to the failover planner.
     shown: [f64; 2],
-    /// Requests that it reported lately, and those of them that were not believed.
+    /// Two exponentially decaying sums: all requests that the agent reported, and those of them
+    /// that were discarded as implausible.
     doubted: (f64, f64),
-    /// Its last report was a calm one.
+    /// Whether the agent's last report came at the steady-state interval rather than early.
     is_calm: bool,
 }
 
-/// Demand that was spread evenly over some time.
+/// The requests that an agent reported for one period. They are assumed to have arrived evenly
+/// between `from` and `to`.
 #[derive(Debug)]
 pub(super) struct Stretch {
     from: Timestamp,
     pub(super) to: Timestamp,
     demand: ByPriority,
-    /// When the first of its reports came.
+    /// The arrival time of the first report merged into this period.
     begun: Timestamp,
 }
 
@@ -56,7 +63,7 @@ impl Wanting {
         }
     }
 
-    /// The agent's entry among all that report.
+    /// Looks up the agent's entry in the map of reporting agents, trying the cached index first.
     pub(super) fn find<'a, T>(
         &self,
         agent: &AgentId,
@@ -87,7 +94,10 @@ impl Wanting {
         }
     }
 
-    /// When its latest calm report came or was due. Reports about other things say nothing of its demand since.
+    /// Returns the time up to which the agent's demand for this service is known. In steady state,
+    /// this is when its latest regular report arrived or should have arrived. Extra reports about
+    /// other services do not advance this time, because they say nothing about this service's
+    /// demand.
     pub(super) fn known_until(&self, now: Timestamp) -> Timestamp {
         self.stretches
             .back()
@@ -98,29 +108,33 @@ impl Wanting {
             })
     }
 
-    /// Notes how many requests a report claimed, and how many were believed.
+    /// Records how many requests an agent's report claimed (`said`), and how many of them were
+    /// accepted as plausible (`believed`).
     pub(super) fn judge(&mut self, said: f64, believed: f64) {
         let (all, cut) = self.doubted;
         self.doubted = (KEEPS * all + said, KEEPS * cut + said - believed);
     }
 
-    /// The share of its recent reports that was not believed.
+    /// Returns the fraction of the agent's recently reported demand that was discarded as
+    /// implausible.
     pub(super) fn unbelieved(&self) -> f64 {
         self.doubted.1 / self.doubted.0.max(1.0)
     }
 
-    /// Notes the requests a second that are shown now.
+    /// Remembers this agent's demand, in requests per second, as it is being passed on to other
+    /// replicas and to the failover planner.
     pub(super) fn show(&mut self, rate: f64) {
         self.shown = [self.shown[1], rate];
     }
 
-    /// Its part of what the planner was shown, at least: that may be the last that was
-    /// shown, or the one before.
+    /// Returns a lower bound on this agent's part of the demand that the failover planner last saw.
+    /// This is the smaller of the agent's last two published rates, because the planner may have
+    /// seen either one.
     pub(super) fn shown(&self) -> f64 {
         self.shown[0].min(self.shown[1])
     }
 
-    /// Requests a second between two points in time.
+    /// Returns the agent's average requests per second between `from` and `to`.
     pub(super) fn rate(&self, from: Timestamp, to: Timestamp) -> ByPriority {
         let mut sum = ByPriority::default();
         for stretch in &self.stretches {
@@ -136,8 +150,9 @@ pub(super) fn scaled(rates: ByPriority, by: f64) -> ByPriority {
     ByPriority(rates.0.map(|rate| rate * by))
 }
 
-/// Appends, and makes room for no more: there is a ring for each agent and service, and most have
-/// one or two entries.
+/// Appends an entry to `ring`, growing its capacity by only one element rather than doubling it.
+/// This saves memory, because there is a buffer for every agent and service, and most hold just one
+/// or two entries.
 fn push<T>(ring: &mut VecDeque<T>, second: T) {
     if ring.len() == ring.capacity() {
         ring.reserve_exact(1);

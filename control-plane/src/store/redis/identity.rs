@@ -1,10 +1,11 @@
-//! The store's identity, decided in one step for all replicas.
+//! Decides the fleet identity in a single Redis script, so that all replicas get the same result.
 
 use super::{Group, RedisStore};
 use crate::store::{Identify, Identity, StoreError};
 
-/// Votes expire after this, if their replica ended before the decision: longer than replicas
-/// wait for agents.
+/// How long Redis keeps a replica's votes for the fleet identity, in milliseconds. Votes expire in
+/// case the replica exits before the identity is decided. The value is longer than the time that
+/// replicas wait for agents to connect.
 const VOTES_KEPT_MS: u64 = 10_000;
 
 impl RedisStore {

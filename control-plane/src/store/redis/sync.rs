@@ -1,5 +1,8 @@
-//! A sync over all groups: usually one round trip, and a second one to bring
-//! back what the store has lost.
+//! Implements a sync with Redis, in which a replica writes its statistics and reads the shared
+//! records and the other replicas' statistics.
+//!
+//! The Redis keys are divided into groups, which are all queried concurrently. A sync normally
+//! takes one round trip, plus a second one if the store has lost records that must be restored.
 
 use std::collections::BTreeMap;
 
@@ -13,15 +16,18 @@ use crate::store::{
     SyncReply, SyncRequest, plausible, subject::Subject,
 };
 
-/// What one group is asked.
+/// The part of a sync request that concerns one group of Redis keys, and is sent as one script
+/// call.
 #[derive(Default)]
 struct Ask {
     offers: Vec<OfferedRecord>,
-    /// What to read, with the register to write, or none.
+    /// The backends and services to read, each with this replica's encoded statistics to write. The
+    /// bytes are empty if there is nothing to write.
     names: BTreeMap<About, Vec<u8>>,
 }
 
-/// A record that the store may lack.
+/// A copy of a backend's or service's record that is sent to the store, so that the store can
+/// restore the record if it was lost.
 struct OfferedRecord {
     about: About,
     version: Version,
@@ -30,7 +36,7 @@ struct OfferedRecord {
 
 type Asks = BTreeMap<Group, Ask>;
 
-/// One group's reply.
+/// The result of running the sync script on one group of Redis keys.
 struct GroupReply {
     group: Group,
     now: u64,
@@ -38,19 +44,20 @@ struct GroupReply {
     records: Vec<RecordReply>,
 }
 
-/// The reply about one backend or service.
+/// What the sync script returned about one backend or service.
 struct RecordReply {
     about: About,
-    /// Zero for none.
+    /// The version of the stored record, or zero if there is none.
     version: Version,
-    /// Absent if it is the one we know, or there is none.
+    /// The encoded record. This is `None` if there is no record or this replica already has this
+    /// version.
     body: Option<Vec<u8>>,
-    /// The store lacks what we know.
+    /// Whether the store has lost a record that this replica has seen, and needs it sent again.
     wanted: bool,
     registers: Vec<[Vec<u8>; 2]>,
 }
 
-/// The reply, as far as it is known.
+/// A sync reply that is being assembled from the separate replies for each group of Redis keys.
 #[derive(Default)]
 struct PartialReply {
     now: Timestamp,
@@ -66,14 +73,17 @@ impl RedisStore {
             ..PartialReply::default()
         };
         for (about, version) in request.outdo.iter().filter(|(_, v)| plausible(*v)) {
-            // A store that is behind what was seen starts a new epoch above it. The
-            // next one, as the revision may be higher in the same.
+            // An agent holds a record version that the store's versions must overtake. Versions are
+            // ordered by epoch first, so act as if this replica had seen the epoch after the
+            // agent's: a store that is behind what a replica has seen starts a new, higher epoch.
+            // Matching the agent's epoch would not be enough, because the agent's revision within
+            // that epoch may be higher than the store's.
             self.seen().enter(Group::of(about), version.epoch + 1);
         }
         let replies = self.ask(asks(request)).await?;
         let wanted = self.take_in(replies, &mut found);
         if !wanted.is_empty() {
-            tracing::warn!(records = ?wanted, "bringing back what the store has lost");
+            tracing::warn!(records = ?wanted, "restoring records that the store has lost");
             let replies = self.ask(self.offers(wanted)).await?;
             if !self.take_in(replies, &mut found).is_empty() {
                 return Err(StoreError::Repairing);
@@ -87,7 +97,8 @@ impl RedisStore {
         })
     }
 
-    /// Asks all groups at once: one round trip.
+    /// Runs the sync script on every group of Redis keys in `asks`. The calls are concurrent, so
+    /// that together they take one round trip.
     async fn ask(&self, asks: Asks) -> Result<Vec<GroupReply>, StoreError> {
         let calls: Vec<_> = asks
             .into_iter()
@@ -144,7 +155,9 @@ impl RedisStore {
         asks
     }
 
-    /// Returns records that the store has lost. Keeps our copy until it is written back.
+    /// Adds the records in `replies` to `found`, and returns the names of the records that the
+    /// store has lost. This replica keeps its cached copy of each lost record until the record has
+    /// been written back.
     fn take_in(&self, replies: Vec<GroupReply>, found: &mut PartialReply) -> Vec<About> {
         let mut wanted = Vec::new();
         for reply in replies {
@@ -167,7 +180,7 @@ impl RedisStore {
                         let state = self.current(name.clone(), reply.epoch, record, found);
                         found.services.extend(state.map(|state| (name, state)));
                     }
-                    // It has no record, so no sync asks for it.
+                    // The fleet itself has no record, so a sync never requests it.
                     About::Fleet => {}
                 }
             }
@@ -189,7 +202,11 @@ impl RedisStore {
                 Err(reason) => {
                     let is_later = reason.is_of_later_version();
                     let reason = match is_later {
-                        true => format!("{reason}; a later version may know it, and decides alone"),
+                        true => format!(
+                            "{reason}; the record may come from a later version of the control \
+                             plane, so this replica leaves decisions about the record to \
+                             replicas of that version"
+                        ),
                         false => reason.to_string(),
                     };
                     let corrupt = unreadable(Group::of(&about), "records", &about, &reason);
@@ -208,7 +225,8 @@ impl RedisStore {
             record: None,
             others: views::<S>(&about, reply.registers, &mut found.corrupt),
         };
-        // We may know better: a commit of ours may have overtaken this answer.
+        // Prefer the cached record if it is at least as new, because this replica may have
+        // committed after the reply was produced.
         let known = self.seen().known(&about).cloned();
         if let Some(known) = known
             && Some(known.version) >= current.version

@@ -1,4 +1,5 @@
-//! Backends and services, for tests of what both must do.
+//! Sample records and statistics, so that the same store tests can run on both backends and
+//! services.
 
 use std::fmt::Debug;
 
@@ -14,18 +15,20 @@ use crate::store::{
     SyncRequest, subject::Subject,
 };
 
-/// What the store holds of one.
+/// The stored state of one backend or service.
 pub(in crate::store) type State<S> = Current<S, <S as Subject>::Record, <S as Subject>::View>;
 
-/// A kind of name that the contract is run on.
+/// A backend name or service name for which sample data can be built, so that each store test can
+/// run on both kinds.
 pub(in crate::store) trait Sample:
     Subject<Record: Debug + Sync, View: Debug + PartialEq> + Debug + Sync + 'static
 {
     fn called(name: &str) -> Self;
-    /// A record that is recognised by its mark.
+    /// Returns a record with the given version, which tests can identify by `mark`.
     fn held(version: Version, mark: u64) -> Self::Record;
     fn mark(record: &Self::Record) -> u64;
-    /// A view that is recognised by the number of requests.
+    /// Returns sample statistics of one replica, which tests can identify by the number of
+    /// requests.
     fn view(requests: u32) -> Self::View;
 
     fn request(
@@ -42,7 +45,7 @@ pub(in crate::store) trait Sample:
     ) -> Answer<'a, Commit<Self::Record>>;
 }
 
-/// A record that no store has given a version.
+/// Returns a sample record that has no version yet. Tests tell records apart by `mark`.
 pub(in crate::store) fn marked<S: Sample>(mark: u64) -> S::Record {
     S::held(Version::default(), mark)
 }

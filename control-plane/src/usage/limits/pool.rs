@@ -1,4 +1,5 @@
-//! One backend's limit at this replica, and the agents that share it.
+//! Holds one backend's adaptive concurrency limit at this replica, and divides it among the agents
+//! that use the backend.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,38 +18,48 @@ use rampmeter_api::v1;
 
 use crate::{agents::Session, plane::Plane, store::ReplicaId};
 
-/// A pool that is younger goes on from its agents' own limits.
+/// The initial period in which a replica takes over a backend's concurrency limit from its agents,
+/// instead of learning the limit again. The period begins when the replica starts tracking the
+/// backend. During it, the limit is set to the sum of the limits that connecting agents already
+/// have.
 const YOUNG: Duration = Duration::from_secs(5);
 
-/// An agent's longest wait counts for this long, and then until its next answer.
+/// How long an agent's longest response time is remembered. Within this period, only a longer
+/// response time replaces the remembered one. After the period, any new response time replaces it.
 const WITNESSED_FOR: Duration = Duration::from_secs(2);
 
-/// An agent counts as a user of the backend for this long after its last report.
+/// How long after its last report an agent still counts as using the backend.
 const USES_FOR: Duration = Duration::from_secs(30);
 
-/// A grant is sent again when a figure has changed by this share.
+/// An agent's share of a concurrency limit is sent again only if one of its values has changed by
+/// more than this fraction.
 const CHANGED: f64 = 0.05;
 
-/// Other replicas hear of a backend without a limit from so many requests in flight.
+/// The threshold for sharing a backend's demand with other replicas while no concurrency limit is
+/// active. The demand is shared if the mean number of requests in flight is at least this value.
 const SHARED_FROM: f64 = 1.0;
 
-/// Most characters of a path that are shown.
+/// The maximum number of characters of a request path that are shown to operators.
 const LONGEST_PATH: usize = 200;
 
 #[derive(Debug, Default)]
 pub(super) struct Pool {
     law: Law,
-    /// By the number of their session.
+    /// The agents that use the backend, keyed by session number.
     users: BTreeMap<u64, User>,
-    /// The last grant of each session, and whether that replaced the throttle.
+    /// The share of the concurrency limit that was last sent to each agent, keyed by session
+    /// number. Each entry holds the share, whether it replaces the agent's throttle (which admits a
+    /// fixed fraction of requests), and the time at which it was sent.
     granted: BTreeMap<u64, (Grant, bool, Timestamp)>,
     demand: Demand,
     pub(super) limit: Option<Limit>,
-    /// The path that asks for most of its time, by the last agent that had a queue.
+    /// The request path that uses the most backend time, and the fraction of the time that it uses.
+    /// Both come from the most recent agent to report that requests were queueing.
     pub(super) heavy: Option<(String, f32)>,
-    /// When an agent that keeps no limit last used it.
+    /// The last time that the backend was used by an agent that cannot enforce a concurrency limit.
     pub(super) unlimited_at: Option<Timestamp>,
-    /// The sum of the limits that agents came with, until the law has it.
+    /// The sum of the concurrency limits that agents already had when they connected. The sum is
+    /// kept until it has been passed to the limit algorithm as a starting value.
     restored: Option<Memory>,
     made: Timestamp,
     decided: Timestamp,
@@ -58,14 +69,18 @@ pub(super) struct Pool {
 #[derive(Debug, Default)]
 struct User {
     meter: Meter,
-    /// From its steps to this replica's. It stays, so that a request's start and end meet in one step.
+    /// The offset between the agent's and this replica's numbering of measurement intervals
+    /// (steps). The agent reports a request's step when the request starts and again when it ends.
+    /// The offset is rarely changed, because both reports must map to the same step at this
+    /// replica.
     offset: u64,
     reported: Timestamp,
     is_hot: bool,
-    /// The longest wait of its latest requests that have ended, and when it reported that.
+    /// The longest response time among the agent's recently completed requests. `longest_at` is
+    /// when the agent reported that response time.
     longest: Duration,
     longest_at: Timestamp,
-    /// When its oldest request in flight was sent.
+    /// The time at which the agent's oldest request in flight was sent.
     waits_since: Timestamp,
 }
 
@@ -150,7 +165,9 @@ impl Pool {
         })
     }
 
-    /// Runs the law: in every pass while there is trouble, else as often as agents report.
+    /// Recomputes the backend's concurrency limit. This happens on every call while a limit is
+    /// active or agents report problems. At other times it happens only once per regular report
+    /// interval.
     pub(super) fn decide(
         &mut self,
         plane: &Plane,
@@ -195,7 +212,8 @@ impl Pool {
                 terms.lag = terms.lag.max(lag.as_secs_f64());
                 waited = waited.max((now - lag).since(user.waits_since));
             }
-            // An agent without recent requests is no witness.
+            // Ignore the wait times of an agent without recent requests, because such an agent
+            // cannot confirm how long the backend takes to respond.
             let own = (demand.agents > CHANGED).then_some(waited);
             longest = [longest[0].max(own), longest[1].max(longest[0].min(own))];
         }
@@ -203,7 +221,8 @@ impl Pool {
         terms
     }
 
-    /// What the deciding replica has learned, unless that is this one.
+    /// Returns the limit algorithm's state at the leading replica, which all replicas copy so that
+    /// they agree on the backend's limit. Returns `None` if this replica is the leader.
     fn leader(
         &self,
         me: &ReplicaId,
@@ -224,7 +243,9 @@ impl Pool {
         memory.map(Memory::from)
     }
 
-    /// Sends the grants that have changed. Agents without requests get one too, as together they may have most.
+    /// Sends each agent its share of the backend's concurrency limit, if that share has changed.
+    /// Agents that are currently idle also get a share, because together they may receive most of
+    /// the requests.
     pub(super) fn grant(
         &mut self,
         plane: &Plane,

@@ -1,5 +1,9 @@
-//! The order of waiting requests: by [line](Line), and within a line the oldest first. Where not all can be served in
-//! time the newest goes first, whose caller has most time left.
+//! Decides the order in which queued requests are served.
+//!
+//! Requests are ordered first by [sub-queue](Line), which depends on a request's priority and on
+//! how much backend time it demands. Within a sub-queue, the oldest request goes first. If not all
+//! requests can be served in time, the newest goes first instead, because its client has the most
+//! time left.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,36 +19,42 @@ use tokio::sync::Notify;
 
 use super::weights::{Line, Weights};
 
-/// A line, and a number that rises with each arrival.
+/// The sort key of a queued request: its sub-queue (`Line`) and its arrival sequence number.
 pub(super) type Key = (Line, u64);
 
-/// One waiting request.
+/// One request that waits in a backend's queue.
 #[derive(Debug)]
 pub(super) struct Entry {
     pub(super) key: Key,
     pub(super) arrived: Timestamp,
     pub(super) bytes: usize,
-    /// Uniform in [0, 1).
+    /// A random number in `[0, 1)` that decides which queued requests are served when the backend
+    /// cannot serve them all. Lower numbers are preferred.
     pub(super) luck: f64,
-    /// Its luck is that of its shed key, and the same at every agent.
+    /// Whether the request's random number (`luck`) is a hash of its shed key, which typically
+    /// identifies the user. If so, the number is the same at every agent.
     pub(super) has_shed_key: bool,
     pub(super) wake: Notify,
-    /// It has lost its place in the queue.
+    /// Whether the request has been removed from the queue and must be rejected.
     pub(super) is_refused: AtomicBool,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Lines {
     asleep: BTreeMap<Key, Arc<Entry>>,
-    /// Those of them with a shed key, by line, luck and number.
+    /// The waiting requests that have a shed key (typically a user ID), ordered by sub-queue, then
+    /// by the key's hash (`luck`), then by arrival. This order lets all agents serve the same users
+    /// during an overload.
     by_luck: BTreeSet<(Line, u64, u64)>,
-    /// All requests, also those that were woken and have not run yet.
+    /// The number of queued requests per priority, including those that were woken but have not run
+    /// yet.
     pub(super) counts: [u32; Priority::ALL.len()],
     pub(super) bytes: usize,
     pub(super) arrivals: u64,
     pub(super) weights: Weights,
     pub(super) grant: Option<Grant>,
-    /// Callers have given up lately.
+    /// Whether clients have recently given up waiting. If so, the queue serves the newest request
+    /// first.
     pub(super) callers_leave: bool,
 }
 
@@ -87,7 +97,8 @@ impl Lines {
         Some(entry)
     }
 
-    /// Whether all requests of a line are served if they wait.
+    /// Returns whether the backend has enough capacity to eventually serve every request in this
+    /// sub-queue.
     fn fits(&self, line: Line) -> bool {
         self.grant.is_none_or(|grant| {
             self.weights
@@ -95,14 +106,21 @@ impl Lines {
         })
     }
 
-    /// Whether a request may be sent by an agent with less than one place.
+    /// Returns whether a queued request has been randomly selected for forwarding to the backend.
+    /// Random selection is used when the agent's share of the concurrency limit is less than one
+    /// request.
     pub(super) fn is_drawn(&self, entry: &Entry) -> bool {
         self.grant
             .is_some_and(|grant| entry.luck < grant.chance[entry.key.0.priority as usize])
     }
 
-    /// The share of the places that the next request must leave free. The places beyond a backend's workers are a
-    /// moment's work in quick requests, and seconds of it in long ones. None is kept for a lower priority.
+    /// Returns the fraction of the concurrency slots that the next queued request must leave free.
+    /// The fraction is 0 unless only long-running requests are next in the queue.
+    ///
+    /// The concurrency limit is usually higher than the backend's number of workers, so some
+    /// requests queue inside the backend. That adds little delay if requests are quick, but seconds
+    /// if they are long-running. Long-running requests therefore leave some slots free, unless the
+    /// free slots would only go to requests of a lower priority.
     pub(super) fn reserve(&self) -> f64 {
         let mut firsts = Priority::ALL
             .iter()
@@ -112,7 +130,8 @@ impl Lines {
             .map_or(0.0, |grant| grant.reserve)
     }
 
-    /// Wakes the next request; with `by_lot`, of those that are drawn. Returns whether there was one.
+    /// Wakes the next queued request, and returns whether there was one. If `by_lot` is set, only
+    /// requests that were randomly selected for forwarding (see `is_drawn`) are considered.
     pub(super) fn wake_next(&mut self, by_lot: bool) -> bool {
         let next = self.next(by_lot).and_then(|key| self.take(key));
         next.inspect(|entry| entry.wake.notify_one()).is_some()
@@ -124,7 +143,8 @@ impl Lines {
         let (&newest, entry) = self.asleep.range(oldest..=(line, u64::MAX)).rfind(may_go)?;
         match self.fits(line) {
             true if !self.callers_leave => Some(oldest),
-            // A user is served everywhere or nowhere.
+            // Not all queued requests can be served. Choose by the hash of the shed key (typically
+            // a user ID), so that all agents serve the same users.
             false if entry.has_shed_key => self
                 .by_luck
                 .range((line, 0, 0)..)
@@ -134,7 +154,9 @@ impl Lines {
         }
     }
 
-    /// Refuses the request that would be served last, if a new one of this line would go before it.
+    /// Makes space in the queue for a new request that belongs in sub-queue `new`, by rejecting the
+    /// queued request that would be served last. Nothing is rejected if the new request would
+    /// itself be last. Returns whether a request was rejected.
     pub(super) fn displace(&mut self, new: Line) -> bool {
         let Some((&newest @ (line, _), _)) = self.asleep.last_key_value() else {
             return false;
@@ -151,7 +173,11 @@ impl Lines {
         last.map(|key| self.refuse(key)).is_some()
     }
 
-    /// Refuses the requests that have waited for `longest` in a line that does not fit.
+    /// Rejects queued requests that the backend is unlikely to serve. A request is rejected if both
+    /// of these hold:
+    ///
+    /// * It has waited for at least the duration `longest`.
+    /// * The backend lacks the capacity to serve all requests in its sub-queue.
     pub(super) fn refuse_excess(&mut self, longest: Duration, now: Timestamp) {
         let is_excess =
             |entry: &&Arc<Entry>| now.since(entry.arrived) >= longest && !self.fits(entry.key.0);
@@ -179,7 +205,7 @@ mod tests {
     use super::*;
     use crate::admit::{latency::request_class::RequestClass, service::RequestInfo};
 
-    /// In a lasting overload that serves CRITICAL, HIGH and half of NORMAL.
+    /// Returns a queue in a sustained overload that serves CRITICAL, HIGH and half of NORMAL.
     fn overloaded() -> Lines {
         let mut grant = Grant::default();
         (grant.served, grant.reserve) = ([1.0, 1.0, 0.5, 0.0], 0.5);

@@ -1,5 +1,8 @@
-//! A request has a place at its backend until the answer's header. Each core counts its own, without a lock, and only a
-//! limit in force adds them up. Cores that race for the last place may all get it.
+//! Counts and times the requests in flight under a backend's learned concurrency limit.
+//!
+//! A request occupies a concurrency slot (a "place") until its response headers arrive. Each core
+//! counts its own requests without a lock, and the counts are summed only while a limit is active.
+//! The limit is soft: cores that race for the last slot may all get it.
 
 use std::{
     collections::BTreeMap,
@@ -24,32 +27,47 @@ use crate::{
     clock,
 };
 
-/// Steps that a core counts in place. Half of them are for the time until the control side looks.
+/// The number of entries in each core's ring buffer of request counters. Each entry counts the
+/// requests sent in one short interval (time step). A response is counted in the ring only if it
+/// arrives within `RING / 2` steps, which leaves the background task time to read an entry before
+/// the entry is reused.
 const RING: u64 = 32;
 
-/// A step in one word: requests sent, requests answered, and the thousandths of their speeds.
+/// The amount that is added to a packed `u64` counter to count one sent request. The counter holds
+/// three numbers: requests sent (top 16 bits), responses received (next 16 bits), and the sum of
+/// those responses' speeds in thousandths (low 32 bits).
 const SENT: u64 = 1 << 48;
 const ANSWERED: u64 = 1 << 32;
 
-/// Most other endings that wait for the control side.
+/// The maximum number of finished requests whose outcomes a core buffers until the background task
+/// reads them. Further outcomes are dropped.
 const MOST_ENDINGS: u32 = 1 << 16;
 
-/// Among standbys, a refused request counts as in flight for about so many milliseconds, as it fades.
+/// How slowly a backend's past rejections are forgotten, as the time constant of an exponential
+/// decay in milliseconds. When standby regions are compared by load, recent rejections count as
+/// requests in flight, so that a region that rejects requests looks busy.
 const REFUSAL_FADES: f64 = 30_000.0;
 
-/// Fewer faded refusals count as none.
+/// The cutoff for a backend's count of recent rejections, which decays over time. A count below
+/// this value is treated as zero.
 const LEAST_REFUSALS: f64 = 0.1;
 
-/// One backend's places at this agent.
+/// Counts this agent's requests in flight to one backend, and holds the agent's share of the
+/// learned concurrency limit on them.
 #[derive(Debug)]
 pub(crate) struct Places {
-    /// `u32::MAX`: there is no limit.
+    /// The agent's share of the learned concurrency limit, or `u32::MAX` if there is no limit.
     limit: AtomicU32,
-    /// The decision's throttle stands for this limit.
+    /// Whether to ignore the throttle (the share of requests to admit) that the control plane has
+    /// set. The throttle is ignored when it only restates this concurrency limit, because applying
+    /// both would limit traffic twice.
     pub(crate) replaces_throttle: AtomicBool,
-    /// When its refusals have faded, in milliseconds of the agent's clock.
+    /// Stores the count of the backend's recent 503 and 429 responses, which decays over time. The
+    /// stored value is the time at which the count will reach zero, in milliseconds on the agent's
+    /// clock. The current count is computed from that time.
     refusals_end: AtomicU64,
-    /// Each is made with its first request.
+    /// The counters of requests in flight, one set per CPU core. Each set is allocated on its
+    /// core's first request.
     cores: Box<[OnceLock<Box<Counts>>]>,
 }
 
@@ -57,17 +75,18 @@ pub(crate) struct Places {
 struct Counts {
     in_flight: [AtomicU32; Priority::ALL.len()],
     ring: [AtomicU64; RING as usize],
-    /// Of requests that were not answered quickly. Only the control side takes the lock.
+    /// A channel that passes the outcomes of slow or unserved requests to the background task. Only
+    /// that task locks the receiver, `received`.
     endings: mpsc::Sender<(Timestamp, Duration, Ending)>,
     received: Mutex<mpsc::Receiver<(Timestamp, Duration, Ending)>>,
     unread: AtomicU32,
 }
 
-/// How a request left its place.
+/// The outcome of a request at the time it released its concurrency slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Ending {
     Served,
-    /// It was served after its caller had left.
+    /// The backend served the request after the client had given up.
     Wasted,
     Unserved,
 }
@@ -90,7 +109,7 @@ impl Places {
         self.limit.store(limit.unwrap_or(u32::MAX), SeqCst);
     }
 
-    /// Requests in flight by priority.
+    /// Returns the number of requests in flight for each priority.
     pub(crate) fn by_priority(&self) -> [u32; Priority::ALL.len()] {
         let cores = || self.cores.iter().filter_map(OnceLock::get);
         std::array::from_fn(|at| cores().map(|core| core.in_flight[at].load(SeqCst)).sum())
@@ -100,14 +119,16 @@ impl Places {
         self.by_priority().iter().sum()
     }
 
-    /// The backend answered 503 or 429.
+    /// Records that the backend responded with 503 or 429.
     pub(crate) fn count_refusal(&self, now: Timestamp) {
         let left = REFUSAL_FADES * ((self.refusals(now) + 1.0) / LEAST_REFUSALS).ln();
         self.refusals_end
             .store(now.as_millis() + left as u64, Relaxed);
     }
 
-    /// Its recent refusals. Without them, a backend that refuses at once would look idle.
+    /// Returns how many requests the backend has recently rejected, with older rejections counting
+    /// exponentially less. Without this count, a backend that rejects requests immediately would
+    /// look idle.
     pub(crate) fn refusals(&self, now: Timestamp) -> f64 {
         match self
             .refusals_end
@@ -119,7 +140,8 @@ impl Places {
         }
     }
 
-    /// Free places. Under a limit of 0 the queue draws the requests that get the only one.
+    /// Returns how many more requests fit under the backend's learned concurrency limit. A limit of
+    /// 0 is treated as one slot, which only a random fraction of the queued requests may use.
     pub(crate) fn free(&self) -> u32 {
         self.limit().map_or(u32::MAX, |limit| {
             limit.max(1).saturating_sub(self.in_flight())
@@ -139,13 +161,17 @@ impl Places {
         })
     }
 
-    /// What became known since the last call, by step.
+    /// Takes the request statistics that all cores have collected after the previous call, grouped
+    /// into short intervals (time steps) and keyed by the interval's number.
     pub(crate) fn take_steps(&self, now: Timestamp) -> BTreeMap<u64, Step> {
         let mut steps = BTreeMap::<u64, Step>::new();
         for core in self.cores.iter().filter_map(OnceLock::get) {
-            // A core's clock may be a step ahead of `now`.
+            // Read the request counts from every entry of this core's ring buffer, newest first.
+            // Start one interval (time step) after `now`, because the core's clock may be that far
+            // ahead.
             for at in (0..RING).filter_map(|age| (step_of(now) + 1).checked_sub(age)) {
-                // Read first: most are zero, and a write would slow down the core.
+                // Read the counter before resetting it, because most counters are zero and a write
+                // would slow down the core that owns them.
                 if core.word(at).load(Relaxed) > 0 {
                     let (word, step) =
                         (core.word(at).swap(0, Relaxed), steps.entry(at).or_default());
@@ -169,7 +195,8 @@ impl Places {
             .map(|step| step.answered + step.lost + step.ignored)
             .sum();
         if ended > 0.0 {
-            // They ended since the last call, which was a step ago.
+            // Record how many requests have finished. Their exact finish times are unknown, but lie
+            // within the last `STEP_MS` milliseconds, so date them to the middle of that interval.
             steps
                 .entry(step_of(now - Duration::from_millis(STEP_MS / 2)))
                 .or_default()
@@ -213,7 +240,9 @@ impl Shard {
         counts.word(step_of(now)).fetch_add(SENT, Relaxed);
     }
 
-    /// `is_recent`: it was sent `took` ago, as no upload came before.
+    /// Releases a request's concurrency slot, and records its latency `took`. `is_recent` means
+    /// that the request was sent (at `sent`) no more than `took` ago. That is known only for
+    /// requests without a large body to upload.
     pub(crate) fn leave_place(
         &self,
         priority: Priority,
@@ -228,7 +257,7 @@ impl Shard {
                 .word(step_of(sent))
                 .fetch_add(ANSWERED + (1e3 * speed(took.as_secs_f64())) as u64, Relaxed);
         } else if counts.unread.fetch_add(1, Relaxed) < MOST_ENDINGS {
-            // The receiver lives as long as the sender.
+            // Sending cannot fail, because the receiver lives as long as the sender.
             let _ = counts.endings.send((sent, took, ending));
         }
         counts.in_flight[priority as usize].fetch_sub(1, SeqCst);
@@ -236,7 +265,8 @@ impl Shard {
     }
 }
 
-/// The place of a request whose caller has left, while the backend may be working on it.
+/// The concurrency slot of a request whose client has gone. The slot stays occupied because the
+/// backend may still be working on the request.
 #[derive(Debug)]
 pub struct KeptPlace {
     shard: Arc<Shard>,
@@ -247,7 +277,8 @@ pub struct KeptPlace {
 }
 
 impl KeptPlace {
-    /// The backend has served the request.
+    /// Records that the backend served a request whose client had already disconnected, and
+    /// releases the request's concurrency slot.
     pub fn served(mut self) {
         self.ending = Ending::Wasted;
     }
@@ -265,7 +296,9 @@ impl Drop for KeptPlace {
 }
 
 impl Permit {
-    /// Its caller leaves. Takes over its place, if its backend is at its limit.
+    /// Keeps a request's concurrency slot occupied after its client disconnects, because the
+    /// backend may still be working on it. Returns `None`, and keeps nothing, if the backend is
+    /// below its concurrency limit.
     pub fn keep_place(&self) -> Option<KeptPlace> {
         self.shard.shared.is_at_limit().then_some(())?;
         let sent = self.place.take()?;
@@ -278,13 +311,15 @@ impl Permit {
         })
     }
 
-    /// Gives back the place of an upload or a stream, whose time is its client's and shows no queue.
+    /// Stops counting an upload or stream against the learned concurrency limit before it ends,
+    /// because the duration of such a request depends on the client and says nothing about the
+    /// backend's queue.
     pub fn give_back_place(&self) {
         self.leave_place(|| Duration::ZERO, Ending::Unserved);
     }
 
-    /// An error's header came after this time. Call it before [`answered`](Self::answered): a quick error does not show
-    /// a quick backend.
+    /// Records that an error response arrived after `latency`. Call this before
+    /// [`answered`](Self::answered), so that a quick error is not mistaken for a quick backend.
     pub fn answered_error(&self, latency: Duration) {
         self.leave_place(|| latency, Ending::Unserved);
     }

@@ -1,5 +1,5 @@
-//! The requests that wait for one backend, on all cores. Whoever frees room wakes the next; while nobody waits, that
-//! takes no lock.
+//! The queue of requests waiting for one backend, shared by all cores. The code that frees a
+//! concurrency slot wakes the next request. While the queue is empty, freeing a slot takes no lock.
 
 use std::{
     sync::{
@@ -19,33 +19,42 @@ use fleet_config::{Limits, Service, model};
 use super::lines::Lines;
 use crate::admit::backend::{Backend, SharedState};
 
-/// A burst or a stall is waited out for this long, beyond the backend's usual latency.
+/// The maximum time that a request may wait in the queue during a burst or a backend stall. Each
+/// request may wait for the backend's normal latency on top of this time.
 pub(super) const LONGEST_WAIT: Duration = Duration::from_secs(10);
 
-/// The wait in a lasting overload. With the time until the control side looks, it is less than a second.
+/// The maximum time that a request may wait in the queue during a sustained overload. The value is
+/// somewhat below one second so that the actual wait stays under a second, although the background
+/// task enforces the limit with some delay.
 const SHORT_WAIT: Duration = Duration::from_millis(850);
 
-/// The newest request goes first for this long after a caller has given up.
+/// How long the queue stays in last-in, first-out order after a client has given up waiting for its
+/// queued request.
 const NEWEST_FIRST_FOR: Duration = Duration::from_secs(10);
 
-/// The requests that wait for one backend.
+/// The queue of requests that are waiting for a free concurrency slot at one backend.
 #[derive(Debug, Default)]
 pub struct Queue {
     pub(super) settings: ArcSwap<Settings>,
-    /// Made with the first that waits.
+    /// The queued requests. Allocated when the first request has to wait.
     lines: OnceLock<Box<Mutex<Lines>>>,
-    /// All of them, and those that came for want of a configured slot.
+    /// The total number of queued requests. `for_slots` counts those that wait because of a
+    /// configured concurrency limit.
     pub(super) waiting: AtomicU32,
     pub(super) for_slots: AtomicU32,
-    /// All backends of its service.
+    /// All backends of the same service, including this one, so that requests queued for another
+    /// region can be woken when this backend has room.
     regions: ArcSwap<Vec<Weak<SharedState>>>,
-    /// A request has found it full, and may be waiting for another region.
+    /// Whether a request has found this backend at its concurrency limit. That request may now wait
+    /// in another region's queue, so the other regions' queues must be checked when this backend
+    /// has room again.
     is_wanted: AtomicBool,
-    /// Requests that were refused or given up after a wait, since the control side last took them.
+    /// The number of queued requests that were rejected, or whose client gave up waiting. The
+    /// background task resets this counter.
     pub(crate) unserved: AtomicU32,
-    /// When a caller last gave up, in milliseconds of the agent's clock.
+    /// When a client last gave up waiting in this queue, in milliseconds on the agent's clock.
     left_ms: AtomicU64,
-    /// When its backend's breaker last opened, likewise.
+    /// When the backend's breaker last opened, in milliseconds on the agent's clock.
     opened_ms: AtomicU64,
 }
 
@@ -53,7 +62,8 @@ pub struct Queue {
 pub(super) struct Settings {
     pub(super) total: Duration,
     pub(super) limits: Limits,
-    /// What the file sets of them holds at the learned limit, too.
+    /// The maximum number of queued requests, if the fleet file sets it explicitly. An explicit
+    /// value also applies to requests that wait because of the learned concurrency limit.
     pub(super) max_queue: Option<u32>,
     pub(super) timeout: Option<Duration>,
     pub(super) latency_target: Option<Duration>,
@@ -68,7 +78,8 @@ impl Queue {
         }));
     }
 
-    /// Call it after [`configure`](Self::configure).
+    /// Applies the queue options that the fleet file sets explicitly. Must be called after
+    /// [`configure`](Self::configure).
     pub(crate) fn set_options(&self, options: &model::Service) {
         let Settings { limits, total, .. } = **self.settings.load();
         self.settings.store(Arc::new(Settings {
@@ -89,17 +100,17 @@ impl Queue {
         ));
     }
 
-    /// Whether requests may wait for a configured slot.
+    /// Returns whether requests may queue when a configured concurrency limit is reached.
     pub(crate) fn is_on(&self) -> bool {
         self.settings.load().limits.max_queue > 0
     }
 
-    /// How many wait for a configured slot.
+    /// Returns the number of requests that are queued because of a configured concurrency limit.
     pub fn len(&self) -> u32 {
         self.for_slots.load(SeqCst)
     }
 
-    /// Whether no request waits, for a slot or a place.
+    /// Returns whether no request is queued, under either a configured or a learned limit.
     pub(crate) fn is_idle(&self) -> bool {
         self.waiting.load(SeqCst) == 0
     }
@@ -112,19 +123,20 @@ impl Queue {
         }
     }
 
-    /// The path that asks for most of the backend's time, and its share.
+    /// Returns the URL path whose requests demand more than half of the backend's time, and that
+    /// path's share of the time. Returns `None` if there is no such path or the queue is empty.
     pub(crate) fn heavy_path(&self) -> Option<(String, f32)> {
         (!self.is_idle()).then(|| self.lock().weights.heavy_path())?
     }
 
     pub(crate) fn note_wanted(&self) {
-        // Read first: a write would slow down other cores.
+        // Check before storing, because an unnecessary write would slow down other cores.
         if !self.is_wanted.load(Relaxed) {
             self.is_wanted.store(true, Relaxed);
         }
     }
 
-    /// A caller has given up after a wait.
+    /// Records that a client gave up while its request was waiting in this queue.
     pub(crate) fn caller_left(&self, now: Timestamp) {
         self.unserved.fetch_add(1, Relaxed);
         self.left_ms.store(now.as_millis(), Relaxed);
@@ -134,12 +146,15 @@ impl Queue {
         self.opened_ms.store(now.as_millis(), Relaxed);
     }
 
-    /// Whether requests go on waiting although the breaker is open: a stall's time-outs may have opened it.
+    /// Returns whether the breaker opened so recently that queued requests should keep waiting. A
+    /// brief backend stall can open the breaker through timeouts, and the requests can still be
+    /// served when the stall ends.
     pub(super) fn outlasts_opening(&self, now: Timestamp) -> bool {
         now.since(Timestamp::from_millis(self.opened_ms.load(Relaxed))) < LONGEST_WAIT / 2
     }
 
-    /// Applies the agent's part of the limit.
+    /// Applies `grant`, this agent's share of the learned concurrency limit, to the queue. Then
+    /// rejects the requests that have waited too long and that the backend has no capacity for.
     pub(crate) fn follow(&self, grant: Option<Grant>, now: Timestamp) {
         let mut lines = self.lock();
         let is_patient = self.settings.load().timeout.is_some();
@@ -152,7 +167,8 @@ impl Queue {
         lines.refuse_excess(SHORT_WAIT, now);
     }
 
-    /// Has all that wait for any region of the service ask again, as a rule has changed.
+    /// Wakes all requests queued for any region of the service, so that they try again to be
+    /// admitted after an admission rule has changed.
     pub(crate) fn wake_all(&self) {
         self.for_busy_regions(|lines| while lines.wake_next(false) {});
     }
@@ -178,14 +194,16 @@ impl Queue {
 }
 
 impl SharedState {
-    /// Whether a new request must wait at the learned limit.
+    /// Returns whether a new request must queue because of the learned concurrency limit.
     pub(crate) fn is_at_limit(&self) -> bool {
         self.places
             .limit()
             .is_some_and(|limit| self.stall.held() > 0 || self.places.in_flight() >= limit)
     }
 
-    /// Wakes as many requests as it has room for. Without any of its own, it wakes one that waits for another region.
+    /// Wakes as many queued requests as this backend has free concurrency slots for. If this
+    /// backend's queue is empty, wakes one request from another region's queue, so that the request
+    /// can use this backend instead.
     #[inline]
     pub(crate) fn offer_room(&self) {
         if !self.queue.is_idle() || self.queue.is_wanted.load(Relaxed) {

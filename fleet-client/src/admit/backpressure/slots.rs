@@ -1,4 +1,5 @@
-//! This agent's part of a backend's `limits.fleet_concurrency`.
+//! Holds this agent's share of a backend's fleet-wide limit on concurrent requests
+//! (`limits.fleet_concurrency`).
 
 use std::sync::atomic::{
     AtomicBool, AtomicU32,
@@ -7,9 +8,11 @@ use std::sync::atomic::{
 
 #[derive(Debug)]
 pub(crate) struct FleetSlots {
-    /// `u32::MAX`: the fleet has no limit.
+    /// The number of concurrency slots granted to this agent, or `u32::MAX` if there is no
+    /// fleet-wide limit.
     granted: AtomicU32,
-    /// A request has found none since the last report.
+    /// Whether the concurrency limit has blocked any request that has not yet been reported to the
+    /// control plane.
     were_short: AtomicBool,
 }
 
@@ -27,13 +30,14 @@ impl FleetSlots {
         self.granted.load(SeqCst)
     }
 
-    /// Returns whether there are more than before.
+    /// Sets how many concurrent requests the control plane has granted this agent, and returns
+    /// whether that number increased.
     pub(crate) fn set(&self, slots: u32) -> bool {
         self.get() != slots && self.granted.swap(slots, SeqCst) < slots
     }
 
     pub(crate) fn note_short(&self) {
-        // Read first: a write would slow down other cores.
+        // Check before storing, because an unnecessary write would slow down other cores.
         if !self.were_short.load(Relaxed) {
             self.were_short.store(true, Relaxed);
         }

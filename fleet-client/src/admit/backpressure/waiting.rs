@@ -1,4 +1,5 @@
-//! One request's way through the queue: it waits for one region, and leaves for any that has room.
+//! Takes one request through the queue. The request queues for one region, but is sent to any
+//! region that gets spare capacity first.
 
 use std::{
     sync::{
@@ -32,13 +33,14 @@ use crate::{
     clock,
 };
 
-/// Most bytes of the requests in one queue.
+/// The maximum total size of the requests in one queue, in bytes.
 const MOST_BYTES: usize = 64 << 20;
 
-/// Of a body, about this much is read while its request waits.
+/// The approximate number of body bytes that a queued request holds in memory. They count towards
+/// the queue's size limit.
 const BUFFERED: u64 = 64 << 10;
 
-/// A request that may wait.
+/// A request that may have to wait in a queue.
 #[derive(Debug, Clone, Copy)]
 pub struct Waiter<'a> {
     service: &'a Service,
@@ -49,7 +51,8 @@ pub struct Waiter<'a> {
 }
 
 impl<'a> Waiter<'a> {
-    /// One whose caller waits until `deadline`, if that is known.
+    /// Describes a request that may have to wait in a queue. `deadline` is when the client will
+    /// give up, if that is known.
     pub fn new(service: &'a Service, info: &'a RequestInfo, deadline: Option<Instant>) -> Self {
         Self {
             service,
@@ -60,7 +63,8 @@ impl<'a> Waiter<'a> {
         }
     }
 
-    /// The same with its head, and the length of its body if that is known.
+    /// Returns this `Waiter` with the request's path and approximate size in memory filled in. The
+    /// size counts towards the queue's size limit. `body` is the length of the body, if known.
     #[must_use]
     pub fn with_request(self, head: &'a Parts, body: Option<u64>) -> Self {
         let fields = head
@@ -80,23 +84,27 @@ impl<'a> Waiter<'a> {
     }
 }
 
-/// A request in a queue. If it is dropped before it has ended, its caller has left.
+/// A request in a queue. Dropping this value before the wait has ended means that the client has
+/// gone.
 struct Queued<'a> {
     gate: &'a CoreGate,
     waiter: Waiter<'a>,
     backend: &'a Backend,
     entry: Arc<Entry>,
-    /// It came for want of a configured slot.
+    /// Whether the request was queued by a configured concurrency limit, rather than the learned
+    /// one.
     for_slot: bool,
     until: Instant,
     has_ended: bool,
 }
 
 impl CoreGate {
-    /// Lets a request wait after [`Denied::Full`]. At the end of a wait for a slot, a stalled client may be evicted.
+    /// Queues a request that was denied with [`Denied::Full`], and waits until a backend admits it.
+    /// If the request times out waiting under a configured concurrency limit, another client that
+    /// has stalled may be disconnected to free a slot.
     ///
     /// # Errors
-    /// The queue is full, the wait is over, or it was denied in another way.
+    /// Fails if the queue is full, the wait times out, or `denied` is not `Denied::Full`.
     pub async fn wait_in_queue(
         &self,
         waiter: Waiter<'_>,
@@ -125,7 +133,8 @@ impl CoreGate {
         }
         if let Some(backend) = service.region(&full.backend) {
             let shard = &backend.shards[self.core()];
-            // A breaker's refusal was counted when the request arrived.
+            // Count the rejection by its reason only if a throttle, a limit or a queue timeout
+            // caused it. Rejections by a breaker were already counted when the request arrived.
             if matches!(
                 full.reason,
                 RefusalReason::Throttle | RefusalReason::Limit | RefusalReason::QueueTimeout
@@ -140,8 +149,13 @@ impl CoreGate {
 }
 
 impl Admission<'_> {
-    /// The region to wait for while `shut` admits only trials: one that is at its limit, or else `shut` itself if its
-    /// stall is being waited out.
+    /// Chooses the region in whose queue a request should wait, after the breaker of the backend
+    /// `shut` has rejected the request. Returns the region's index, or `None` if the request should
+    /// not wait.
+    ///
+    /// The first choice is a region that accepts requests but is at its concurrency limit. The
+    /// second choice is `shut` itself, if its breaker has just opened and other requests are still
+    /// queued there, because that backend may only have stalled briefly.
     pub(in crate::admit) fn awaited_instead(
         &self,
         shut: &Backend,
@@ -167,7 +181,8 @@ impl Admission<'_> {
 }
 
 impl<'a> Queued<'a> {
-    /// `None`: the queue is full of requests that go first.
+    /// Adds a request to the backend's queue. Returns `None` if the queue is full and no queued
+    /// request can be displaced in favour of the new one.
     fn join(
         gate: &'a CoreGate,
         waiter: Waiter<'a>,
@@ -224,7 +239,9 @@ impl<'a> Queued<'a> {
         lines.add(&entry);
         let latency = Duration::from_secs_f64(lines.grant.map_or(0.0, |grant| grant.latency));
         drop(lines);
-        // The answer must fit into the time as well. Without any wait, priorities would have no effect.
+        // Compute how long the request may wait in the queue if it must be answered within `time`.
+        // The backend's latency is subtracted, to leave time for the response. At least a tenth of
+        // `time` is always allowed, because priorities take effect only in the queue.
         let spare = |time: Duration| time.saturating_sub(latency).max(time / 10);
         let longest = match for_slot {
             true => settings.limits.queue_timeout,
@@ -261,7 +278,8 @@ impl<'a> Queued<'a> {
         }
     }
 
-    /// [`Denied::Full`]: it should wait for another region.
+    /// Waits in the queue until the request is admitted or rejected. A result of [`Denied::Full`]
+    /// means that the request should move to another region's queue.
     async fn wait(
         &self,
         full: &Refusal,
@@ -300,7 +318,8 @@ impl<'a> Queued<'a> {
         }
     }
 
-    /// Asks its region, and then the others; `None`: it waits on.
+    /// Tries again to admit a queued request, first to the region that it is queued for and then to
+    /// the other regions. Returns `None` if the request should keep waiting.
     fn ask(&self, make_room: MakeRoom<'_>) -> Option<Result<Permit, Denied>> {
         let (
             Waiter {
@@ -344,7 +363,8 @@ impl<'a> Queued<'a> {
         }
     }
 
-    /// The less of its priority is served, the later its caller should return.
+    /// Builds the rejection for a queued request. Its Retry-After grows with the share of requests
+    /// of the same priority that the backend cannot serve.
     fn refusal(&self, full: &Refusal, reason: RefusalReason) -> Denied {
         let grant = self.backend.shared.queue.lock().grant;
         let refused = grant.map_or(0.0, |grant| {
@@ -378,7 +398,8 @@ impl Drop for Queued<'_> {
             }
         }
         self.gauge().fetch_sub(1, SeqCst);
-        // Room that it was woken for and has not taken goes to the next.
+        // If this request was woken for a free slot and did not take it, pass the slot to the next
+        // request.
         for region in &self.waiter.service.regions {
             region.shared.offer_room();
         }

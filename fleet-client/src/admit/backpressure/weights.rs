@@ -1,28 +1,41 @@
-//! Which callers and kinds of request ask for most of a backend's time. Within a priority they wait last.
+//! Tracks which clients and kinds of request demand most of a backend's time. Among queued requests
+//! of the same priority, the requests of those clients and kinds are served last.
 
 use breaker_core::Priority;
 
 use crate::admit::{latency::request_class::without_identifiers, service::RequestInfo};
 
-/// Callers, and kinds, share so many counters.
+/// The size of the hash table that tracks how much of the backend's time each client uses. A second
+/// table of the same size tracks kinds of request.
 const COUNTERS: usize = 256;
 
-/// All counts are halved after so many requests.
+/// The number of requests after which the recorded use of backend time by each client and kind of
+/// request is halved, so that old traffic fades out.
 const HALVED_AFTER: u32 = 128;
 
-/// Requests of nobody that are assumed beside the counted ones, so that the first few are not heavy.
+/// The number of imaginary requests that are added to the total when a client's share of the load
+/// is computed. Without them, the first few clients would each seem to cause a large share.
 const DOUBT: f32 = 8.0;
 
-/// A caller weighs one more beyond each of these shares of the time, and a kind beyond the last.
+/// The thresholds at which a client counts as a heavy user, as shares of the backend's time. Each
+/// threshold that a client exceeds adds one to the weight of its queued requests, and requests with
+/// a higher weight are served later. A kind of request also gains one weight if it exceeds the last
+/// threshold.
 const HEAVY: [f32; 2] = [0.125, 0.5];
 
-/// A long request weighs so much more, which puts it behind all others.
+/// The penalty (weight) that puts a long-running request behind all other queued requests of the
+/// same priority. Requests with a higher weight are served later, and this weight exceeds the sum
+/// of all other weights.
 const LONG: usize = HEAVY.len() + 2;
 
-/// A kind is long if it takes so many times the backend's base latency, and a second more.
+/// The latency multiple that identifies long-running kinds of request, which are served last in the
+/// queue. A kind is long-running if its latency exceeds `TIMES_BASE * base + 1 s`, where `base` is
+/// the backend's baseline latency. For a `base` of 100 ms, the threshold is 1.4 s.
 const TIMES_BASE: f32 = 4.0;
 
-/// A line of the queue. Smaller ones go first.
+/// Identifies a sub-queue, which holds the requests of one priority and one weight. A request's
+/// weight is higher if its client or its kind of request demands more of the backend's time.
+/// Sub-queues that sort lower are served first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Line {
     pub(super) priority: Priority,
@@ -42,7 +55,8 @@ impl Line {
     }
 }
 
-/// Seconds of work that recent requests have asked for.
+/// Tracks how many seconds of backend time recent requests have demanded, so that the heaviest
+/// users can be served last. Totals are kept per client, per kind of request and per sub-queue.
 #[derive(Debug)]
 pub(super) struct Weights {
     callers: [f32; COUNTERS],
@@ -50,7 +64,8 @@ pub(super) struct Weights {
     lines: [[f32; 2 * LONG]; Priority::ALL.len()],
     all: f32,
     requests: u32,
-    /// The last heavy kind, and its path.
+    /// The kind of request that was last seen to demand more than half of the backend's time, if
+    /// any. It is stored as the index of its counter and its URL path.
     heavy: Option<(usize, String)>,
 }
 
@@ -68,7 +83,9 @@ impl Default for Weights {
 }
 
 impl Weights {
-    /// Counts a request whose kind usually `takes` so many seconds, and returns its line.
+    /// Adds a request's expected use of backend time to the counts, and returns the sub-queue in
+    /// which the request should wait. `takes` is the baseline latency of this kind of request, in
+    /// seconds.
     pub(super) fn add(
         &mut self,
         info: &RequestInfo,
@@ -116,13 +133,16 @@ impl Weights {
         }
     }
 
-    /// Whether a line and the lighter ones of its priority ask for no more than this share of the priority's time.
+    /// Returns whether the backend has capacity for all requests of the sub-queue `line`. `share`
+    /// is the fraction of the demand at that priority that the backend can serve. Sub-queues with a
+    /// lower weight are served first, so their demand is counted too.
     pub(super) fn fits(&self, line: Line, share: f64) -> bool {
         let lines = &self.lines[line.priority as usize];
         lines[..=line.weight].iter().sum::<f32>() <= share as f32 * lines.iter().sum::<f32>()
     }
 
-    /// The path that asks for most of the time beside others, and its share.
+    /// Returns the URL path whose requests demand more than half of the backend's time, and that
+    /// path's share of the time. Returns `None` if no path dominates, or if there is only one path.
     pub(super) fn heavy_path(&self) -> Option<(String, f32)> {
         let (kind, path) = self.heavy.as_ref()?;
         let share = self.kinds[*kind] / self.all;

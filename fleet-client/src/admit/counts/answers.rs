@@ -1,4 +1,5 @@
-//! Counts what callers get, by route, and keeps a sample of their requests. Each core writes its own counts.
+//! Counts the responses that clients get, per route, and keeps a sample request for each route.
+//! Each core writes only its own counters, so no lock is needed.
 
 use std::{
     sync::{
@@ -14,15 +15,16 @@ use rampmeter_api::v1::RequestSample;
 
 use crate::clock;
 
-/// Characters of a host or a path that a sample keeps.
+/// The maximum number of characters of the host or path that are kept in a route's sample request.
 const LONGEST: usize = 200;
 
-/// The counts of one fleet file.
+/// The per-route response counters for one version of the fleet file.
 #[derive(Debug, Default)]
 pub struct Answers {
     pub(crate) fleet: Arc<Fleet>,
     cores: usize,
-    /// By core, within each route; those of no route first. Each is made with its first request.
+    /// One set of counters per route and core, ordered by route and then by core. Requests that
+    /// match no route come first. Each set is allocated on its first request.
     counts: Box<[OnceLock<Box<Counts>>]>,
 }
 
@@ -32,7 +34,8 @@ struct Counts {
     answers: [AtomicU64; 5],
     latencies: [AtomicU64; LATENCY_BUCKETS],
     has_sample: AtomicBool,
-    /// Requests never wait for it.
+    /// A recent request that serves as an example of this route's traffic. Requests store it with
+    /// `try_lock`, so they never block on the mutex.
     sample: Mutex<Option<RequestSample>>,
 }
 
@@ -52,7 +55,7 @@ impl Answers {
         }
     }
 
-    /// The file whose routes these are.
+    /// Returns the fleet file whose routes are being counted.
     pub fn fleet(&self) -> &Fleet {
         &self.fleet
     }
@@ -63,7 +66,8 @@ impl Answers {
         &self.counts[first..first + self.cores]
     }
 
-    /// Counts a request for the route of this number. Now and then `describe` is asked for its host, method and path.
+    /// Counts the start of a request for the route with the given index. If the route needs a new
+    /// sample request, `describe` is called to get the request's host, method and path.
     #[inline]
     pub fn begin(
         &self,
@@ -94,7 +98,8 @@ impl Answers {
         })
     }
 
-    /// `None`: it has had no request.
+    /// Returns the route's counts summed over all cores, or `None` if the route has had no
+    /// requests.
     pub(crate) fn totals(&self, route: Option<usize>) -> Option<Totals> {
         let each = self
             .of(route)
@@ -110,7 +115,8 @@ impl Answers {
         each.reduce(|sum, one| sum.with(&one, u64::wrapping_add))
     }
 
-    /// One of the first requests since the last call.
+    /// Removes and returns the route's sample request, an example of the route's traffic. The next
+    /// request for the route then becomes the new sample.
     pub(crate) fn take_sample(&self, route: Option<usize>) -> Option<RequestSample> {
         self.of(route)
             .iter()
@@ -127,7 +133,8 @@ impl Answers {
     }
 }
 
-/// A request without an answer yet. If it is dropped so, its caller has left.
+/// A request that has been counted for its route but has no response yet. If this value is dropped
+/// without a call to `end`, the client has disconnected and the request counts as failed.
 #[derive(Debug)]
 pub struct Counted<'a> {
     counts: &'a Counts,
@@ -136,7 +143,7 @@ pub struct Counted<'a> {
 }
 
 impl Counted<'_> {
-    /// The answer's header is ready.
+    /// Records the request's outcome once the response headers are ready.
     #[inline]
     pub fn end(mut self, answer: Answer) {
         self.answer = answer;
@@ -161,7 +168,9 @@ fn sample_of([host, method, path]: [String; 3]) -> RequestSample {
     sample
 }
 
-/// Identifiers, tokens and addresses keep only their shape, which regular expressions look at.
+/// Hides personal data in a URL path by masking segments that look like identifiers, tokens or
+/// email addresses. Digits become `1` and letters become `a` or `A`, so that regular expressions in
+/// routes still match.
 fn masked(path: &str) -> String {
     let segments = path.split('/').map(|segment| {
         let digits = segment.bytes().filter(u8::is_ascii_digit).count();

@@ -1,4 +1,6 @@
-//! One core's busiest shed keys, counted only while their service is cut, and the fleet's heavy ones.
+//! Finds the users that send the most requests while a service is shedding load. A user is
+//! identified by the request's load-shedding key (shed key). Each core counts its own requests, and
+//! stores the list of the busiest keys in the whole fleet.
 
 use std::sync::{
     Arc, Mutex, PoisonError,
@@ -8,19 +10,22 @@ use std::sync::{
 use arc_swap::ArcSwapOption;
 use breaker_core::{Priority, heavy::HeavyCallers, shed::ShedKey};
 
-/// Keys that are counted at a time. A count is too low by at most the requests divided by this (Misra and
-/// Gries, 1982).
+/// The maximum number of shed keys (typically users) whose requests are counted at a time. The
+/// counts are approximate (Misra and Gries, 1982): after `n` requests, each count is too low by at
+/// most `n / COUNTED`.
 const COUNTED: usize = 64;
 
 #[derive(Debug, Default)]
 pub(crate) struct Callers {
     is_counting: AtomicBool,
-    /// A request does not wait for it, and is not counted then.
+    /// The number of requests from each of the busiest users. Requests use `try_lock`: if the lock
+    /// is busy, the request goes uncounted instead of blocking.
     counts: Mutex<CallerCounts>,
     pub(crate) heavy: ArcSwapOption<HeavyCallers>,
 }
 
-/// Requests by priority, and those of the busiest keys.
+/// The number of requests of each priority, in total and for each of the busiest shed keys
+/// (typically users).
 #[derive(Debug, Default)]
 pub(crate) struct CallerCounts {
     pub(crate) all: [u32; Priority::ALL.len()],
@@ -49,7 +54,7 @@ impl Callers {
             .then(|| self.heavy.load_full())?
     }
 
-    /// The counts since the last call.
+    /// Returns and resets the request counts of the busiest users.
     pub(crate) fn take(&self) -> CallerCounts {
         std::mem::take(&mut self.counts.lock().unwrap_or_else(PoisonError::into_inner))
     }

@@ -1,6 +1,9 @@
-//! Diversions: requests that this agent moves to another region, or refuses, though the plan (or,
-//! without one, the POP's order) has a region for them. They are counted for the backend that did
-//! not get them. Other requests touch nothing in here.
+//! Counts diversions. A request is diverted if this agent sends it to another region than the
+//! intended one, or rejects it. The intended region comes from the failover plan or, without a
+//! plan, from the POP's region order.
+//!
+//! Each diversion is counted for the intended backend. Requests that are not diverted never touch
+//! these counters.
 
 use std::sync::{
     OnceLock,
@@ -13,42 +16,53 @@ use crate::admit::{
     refusal::RefusalReason,
 };
 
-/// Why a request was diverted from a backend.
+/// Why a request was diverted from its intended backend, that is, sent to another region or
+/// rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum DiversionReason {
-    /// The backend refuses request after request, with a Retry-After.
+    /// The request was diverted because the backend keeps rejecting requests with a Retry-After
+    /// header.
     RetryAfter,
-    /// It is much slower than usual at this agent.
+    /// The request was diverted because this agent finds the backend much slower than normal.
     Slow,
-    /// Health checks find every endpoint unhealthy.
+    /// The request was diverted because all of the backend's endpoints fail their health checks.
     Unhealthy,
-    /// The request's URL fails there, and others do not.
+    /// The request was diverted because its URL fails at this backend, while other URLs succeed.
     FailingUrl,
-    /// The local breaker is OPEN or HALF_OPEN.
+    /// The request was diverted because this agent's own breaker for the backend is OPEN or
+    /// HALF_OPEN.
     LocalOpen,
-    /// The local breaker ramps.
+    /// The request was diverted because this agent's own breaker has just closed, and admits only
+    /// part of the traffic so far.
     LocalRamp,
-    /// No slot, place in the queue or connection is free.
+    /// The request was diverted because no concurrency slot, queue space or connection was
+    /// available for the backend.
     Limit,
-    /// The backend refused this request, which was then retried elsewhere.
+    /// The backend rejected this request, which was then retried in another region.
     AfterRefusal,
-    /// This request failed there, and was then retried elsewhere.
+    /// The request failed at this backend, and was then retried in another region.
     AfterFailure,
-    /// A decision of the control plane that the plan does not include: the POP's breaker, the
-    /// throttle, or any other while the plan is late or waits for approval.
+    /// The request was diverted because the control plane restricts this backend, although the
+    /// failover plan still sends the request there. This happens in two cases:
+    ///
+    /// * The restriction is a throttle, or a breaker for a single point of presence (POP).
+    /// * The restriction is of any other kind, and the updated plan is late or awaiting approval.
     Decision,
-    /// Connections to all of its endpoints keep breaking.
+    /// The request was diverted because connections to all of the backend's endpoints keep
+    /// breaking.
     Resets,
-    /// It is a standby that is loaded or at its learned limit, and another has more room.
+    /// The request was diverted from a busy standby region to a region with more spare capacity. A
+    /// standby is any region except this POP's first choice. It is busy if it is under high load or
+    /// at its learned concurrency limit.
     Loaded,
 }
 
-/// How many reasons there are.
+/// The number of diversion reasons.
 const REASONS: usize = DiversionReason::ALL.len();
 
 impl DiversionReason {
-    /// In the order of their numbers.
+    /// All reasons, in the order of their discriminants.
     pub const ALL: [Self; 12] = [
         Self::RetryAfter,
         Self::Slow,
@@ -64,7 +78,7 @@ impl DiversionReason {
         Self::Loaded,
     ];
 
-    /// The reason in `/state`, metrics and the access log.
+    /// Returns the reason's name as used in `/state`, metrics and the access log.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::RetryAfter => "retry_after",
@@ -82,7 +96,8 @@ impl DiversionReason {
         }
     }
 
-    /// The reason for a request that this backend's gate has just refused.
+    /// Returns the diversion reason for a request that this backend's admission check has just
+    /// rejected.
     pub(in crate::admit) fn of_refusal(reason: RefusalReason, shared: &SharedState) -> Self {
         match reason {
             RefusalReason::Local if shared.stance.load().is_shut() => Self::LocalOpen,
@@ -97,7 +112,8 @@ impl DiversionReason {
     }
 }
 
-/// The backend that a request was moved away from, and why.
+/// The backend that a request was meant for before it was sent to another region, and the reason
+/// for the move.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct MovedFrom {
@@ -105,22 +121,25 @@ pub struct MovedFrom {
     pub reason: DiversionReason,
 }
 
-/// Diverted requests of one backend and reason.
+/// How many requests were diverted from one backend for one reason, split into those sent to
+/// another region and those rejected.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Diverted {
-    /// Another region got them.
+    /// The number of requests that were sent to another region.
     pub moved: u64,
-    /// No region did.
+    /// The number of requests that were rejected because no other region took them.
     pub refused: u64,
 }
 
-/// A reading of one backend's diversions over all cores.
+/// How many requests were diverted from one backend (sent to another region or rejected), by reason
+/// and summed over all cores.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct DiversionCounts([Diverted; REASONS]);
 
 impl DiversionCounts {
-    /// The counts since the start.
+    /// Returns how many requests have been diverted from `backend` (sent to another region or
+    /// rejected) since the agent started.
     pub fn of(backend: &Backend) -> Self {
         let mut sum = Self::default();
         let cores = backend.shards.iter();
@@ -133,12 +152,13 @@ impl DiversionCounts {
         sum
     }
 
-    /// Nothing was counted.
+    /// Returns whether all counts are zero.
     pub fn is_zero(&self) -> bool {
         *self == Self::default()
     }
 
-    /// The counts since an `earlier` reading.
+    /// Returns how many requests were diverted, per reason, after the counts in `earlier` were
+    /// read.
     pub(crate) fn since(mut self, earlier: &Self) -> Self {
         for (now, before) in self.0.iter_mut().zip(earlier.0) {
             now.moved = now.moved.saturating_sub(before.moved);
@@ -147,13 +167,14 @@ impl DiversionCounts {
         self
     }
 
-    /// Every reason with its counts.
+    /// Returns each diversion reason with its counts.
     pub fn by_reason(self) -> impl Iterator<Item = (DiversionReason, Diverted)> {
         DiversionReason::ALL.into_iter().zip(self.0)
     }
 }
 
-/// One core's counters for one backend. Made with the first diversion, as most backends have none.
+/// One core's counters of the requests that were diverted from one backend. The counters are
+/// allocated on first use, because most backends never have a request diverted.
 #[derive(Debug, Default)]
 pub(crate) struct DiversionCounters(OnceLock<Box<[Counter; REASONS]>>);
 
@@ -170,8 +191,9 @@ impl DiversionCounters {
 }
 
 impl Shard {
-    /// Counts a request that got `permit` from another backend than this one, and notes that in
-    /// the permit.
+    /// Counts a request that was meant for this backend but was sent to another region. `permit` is
+    /// the request's permit for that other region, and is updated to record the move and its
+    /// `reason`.
     #[cold]
     pub fn count_moved(&self, reason: DiversionReason, permit: &mut Permit) {
         self.diversions.of(reason).moved.fetch_add(1, Relaxed);
@@ -179,7 +201,7 @@ impl Shard {
         permit.moved_from = Some(MovedFrom { backend, reason });
     }
 
-    /// Counts a request that this backend's gate refused and no other region took.
+    /// Counts a request that was not admitted to this backend and that no other region took.
     #[cold]
     pub(in crate::admit) fn count_refused(&self, reason: RefusalReason) {
         let reason = DiversionReason::of_refusal(reason, &self.shared);

@@ -1,19 +1,22 @@
-//! Counts requests that the agent answered with an error of its own, refusals included, by
-//! reason and detail. Both are fixed texts, so their number is bounded. Each pair gets a slot
-//! with its first error; counting takes no lock.
+//! Counts the error responses that the agent generates itself, including rejections, by reason and
+//! detail. Reasons and details are static strings, so the number of pairs is bounded. Each pair
+//! claims a table entry on its first error, and counting takes no lock.
 
 use std::sync::{
     OnceLock,
     atomic::{AtomicU64, Ordering::Relaxed},
 };
 
-/// More than there are pairs in the code.
+/// The number of entries in the table that counts the agent's own error responses. Each (reason,
+/// detail) pair needs one entry, so this number must exceed the number of pairs in the code.
 const PLACES: usize = 128;
 
-/// A reason, and its cause if it has several.
+/// The labels under which an error response is counted: first the reason, then a detail that tells
+/// several causes of that reason apart.
 pub type What = (&'static str, &'static str);
 
-/// Errors since the start, by reason and detail.
+/// Counts the error responses that the agent has generated itself since it started, by reason and
+/// detail.
 #[derive(Debug)]
 pub struct Errors(Box<[(OnceLock<What>, AtomicU64)]>);
 
@@ -24,7 +27,8 @@ impl Default for Errors {
 }
 
 impl Errors {
-    /// Counts an error.
+    /// Counts one error response that the agent generated itself, under the given reason and
+    /// detail.
     pub fn add(&self, reason: &'static str, detail: &'static str) {
         let what = (reason, detail);
         let mut places = self.0.iter();
@@ -34,7 +38,8 @@ impl Errors {
         }
     }
 
-    /// All counted pairs.
+    /// Returns how many error responses the agent has generated for each (reason, detail) pair that
+    /// has occurred.
     pub fn read(&self) -> impl Iterator<Item = (What, u64)> {
         let places = self.0.iter();
         places.map_while(|(what, count)| Some((*what.get()?, count.load(Relaxed))))

@@ -1,4 +1,6 @@
-//! One service's split to one target, shared by all cores: whether it is rolled back, and how both versions do.
+//! The state of one traffic split, which sends part of a service's requests to another service (the
+//! target), such as a canary. All cores share this state. It records whether the split is rolled
+//! back, and counts the requests, failures and slow calls of both services.
 
 use std::{
     collections::BTreeMap,
@@ -10,13 +12,15 @@ use std::{
 
 use breaker_core::{ids::ServiceName, shed::ShedKey, split::USER_GROUPS};
 
-/// By service and target.
+/// The state of all traffic splits, each of which sends part of a service's requests to a target
+/// service, such as a canary. The key is the original service and the target.
 pub type SplitStates = BTreeMap<(ServiceName, ServiceName), Arc<SplitState>>;
 
 #[derive(Debug, Clone, Copy)]
 #[non_exhaustive]
 pub enum Version {
-    /// The route's own service.
+    /// The original service of a traffic split. It is named by the route, and gets all requests
+    /// that the split does not send to its target.
     Own,
     Target,
 }
@@ -29,13 +33,17 @@ pub enum Count {
     Slow,
 }
 
-/// By [`Version`], then by [`Count`].
+/// A traffic split's counts of requests, failures and slow calls, indexed by [`Version`] (original
+/// or target service) and then by [`Count`].
 pub(crate) type SplitCounts = [[u64; 3]; 2];
 
-/// The target's counts by [`UserGroup`], then by [`Count`].
+/// The counts of requests, failures and slow calls at a traffic split's target service, indexed by
+/// [`UserGroup`] and then by [`Count`].
 pub(crate) type GroupCounts = [[u64; 3]; USER_GROUPS + 1];
 
-/// One of the [`USER_GROUPS`], or a last one for requests of no known user.
+/// The group that a user belongs to, so that failures at a traffic split's target can be counted
+/// per group of users. Users are hashed into [`USER_GROUPS`] groups, and an extra group holds the
+/// requests without a known user.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct UserGroup(u32);
@@ -43,7 +51,8 @@ pub struct UserGroup(u32);
 impl UserGroup {
     const UNKNOWN: Self = Self(USER_GROUPS as u32);
 
-    /// The same at every agent.
+    /// Returns the group that `user` is hashed into for counting a traffic split's failures. Every
+    /// agent computes the same group.
     pub fn of(user: Option<ShedKey>) -> Self {
         user.map_or(Self::UNKNOWN, |user| {
             Self((user.place(ShedKey::of(b"group"), 0) * USER_GROUPS as f64) as u32)
@@ -54,12 +63,15 @@ impl UserGroup {
 #[derive(Debug)]
 pub struct SplitState {
     rolled_back: AtomicBool,
-    /// A bit for each [`UserGroup`] that has failed since the target's last good answer or its resume.
+    /// The groups of users whose requests are failing at the split's target service, with one bit
+    /// per [`UserGroup`]. All bits are cleared when the target responds successfully or the split
+    /// is resumed.
     failing: AtomicU32,
     cores: Box<[OfCore]>,
 }
 
-/// Has its own cache lines, as only one core writes it.
+/// One core's request counters for a traffic split. They get their own cache lines, because only
+/// that core writes them.
 #[derive(Debug, Default)]
 #[repr(align(128))]
 struct OfCore {
@@ -80,7 +92,8 @@ impl SplitState {
         self.rolled_back.load(Relaxed)
     }
 
-    /// Returns whether that is a change.
+    /// Sets whether the traffic split is rolled back, which stops it from sending requests to its
+    /// target service. Returns whether the value changed.
     pub(crate) fn set_rolled_back(&self, rolled_back: bool) -> bool {
         let has_changed = self.rolled_back.swap(rolled_back, Relaxed) != rolled_back;
         if has_changed {
@@ -89,17 +102,19 @@ impl SplitState {
         has_changed
     }
 
-    /// Whether the target's latest answer was a failure.
+    /// Returns whether the latest response from the split's target service was a failure.
     pub fn fails(&self) -> bool {
         self.failing.load(Relaxed) != 0
     }
 
-    /// [`answered`](Self::answered), for no known user.
+    /// Records whether the latest response from the split's target service failed. This is
+    /// [`answered`](Self::answered) for a request whose user is unknown.
     pub fn set_fails(&self, fails: bool) {
         self.answered(UserGroup::UNKNOWN, fails);
     }
 
-    /// Notes the target's latest answer. Writes only a change, as all cores read it.
+    /// Records whether the latest response from the split's target service failed, and for which
+    /// group of users. The value is written only if it changes, because all cores read it.
     pub fn answered(&self, user: UserGroup, has_failed: bool) {
         let before = self.failing.load(Relaxed);
         let failing = if has_failed { before | 1 << user.0 } else { 0 };
@@ -108,8 +123,12 @@ impl SplitState {
         }
     }
 
-    /// The target's breaker has refused a request. It may open before the verdict is certain, and then hides further
-    /// failures: so the refusal counts as one more failure of the users whose requests failed last, if any did.
+    /// Records that the breaker of the split's target service rejected a request.
+    ///
+    /// The breaker may open before enough requests have failed to roll the split back. No further
+    /// requests reach the target then, so the rollback would never happen. To prevent that, the
+    /// rejection counts as a failure for one of the user groups whose requests have failed after
+    /// the target's last success. If there is no such group, the rejection is not counted.
     pub fn count_refusal(&self, core: usize, user: UserGroup) {
         let failing = self.failing.load(Relaxed);
         if failing != 0 {
@@ -131,7 +150,8 @@ impl SplitState {
         increment(&self.cores[core].target[user.0 as usize][count as usize]);
     }
 
-    /// Counts since the start.
+    /// Returns the total numbers of requests, failures and slow calls since the agent started,
+    /// first for the split's original service and then for its target.
     pub fn counts(&self) -> SplitCounts {
         let groups = self.target_counts();
         [

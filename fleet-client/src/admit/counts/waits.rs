@@ -1,4 +1,5 @@
-//! One core's counts of how long its requests wait for a backend: see [`breaker_core::waits`].
+//! One core's histograms of how long requests wait for a backend's response. See
+//! [`breaker_core::waits`] for how they are used.
 
 use std::{
     sync::{
@@ -13,24 +14,30 @@ use breaker_core::{
     waits::{self, Ages, BUCKETS, Waits},
 };
 
-/// Waiting requests are counted by their start, in steps of so many milliseconds.
+/// The resolution, in milliseconds, at which the start times of waiting requests are recorded.
+/// Requests that start within the same interval (time step) share one counter.
 const STEP_MS: u64 = 64;
 
-/// Steps that are told apart: 65 s, the default time-out. An older request counts as a young one.
+/// The size of the ring buffer that counts waiting requests by their start time, with one entry per
+/// `STEP_MS`. The entries cover 65 s, the default timeout. The index wraps around after that, so a
+/// request that has waited longer is mistaken for a recent one.
 const STEPS: u64 = 1024;
 
-/// Made with the first request, as many backends have none.
+/// One core's wait-time histograms for a backend. They are allocated on the first request, because
+/// many backends get none.
 #[derive(Debug, Default)]
 pub struct WaitCounts(OnceLock<Box<Counts>>);
 
 #[derive(Debug)]
 struct Counts {
-    /// By bucket, since the control side last took them.
+    /// A histogram of how long served requests waited for their response. This histogram and the
+    /// next three are reset whenever the background task reads them.
     answered: [AtomicU32; BUCKETS],
     left: [AtomicU32; BUCKETS],
     failed: [AtomicU32; BUCKETS],
     deadlines: [AtomicU32; BUCKETS],
-    /// By the step of their start.
+    /// The number of requests that are still waiting for a response, indexed by the short interval
+    /// (time step) in which they started.
     waiting: [AtomicU16; STEPS as usize],
 }
 
@@ -55,42 +62,48 @@ impl WaitCounts {
         self.0.get_or_init(Counts::new)
     }
 
-    /// A request that was admitted at this time starts to wait for a response's header.
+    /// Records that a request, admitted at the given time, has started waiting for response
+    /// headers.
     pub(crate) fn start(&self, admitted: Timestamp) {
         let waiting = self.counts().waiting_since(admitted.as_millis());
         waiting.fetch_add(1, Relaxed);
     }
 
-    /// It waits no longer.
+    /// Records that a request has stopped waiting for response headers. `admitted` is the time at
+    /// which the request was admitted.
     pub(crate) fn end(&self, admitted: Timestamp) {
         let waiting = self.counts().waiting_since(admitted.as_millis());
         waiting.fetch_sub(1, Relaxed);
     }
 
-    /// A request was served after this wait.
+    /// Records the wait time of a request that was served.
     pub(crate) fn answered(&self, waited: Duration) {
         self.counts().answered[waits::bucket(waited)].fetch_add(1, Relaxed);
     }
 
-    /// A request was given up after this wait.
+    /// Records how long a request had waited when its client disconnected or it timed out.
     pub(crate) fn left(&self, waited: Duration) {
         self.counts().left[waits::bucket(waited)].fetch_add(1, Relaxed);
     }
 
-    /// A request failed or was refused after this wait.
+    /// Records the wait time of a request that failed or was rejected by the backend.
     pub(crate) fn failed(&self, waited: Duration) {
         self.counts().failed[waits::bucket(waited)].fetch_add(1, Relaxed);
     }
 
-    /// A request's caller says that it waits for this long.
+    /// Records how long a client says it is willing to wait.
     pub fn deadline(&self, left: Duration) {
         self.counts().deadlines[waits::bucket(left)].fetch_add(1, Relaxed);
     }
 
-    /// Adds the requests that ended since the last call, and the ages of up to `in_flight` others.
+    /// Moves this core's statistics on waiting for responses into `into`. They consist of:
+    ///
+    /// * The wait times of the requests that have finished and were not taken before.
+    /// * The ages of the requests that are still waiting, up to `into.in_flight` of them.
     pub(crate) fn take(&self, into: &mut Waits, now: Timestamp) {
         let Some(counts) = self.0.get() else { return };
-        // Read first: most are zero, and a write would slow down the core.
+        // Check before swapping: most buckets are zero, and a write would slow down the core that
+        // owns them.
         let take = |count: &AtomicU32| match count.load(Relaxed) {
             0 => 0,
             _ => count.swap(0, Relaxed),

@@ -1,4 +1,5 @@
-//! One request at the gate: asks a backend's rule and limits, and makes the permit or the refusal.
+//! Checks one request against a backend's admission rule and concurrency limits, and produces a
+//! permit or a rejection.
 
 use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
@@ -20,38 +21,43 @@ use crate::admit::{
     shed_order::ByPriority,
 };
 
-/// One request in the gate.
+/// Everything that is needed to decide whether one request is admitted, and to which region.
 pub(in crate::admit) struct Admission<'a> {
     pub(in crate::admit) gate: &'a CoreGate,
-    /// Its service's, in order.
+    /// The service's backends, in this POP's order of preference.
     pub(in crate::admit) regions: &'a [Arc<Backend>],
     pub(in crate::admit) served: &'a Arc<ServiceShard>,
     pub(in crate::admit) routing: &'a RegionRouting,
     pub(in crate::admit) info: &'a RequestInfo,
     pub(in crate::admit) started: Instant,
     pub(in crate::admit) now: Timestamp,
-    /// It has waited in this backend's queue: it goes first there, and is not counted as demand again.
+    /// The backend in whose queue the request has waited, if any. At that backend, the request
+    /// takes precedence over new arrivals, and is not counted as demand a second time.
     pub(in crate::admit) waited_for: Option<BackendIndex>,
-    /// It may be sent there although this agent has less than one place.
+    /// Whether the queued request may take a free concurrency slot. If this agent's share of the
+    /// concurrency limit is less than one request, only a randomly drawn fraction of requests may
+    /// do so.
     pub(in crate::admit) is_drawn: bool,
-    /// Until its caller's deadline.
+    /// The time remaining until the client's deadline, if known.
     pub(in crate::admit) time_left: Option<Duration>,
     pub(in crate::admit) make_room: MakeRoom<'a>,
 }
 
-/// A backend that refused.
+/// The details of why one backend did not admit a request.
 #[derive(Clone, Copy)]
 pub(in crate::admit) struct Refused {
     pub(in crate::admit) reason: RefusalReason,
-    /// The request's position among those refused for the same reason, [0, 1); `None`: all are
-    /// refused.
+    /// A number in `[0, 1)` that is used to choose an alternative region for the rejected request.
+    /// It is the request's relative position within the share of traffic that the backend rejects.
+    /// `None` means that the backend rejects all requests.
     pub(in crate::admit) among: Option<f64>,
     retry_after: Duration,
     version: Version,
 }
 
 impl Admission<'_> {
-    /// Asks the regions that its service's routing has for it.
+    /// Tries to admit the request to a region, choosing by the failover plan if there is one and by
+    /// the POP's order of preference if not.
     pub(in crate::admit) fn route(&self, service: &Service) -> Result<Permit, Denied> {
         match &self.routing.course {
             Strategy::InOrder(order) => self.in_order(order),
@@ -60,10 +66,10 @@ impl Admission<'_> {
         }
     }
 
-    /// Admits it to a region, or counts its refusal.
+    /// Admits the request to a region, or counts its rejection for the service.
     pub(super) fn admit(&self, service: &Service) -> Result<Permit, Denied> {
         self.route(service).inspect_err(|denied| match denied {
-            // It is not refused yet.
+            // The request may still wait in the queue, so it does not count as rejected yet.
             Denied::Full(_) => {}
             Denied::Shed(_) => {
                 self.served.counts.count(Tally::Refused);
@@ -82,7 +88,8 @@ impl Admission<'_> {
         }
     }
 
-    /// Tries one backend. `planned`: a fresh plan sends the request there.
+    /// Tries to admit the request to one backend. `planned` means that an up-to-date failover plan
+    /// sends the request there.
     pub(in crate::admit) fn ask(
         &self,
         backend: &Backend,
@@ -93,8 +100,9 @@ impl Admission<'_> {
             self.count_demand(shard);
             shard.recorder.count(Tally::wanted(self.info.priority));
         }
-        // Read before the rule: if the breaker opens in between, this request counts as a
-        // straggler.
+        // Read the count of breaker openings (`shuts`) before the admission rule. If the breaker
+        // opens between the two reads, the request then counts as sent before the opening, and its
+        // outcome is ignored.
         let shuts = shard.shared.shuts.load(Relaxed);
         let rule = shard.shared.stance.load();
         let mut asked = self.take(shard, &rule, planned);
@@ -119,7 +127,9 @@ impl Admission<'_> {
         }
     }
 
-    /// Takes a slot and, if needed, a trial lease; or returns why not.
+    /// Applies the backend's admission rule to the request, and takes a concurrency slot. If the
+    /// breaker is half-open, also claims a lease, which is permission to send one trial request. On
+    /// failure, returns the rejection reason.
     pub(super) fn take(
         &self,
         shard: &Shard,
@@ -136,7 +146,8 @@ impl Admission<'_> {
                 let lease = self.claim(shard, leases, reason);
                 lease.map(Some).map_err(|reason| (reason, None))
             }
-            // It was within the share when it arrived.
+            // The backend admits only a share of requests. A request that waited in the queue was
+            // within that share when it arrived, so do not check it again.
             Answer::Share(..) if self.has_waited(shard) => self.pass(shard),
             Answer::Share(share, reason) => {
                 let rank = self.rank(shard, rule);
@@ -172,7 +183,9 @@ impl Admission<'_> {
         if shard.shared.addresses.is_empty() {
             return false;
         }
-        // With a queue, it waits first; eviction comes after that.
+        // Decide whether this request may disconnect a stalled client to take over that client's
+        // concurrency slot. If queueing is enabled, the request must have waited in the queue
+        // first.
         let waited = self.has_waited(shard);
         let may_evict = || waited || !shard.shared.queue.is_on();
         shard.enter(waited)
@@ -186,7 +199,9 @@ impl Admission<'_> {
         reason: RefusalReason,
     ) -> Result<Arc<Lease>, RefusalReason> {
         let (now, idempotent) = (self.now, self.info.idempotent);
-        // No client is evicted for a request that gets no lease.
+        // Before taking a concurrency slot, check that a lease (permission to send a trial request)
+        // is available, so that no stalled client is disconnected for a request that cannot be
+        // sent.
         let mut free = leases.iter().filter(|lease| lease.is_for(now, idempotent));
         if !free.any(|lease| now + LEFT_OVER >= lease.claim_until || !self.is_hasty(shard)) {
             return Err(reason);
@@ -201,25 +216,30 @@ impl Admission<'_> {
         claimed.cloned().ok_or(reason)
     }
 
-    /// Whether its deadline is below the usual latency, so that it would prove nothing.
+    /// Returns whether the client will give up sooner than the backend normally takes to respond.
+    /// Such a request is useless for testing whether the backend has recovered.
     fn is_hasty(&self, shard: &Shard) -> bool {
         let too_short = |left| shard.is_too_short(&self.info.kind, left);
         self.time_left.and_then(too_short) == Some(true)
     }
 
-    /// Its position in the service's demand.
+    /// Returns the request's position, from 0 to 1, among all of the service's requests. When load
+    /// is shed, requests with the highest positions are rejected first.
     pub(in crate::admit) fn position(&self, service: &Service) -> f64 {
         let place = self.place(service.salt, &self.served.places);
         self.routing.mix.position(self.info.priority, place)
     }
 
-    /// Its position in the backend's demand.
+    /// Returns the number from 0 to 1 that decides whether this backend admits the request while
+    /// shedding load. If the backend admits a share of 0.7, for example, requests with a number
+    /// below 0.7 are admitted.
     pub(in crate::admit) fn rank(&self, shard: &Shard, rule: &AdmissionRule) -> f64 {
         let place = self.place(shard.shared.salt, &shard.places);
         rule.mix.position(self.info.priority, place)
     }
 
-    /// Its place within its priority.
+    /// Returns the request's hash position, from 0 to 1, among the requests of the same priority.
+    /// Requests with a higher position are rejected first when load is shed.
     fn place(&self, salt: ShedKey, places: &ByPriority) -> f64 {
         let (priority, next) = (self.info.priority, || places.next(self.info.priority));
         let (key, hour) = (self.info.key, self.gate.hour());
@@ -279,7 +299,8 @@ impl Admission<'_> {
         }))
     }
 
-    /// What a drill does to it at this backend.
+    /// Returns the fault (a deliberate failure or delay) that a running failover drill injects into
+    /// this request at this backend, if any.
     fn fault(&self, shard: &Shard) -> Option<Fault> {
         let drill = self.routing.drill.as_ref()?;
         let runs = drill.backend == shard.shared.index && self.now < drill.until;
@@ -290,7 +311,8 @@ impl Admission<'_> {
         hit.then_some(drill.fault)
     }
 
-    /// A backend's refusal, and whether the request may wait.
+    /// Converts a backend's rejection into `Denied::Full` if the request may queue, and otherwise
+    /// into `Denied::Refused`.
     pub(in crate::admit) fn denied(&self, backend: &Backend, refused: Refused) -> Denied {
         match refused.may_wait(backend)
             || (backend.is_shut() && self.awaited_instead(backend, refused.reason).is_some())
@@ -302,7 +324,8 @@ impl Admission<'_> {
 }
 
 impl Refused {
-    /// Whether the backend only lacks room, and has a queue for that.
+    /// Returns whether the request was rejected only by a concurrency limit for which queueing is
+    /// enabled.
     fn may_wait(&self, backend: &Backend) -> bool {
         match self.reason {
             RefusalReason::Limit => backend.shared.queue.is_on(),

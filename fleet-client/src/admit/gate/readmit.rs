@@ -1,4 +1,5 @@
-//! Retries pass the gate again.
+//! Decides whether a failed request may be retried, and in which region, because retries must pass
+//! admission control too.
 
 use breaker_core::plan::bands::Placed;
 
@@ -16,8 +17,9 @@ use crate::{
 };
 
 impl CoreGate {
-    /// Admits a retry to another region than `failed` and all of `refused`. It was counted as
-    /// demand and used its quota before.
+    /// Admits the retry of a failed request to another region, skipping `failed` and the regions in
+    /// `refused`. The request is not counted in the service's demand or charged to its quota a
+    /// second time.
     pub fn readmit(
         &self,
         service: &Service,
@@ -31,8 +33,10 @@ impl CoreGate {
         request.elsewhere(at, refused, service)
     }
 
-    /// Whether a failed request may be retried at the same backend. It still has its slot, and
-    /// its lease if it is a trial, but a backend that sheds load gets no retries.
+    /// Returns whether a failed request may be retried at the same backend. The retry needs no new
+    /// concurrency slot or permission to send a trial, because the request still holds what it was
+    /// given. The retry is denied only if the backend's admission rule would now reject the
+    /// request.
     pub fn may_go_on(&self, service: &Service, permit: &Permit) -> bool {
         let routing = service.way.load();
         let request = self.asking(service, &routing, &permit.info, clock::instant());
@@ -46,7 +50,9 @@ impl CoreGate {
         }
     }
 
-    /// The refusal for an admitted request that still waits, if an operator has forced its backend open since.
+    /// Checks whether an operator has forced the backend's breaker open after this request was
+    /// admitted. If so, returns the rejection for the request, which is still waiting for the
+    /// backend.
     pub fn forced_open(&self, service: &Service, permit: &Permit) -> Option<Refusal> {
         let (rule, now) = (permit.shard.shared.stance.load(), self.now());
         let Answer::Refuse(reason @ RefusalReason::Override) = rule.answer(now, false) else {
@@ -66,8 +72,9 @@ impl CoreGate {
 }
 
 impl Admission<'_> {
-    /// Another region than the failed one, with headroom by the plan and no known trouble; a busier
-    /// standby last.
+    /// Admits a retry to a region other than the one that failed. The new region must have no known
+    /// problems and, if there is a failover plan, spare capacity in that plan. Among standby
+    /// regions, the less loaded ones are preferred.
     fn elsewhere(
         &self,
         failed: usize,
@@ -88,8 +95,9 @@ impl Admission<'_> {
             Strategy::Stale { bands, .. } => (bands, false),
         };
         let position = self.position(service);
-        // The plan sends nothing to the failed region, as it is open: the request was a trial, and
-        // the plan has a region for it.
+        // If the failover plan sends no traffic to the failed region, that region's breaker is
+        // open, and the request only went there to test for recovery. Retry such a request in the
+        // region where the plan would normally have sent it.
         let was_trial = bands.regions()[failed].share <= 0.0;
         let home = bands.place(position).map(|placed| placed.region);
         if let Some(home) = home.filter(|home| was_trial && !is_out(*home))

@@ -1,4 +1,5 @@
-//! Picks the region for a request, and the alternatives if it refuses or is avoided.
+//! Picks the region for a request, and an alternative if that region rejects the request or is
+//! being avoided.
 
 use std::sync::{Arc, atomic::Ordering::Relaxed};
 
@@ -18,10 +19,15 @@ use crate::admit::{
 };
 
 impl Admission<'_> {
-    /// The first region that admits it; busier standbys come later, and avoided regions last. If
-    /// none does, the refusal is the first region's, to which this POP will return.
+    /// Admits the request to the first region in `order` that accepts it. Heavily loaded standby
+    /// regions are moved towards the end of the order, and regions with known problems come last.
+    ///
+    /// If all regions reject the request, the rejection from `order[0]` is returned, because that
+    /// is where this POP's traffic will go once the regions recover.
     pub(in crate::admit) fn in_order(&self, order: &[usize]) -> Result<Permit, Denied> {
-        // Two bits for each region, read once, as they may change meanwhile.
+        // Regions are tried in three passes: normal (0), heavily loaded (1) and avoided (2). Assign
+        // each region to a pass up front, stored in two bits per region, because a region's state
+        // may change during the loop.
         let turns = order.iter().enumerate().fold(0_u128, |bits, (nth, at)| {
             let turn = match self.avoids(*at) {
                 true => 2,
@@ -51,8 +57,9 @@ impl Admission<'_> {
         }))
     }
 
-    /// Counts a request that got `permit` elsewhere because `from` refused it or, without
-    /// `refused`, is avoided or a busier standby.
+    /// Counts a request that was meant for the backend `from`, but was admitted in another region.
+    /// `refused` says why `from` rejected the request, or is `None` if `from` was skipped because
+    /// of known problems or high load.
     fn moved(&self, from: &Backend, refused: Option<Refused>, mut permit: Permit) -> Permit {
         let shard = &from.shards[self.gate.core()];
         let is_loaded = || self.is_loaded(from) || from.shared.is_at_limit();
@@ -66,7 +73,8 @@ impl Admission<'_> {
         permit
     }
 
-    /// Refuses a request that no region takes, and counts it unless it may still wait in the queue.
+    /// Denies a request that no region accepts, and counts the rejection unless the request may
+    /// still wait in the queue.
     fn refuse(&self, backend: &Backend, refused: Refused) -> Denied {
         let denied = self.denied(backend, refused);
         if self.waited_for.is_none() && !matches!(denied, Denied::Full(_)) {
@@ -75,13 +83,19 @@ impl Admission<'_> {
         denied
     }
 
-    /// Whether to try other regions before this one.
+    /// Returns whether the region at index `at` has known problems, in which case other regions are
+    /// tried first.
     pub(in crate::admit) fn avoids(&self, at: usize) -> bool {
         self.regions[at].shards[self.gate.core()].is_avoided(self.info, self.now)
     }
 
-    /// Whether this is a standby at its limit, or a loaded one with more places taken than another that has room.
-    /// Standbys are all regions but the first.
+    /// Returns whether the region at index `at` is a standby that is too busy to be tried in its
+    /// normal turn. Every region except this POP's first choice is a standby. A standby is too busy
+    /// in two cases:
+    ///
+    /// * It is at its concurrency limit.
+    /// * It is under high load, and another standby has both spare capacity and fewer requests in
+    ///   flight.
     pub(in crate::admit) fn is_busier(&self, at: usize) -> bool {
         let (region, mut standbys) = (&self.regions[at], self.regions.iter().skip(1));
         let taken = |of: &Backend| {
@@ -98,7 +112,9 @@ impl Admission<'_> {
         region.shared.avoid.is_loaded() || region.shared.places.refusals(self.now) > 0.0
     }
 
-    /// Another region with headroom, a busier standby last. See [`Bands::alternate`].
+    /// Picks an alternative to the request's planned region, among the regions to which the
+    /// failover plan leaves spare capacity (see [`Bands::alternate`]). A heavily loaded standby
+    /// region is chosen only if no other region qualifies.
     pub(in crate::admit) fn alternate(
         &self,
         bands: &Bands,
@@ -116,8 +132,13 @@ impl Admission<'_> {
         bands.alternate(placed, refused).or(Some(first))
     }
 
-    /// The plan's region, a preferred HALF_OPEN one with a trial lease, or another within its
-    /// headroom.
+    /// Routes a request according to an up-to-date failover plan. The request goes to the first of
+    /// these that accepts it:
+    ///
+    /// 1. A region that this POP prefers to the planned one, if that region is HALF_OPEN and
+    ///    waiting for a trial request.
+    /// 2. The planned region.
+    /// 3. Another region with spare capacity.
     pub(in crate::admit) fn planned(
         &self,
         bands: &Bands,
@@ -132,7 +153,9 @@ impl Admission<'_> {
         self.ask_placed(bands, placed, true)
     }
 
-    /// The home region, or another within the share that the last plan gave it.
+    /// Routes a request when the failover plan (`bands`) is out of date. The request goes to the
+    /// region at index `home` if possible. Other regions get no more traffic than the outdated plan
+    /// allowed them.
     pub(in crate::admit) fn stale(
         &self,
         home: usize,
@@ -169,7 +192,9 @@ impl Admission<'_> {
         match other.map(|at| self.ask(&self.regions[at], planned)) {
             Some(Ok(permit)) => Ok(self.moved(backend, Some(refused), permit)),
             Some(Err(_)) => Err(self.refuse(backend, refused)),
-            // A farther region that is shut gets no other requests.
+            // Before rejecting the request, offer it to the less preferred regions as a trial that
+            // tests their recovery. A region with a half-open breaker gets no other traffic, so
+            // without such trials its breaker could never close.
             None => {
                 let trial = self.claim_trial_among(&self.regions[placed.region + 1..]);
                 let trial = trial.map(|trial| self.moved(backend, Some(refused), trial));
@@ -178,13 +203,14 @@ impl Admission<'_> {
         }
     }
 
-    /// The share of requests that the region at this index refuses now.
+    /// Returns the share of requests that the region at index `at` currently rejects.
     pub(in crate::admit) fn refused_share(&self, at: usize, planned: bool) -> f64 {
         let rule = self.regions[at].shared.stance.load();
         1.0 - rule.share(self.now, planned)
     }
 
-    /// A region that is not avoided, within the headroom that the plan gave it.
+    /// Tries to admit the request to an alternative region that has no known problems, and that has
+    /// spare capacity according to the failover plan.
     fn ask_instead(&self, bands: &Bands, placed: Placed, planned: bool) -> Option<Permit> {
         let refused_by = |at: usize| match at == placed.region || self.avoids(at) {
             true => 1.0,
@@ -195,7 +221,8 @@ impl Admission<'_> {
         is_better.then(|| self.ask(&self.regions[other], planned).ok())?
     }
 
-    /// The plan sheds it: it may still be a trial somewhere.
+    /// Handles a request for which the failover plan has no capacity. The request is rejected,
+    /// unless a half-open region can use it as a trial request.
     fn shed(&self, bands: &Bands, service: &Service) -> Result<Permit, Denied> {
         let Some(home) = self.regions.first() else {
             return Err(Denied::NoRegion);
@@ -211,7 +238,8 @@ impl Admission<'_> {
         }
         let shed = bands.shed();
         match rule.answer(self.now, true) {
-            // No region admits anything, so the home region's reason is given.
+            // No region admits any requests, so report why this POP's first-choice region rejects
+            // them.
             Answer::Refuse(reason) | Answer::Trial(_, reason) if shed >= 1.0 => {
                 let shard = &home.shards[self.gate.core()];
                 if self.waited_for.is_none() {
@@ -227,7 +255,8 @@ impl Admission<'_> {
         }
     }
 
-    /// Tries those of these regions that are HALF_OPEN: the request may be their trial.
+    /// Tries to send the request to one of the given regions whose breaker is HALF_OPEN, as a trial
+    /// that tests whether the region has recovered.
     fn claim_trial_among(&self, regions: &[Arc<Backend>]) -> Option<Permit> {
         regions.iter().find_map(|backend| {
             let shard = &backend.shards[self.gate.core()];

@@ -1,12 +1,14 @@
-//! The round trip to a backend, from the time that TCP handshakes take. Reports name it, so that the
-//! outcomes of near and far agents are dated by when the backend answered.
+//! Estimates the round-trip time to a backend from the duration of TCP handshakes. The agent
+//! reports the estimate, so that the control plane can work out when the backend sent each
+//! response, however far away the agent is.
 
 use std::{
     sync::atomic::{AtomicU32, Ordering::Relaxed},
     time::Duration,
 };
 
-/// The last two handshakes, in milliseconds. The quicker one counts, as one may have lost a packet.
+/// The durations of the last two TCP handshakes with a backend, in milliseconds. The shorter
+/// duration serves as the round-trip time, because a lost packet may have delayed one handshake.
 #[derive(Debug, Default)]
 pub struct RoundTrip([AtomicU32; 2]);
 
@@ -17,7 +19,7 @@ impl RoundTrip {
         self.0[1].store(before, Relaxed);
     }
 
-    /// 0: not known.
+    /// Returns the round-trip time in milliseconds, or 0 if it is unknown.
     pub(crate) fn millis(&self) -> u32 {
         let known = self.0.iter().map(|millis| millis.load(Relaxed));
         known.filter(|millis| *millis > 0).min().unwrap_or(0)

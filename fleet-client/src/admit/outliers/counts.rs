@@ -1,6 +1,6 @@
-//! Outcomes by URL and by caller, from the first failure of each on, so that evidence against a
-//! backend can be judged without the worst of them. Runs on the control side; pure, time is an
-//! argument.
+//! Counts outcomes per URL and per client, starting at the first failure of each, so that a
+//! backend's health can be evaluated without the worst offender. This code runs in the background
+//! task, and takes the time as an argument instead of reading a clock.
 
 use std::time::Duration;
 
@@ -8,59 +8,75 @@ use breaker_core::{AccusedKind, BreakerPolicy, Seen, Timestamp, Window};
 
 use crate::admit::outliers::{endpoints::EndpointFailures, samples::Note};
 
-/// URLs and callers that are tracked at a time. Only the worst matter.
+/// The maximum number of failing URLs that are tracked at a time. The same limit applies separately
+/// to failing clients. A small table is enough, because only the worst offenders matter.
 const MAX_ACCUSED: usize = 16;
 
-/// URLs, and callers, that a report names.
+/// The maximum number of failing URLs in one report to the control plane. The same limit applies
+/// separately to failing clients.
 const MAX_REPORTED: usize = 4;
 
-/// An entry with a single failure may be replaced after this time.
+/// The minimum time for which a URL or client is tracked after a single failed request. After this
+/// time, another failing URL or client may take its place in the table.
 const REPLACEABLE_AFTER: Duration = Duration::from_secs(1);
 
-/// Least outcomes of other URLs before a URL can fail alone,
+/// The minimum number of requests to other URLs that must have finished before one URL can be
+/// singled out as the only failing one.
 const LEAST_OTHERS: u64 = 5;
-/// and one in this many of them may be bad.
+/// The failure ratio (1 in `WELL`) up to which a backend's other URLs count as healthy. One URL is
+/// singled out as failing only if at most this ratio of the requests to other URLs failed or were
+/// slow.
 const WELL: u64 = 10;
 
-/// The common property of failing requests.
+/// The property by which failing requests are grouped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum By {
-    /// Their URL, without identifiers.
+    /// Groups failing requests by URL, ignoring identifiers such as numbers and UUIDs in the path.
     Url,
-    /// Their caller.
+    /// Groups failing requests by the client that sent them.
     Caller,
 }
 
-/// One URL, or caller, whose requests fail.
+/// The statistics of one URL or client whose requests are failing.
 #[derive(Debug, Clone)]
 pub struct Accused {
-    /// A URL or a caller.
+    /// Whether this entry tracks a URL or a client.
     pub by: By,
-    /// Its hash.
+    /// The hash that identifies the failing URL or client.
     pub hash: u64,
-    /// Its outcomes since the first bad one, within the evidence window.
+    /// The outcomes of this URL's or client's requests, counted from its first failed or slow
+    /// request. Outcomes are dropped once they are older than the period that the breaker
+    /// evaluates.
     pub outcomes: Window,
-    /// Its share of the backend's requests before, 0 to 1.
+    /// The share of the backend's requests, from 0 to 1, that belonged to this URL or client before
+    /// its requests started failing.
     pub share: f64,
-    /// Requests that `share` was measured over.
+    /// The number of recent requests that were sampled to estimate this URL's or client's `share`
+    /// of the traffic.
     pub share_of: u64,
     unreported: Window,
     failed_at: Timestamp,
-    /// Outcomes since the first bad one, or since it was last moved.
+    /// The outcomes of this URL's or client's own requests, which are compared with those of all
+    /// other requests. Counting starts at the first failed or slow request, and restarts when the
+    /// URL is diverted to another region.
     own: Seen,
-    /// Those of others meanwhile, up to its last failure: later ones may be of a backend that has recovered.
+    /// The outcomes of all requests except those of this URL or client, for comparison with its
+    /// own. They cover only the time up to its last failure. Later outcomes go into `others_later`,
+    /// so that a recovery of the whole backend does not make this URL or client look like the only
+    /// one that failed.
     others: Seen,
     others_later: Seen,
 }
 
-/// All entries of one backend.
+/// Tracks which URLs, clients and endpoints of one backend are failing, so that the backend's
+/// health can be evaluated without the worst offender.
 #[derive(Debug, Default)]
 pub struct Blame {
     accused: Vec<Accused>,
     pub(crate) endpoints: EndpointFailures,
 }
 
-/// Requests of one URL or caller, and all requests.
+/// A URL's or client's share of the traffic, as two counts: its own requests, then all requests.
 pub type Part = (u64, u64);
 
 fn bad(seen: Seen) -> u64 {
@@ -69,12 +85,14 @@ fn bad(seen: Seen) -> u64 {
 }
 
 impl Blame {
-    /// All entries.
+    /// Returns the statistics of every URL and client that is being tracked because its requests
+    /// are failing.
     pub fn accused(&self) -> &[Accused] {
         &self.accused
     }
 
-    /// Adds outcomes recorded in the slot of `now`.
+    /// Adds the request outcomes in `notes` to the per-URL and per-client statistics, dated `now`.
+    /// `part` supplies the traffic share of a URL or client that has just started failing.
     pub fn add(&mut self, notes: &[Note], now: Timestamp, part: impl Fn(By, u64) -> Part) {
         for note in notes {
             for (by, hash) in [(By::Url, note.url), (By::Caller, note.caller)] {
@@ -119,8 +137,8 @@ impl Blame {
         }
     }
 
-    /// Whether there is room for another entry, if need be by replacing one with a single
-    /// failure.
+    /// Returns whether there is room to track another failing URL or client. If the table is full,
+    /// tries to make room by evicting an entry that has only one failure.
     fn has_place(&mut self, by: By, now: Timestamp) -> bool {
         let alike = self.accused.iter().filter(|accused| accused.by == by);
         if alike.count() < MAX_ACCUSED {
@@ -133,7 +151,8 @@ impl Blame {
         spare.map(|at| self.accused.swap_remove(at)).is_some()
     }
 
-    /// Removes outcomes older than the evidence window.
+    /// Forgets outcomes older than `keep`, the period that the breaker evaluates, and stops
+    /// tracking URLs and clients that have not failed in that period.
     pub fn expire(&mut self, now: Timestamp, keep: Duration) {
         self.endpoints.expire(now, keep);
         self.accused
@@ -144,8 +163,8 @@ impl Blame {
         }
     }
 
-    /// URLs that fail repeatedly while the backend serves all others. Each is returned once,
-    /// and again only after as many further failures.
+    /// Returns the URLs that keep failing while the backend serves all other URLs. The counts of
+    /// each returned URL are reset, so it is returned again only if it keeps failing.
     pub fn failing_alone(&mut self, policy: &BreakerPolicy) -> Vec<u64> {
         let urls = self.accused.iter_mut().filter(|a| a.by == By::Url);
         let alone = urls.filter(|accused| accused.fails_alone(policy));
@@ -156,7 +175,9 @@ impl Blame {
         named.collect()
     }
 
-    /// Takes the worst entries with unreported outcomes and marks them as reported.
+    /// Returns the worst-failing URLs and clients for a report to the control plane, and marks
+    /// their outcomes as reported. They are ranked by their number of failed or slow requests.
+    /// Those without unreported outcomes are skipped.
     pub fn take_worst(&mut self) -> Vec<breaker_core::Accused> {
         let mut worst: Vec<&mut Accused> = self.accused.iter_mut().collect();
         worst.sort_by_key(|accused| std::cmp::Reverse(accused.weight()));
@@ -178,7 +199,8 @@ impl Blame {
 }
 
 impl Accused {
-    /// The entry in the form that the breaker uses.
+    /// Returns this URL's or client's outcomes and traffic share as a `breaker_core::Accused`,
+    /// which the breaker can evaluate.
     pub fn evidence(&self) -> breaker_core::Accused {
         self.with(self.outcomes.clone())
     }
@@ -208,7 +230,8 @@ impl Accused {
         }
     }
 
-    /// Bad outcomes in the evidence window.
+    /// Returns how many recent requests of this URL or client failed or were slow. The count is
+    /// used to pick the worst offenders for a report.
     fn weight(&self) -> u64 {
         bad(self.outcomes.seen_since(Timestamp::default()))
     }
@@ -253,7 +276,7 @@ mod tests {
         }
     }
 
-    /// A request every 20 ms, each by another caller.
+    /// Records one request every 20 ms, each from a different client.
     fn blame(requests: u64, of: impl Fn(u64) -> (u64, Counts)) -> Blame {
         let mut blame = Blame::default();
         for nth in 0..requests {

@@ -1,4 +1,5 @@
-//! Failures by endpoint, so that evidence against a backend can be judged without its worst one.
+//! Counts failures per endpoint, so that a backend's health can be evaluated without its worst
+//! endpoint.
 
 use std::{
     collections::VecDeque,
@@ -10,10 +11,12 @@ use breaker_core::{Accused, Counts, FailureKind, OutcomeClass, Timestamp, Window
 
 use crate::{addresses::TargetAddress, admit::permit::Permit, clock};
 
-/// Failures between two turns of the control side that are named: more than one endpoint has in flight.
+/// The capacity of the buffer that tells the background task at which endpoint each request failed.
+/// The buffer is large enough for all of one endpoint's requests in flight to fail at once.
 const MAX_NAMED: usize = 16_384;
 
-/// Endpoints that are tracked at a time, those that failed last.
+/// The maximum number of a backend's endpoints whose failures are counted at a time. The endpoints
+/// that failed most recently are kept.
 const MAX_TRACKED: usize = 4;
 
 const FAILED: Counts = Counts {
@@ -23,25 +26,30 @@ const FAILED: Counts = Counts {
     slow: 0,
 };
 
-/// Whose failure a request's is.
+/// Whether a request's failure is attributed to one endpoint or to the whole backend.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(crate) enum FailedAt {
     #[default]
     Nowhere,
     Endpoint(ShedKey),
-    /// It failed at several endpoints, or at one whose siblings do not serve.
+    /// The failure is attributed to the whole backend, because the request failed at several
+    /// endpoints or because no other endpoint was serving requests.
     Backend,
 }
 
 impl Permit {
-    /// An attempt at this endpoint has ended so. Call it before the outcome is recorded.
+    /// If an attempt at `endpoint` failed, decides whether to blame that endpoint or the whole
+    /// backend. Call this before recording the request's final outcome.
     #[inline]
     pub fn attempted(&mut self, endpoint: &TargetAddress, class: OutcomeClass) {
         let OutcomeClass::Failure(kind) = class else {
             return;
         };
         let own = FailedAt::Endpoint(endpoint.salt());
-        // All requests in flight break at once, before any could try a sibling that was out.
+        // Blame a single endpoint only if the backend has another endpoint that works. After a
+        // connection reset, an endpoint that was taken out of rotation also counts as working if it
+        // passes its health checks. The reason is that all requests in flight break at once, before
+        // any of them could show that another endpoint works.
         let has_sibling = || {
             self.shard.shared.addresses.has_sibling(
                 endpoint,
@@ -56,12 +64,16 @@ impl Permit {
     }
 }
 
-/// The endpoint of each failure that the control side has not read. Only requests that fail take its lock.
+/// A queue with one entry per failed request, naming the endpoint at which the request failed. The
+/// background task drains the queue to count failures per endpoint. Successful requests never take
+/// this lock.
 #[derive(Debug, Default)]
 pub(crate) struct FailedEndpoints(Mutex<VecDeque<ShedKey>>);
 
 impl FailedEndpoints {
-    /// Call it before the failure is counted.
+    /// Queues the endpoint at which a request failed. Call this before incrementing the backend's
+    /// failure count, because the background task takes one queued endpoint for each counted
+    /// failure.
     pub(crate) fn add(&self, endpoint: ShedKey) {
         let mut named = self.lock();
         if named.len() < MAX_NAMED {
@@ -74,7 +86,8 @@ impl FailedEndpoints {
     }
 }
 
-/// On the control side; the endpoint that failed last is last.
+/// The background task's failure counts per endpoint, ordered so that the most recently failed
+/// endpoint is last.
 #[derive(Debug, Default)]
 pub(crate) struct EndpointFailures(Vec<Tracked>);
 
@@ -86,7 +99,9 @@ struct Tracked {
 }
 
 impl EndpointFailures {
-    /// Takes the endpoints of so many `failures`, which were counted in the slot of `now`. Later ones stay for their own slot.
+    /// Counts new failures per endpoint, dated `now`. `named` queues the endpoint of each failed
+    /// request, and `failures` is the number of entries to take from its front. Any further entries
+    /// stay queued for a later call.
     pub(crate) fn add(&mut self, named: &FailedEndpoints, failures: u64, now: Timestamp) {
         for key in (0..failures).map_while(|_| named.lock().pop_front()) {
             let mut tracked = match self.0.iter().position(|tracked| tracked.key == key) {

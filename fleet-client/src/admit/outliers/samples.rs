@@ -1,7 +1,10 @@
-//! One broken URL or one caller must not open a backend for all others. While a backend fails
-//! some requests, every outcome is recorded with its URL and caller for the control side
-//! ([`blame`](crate::admit::blame)); otherwise this costs a request one read. A URL that fails
-//! at this backend only is served by the next region.
+//! Records outcomes with their URL and client, so that one broken URL or client does not open the
+//! breaker for all other traffic.
+//!
+//! Recording happens only while some of a backend's requests fail; otherwise the cost is one atomic
+//! read per request. The background task evaluates the records (see
+//! [`blame`](crate::admit::blame)). A URL that fails only at this backend is sent to the next
+//! region.
 
 use std::{
     sync::{
@@ -21,27 +24,32 @@ use crate::admit::{
     service::RequestInfo,
 };
 
-/// Outcomes that a core can record between two runs of the control side, 20 ms apart: more than
-/// one core serves in that time.
+/// The maximum number of outcomes that a core buffers between two runs of the background task,
+/// which are 20 ms apart. One core cannot serve more requests in that time.
 const MAX_NOTES: usize = 2048;
 
-/// URLs of one backend that may be served elsewhere at a time. If more fail, the backend is the
-/// cause.
+/// The maximum number of a backend's URLs that are diverted to other regions at a time. If more
+/// URLs than this fail, the fault is assumed to affect the whole backend.
 const MAX_MOVED: usize = 8;
 
-/// The outcome of one request.
+/// The outcome of one request together with its URL and client, recorded so that failures can be
+/// traced to a single URL or client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Note {
-    /// Its URL's [`RequestClass::url`](crate::admit::latency::request_class::RequestClass::url).
+    /// The hash of the request's method and path, from
+    /// [`RequestClass::url`](crate::admit::latency::request_class::RequestClass::url). Outcomes are
+    /// grouped by this hash to find a failing URL.
     pub url: u64,
-    /// Its caller's hash.
+    /// The hash that identifies the request's client.
     pub caller: u64,
-    /// The outcome as the breaker counts it.
+    /// What this request adds to the breaker's counts of requests, failures, overloads and slow
+    /// calls.
     pub seen: Seen,
 }
 
-/// Outcomes recorded by one core. The control side takes the lock only to swap two pointers,
-/// and the core never waits for it.
+/// The request outcomes that one CPU core has buffered for the background task. Requests never
+/// block on this lock, because they use `try_lock`, and the background task holds it only to swap
+/// two pointers.
 #[derive(Debug, Default)]
 pub(crate) struct Notes(Mutex<Vec<Note>>);
 
@@ -59,7 +67,8 @@ impl Notes {
         }
     }
 
-    /// Takes all, and leaves `empty` to be filled.
+    /// Takes all buffered request outcomes by swapping buffers. The caller passes an empty vector
+    /// as `empty`, and finds the outcomes in it afterwards.
     pub(crate) fn swap(&self, empty: &mut Vec<Note>) {
         std::mem::swap(
             &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner),
@@ -68,15 +77,17 @@ impl Notes {
     }
 }
 
-/// Requests that a core remembers: enough to distinguish a tenth from a majority.
+/// The number of recent requests that a core remembers, to estimate a URL's or client's share of
+/// the traffic. A sample of this size can distinguish a share of 10 % from one above 50 %.
 const LATELY: usize = 64;
 
-/// URLs and callers of one core's last requests. They give the share of the traffic of a URL or
-/// caller that begins to fail.
+/// The URLs and clients of one core's most recent requests. They are used to estimate the traffic
+/// share of a URL or client that starts failing.
 #[derive(Debug, Default)]
 pub(crate) struct RecentRequests {
-    /// Halves of the hashes of URL and caller. Made for the first request, as a fleet may have
-    /// thousands of backends that this agent never uses.
+    /// A ring buffer with one entry per recent request, holding 32 bits of the URL's hash and 32
+    /// bits of the client's hash. The buffer is allocated on the first request, because a fleet may
+    /// have thousands of backends that this agent never uses.
     requests: OnceLock<Box<[AtomicU64; LATELY]>>,
     next: AtomicUsize,
 }
@@ -86,7 +97,8 @@ const fn halves(url: u64, caller: u64) -> u64 {
 }
 
 impl RecentRequests {
-    /// Only its core writes it.
+    /// Adds a request's URL and client to the ring buffer of recent requests. Only the CPU core
+    /// that owns the buffer may call this.
     pub(crate) fn add(&self, info: &RequestInfo) {
         let next = self.next.load(Relaxed);
         let none = || Box::new([const { AtomicU64::new(0) }; LATELY]);
@@ -95,7 +107,8 @@ impl RecentRequests {
         self.next.store(next.wrapping_add(1), Relaxed);
     }
 
-    /// Recent requests for this URL or of this caller, and all recent requests.
+    /// Returns the number of recent requests with the given URL or client, and the total number of
+    /// recent requests.
     pub(crate) fn part(&self, by: By, hash: u64) -> Part {
         let mask = match by {
             By::Url => halves(u64::MAX, 0),
@@ -111,49 +124,59 @@ impl RecentRequests {
     }
 }
 
-/// URLs that fail at this backend alone, and are served by the next region with room.
+/// The URLs that fail only at this backend, and are therefore sent to the next region with spare
+/// capacity.
 #[derive(Debug, Default)]
 pub struct Moved {
-    /// There are some.
+    /// Whether any URL is currently diverted from this backend to another region. While this is
+    /// `false`, requests skip the lookup in `urls`.
     any: AtomicBool,
-    /// Made for the first one.
+    /// The URLs whose requests this agent sends to another region because they keep failing at this
+    /// backend. The table is allocated when the first URL is added.
     urls: OnceLock<Box<[MovedUrl; MAX_MOVED]>>,
 }
 
 #[derive(Debug, Default)]
 struct MovedUrl {
-    /// 0: none.
+    /// The hash of a URL whose requests are diverted to another region, or 0 if this table entry is
+    /// free.
     url: AtomicU64,
-    /// When one request may try again, in milliseconds of the agent's clock.
+    /// The time of the next test request, which checks whether this URL still fails at this
+    /// backend. Until then, the URL's requests go to another region. The value is in milliseconds
+    /// on the agent's clock.
     until_ms: AtomicU64,
-    /// Pause until the next one may.
+    /// The interval, in milliseconds, between test requests that check whether this diverted URL
+    /// still fails at this backend.
     pause_ms: AtomicU64,
 }
 
 impl Moved {
-    /// Whether a request for this URL should go elsewhere. After each pause one request may
-    /// try; [`Self::sent`] ends its turn.
+    /// Returns whether a request for this URL should go to another region, because the URL fails at
+    /// this backend. Periodically, one request is let through to test whether it still fails;
+    /// [`Self::sent`] then restarts the timer.
     pub(crate) fn is_on(&self, url: u64, now: Timestamp) -> bool {
         let moved = self.any.load(Relaxed).then(|| self.find(url)).flatten();
         moved.is_some_and(|moved| now.as_millis() < moved.until_ms.load(Acquire))
     }
 
-    /// A request for this URL is sent to this backend. If it is the one that tries, the next
-    /// pause begins.
+    /// Records that a request for this URL is being sent to this backend. If the URL is normally
+    /// diverted and this request is its periodic test, the timer for the next test starts.
     pub(crate) fn sent(&self, url: u64, now: Timestamp) {
         let moved = self.any.load(Relaxed).then(|| self.find(url)).flatten();
         let Some(moved) = moved else { return };
         let until = moved.until_ms.load(Acquire);
         if now.as_millis() >= until {
             let next = now.as_millis() + moved.pause_ms.load(Relaxed);
-            // If this fails, another core sent one at the same moment.
+            // Ignore a failed compare-exchange, because it means that another core has just sent a
+            // test request for this URL and scheduled the next test.
             let _ = moved
                 .until_ms
                 .compare_exchange(until, next, AcqRel, Relaxed);
         }
     }
 
-    /// A request for this URL succeeded. Ignored if it was sent before the URL was moved.
+    /// Stops diverting `url` to another region, because a request for it has succeeded at this
+    /// backend. A success is ignored if its request was admitted before the diversion began.
     pub(crate) fn served(&self, url: u64, admitted: Timestamp) {
         if let Some(moved) = self.find(url) {
             let pause = moved.pause_ms.load(Relaxed);
@@ -164,7 +187,9 @@ impl Moved {
         }
     }
 
-    /// Moves a URL, if there is room for it. Called by the control side only.
+    /// Starts diverting requests for `url` to another region, letting one test request through
+    /// after every `pause`. Returns `false` if the URL is already diverted or the table is full.
+    /// Only the background task calls this.
     pub fn add(&self, url: u64, now: Timestamp, pause: Duration) -> bool {
         let known = self.find(url).is_some() || url == 0;
         let urls = self.urls.get_or_init(Box::default);
@@ -180,8 +205,9 @@ impl Moved {
         true
     }
 
-    /// Removes URLs without requests for a whole pause after one could have tried. Returns how
-    /// many are left. Called by the control side only.
+    /// Stops diverting URLs that no longer get requests. A URL is dropped if it has been due for a
+    /// test request for a whole `pause_ms` without getting one. Returns the number of URLs that are
+    /// still diverted. Only the background task calls this.
     pub(crate) fn sweep(&self, now: Timestamp) -> usize {
         for moved in self.urls() {
             let (until, pause) = (moved.until_ms.load(Relaxed), moved.pause_ms.load(Relaxed));
@@ -196,7 +222,8 @@ impl Moved {
         left
     }
 
-    /// How many there are.
+    /// Returns the number of URLs whose requests are diverted to another region because they fail
+    /// at this backend.
     pub fn count(&self) -> usize {
         let urls = self.urls().iter();
         urls.filter(|moved| moved.url.load(Relaxed) != 0).count()
@@ -252,7 +279,7 @@ mod tests {
         );
         assert!(!moved.is_on(7, at(60)));
         moved.sent(7, at(60));
-        // Sent before, answered only now.
+        // A request that was sent before the URL was diverted does not end the diversion.
         moved.served(7, at(0));
         assert!(moved.is_on(7, at(61)));
         moved.served(7, at(60));
@@ -268,7 +295,7 @@ mod tests {
             assert_eq!(moved.add(url, at(0), PAUSE), fits, "{url}");
         }
         assert!(!moved.add(1, at(0), PAUSE), "it is there");
-        // Asked about, but not sent here.
+        // Checking a URL without sending a request does not keep its entry alive.
         assert!(!moved.is_on(1, at(59)));
         assert_eq!(moved.sweep(at(59)), MAX_MOVED);
         assert_eq!(moved.sweep(at(60)), 0);

@@ -1,7 +1,7 @@
-//! Failed attempts that may be retried. Whether they count is known later.
+//! Defers counting a failed attempt until it is known whether the request will be retried.
 //!
-//! A request keeps one permit while it stays at a backend: one slot, one trial lease and one
-//! outcome, however many endpoints it tries.
+//! A request keeps one permit as long as it stays at the same backend. It has one concurrency slot,
+//! one trial lease and one outcome, however many endpoints it tries.
 
 use std::time::Duration;
 
@@ -9,32 +9,38 @@ use breaker_core::outcome::OutcomeClass;
 
 use crate::{admit::permit::Permit, clock};
 
-/// A failed attempt. When dropped, it counts as the backend's failure, as its caller saw it.
+/// A failed attempt that has not been counted yet, because the request may be retried. Dropping
+/// this value means that there is no retry. The failure is then counted both against the backend
+/// and as an error that the client received.
 #[derive(Debug)]
-#[must_use = "dropped at once, it says that the caller saw the failure"]
+#[must_use = "keep this value while a retry is possible: dropping it records that the client saw the \
+     failure"]
 pub struct PendingOutcome {
     attempt: Option<(Permit, OutcomeClass)>,
-    /// It still waits for the backend: when dropped, it counts as a caller that has left.
+    /// Whether the request is still waiting to try the backend again. If this is `true`, dropping
+    /// the `PendingOutcome` records a client disconnect instead of the failure.
     is_waiting: bool,
 }
 
 impl PendingOutcome {
-    /// The request moves to another backend: counts the failure here, and not for the service.
+    /// Counts the failed attempt against this backend, but not as an error that the client
+    /// received, because the request is being retried at another backend.
     pub fn forget(mut self) {
         if let Some((permit, class)) = self.attempt.take() {
             permit.finish(class, None);
         }
     }
 
-    /// Counts the failure now, without waiting for the next attempt, as no other endpoint of
-    /// this backend will be tried.
+    /// Counts the failed attempt against the backend immediately, because the request will not be
+    /// retried at another endpoint of this backend.
     pub fn count_for_backend(&mut self) {
         if let Some((permit, class)) = &mut self.attempt {
             permit.count_for_backend(*class);
         }
     }
 
-    /// Sets whether the request still waits for the backend, and so is part of its queue.
+    /// Sets whether the request is waiting to try the backend again after its failed attempt. If
+    /// so, the request is counted among those that are waiting for the backend.
     pub fn set_waiting(&mut self, is_waiting: bool) {
         self.is_waiting = is_waiting;
         if let Some((permit, _)) = self.attempt.as_mut().filter(|_| is_waiting) {
@@ -42,12 +48,12 @@ impl PendingOutcome {
         }
     }
 
-    /// The request's permit.
     pub fn permit(&self) -> Option<&Permit> {
         self.attempt.as_ref().map(|(permit, _)| permit)
     }
 
-    /// The same backend is tried again. A failure that was not counted yet is dropped.
+    /// Returns the request's permit so that a retry at the same backend can reuse it. The failed
+    /// attempt is left out of the statistics, unless it has already been counted.
     pub fn go_on(mut self) -> Option<Permit> {
         let (mut permit, _) = self.attempt.take()?;
         permit.tentative = false;
@@ -70,7 +76,8 @@ impl Drop for PendingOutcome {
 }
 
 impl Permit {
-    /// Keeps the outcome of an attempt that may be retried. `retry_after` is the backend's.
+    /// Ends an attempt that may be retried, and defers counting its outcome. `retry_after` is the
+    /// Retry-After that the backend sent, if any.
     pub fn finish_attempt(
         mut self,
         class: OutcomeClass,

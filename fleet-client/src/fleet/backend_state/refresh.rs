@@ -1,4 +1,4 @@
-//! Steps a backend's local breaker, and puts its admission rule in force.
+//! Advances a backend's local breaker, and publishes the resulting admission rule to requests.
 
 use std::sync::{Arc, atomic::Ordering::Relaxed};
 
@@ -21,11 +21,14 @@ use crate::{
     fleet::{apply::Held, local::Moment},
 };
 
-/// Changes of state kept for `/state`.
+/// The number of breaker state changes that are kept per backend for the admin port's `/state`
+/// page.
 const MAX_CHANGES: usize = 16;
 
 impl BackendState {
-    /// Steps the local breaker and computes the rule. Returns the fleet's leases that ended.
+    /// Advances the backend's local breaker and recomputes its admission rule. Returns the outcome
+    /// of each finished trial that the control plane had granted, so that the outcomes can be
+    /// reported.
     pub fn refresh(&mut self, context: &Context<'_>) -> Vec<(Arc<Lease>, TrialOutcome)> {
         let now = context.now;
         let fresh = context
@@ -51,7 +54,9 @@ impl BackendState {
             now,
         });
         let mut rule = self.throttle(rule, context);
-        // For a true Retry-After: by default a backend that is alone has no ramp.
+        // Retry-After depends on how long traffic takes to ramp up after a recovery. A backend with
+        // no alternative region has a separate ramp duration (zero by default), so use that
+        // duration here.
         if let Rule::Refuse {
             ramp,
             reason: RefusalReason::Local,
@@ -69,19 +74,22 @@ impl BackendState {
         ended
     }
 
-    /// The mode in force.
+    /// Returns the mode in which the backend's breaker runs, such as enforce or shadow. The control
+    /// plane's decision takes precedence over the configured mode.
     pub(super) fn mode(&self, context: &Context<'_>) -> Mode {
         let configured = self.local.configured.mode;
         let mode = |held: &Held<Decision>| held.decision.mode(configured, context.now);
         context.held.map_or(configured, mode)
     }
 
-    /// Whether the mode in force lets breakers and throttles decide.
+    /// Returns whether breakers and throttles are evaluated for this backend, which is the case in
+    /// the enforce and shadow modes.
     fn decides(&self, context: &Context<'_>) -> bool {
         matches!(self.mode(context), Mode::Enforce | Mode::Shadow)
     }
 
-    /// Shows what the agent's own limit serves as a throttle.
+    /// Updates the settings of the concurrency limit that the agent computes itself. If that limit
+    /// lets only a share of the requests through, returns `rule` throttled to that share.
     fn throttle(&mut self, rule: AdmissionRule, context: &Context<'_>) -> AdmissionRule {
         self.limit_settings.is_on =
             self.local.configured.overload_throttle && self.mode(context) == Mode::Enforce;
@@ -107,13 +115,15 @@ impl BackendState {
         }
         match ruling {
             Some(circuit) if fleet_holds && !self.taken_over => {
-                tracing::warn!(backend = %self.backend.name, "the fleet's decision is stale: the local breaker takes over");
+                tracing::warn!(backend = %self.backend.name, "the control plane's decision is stale; the local breaker takes over");
                 self.local.take_over(circuit, now);
                 self.taken_over = true;
             }
             _ if self.taken_over && !fleet_holds => {
                 self.taken_over = false;
-                // A ramp that it has begun goes on.
+                // The control plane's breaker has closed, so reset the local breaker that stood in
+                // for it. Skip the reset if the local breaker has closed too, so that its gradual
+                // ramp-up of traffic continues.
                 if self.local.state() != StateName::Closed {
                     self.local.reset(now);
                 }
@@ -139,12 +149,16 @@ impl BackendState {
         for happening in self.local.evaluate_with(&moment, self.tuning, self.queue()) {
             self.log(&happening);
         }
-        // A metered backend is slow because of its load, which the fleet's throttle handles.
+        // If the control plane is throttling the backend, the backend is slow because of load and
+        // the throttle already deals with that. Requests are then not diverted to other regions as
+        // well.
         let metered = fresh && decision.is_some_and(|decision| decision.throttle.is_some());
-        // Only the fleet knows whether a surge fits into another region.
+        // If the backend is slow because of a traffic spike, do not divert requests. Only the
+        // control plane knows whether another region can take the extra load.
         let is_crowd = self.queue().answers_surge();
         let avoid = &self.backend.shared.avoid;
-        // An avoided region would get no trials.
+        // While the local breaker is open or half-open, do not try other regions first. Doing so
+        // would leave this backend without trial requests, and its breaker could never close.
         let is_shut = self.local.state() != StateName::Closed;
         if context.alone || is_crowd || is_shut {
             avoid.end_slow(now);
@@ -152,7 +166,8 @@ impl BackendState {
             && self.local.is_slow(now)
             && avoid.slow(now, self.local.configured.open_duration)
         {
-            tracing::info!(backend = %self.backend.name, "it is much slower than usual here: another region is asked first");
+            tracing::info!(backend = %self.backend.name, "backend is much slower than its baseline at this agent; trying other regions \
+                 first");
         }
     }
 
@@ -163,10 +178,10 @@ impl BackendState {
         } = happening
         {
             let why = evidence.as_ref().map(explain::evidence).unwrap_or_default();
-            tracing::info!(%backend, ?from, ?to, why, "local breaker");
+            tracing::info!(%backend, ?from, ?to, why, "local breaker changed state");
             self.pending.hurry();
         } else {
-            tracing::debug!(%backend, ?happening, "local breaker");
+            tracing::debug!(%backend, ?happening, "local breaker event");
         }
     }
 
@@ -195,7 +210,7 @@ impl BackendState {
             to: state,
             by_fleet,
         };
-        tracing::info!(backend = %self.backend.name, from = ?change.from, to = ?state, by_fleet, "state");
+        tracing::info!(backend = %self.backend.name, from = ?change.from, to = ?state, by_fleet, "breaker state changed");
         if self.changes.len() == MAX_CHANGES {
             self.changes.pop_front();
         }

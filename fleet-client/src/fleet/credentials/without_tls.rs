@@ -1,4 +1,4 @@
-//! Replaces `credentials.rs` without the feature `tls`.
+//! A stub that replaces `credentials.rs` when the `tls` feature is disabled.
 
 use std::{convert::Infallible, path::Path};
 
@@ -7,16 +7,22 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::fleet::{local::Identity, stream::End};
 
-/// There are none.
+/// An uninhabited type, because there can be no credentials without the `tls` feature.
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum Credentials {}
 
 impl Credentials {
+    /// Stands in for opening the agent's credentials in builds without TLS.
+    ///
     /// # Errors
-    /// Always.
+    /// Always fails, because the `tls` feature is disabled.
     pub fn open(_: &Path, _: Option<&str>, _: bool) -> Result<Self, String> {
-        Err("join and https:// control planes need the crate's feature `tls`".to_owned())
+        Err(
+            "joining a fleet or connecting to an https:// control plane needs the crate's \
+             feature `tls`"
+                .to_owned(),
+        )
     }
 
     pub fn pop(&self) -> Option<PopId> {

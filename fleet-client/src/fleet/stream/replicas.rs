@@ -1,4 +1,5 @@
-//! Finds a better control plane than the connected one. The stream stays until there is one.
+//! Looks for a better control plane replica than the connected one. The current stream stays open
+//! until one is found.
 
 use std::time::Duration;
 
@@ -14,23 +15,31 @@ use crate::{
     fleet::{drive::Shared, local::Identity},
 };
 
-/// The first and the longest pause between two searches for a store, each plus up to the same at random.
+/// The initial pause between searches for a control plane replica that can reach its store, while
+/// the connected replica cannot. The pause doubles up to `MAX_STORE_PAUSE`, and gets up to 100 % of
+/// jitter.
 const FIRST_STORE_PAUSE: Duration = Duration::from_secs(1);
 const MAX_STORE_PAUSE: Duration = Duration::from_secs(16);
 
-/// The same for the search for the agent's own replica.
+/// The initial pause between searches for a replica that is nearer, or that spreads agents more
+/// evenly. The pause doubles up to `MAX_SPREAD_PAUSE`, and gets up to 100 % of jitter.
 const FIRST_SPREAD_PAUSE: Duration = Duration::from_secs(30);
 const MAX_SPREAD_PAUSE: Duration = Duration::from_secs(300);
 
-/// Replicas are equally near within this factor of the nearest one's time, plus so much.
+/// A replica counts as one of the nearest if its response time is at most
+/// `fastest * AS_NEAR_FACTOR + AS_NEAR_EXTRA`, where `fastest` is the best response time of any
+/// replica.
 const AS_NEAR_FACTOR: f64 = 1.5;
 const AS_NEAR_EXTRA: Duration = Duration::from_millis(20);
 
-/// It is SERVING only with a store.
+/// The gRPC service whose health check returns SERVING only while the replica can reach its store.
 const NEEDS_STORE: &str = "rampmeter.v1.OperatorService";
 
-/// Waits until the connected control plane has no store and another one has; mostly the store is away for
-/// all. Returns its place in `planes`. The connected address is asked, too: it may be a load balancer's.
+/// Finds a control plane replica to move to when the connected replica cannot reach its store.
+/// Waits until another replica can reach the store, and returns that replica's index in `planes`.
+///
+/// Often no replica can, because a store outage affects all of them. The connected address is also
+/// a candidate, because it may be a load balancer in front of several replicas.
 pub(super) async fn with_store(control: &Shared, planes: &[ControlPlane]) -> usize {
     let lacks_store = || control.lock().status.store_unavailable;
     let mut pause = FIRST_STORE_PAUSE;
@@ -44,7 +53,9 @@ pub(super) async fn with_store(control: &Shared, planes: &[ControlPlane]) -> usi
         let who = control.lock().identity.clone();
         for (place, plane) in planes.iter().enumerate() {
             if lacks_store() && check(plane, &who).await.is_some() {
-                // A store that has just come back reaches all replicas within this time.
+                // Wait before moving to the other replica. If the store has only just recovered,
+                // the connected replica will also reach it during this pause, and no move is
+                // needed.
                 sleep(FIRST_STORE_PAUSE).await;
                 if lacks_store() {
                     return place;
@@ -54,8 +65,11 @@ pub(super) async fn with_store(control: &Shared, planes: &[ControlPlane]) -> usi
     }
 }
 
-/// Waits until this agent belongs at another replica than the `connected` one, and returns its place. The
-/// search ends once all replicas have answered; `is_settled` keeps that for the next stream.
+/// Searches periodically for a control plane replica that is nearer than the `connected` one or
+/// spreads agents more evenly, and returns its index once one is found.
+///
+/// When all replicas have responded to a search, `is_settled` is set. That ends the searches, even
+/// after the agent has moved.
 pub(super) async fn own(
     control: &Shared,
     planes: &[ControlPlane],
@@ -79,8 +93,9 @@ pub(super) async fn own(
     std::future::pending().await
 }
 
-/// One of the nearest replicas, by rendezvous hashing: agents spread evenly, and a replica that comes or
-/// goes moves only its own.
+/// Picks the control plane replica that this agent should use, by rendezvous hashing among those
+/// with the shortest response `times`. The hashing spreads agents evenly, and adding or removing a
+/// replica moves only that replica's agents.
 fn choose(agent: &str, times: &[(&str, Option<Duration>)]) -> Option<usize> {
     let nearest = times.iter().filter_map(|(_, time)| *time).min()?;
     let near = nearest.mul_f64(AS_NEAR_FACTOR) + AS_NEAR_EXTRA;
@@ -92,7 +107,8 @@ fn choose(agent: &str, times: &[(&str, Option<Duration>)]) -> Option<usize> {
     (0..times.len()).filter(is_near).max_by_key(rank)
 }
 
-/// How long a replica takes to say that it has its store; `None`: it does not say so.
+/// Sends a health check to a control plane replica and returns the response time. Returns `None` if
+/// the replica does not respond or cannot reach its store.
 async fn check(plane: &ControlPlane, who: &Identity) -> Option<Duration> {
     let mut client = HealthClient::new(plane.channel(who).await.ok()?);
     let (service, asked) = (NEEDS_STORE.to_owned(), Instant::now());

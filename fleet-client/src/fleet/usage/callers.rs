@@ -1,4 +1,4 @@
-//! Reports a service's busiest callers.
+//! Reports to the control plane which clients send the most requests to a service.
 
 use std::collections::BTreeMap;
 
@@ -7,10 +7,12 @@ use rampmeter_api::v1;
 
 use crate::admit::service::Service;
 
-/// Callers that a report names, those with most requests.
+/// The maximum number of clients named in a report of a service's busiest clients. The clients with
+/// the most requests are chosen.
 const CALLERS_NAMED: usize = 16;
 
-/// A service's busiest callers since the last call. They are counted while its demand is cut anywhere.
+/// Returns a report of the service's busiest clients since the last call. Clients are counted only
+/// while the service's traffic is split between regions or partly rejected.
 pub(super) fn callers(service: &Service, now: Timestamp) -> Option<v1::CallersReport> {
     let is_split = service
         .way

@@ -1,4 +1,5 @@
-//! One request in an endpoint's load. However it ends, the endpoint's record learns of it once.
+//! Tracks each request's contribution to an endpoint's load. However the request ends, the
+//! endpoint's statistics are updated exactly once.
 
 use std::{
     cell::Cell,
@@ -15,20 +16,23 @@ use tokio::time::Instant;
 use super::{Pool, record::Caller};
 use crate::backend::stalled::Stands;
 
-/// One request in an endpoint's load. Dropped before a header came, it counts as abandoned.
+/// A guard that counts one request in an endpoint's load. If it is dropped before response headers
+/// arrive, the request counts as abandoned.
 #[derive(Debug)]
 pub(crate) struct Load {
     pool: Rc<Pool>,
-    /// How long a good header took, and when it came.
+    /// How long the endpoint took to send successful response headers, and when they arrived. Kept
+    /// so that the endpoint's latency estimate can be updated once the request has succeeded.
     header: Cell<Option<(Duration, Duration)>>,
     caller: Caller,
-    /// Among the requests of its backend on this core.
+    /// The request's sequence number among this core's requests to the backend. It shows whether
+    /// the request started before or after an endpoint's first error or ejection.
     number: u64,
     judged: Cell<bool>,
 }
 
 impl Pool {
-    /// Adds a request to its load.
+    /// Counts a new request as in flight at the endpoint until the returned guard is dropped.
     pub(crate) fn enter(self: &Rc<Self>) -> Load {
         self.in_flight.update(|n| n + 1);
         Load {
@@ -40,7 +44,9 @@ impl Pool {
         }
     }
 
-    /// The same for a request that was judged already.
+    /// Counts a request that the agent has stopped waiting for as still in flight at the endpoint,
+    /// until the returned guard is dropped. The request's outcome has already been recorded, so the
+    /// guard does not record one.
     pub(crate) fn occupy(self: &Rc<Self>) -> Load {
         self.in_flight.update(|n| n + 1);
         Load {
@@ -54,36 +60,42 @@ impl Pool {
 }
 
 impl Load {
-    /// Its endpoint.
+    /// Returns the endpoint that the request was sent to.
     pub(crate) fn endpoint(&self) -> &Endpoint {
         self.pool.endpoint()
     }
 
-    /// Its backend.
+    /// Returns the shared state of the request's backend.
     pub(crate) fn shared(&self) -> &Arc<SharedState> {
         &self.pool.shared
     }
 
-    /// Registers a client that may stall.
+    /// Registers this request's client with the connection pool, so that the request can be aborted
+    /// to free capacity if the client stops reading or sending.
     pub(crate) fn may_stand(&self, client: Weak<dyn Stands>) {
         self.pool.standing.add(client);
     }
 
-    /// A header below 400, or a time-out, came after this time. Until the request has ended well
-    /// it cannot make the endpoint look quicker: gRPC sends its errors with status 200.
+    /// Records a latency sample: after `waited`, the request either timed out or got response
+    /// headers with a status below 400.
+    ///
+    /// The sample can raise the endpoint's latency estimate immediately, but can lower it only once
+    /// the request has succeeded. A fast 200 is not proof of success, because gRPC also sends
+    /// errors with status 200.
     pub(crate) fn observe(&self, waited: Duration, now: Instant) {
         let at = self.pool.shared.addresses.since_start(now.into_std());
         self.pool.waited_at_least(waited, at);
         self.header.set(Some((waited, at)));
     }
 
-    /// Applies the outcome of an attempt that its `permit` is about to record.
+    /// Records the outcome of one attempt to send the request in the statistics of the endpoint
+    /// that was tried. The backend-wide outcome is recorded later, through `permit`.
     pub(crate) fn judge_attempt(&self, class: OutcomeClass, permit: &mut Permit) {
         permit.attempted(&self.pool.target, class);
         self.judge(class);
     }
 
-    /// Applies the request's outcome.
+    /// Updates the endpoint's statistics with the request's outcome.
     pub(crate) fn judge(&self, class: OutcomeClass) {
         let pool = &self.pool;
         let ending = match class {
@@ -96,14 +108,16 @@ impl Load {
             OutcomeClass::ClientGone => return,
         };
         self.judged.set(true);
-        // A failed connection was counted for its address already.
+        // Skip failures to connect, because they were already counted against the endpoint's
+        // address while connecting.
         if matches!(class, OutcomeClass::Failure(kind) if kind != FailureKind::Connect) {
             pool.count_failure(&pool.target);
         }
         pool.ended(self.number, ending);
     }
 
-    /// If a good header came: learns its latency.
+    /// If successful response headers arrived, adds their latency to the endpoint's estimate and
+    /// returns `Ending::Served`.
     fn served(&self) -> Option<Ending> {
         let (waited, at) = self.header.get()?;
         self.pool.answered(waited, at);

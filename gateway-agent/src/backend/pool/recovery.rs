@@ -1,5 +1,6 @@
-//! When packets to an endpoint arrive again, all requests that wait for a connection learn it from the
-//! first that gets one, and are sent in order.
+//! Speeds up recovery after packet loss to an endpoint. As soon as one request manages to connect,
+//! all requests that are still waiting for a connection try again. They are then sent in order of
+//! urgency: those closest to their timeout go first.
 
 use std::time::Duration;
 
@@ -8,32 +9,39 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-/// A connected request waits for its remaining time divided by this, and at most for this long.
+/// The divisor for the short delay that puts waiting requests in order of urgency once they have
+/// connected. The delay is the time left until the request's timeout divided by this number, capped
+/// at `MAX_TURN`. For example, a request with 2 s left waits 2 ms, and so goes before one with 30 s
+/// left.
 const TURN_DIVISOR: u32 = 1000;
 const MAX_TURN: Duration = Duration::from_millis(100);
 
-/// Least time between two wake-ups of the waiting requests, which may be thousands.
+/// The minimum interval between two wake-ups of the requests that are waiting for a connection.
+/// Wake-ups are limited because thousands of requests may be waiting.
 const WAKE_EVERY: Duration = Duration::from_millis(250);
 
-/// About when a pool's latest successful attempt to connect began.
+/// Tells requests that are waiting for a connection that connecting works again. The value is
+/// roughly when the pool's latest successful connection attempt started.
 #[derive(Debug, Default)]
 pub(crate) struct Recovery(watch::Sender<Option<Instant>>);
 
 impl Recovery {
-    /// Whether requests wait for a connection.
+    /// Returns whether any request is waiting for a connection.
     pub(crate) fn is_awaited(&self) -> bool {
         self.0.receiver_count() > 0
     }
 
-    /// An attempt that `began` then has succeeded.
+    /// Reports that a connection attempt that started at `began` has succeeded, so that requests
+    /// still waiting for a connection can try again. They are woken at most once per `WAKE_EVERY`.
     pub(super) fn connected(&self, began: Instant) {
         if self.is_awaited() && self.0.borrow().is_none_or(|last| began > last + WAKE_EVERY) {
             self.0.send_replace(Some(began));
         }
     }
 
-    /// Makes an attempt, and starts it again if another succeeds first that began over `head_start`
-    /// later: its packets were lost, and the kernel would take seconds to repeat them.
+    /// Runs the connection attempt `connect`, and restarts it if a much newer attempt succeeds
+    /// first. Much newer means started more than `head_start` later. Such a success shows that this
+    /// attempt's packets were lost, and the kernel would take seconds to retransmit them.
     pub(crate) async fn attempt<T>(&self, head_start: Duration, connect: impl AsyncFn() -> T) -> T {
         let (mut began, later) = (self.0.subscribe(), Some(Instant::now() + head_start));
         tokio::select! {
@@ -45,8 +53,8 @@ impl Recovery {
     }
 }
 
-/// Lets connected requests with less time `left` reach the backend's queue first, also those of other
-/// cores and agents.
+/// Delays a request in proportion to `left`, the time until its timeout. The most urgent requests
+/// therefore reach the backend's queue first, even across cores and agents.
 pub(crate) async fn wait_for_turn(left: Duration) {
     sleep((left / TURN_DIVISOR).min(MAX_TURN)).await;
 }

@@ -4,9 +4,11 @@ use std::net::Ipv4Addr;
 
 use http::{Uri, header, request::Parts, uri::Authority};
 
-/// Whether a page of another site sent this request with an unsafe method, such as the POST that ends a SAML login.
+/// Returns whether a page of another site sent this request with an unsafe method, such as the POST
+/// that ends a SAML login. Browsers withhold `SameSite=Lax` cookies from such requests.
 ///
-/// Browsers send `Sec-Fetch-Site` only over HTTPS and to localhost. Without that header, `Origin` decides.
+/// The answer comes from `Sec-Fetch-Site`, which browsers send only over HTTPS and to localhost.
+/// Without that header, `Origin` is compared with the request's host.
 pub(crate) fn is_cross_site_write(request: &Parts) -> bool {
     if request.method.is_safe() {
         return false;
@@ -17,7 +19,8 @@ pub(crate) fn is_cross_site_write(request: &Parts) -> bool {
     let Some(origin) = request.headers.get(header::ORIGIN) else {
         return false;
     };
-    // `Origin: null` parses as a host of that name, which differs from the request's host.
+    // `Origin: null` needs no special case. It parses as a host named `null`, which differs from
+    // the request's host, so the request counts as cross-site.
     let origin = Uri::try_from(origin.as_bytes()).ok();
     let from_header = || Authority::try_from(request.headers.get(header::HOST)?.as_bytes()).ok();
     let own = request.uri.authority().cloned().or_else(from_header);
@@ -27,8 +30,9 @@ pub(crate) fn is_cross_site_write(request: &Parts) -> bool {
     }
 }
 
-/// An address, or the last two labels of a name. The agent has no list of public suffixes, so all names under `co.uk`
-/// count as one site.
+/// Returns the part of `host` that is compared to detect cross-site requests: a whole IP address,
+/// or the last two labels of a name. The agent has no list of public suffixes, so all names under
+/// `co.uk` count as one site.
 fn site(host: &str) -> &str {
     match host.rmatch_indices('.').nth(1) {
         Some((dot, _)) if host.parse::<Ipv4Addr>().is_err() => &host[dot + 1..],

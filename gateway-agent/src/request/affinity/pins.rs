@@ -1,27 +1,38 @@
-//! The second cookie of `affinity: cookie:NAME` names the endpoints that a client has used, so that added ones take no
-//! session. The first cookie never changes: splits and older agents hash it.
+//! The pin cookie, which records the endpoints that a client has used, so that adding an endpoint
+//! does not move existing sessions.
+//!
+//! `affinity: cookie:NAME` sets two cookies: the affinity cookie `NAME`, which identifies the
+//! client, and this one. They are separate because the affinity cookie's value must never change:
+//! traffic splits and older agents hash it to decide where the client goes.
 
 use breaker_core::shed::ShedKey;
 use http::HeaderValue;
 
-/// Ends the second cookie's name.
+/// The suffix that turns the name of the session affinity cookie into the name of the pin cookie, a
+/// second cookie that records which endpoints the client has used.
 pub(crate) const SUFFIX: &str = "-at";
 
-/// Its value before a backend has answered.
+/// The initial value of the cookie that records which endpoints a client has used. It applies until
+/// a backend has responded to the client.
 pub(crate) const NONE: &str = "new";
 
-/// Backends that it remembers. Several services may share the cookie.
+/// The maximum number of backends for which a client's cookie records the endpoint that the client
+/// uses. Many entries may be needed, because several services can share one cookie.
 const MOST: usize = 32;
 
-/// Extension of an answer: the second cookie's new `Set-Cookie`.
+/// A response extension that holds the `Set-Cookie` value for updating the client's pin cookie,
+/// which records the endpoints that the client has used.
 #[derive(Debug, Clone)]
 pub(crate) struct NewPins(pub(crate) HeaderValue);
 
-/// `BACKEND-ENDPOINT.BACKEND-ENDPOINT`, the latest first, each as its [`tag`].
+/// The value of the pin cookie, which records the endpoint that a client uses at each backend. It
+/// consists of `BACKEND-ENDPOINT` pairs separated by dots, most recent first. Each backend and
+/// endpoint is written as a 16-bit hash, its [`tag`].
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Pins<'h>(pub(super) &'h str);
 
-/// So few bits do not give an address away.
+/// Hashes a backend or endpoint to 16 bits, to name it in a session affinity cookie. So few bits
+/// cannot reveal an address to the client.
 pub(super) fn tag(key: ShedKey) -> u16 {
     (key.place(ShedKey::of(b"pin"), 0) * 65_536.0) as u16
 }

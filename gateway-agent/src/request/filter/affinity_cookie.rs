@@ -1,4 +1,6 @@
-//! `affinity: cookie:NAME`: gives a client without that cookie a random one, from its first request on.
+//! Implements `affinity: cookie:NAME`, which keeps a client on one endpoint by means of a cookie. A
+//! client without the cookie is issued one with a random value, and that value is already used to
+//! route the client's first request.
 
 use fleet_config::model::{SameSite, Service};
 use http::{HeaderValue, header, request::Parts};
@@ -10,6 +12,8 @@ use crate::request::{
     headers::join_cookies,
 };
 
+/// The filter that gives each new client a cookie with a random ID, so that the client's requests
+/// keep going to the same endpoint.
 #[derive(Debug)]
 pub(super) struct AffinityCookie {
     name: Box<str>,
@@ -17,7 +21,7 @@ pub(super) struct AffinityCookie {
 }
 
 impl AffinityCookie {
-    /// `None`: the service has no affinity by cookie.
+    /// Creates the filter, or returns `None` if the service does not use cookie affinity.
     pub(super) fn new(service: &Service) -> Option<Self> {
         Some(Self {
             name: service.affinity_cookie()?.into(),
@@ -30,7 +34,9 @@ impl AffinityCookie {
             return;
         }
         let scheme = context.client.scheme_of(&request.headers);
-        // The browser may have a cookie that it did not send. A new one would replace it and end the session.
+        // Do not issue a cookie on a cross-site write such as a POST. The browser may already have
+        // one that `SameSite` kept it from sending, and replacing that cookie would end the
+        // session.
         if !is_sent_cross_site(self.same_site, scheme) && is_cross_site_write(request) {
             return;
         }

@@ -1,4 +1,6 @@
-//! `cors`: lets pages of other origins read the agent's own answers, or all answers. Without it, browsers only report
+//! The `cors` filter, which adds the CORS headers that let web pages from other origins read
+//! responses. Depending on its settings, the filter covers either all responses or only those that
+//! the agent generates, such as rejections. Without these headers, a browser tells the page only
 //! that the request failed.
 
 use std::rc::Rc;
@@ -11,7 +13,7 @@ use http::{
 use super::{Notes, Stop, respond::own_answer};
 use crate::request::body::Body;
 
-/// Fields of our own answers that a page may read.
+/// The headers of the agent's own responses that a cross-origin page may read.
 const EXPOSED: HeaderValue =
     HeaderValue::from_static("retry-after, x-rampmeter, ratelimit, ratelimit-policy");
 const YES: HeaderValue = HeaderValue::from_static("true");
@@ -19,7 +21,8 @@ const YES: HeaderValue = HeaderValue::from_static("true");
 #[derive(Debug)]
 pub(super) struct Cors {
     settings: fleet_config::Cors,
-    /// Set if backends have no say.
+    /// The CORS settings for `answers: all`, the mode in which the agent handles CORS for every
+    /// response and overrides the backend's CORS headers. `None` in other modes.
     all: Option<All>,
 }
 
@@ -35,15 +38,17 @@ struct All {
 enum Allowed {
     None,
     These(HeaderValue),
-    /// Written out for each request, as browsers take `*` literally where there are credentials.
+    /// Any method or header name is allowed. The response repeats the requested names instead of
+    /// sending `*`, because browsers do not treat `*` as a wildcard in requests with credentials.
     Any,
 }
 
-/// A request of a page that may read the answer.
+/// The details of a cross-origin request whose `Origin` is allowed. They are kept in order to add
+/// CORS headers to the response.
 #[derive(Debug)]
 pub(super) struct Reader {
     origin: HeaderValue,
-    /// Set for a preflight request, with the fields that allow what it asks for.
+    /// For a preflight request, the response headers that allow the requested method and headers.
     preflight: Option<Vec<(HeaderName, HeaderValue)>>,
 }
 
@@ -59,7 +64,9 @@ impl Cors {
         Rc::new(Self { settings, all })
     }
 
-    /// With `answers: all` it answers a preflight, which has no credentials for `access` to check.
+    /// Saves the request's `Origin` in `notes` if that origin is allowed, so that the response can
+    /// get CORS headers. With `answers: all`, also responds to preflight requests directly, because
+    /// they carry no credentials for the `access` filter to check.
     pub(super) fn on_request(&self, request: &Parts, notes: &mut Notes) -> Result<(), Stop> {
         let headers = &request.headers;
         let Some(origin) = headers.get(header::ORIGIN) else {
@@ -85,8 +92,11 @@ impl Cors {
         }
     }
 
-    /// Lets the page read this answer. A preflight that the agent would refuse is allowed, so that the page can then
-    /// read the refusal of its actual request.
+    /// Adds the CORS headers to a response.
+    ///
+    /// If the agent has rejected a preflight request, the rejection is replaced with a successful
+    /// preflight response. The browser then sends the actual request, whose rejection the page is
+    /// able to read.
     pub(super) fn on_response(
         &self,
         response: &mut Response<Body>,
@@ -127,11 +137,13 @@ impl Cors {
         }
     }
 
-    /// The fields that answer a preflight.
+    /// Returns the response headers that tell the browser which methods and headers a CORS
+    /// preflight allows, and how long to cache that result.
     fn preflight(&self, request: &HeaderMap) -> Vec<(HeaderName, HeaderValue)> {
         let (methods, headers, max_age) = match &self.all {
             Some(all) => (&all.methods, &all.headers, all.max_age.clone()),
-            // Not cached, as the backend may answer the next one.
+            // Tell the browser not to cache this preflight response. The agent is only standing in
+            // for the backend, which may answer the next preflight differently.
             None => (&Allowed::Any, &Allowed::Any, HeaderValue::from_static("0")),
         };
         let asked = |name| move || request.get(name).cloned();

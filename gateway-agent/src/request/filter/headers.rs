@@ -1,4 +1,4 @@
-//! `request_headers` and `response_headers`.
+//! The `request_headers` and `response_headers` filters, which set, add and remove headers.
 
 use std::sync::Arc;
 
@@ -16,14 +16,16 @@ pub(crate) struct Changes {
     set: Vec<(HeaderName, Value)>,
     add: Vec<(HeaderName, Value)>,
     remove: Vec<HeaderName>,
-    /// The files of its values.
+    /// The files that supply header values, for headers that are configured with a file path
+    /// instead of literal text.
     files: Vec<Arc<FileValue<HeaderValue>>>,
 }
 
 #[derive(Debug)]
 enum Value {
     Text(HeaderValue),
-    /// A place in [`Changes::files`].
+    /// A header value that is read from a file. The number is the file's index in
+    /// [`Changes::files`].
     File(usize),
 }
 
@@ -56,7 +58,7 @@ impl Changes {
         }
     }
 
-    /// The fields that it changes.
+    /// Returns the names of all headers that this filter sets, adds or removes.
     pub(crate) fn names(&self) -> impl Iterator<Item = &HeaderName> {
         self.set
             .iter()
@@ -65,7 +67,8 @@ impl Changes {
             .chain(&self.remove)
     }
 
-    /// Refuses a request while a value has never been read.
+    /// Checks that each file that supplies a header value has been read successfully at least once.
+    /// If not, returns an error that rejects the request.
     #[inline]
     pub(crate) fn check_files(&self) -> Result<(), AgentError> {
         match self.files.iter().all(|file| file.is_read()) {
@@ -74,7 +77,9 @@ impl Changes {
         }
     }
 
-    /// Changes a request's header. A client cannot keep a replaced field by spelling it with `_`.
+    /// Sets, adds and removes the configured request headers. Also removes alternative spellings of
+    /// the headers that are set or removed, so that a client cannot smuggle such a header in by
+    /// writing `_` for `-`.
     pub(crate) fn on_attempt(&self, headers: &mut HeaderMap) {
         let replaced = self.set.iter().map(|(name, _)| name).chain(&self.remove);
         strip_aliases(headers, replaced);

@@ -1,5 +1,8 @@
-//! Removes the fields in which `access` tells backends who calls. It runs on every route of the service, also on
-//! open ones and on those that split or mirror to it, so that no client can write them.
+//! Strips identity headers that a client has sent. These are the headers in which the `access`
+//! filter tells backends who the client is.
+//!
+//! So that no client can forge them, they are stripped on every route that leads to the service,
+//! including unauthenticated routes and routes that split or mirror traffic to the service.
 
 use std::{collections::BTreeSet, rc::Rc};
 
@@ -10,7 +13,8 @@ use http::{HeaderMap, HeaderName, header};
 
 use crate::request::{field_lists::remove_connection_options, header_aliases::strip_aliases};
 
-/// The fields that `access` sets at any of these services.
+/// Returns the names of the headers in which the `access` filter tells the backends of `services`
+/// who the client is.
 pub(crate) fn of_services<'n, 'f>(
     services: impl Iterator<Item = &'n ServiceName>,
     fleet: &'f Fleet,
@@ -19,7 +23,9 @@ pub(crate) fn of_services<'n, 'f>(
     names.map(String::as_str).collect()
 }
 
-/// Clients send their credentials in these; `access` replaces them once it has read them.
+/// Returns whether clients send their credentials in the header `name`. Other headers that identify
+/// the client to backends are stripped on arrival, but this one must stay until the `access` filter
+/// has read it. That filter then replaces its value.
 pub(crate) fn is_sent_by_clients(name: &str) -> bool {
     Access::is_client_credential(name)
 }
@@ -36,7 +42,9 @@ impl IdentityHeaders {
         (!all.is_empty()).then(|| Rc::new(Self(names.collect())))
     }
 
-    /// The fields of the checks that the request has `passed` stay.
+    /// Removes the headers that tell backends who the client is, so that clients cannot forge them.
+    /// If the request has already `passed` an `access` filter, the headers set by that filter are
+    /// kept.
     pub(super) fn remove_from(&self, headers: &mut HeaderMap, passed: Option<&Access>) {
         let is_verified = |name: &HeaderName| {
             passed.is_some_and(|access| access.identity_headers().any(|own| own == name.as_str()))
@@ -46,7 +54,9 @@ impl IdentityHeaders {
         for name in self.0.iter().filter(|name| !is_verified(name)) {
             headers.remove(name);
         }
-        // Only announced trailers reach HTTP/1.1 backends, some of which merge them into the header.
+        // Remove the `Trailer` header, because some HTTP/1.1 backends merge trailers into the
+        // headers, which would let a client forge a header. Such backends are sent only the
+        // trailers that `Trailer` announces.
         headers.remove(header::TRAILER);
     }
 }

@@ -1,7 +1,10 @@
-//! `split`: sends a share of a route's users to other services, and counts how both versions do.
+//! The `split` filter, which sends a share of a route's users to other services (the targets) and
+//! counts the outcomes at each service.
 //!
-//! A user's place depends only on their key and the service's name, so it is the same at every agent, and a larger
-//! share keeps the users of a smaller one. A request that the target does not admit goes to the route's own service.
+//! Each user is hashed to a position between 0 and 1, and each target covers a range of positions.
+//! The hash depends only on the user's key and the service's name. All agents therefore choose the
+//! same target for a user, and a target keeps its existing users when its share is raised. If the
+//! target does not admit a request, the request goes to the route's own service.
 
 use std::{cell::Cell, pin::pin, rc::Rc, sync::Arc};
 
@@ -30,19 +33,25 @@ use crate::{
 
 type Answered = Result<BoxedResponse, Rejection>;
 
-/// Extension of an answer that the route's own service gave in place of the chosen target.
+/// A response extension that marks a response served by the route's own service because the chosen
+/// split target did not admit the request.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct FellBack;
 
-/// One route's split, at one core.
+/// One core's state for a route's traffic split, which sends a share of the route's users to other
+/// services.
 #[derive(Debug)]
 pub(crate) struct Split {
     targets: Rc<[Target]>,
-    /// The field that tells users apart; without it, the service's affinity does.
+    /// The request header that identifies a user, so that each user stays on one side of the
+    /// traffic split. Without this header, the user is identified by the service's session affinity
+    /// key.
     key: Option<HeaderName>,
-    /// Makes it independent of shedding.
+    /// The salt for hashing users to split targets. It keeps the choice of target independent of
+    /// which users are rejected first under overload.
     salt: ShedKey,
-    /// For requests of no known user.
+    /// Generates a position between 0 and 1 for each request that identifies no user, in place of
+    /// the user's hash. The position selects the split target.
     places: Places,
     usual: Cell<UsualLatency>,
 }
@@ -50,12 +59,15 @@ pub(crate) struct Split {
 #[derive(Debug)]
 struct Target {
     destination: Rc<Destination>,
-    /// It has the places from those of the target before it up to this.
+    /// The upper end of this target's range of user hashes, between 0 and 1. The range starts at
+    /// the previous target's `end`, and users whose hash falls into it go to this target.
     end: f64,
     state: Arc<SplitState>,
 }
 
-/// Counts a request: for its target, or without one for the route's own version beside each target.
+/// Records the outcome of one request on a route with a traffic split. If a split target served the
+/// request, the outcome counts for that target. If the route's own service did, the outcome counts
+/// towards the baseline that each target is compared with.
 struct Counter {
     all: Rc<[Target]>,
     target: Option<(usize, UserGroup)>,
@@ -133,7 +145,11 @@ impl Split {
         (!target.state.is_rolled_back()).then_some(&target.destination)
     }
 
-    /// Waits for an answer, and counts it. `target`: its place in `targets`, and who asks it.
+    /// Awaits a response and records whether it failed or was slow, so that split targets can be
+    /// compared with the route's own service.
+    ///
+    /// `target` is `None` for a request sent to the route's own service. Otherwise it holds the
+    /// split target's index in `targets` and the group that the user is counted in.
     async fn watch(
         &self,
         context: &Context,
@@ -151,7 +167,7 @@ impl Split {
         counter.count(Count::Request);
         let mut answered = match in_time {
             Ok(answered) => answered,
-            // Counted now, as a request that hangs may never end.
+            // Count the request as slow right away, because a hung request may never finish.
             Err(_) => {
                 counter.count(Count::Slow);
                 answer.await
@@ -173,7 +189,9 @@ impl Split {
     }
 }
 
-/// Gets the answer to a request of a route with a split, from the version that was chosen if that admits it.
+/// Forwards a request on a route that splits its traffic between services. The request goes to the
+/// split target that was chosen for it. If no target was chosen, or the target rejects the request,
+/// it goes to the route's own service.
 pub(crate) async fn run(
     context: &Context,
     asked: Box<ClientRequest>,
@@ -189,7 +207,8 @@ pub(crate) async fn run(
     let deadline = Deadline::of_request(&asked);
     let own_trip = Trip::new(&own, &asked, deadline.as_deref());
     let (gate, grpc) = (&context.core.gate, own_trip.grpc);
-    // The route's quota is for all its users.
+    // Charge the request to the quota of the route's own service, even if a split target will serve
+    // the request, because that quota applies to all users of the route.
     gate.pay_quota(own.service(), &own_trip.info, clock::instant())?;
     let chosen = |target: &Target| Rc::ptr_eq(&target.destination, &context.destination);
     if let Some(at) = split.targets.iter().position(chosen) {
@@ -203,7 +222,9 @@ pub(crate) async fn run(
                 return split.watch(context, Some((at, user)), grpc, answer).await;
             }
             Err(denied) if is_by_breaker(&denied) => target.state.count_refusal(gate.core(), user),
-            // That says nothing of the version that runs now: after a resume its breaker still ramps up.
+            // Other rejections do not count against the split target, because only a rejection by
+            // its breaker shows that its current version is faulty. For example, a healthy target
+            // also rejects requests while its traffic is ramped up after a split is resumed.
             Err(_) => {}
         }
         record.routed(&own.service().name, &own.destination.route);
@@ -227,7 +248,8 @@ fn is_by_breaker(denied: &Denied) -> bool {
     matches!(denied, Denied::Refused(refusal) if matches!(refusal.reason, Open | HalfOpen | Local))
 }
 
-/// By its header. A caller's own fault or quota is no failure of either version.
+/// Returns whether a request counts as failed when a split target is compared with the route's own
+/// service, judging by the response headers. Client errors and exceeded quotas are not failures.
 fn has_failed(answered: &Answered, grpc: bool) -> bool {
     let response = match answered {
         Ok(response) => response,

@@ -1,12 +1,13 @@
-//! Which requests share a cached answer.
+//! Tests which requests may share a cached response.
 
 use super::gateway::Gateway;
 
-/// The headers that script the backend identify no user.
+/// The cache settings. The headers that control the test backend are harmless, because they
+/// identify no user.
 const FRESH: &str =
     "fallback: {serve_fresh: true, harmless_headers: [x-nth, answer-cache-control]}";
 
-/// Whether the second request gets the answer to the first.
+/// Returns whether the second request gets the cached response to the first.
 async fn shares(gateway: &Gateway, first: &str, second: &str) -> bool {
     gateway
         .ask(&format!(

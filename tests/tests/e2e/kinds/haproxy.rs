@@ -1,4 +1,5 @@
-//! A real HAProxy, set up as docs/haproxy.md says, reports and obeys.
+//! Tests that a real HAProxy, configured as in docs/guides/haproxy.md, sends log lines and applies
+//! the control plane's decisions.
 
 use std::{
     net::{Ipv4Addr, SocketAddr},
@@ -17,9 +18,9 @@ use tokio::{
 
 use super::site::{EAST, SOON, Site, next, traffic};
 
-/// A site with its ports for checks and for the log.
+/// Starts a site, and returns it with the addresses for agent checks and for HAProxy's log.
 async fn site(regions: &[&str]) -> (Site, [SocketAddr; 2]) {
-    // `free_port` holds the UDP port of 127.0.0.1.
+    // The log listens on 127.0.0.2, because `free_port` keeps this UDP port bound on 127.0.0.1.
     let port = free_port();
     let ports = [[127, 0, 0, 1], [127, 0, 0, 2]].map(|ip| SocketAddr::from((ip, port)));
     let [checks, log] = ports.map(|address| address.to_string());
@@ -38,19 +39,20 @@ async fn site(regions: &[&str]) -> (Site, [SocketAddr; 2]) {
     (Site::start_with(regions, short, flags).await, ports)
 }
 
-/// The manual's example, with this site's addresses, and without lines that have `left_out`.
+/// Starts HAProxy with the manual's example configuration, using this site's addresses and omitting
+/// lines that contain `left_out`.
 async fn haproxy(site: &Site, ports: [SocketAddr; 2], left_out: &str) -> (Process, Target) {
     haproxy_with_timeout(site, ports, left_out, "30s").await
 }
 
-/// The same with another timeout for clients and servers.
+/// Starts HAProxy like `haproxy`, but with the given client and server timeout.
 async fn haproxy_with_timeout(
     site: &Site,
     [checks, log]: [SocketAddr; 2],
     left_out: &str,
     timeout: &str,
 ) -> (Process, Target) {
-    let manual = include_str!("../../../../docs/haproxy.md");
+    let manual = include_str!("../../../../docs/guides/haproxy.md");
     let example = manual
         .split("```haproxy\n")
         .nth(1)
@@ -184,7 +186,7 @@ async fn stalled_uploads_do_not_open_a_region_but_a_hanging_server_does() {
             assert_eq!(&status, b"HTTP/1.1 504");
         }
     };
-    // The control plane has long counted the first round when the second ends.
+    // Run two rounds, so that the control plane has counted the first by the time the second ends.
     for _ in 0..2 {
         time_out("half").await;
     }

@@ -1,4 +1,5 @@
-//! Problems that an operator should look at, each with the command that shows more.
+//! Builds the list of problems that `rampctl status` and the dashboard show. Each problem names the
+//! command that gives more detail.
 
 use std::collections::BTreeMap;
 
@@ -15,13 +16,15 @@ use crate::{
     rollouts, splits, traffic,
 };
 
-/// Problems of one kind that are named.
+/// The maximum number of problems of one kind that `rampctl status` and the dashboard list. Further
+/// problems are shown only as a count.
 const NAMED: usize = 5;
 
-/// For how many seconds a lost agent is a problem; it is listed for longer.
+/// For how many seconds an agent that has lost its connection is reported as a problem. The agent
+/// stays in the agent list for longer.
 const LOST_FOR: i64 = 3600;
 
-/// Everything, the most urgent first.
+/// Returns all current problems, most urgent first.
 pub(super) fn all(plane: &Plane, fleet: Option<&Fleet>, agents: &[v1::Agent]) -> Vec<String> {
     let mut all = Vec::new();
     let mut add = |found: Vec<String>, what: &str| {
@@ -31,7 +34,10 @@ pub(super) fn all(plane: &Plane, fleet: Option<&Fleet>, agents: &[v1::Agent]) ->
             all.push(format!("{more} more {what}"));
         }
     };
-    // `rampctl` and the dashboard know a region's outage by this command.
+    // Do not change the format of the problem text for a region outage, because clients parse it.
+    // Older `rampctl` versions recognise a region outage by the command at the end of the text.
+    // Newer clients show the `RegionOutage` message instead, and hide the problem whose text starts
+    // with that outage's headline.
     let regions = outages::region::ongoing(plane).into_iter();
     add(
         regions
@@ -45,7 +51,7 @@ pub(super) fn all(plane: &Plane, fleet: Option<&Fleet>, agents: &[v1::Agent]) ->
     );
     add(
         losses::sentences(plane),
-        "decisions are lost: `rampctl events`",
+        "decisions were lost: `rampctl events`",
     );
     add(Vec::from_iter(traffic::problem(plane)), "");
     add(
@@ -53,38 +59,42 @@ pub(super) fn all(plane: &Plane, fleet: Option<&Fleet>, agents: &[v1::Agent]) ->
             .iter()
             .map(|one| format!("{}: `rampctl rollout`", one.summary))
             .collect(),
-        "rollouts were taken back",
+        "rollouts were rolled back",
     );
-    add(refusing(plane), "services refuse requests");
+    add(refusing(plane), "services are rejecting requests");
     if let Some(live) = plane.in_force() {
-        add(requires::unmet(plane, &live.file), "features are lacking");
+        add(
+            requires::unmet(plane, &live.file),
+            "required features are unsupported",
+        );
     }
     add(
         splits::sentences(plane, None),
         "splits are rolled back: `rampctl split list`",
     );
-    add(of_agents(plane, agents), "problems of agents");
+    add(of_agents(plane, agents), "problems are reported by agents");
     add(missing(plane), "");
     add(slow(plane), "backends are slow");
-    add(foreign(plane), "control planes have another authority");
-    add(waiting(plane), "plans wait for approval");
+    add(foreign(plane), "control planes use a different CA");
+    add(waiting(plane), "plans are waiting for approval");
     add(empty_pops(fleet, agents), "POPs have no agent");
     let lost = agents.iter().filter(|agent| agent.lost && is_recent(agent));
     let lost = lost.map(|a| {
         format!(
-            "agent {} of POP {} is lost: `rampctl agents`",
+            "agent {} in POP {} has lost its connection: `rampctl agents`",
             a.name, a.pop
         )
     });
-    add(lost.collect(), "agents are lost");
-    add(host_files(plane, agents), "agents refuse their host file");
-    add(files(plane), "fleet files are not in force");
+    add(lost.collect(), "agents have lost their connection");
+    add(host_files(plane, agents), "agents rejected their host file");
+    add(files(plane), "fleet files are not active");
     all.extend(durability::problem(plane));
     all.extend(plane.backups.problem());
     all
 }
 
-/// A host that was taken away for good is no problem for a whole day.
+/// Returns whether an agent lost its connection recently enough to be reported as a problem.
+/// Without this time limit, a host that was removed for good would be reported for a whole day.
 fn is_recent(agent: &v1::Agent) -> bool {
     let silence = agent.last_heard.as_ref();
     silence.is_some_and(|ago| ago.seconds < LOST_FOR)
@@ -95,7 +105,8 @@ fn missing(plane: &Plane) -> Vec<String> {
     let names: Vec<_> = agents.iter().take(NAMED).map(|a| a.as_str()).collect();
     let more = if agents.len() > NAMED { ", …" } else { "" };
     let text = format!(
-        "agents missing from this view: {} ({}{more}); their replica is gone or has no store",
+        "agents missing from this view: {} ({}{more}); their replica is down or cannot reach the \
+         store",
         agents.len(),
         names.join(", ")
     );
@@ -129,14 +140,16 @@ fn refusing(plane: &Plane) -> Vec<String> {
         let wanted = rates.succeeded + rates.failed + refused;
         (refused > 0.0).then(|| {
             format!(
-                "{name} refuses {refused:.1} of {wanted:.1} requests/s: `rampctl service {name}`"
+                "{name} is rejecting {refused:.1} of {wanted:.1} requests/s: `rampctl service \
+                 {name}`"
             )
         })
     });
     refusing.collect()
 }
 
-/// Agents of one control plane would be refused by the other.
+/// Returns a problem for each replica whose CA this replica does not trust, because this replica
+/// would reject agents with a certificate from that CA.
 fn foreign(plane: &Plane) -> Vec<String> {
     let Some(pki) = &plane.access.pki else {
         return Vec::new();
@@ -146,7 +159,7 @@ fn foreign(plane: &Plane) -> Vec<String> {
     let foreign = replicas.filter(|(_, p)| !trusted.contains(&p.authority));
     let foreign = foreign.map(|(replica, _)| {
         format!(
-            "{replica} has another authority than {}: copy --pki from one to the other",
+            "{replica} uses a different CA from {}: copy the --pki directory from one to the other",
             plane.name
         )
     });
@@ -156,8 +169,9 @@ fn foreign(plane: &Plane) -> Vec<String> {
 fn waiting(plane: &Plane) -> Vec<String> {
     let services = plane.board.services.all().into_iter();
     let waiting = services.filter(|(_, seen)| seen.steering.proposed.is_some());
-    let waiting = waiting
-        .map(|(name, _)| format!("a plan of {name} waits for approval: `rampctl plan {name}`"));
+    let waiting = waiting.map(|(name, _)| {
+        format!("a failover plan for {name} is waiting for approval: `rampctl plan {name}`")
+    });
     waiting.collect()
 }
 
@@ -174,12 +188,13 @@ fn host_files(plane: &Plane, agents: &[v1::Agent]) -> Vec<String> {
     let hosts = connected.filter_map(|agent| hosts.get(&agent.name));
     let refusing = hosts.filter(|host| !host.file_error.is_empty());
     let said = refusing.map(|v1::Host { agent, name, .. }| {
-        format!("agent {agent} on {name} refuses its host file or a certificate: `rampctl agents`")
+        format!("agent {agent} on {name} rejected its host file or a certificate: `rampctl agents`")
     });
     said.collect()
 }
 
-/// What agents lack for the fleet file, each thing once.
+/// Reports the problems that keep agents from fully applying the fleet file. If several agents have
+/// the same problem, it is listed once.
 fn of_agents(plane: &Plane, agents: &[v1::Agent]) -> Vec<String> {
     let hosts = &plane.journal.lock().hosts;
     let connected = agents.iter().filter(|agent| !agent.lost);

@@ -1,5 +1,5 @@
-//! Streams for readers. Each compares the current state with what it has sent, so a slow reader
-//! skips intermediate states and nothing queues up.
+//! Implements the `WatchBackends` and `WatchEvents` streams. Each stream compares the current state
+//! with what it has sent, so a slow reader skips intermediate states and nothing queues up.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -23,29 +23,35 @@ use crate::{
     store::{EventQuery, StoreError},
 };
 
-/// Streams of readers at a time: people and dashboards, not machines.
+/// The maximum number of concurrent watch streams. They are meant for people and dashboards, not
+/// for large numbers of machines.
 const WATCHERS: usize = 256;
 
-/// Messages between a watcher's task and its connection.
+/// The number of messages that a watch stream buffers while its client has not read them yet.
 const WAITING: usize = 16;
 
-/// Events looked back for at each hint, and remembered as sent. More at once are
-/// found with `ListEvents`.
+/// The number of recent events that a `WatchEvents` stream fetches each time it checks for new
+/// ones. If more events occur between two checks, clients must use `ListEvents` to see the rest.
 const EVENTS: usize = 200;
 
-/// Readers are told this much after agents, which need a change more urgently.
+/// The minimum delay before a state change is sent to watch streams and dashboards, so that agents
+/// get the change first.
 pub(in crate::api) const AGENTS_FIRST: Duration = Duration::from_millis(20);
 
-/// And more so if there are many of them: each looks at everything.
+/// The delay per open watch stream before the streams are told of a state change. The delay grows
+/// with the number of streams because each stream scans every backend.
 const FOR_EACH_READER: Duration = Duration::from_millis(5);
 
-/// Learned capacities change without a decision for agents: readers get them this often.
+/// The interval at which a `WatchBackends` stream checks for changes without being notified. This
+/// is needed because a backend's learned capacity can change without a new decision, and only
+/// decisions cause notifications.
 const CAPACITIES: Duration = Duration::from_secs(30);
 
-/// Longest delay of an event whose hint was lost.
+/// The interval at which a `WatchEvents` stream polls the store for new events, in case the
+/// notification about an event was lost.
 const LOOK: Duration = Duration::from_secs(2);
 
-/// Room for watchers.
+/// The limit on concurrent watch streams.
 #[derive(Clone)]
 pub(super) struct Watchers(Arc<Semaphore>);
 
@@ -58,20 +64,21 @@ impl Default for Watchers {
 impl Watchers {
     pub(super) fn enter(&self) -> Result<OwnedSemaphorePermit, Status> {
         self.0.clone().try_acquire_owned().map_err(|_| {
-            let message = format!("{WATCHERS} streams of readers are open already");
+            let message = format!("the limit of {WATCHERS} open watch streams is reached");
             status::try_later(message, Duration::from_secs(5))
         })
     }
 }
 
-/// How much later than agents a reader is told.
+/// Returns how long a watch stream waits before it sends a state change to its client, so that
+/// agents get the change first.
 fn pause(watcher: &OwnedSemaphorePermit) -> Duration {
     let readers = WATCHERS.saturating_sub(watcher.semaphore().available_permits());
     let readers = u32::try_from(readers).unwrap_or(u32::MAX);
     AGENTS_FIRST.max(FOR_EACH_READER * readers)
 }
 
-/// Every backend once, then every change.
+/// Streams the current state of every backend, and then each change.
 pub(super) fn backends(
     plane: Arc<Plane>,
     service: String,
@@ -102,7 +109,8 @@ pub(super) fn backends(
     Box::pin(ReceiverStream::new(receiver))
 }
 
-/// Whether watchers get an update: for a new state, not for new figures.
+/// Returns the backends that changed or were removed since they were last sent to the client, and
+/// records their new state in `sent`. New statistics alone do not count as a change.
 fn changed(
     plane: &Plane,
     service: &str,
@@ -129,7 +137,8 @@ fn changed(
             admission: None,
             trial_leases: Vec::new(),
             pop_traffic: Vec::new(),
-            // It has an outage's counts.
+            // Leave `last_change` out of the comparison, because during an outage it contains
+            // request counts that change constantly.
             last_change: String::new(),
             ..backend.clone()
         };
@@ -141,7 +150,7 @@ fn changed(
     changes
 }
 
-/// New events as they happen.
+/// Streams new events as they occur.
 pub(super) async fn events(
     plane: Arc<Plane>,
     query: EventQuery,
@@ -159,7 +168,8 @@ pub(super) async fn events(
                 () = sender.closed() => return,
                 () = until_set(&plane.ending) => return,
             }
-            // If the store is late or away, the next look tries again.
+            // Treat a slow or unreachable store as having no new events, because the next poll
+            // tries again.
             let found = latest(&plane, &query).await.unwrap_or_default();
             for event in sent.new_of(found) {
                 let message = v1::WatchEventsResponse { event: Some(event) };
@@ -172,7 +182,7 @@ pub(super) async fn events(
     Ok(Box::pin(ReceiverStream::new(receiver)))
 }
 
-/// The latest events, oldest first.
+/// Returns the most recent events, oldest first.
 async fn latest(plane: &Plane, query: &EventQuery) -> Result<Vec<v1::Event>, StoreError> {
     let query = EventQuery {
         limit: EVENTS,
@@ -184,7 +194,8 @@ async fn latest(plane: &Plane, query: &EventQuery) -> Result<Vec<v1::Event>, Sto
     Ok(events)
 }
 
-/// Ids of events that were sent, twice as many as one look can find.
+/// The IDs of the events that a watch stream has already sent, so that no event is sent twice. The
+/// number of IDs kept is twice the number of events that one poll can return.
 #[derive(Default)]
 struct Sent {
     ids: BTreeSet<String>,

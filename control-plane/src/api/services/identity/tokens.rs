@@ -1,4 +1,5 @@
-//! `TokenService`: which tokens were made, for whom and by whom.
+//! Creates tokens for people, and implements `TokenService`, which lists each token's holder and
+//! creator.
 
 use std::time::{Duration, SystemTime};
 
@@ -52,7 +53,8 @@ impl OwnerTokenService for Identities {
 }
 
 impl Identities {
-    /// Without owners, its role holds for the whole fleet.
+    /// Creates a person's token. The token's role applies to the services of `owners`, or to the
+    /// whole fleet if `owners` is empty.
     pub(super) async fn make_token(
         &self,
         request: Request<v1::CreateTokenRequest>,
@@ -64,7 +66,7 @@ impl Identities {
         let caller = fields::caller_with_any_reason(&request.actor, &request.reason, from)?;
         let role = Role::parse(&request.role).ok_or_else(|| {
             let given = &request.role;
-            let message = format!("is {given:?}: allowed are viewer, operator and admin");
+            let message = format!("is {given:?}, but must be viewer, operator or admin");
             status::invalid("role", message)
         })?;
         check_person(&request.name)?;
@@ -82,7 +84,7 @@ impl Identities {
         let of = String::from_iter(owners.iter().map(|owner| format!(", owner {owner}")));
         self.list_token(id, name, &role.to_string(), owners, until, &caller)
             .await;
-        let summary = format!("token {id} was made for {role} {name}{of}");
+        let summary = format!("token {id} was created for {role} {name}{of}");
         self.report(summary, Some(&caller)).await;
         Ok(Response::new(v1::CreateTokenResponse {
             id: id.clone(),
@@ -91,7 +93,8 @@ impl Identities {
         }))
     }
 
-    /// Adds a new token to the list.
+    /// Records a new token's details in the journal, which replicas share through the store, so
+    /// that `ListTokens` can show the token.
     pub(super) async fn list_token(
         &self,
         id: &str,
@@ -108,7 +111,8 @@ impl Identities {
         token.create_time = Some(SystemTime::now().into());
         token.expire_time = Some(until.into());
         self.plane.journal.lock().tokens.put(token);
-        // If the store is away, it gets the record later.
+        // Write the token's record to the store now. A failure is ignored, because the periodic
+        // sync with the store writes the record later.
         let _ = journal::exchange(&self.plane).await;
     }
 }
@@ -119,7 +123,8 @@ impl TokenService for Identities {
         &self,
         _: Request<v1::ListTokensRequest>,
     ) -> Result<Response<v1::ListTokensResponse>, Status> {
-        // Without the store, this replica's copy is the answer.
+        // Fetch the latest token records from the store. If the store is unreachable, list the
+        // tokens that this replica already knows.
         let _ = journal::exchange(&self.plane).await;
         let (now, revocations) = (
             self.plane.clock.now(),

@@ -1,4 +1,5 @@
-//! The fleet file: applied whole or not at all.
+//! Implements the calls that read and apply the fleet file. A file is applied completely or not at
+//! all.
 
 use fleet_config::{ConfigErrors, secrets};
 use identity::{Holder, Role};
@@ -17,10 +18,11 @@ use crate::{
     store::{ConfigChange, ConfigRecord},
 };
 
-/// Violations in one answer, and the bytes that each may take: they travel in a header,
-/// beside the text.
+/// The maximum number of validation errors that are attached as details when a fleet file is
+/// rejected. There is a limit because gRPC sends the details in a header, alongside the error text.
 const VIOLATIONS: usize = 20;
-/// See [`VIOLATIONS`].
+/// The maximum length, in bytes, of the field name and of the message in each validation error that
+/// is returned to the client. [`VIOLATIONS`] limits the number of these errors.
 const VIOLATION_LIMIT: usize = 150;
 
 pub(super) async fn apply(
@@ -32,12 +34,13 @@ pub(super) async fn apply(
     if request.yaml.len() > fleet_config::MAX_FILE_BYTES {
         let allowed = fleet_config::MAX_FILE_BYTES;
         let message = format!(
-            "has {} bytes: at most {allowed} are allowed",
+            "has {} bytes, but the limit is {allowed}",
             request.yaml.len()
         );
         return Err(status::invalid("yaml", message));
     }
-    // A rampctl of f72f49e gives no reason.
+    // Allow the operator to give no reason for the change, because `rampctl` of release f72f49e
+    // does not send one.
     let caller = Caller {
         broke_glass: request.break_glass,
         ..fields::caller_with_any_reason(&request.actor, &request.reason, from)?
@@ -52,7 +55,7 @@ pub(super) async fn apply(
     let applied = applied.map_err(apply_status)?;
     if applied.applied {
         let subject = match request.candidate {
-            true => format!("candidate beside revision {}", applied.revision),
+            true => format!("candidate for revision {}", applied.revision),
             false => format!("revision {}", applied.revision),
         };
         fields::audit("ApplyConfig", &subject, &caller);
@@ -120,7 +123,8 @@ pub(in crate::api) fn is_admin<T>(plane: &Plane, request: &Request<T>) -> bool {
             }
         ),
         (None, Some(peer)) => plane.access.role_without_token(peer) == Some(Role::Admin),
-        // A program calls the service itself.
+        // A request with neither a credential nor a network peer comes from within this process, so
+        // it is trusted as an admin.
         (None, None) => true,
     }
 }
@@ -133,19 +137,22 @@ pub(in crate::api) async fn earlier(
     let found = plane.store.earlier_config(revision);
     let found = plane.look("earlier_config", found).await;
     let found = found.map_err(|e| status::of_store(&e))?;
-    found.filter(|record| !fleet.contradicts(record)).ok_or_else(|| {
-        let message = format!(
-            "revision {revision} is not kept; revision {} is in force, and `rampctl config --history` \
-             lists those before it",
-            fleet.revision
-        );
-        Status::not_found(message)
-    })
+    found
+        .filter(|record| !fleet.contradicts(record))
+        .ok_or_else(|| {
+            let message = format!(
+                "revision {revision} is not stored; the active revision is {}, and `rampctl config \
+             --history` lists the earlier ones",
+                fleet.revision
+            );
+            Status::not_found(message)
+        })
 }
 
 fn change(mut change: ConfigChange) -> v1::ConfigChange {
     secrets::hide_in_summary(&mut change.summary);
-    // Only an operator gives a reason.
+    // Show the reason for a configuration change only if an operator made it. A change without an
+    // actor came from a file on a control plane's disk.
     if change.actor.is_empty() {
         change.reason.clear();
     }
@@ -165,7 +172,9 @@ pub(in crate::api) fn apply_status(error: ApplyError) -> Status {
     match error {
         ApplyError::Invalid(errors) => invalid_config(&errors),
         ApplyError::Conflict { .. } => {
-            let message = format!("{error}: read it with `rampctl config` and try again");
+            let message = format!(
+                "{error}: read the current configuration with `rampctl config` and try again"
+            );
             status::with_details(
                 Code::Aborted,
                 message,
@@ -179,13 +188,13 @@ pub(in crate::api) fn apply_status(error: ApplyError) -> Status {
         ApplyError::NothingLive => status::no_config(),
         ApplyError::OtherBackends(_) => status::invalid("yaml", error.to_string()),
         ApplyError::NoCandidate => {
-            let message = format!("{error}: `rampctl candidate set` sets one");
+            let message = format!("{error}: set one with `rampctl candidate set`");
             status::precondition("NO_CANDIDATE", message)
         }
         ApplyError::InUse(_) => {
             let message = format!(
-                "{error}: they would get 404. Drain its regions first (`rampctl drain`), or remove \
-                 it with --break-glass"
+                "{error}: those clients would get 404. Drain the service's regions first \
+                 (`rampctl drain`), or remove the service anyway with --break-glass"
             );
             status::precondition("SERVICE_IN_USE", message)
         }

@@ -1,4 +1,5 @@
-//! Drains: a region of one service, or of all, out of traffic for a limited time.
+//! Implements region drains, which take a region out of traffic for a limited time, for one service
+//! or for all.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -20,10 +21,12 @@ use crate::{
     status, what_if,
 };
 
-/// Reasons named in one refusal.
+/// When a region drain is rejected for several services, the error message lists at most this many
+/// of the reasons.
 const NAMED: usize = 5;
 
-/// `only_movable` leaves out the services that have no other region.
+/// Drains a region for the requested services. With `only_movable`, services that have no other
+/// region are skipped.
 pub(in crate::api) async fn set(
     plane: &Plane,
     request: Request<v1::DrainRegionRequest>,
@@ -60,9 +63,9 @@ pub(in crate::api) async fn set(
         .iter()
         .filter_map(|s| s.others_ramp(region.as_str(), now));
     let mut warnings: Vec<_> = ramping.collect();
-    warnings.extend(
-        (!left.is_empty()).then(|| format!("left out, as {region} is their only region: {left}")),
-    );
+    warnings.extend((!left.is_empty()).then(|| {
+        format!("these services were not drained, because {region} is their only region: {left}")
+    }));
     warnings.extend(shedding(
         what_if::loss(plane, &fleet, &region, services.clone(), true).await,
     ));
@@ -131,7 +134,8 @@ pub(super) async fn clear(
     Ok(v1::ClearDrainResponse { services })
 }
 
-/// A warning for each service that the other regions have too little room for.
+/// Returns a warning for each service whose other regions lack the capacity for the drained
+/// traffic.
 fn shedding(loss: v1::PredictLossResponse) -> impl Iterator<Item = String> {
     loss.services.into_iter().filter_map(|loss| {
         let now = loss.now.filter(|now| now.fate() == v1::Fate::Shed)?;
@@ -139,7 +143,8 @@ fn shedding(loss: v1::PredictLossResponse) -> impl Iterator<Item = String> {
     })
 }
 
-/// The region, and the services that are meant.
+/// Looks up the region and the services that an operator's request names. An empty `service`
+/// selects every service that has a backend in the region.
 pub(in crate::api) fn targets<'a>(
     fleet: &'a Fleet,
     region: &str,
@@ -169,7 +174,7 @@ pub(in crate::api) fn targets<'a>(
         let of = services.get(service).map(|s| &s.backends);
         let regions: Vec<_> = of.into_iter().flatten().map(|(r, _)| r.as_str()).collect();
         let message = format!(
-            "{service} is not in {region}: it is in {}",
+            "{service} has no backend in {region}; its regions are {}",
             regions.join(", ")
         );
         return Err(status::invalid("region", message));
@@ -177,8 +182,8 @@ pub(in crate::api) fn targets<'a>(
     Ok(((*region).clone(), chosen))
 }
 
-/// Checks all services before any is drained. Returns whether the glass has to be broken, for
-/// each.
+/// Runs the safety checks for all services before any of them is drained. Returns, for each
+/// service, whether the drain is allowed only because the operator set `break_glass`.
 fn check_all(
     standings: &[ServiceStanding<'_>],
     region: &RegionName,
@@ -208,7 +213,8 @@ fn check_all(
     Err(status::precondition("DRAIN_REFUSED", message))
 }
 
-/// Sets or clears one service's drain by compare-and-swap.
+/// Sets one service's drain of `region` in the store, or clears it if `drain` is `None`. Uses
+/// compare-and-swap, and retries if the service's record changed concurrently.
 async fn put(
     plane: &Plane,
     fleet: &Fleet,
@@ -237,7 +243,8 @@ async fn put(
     Err(status::too_fast(known.name.as_str()))
 }
 
-/// Restores the drains from before, as far as the store allows.
+/// Rolls back a region drain that succeeded for only some services, by restoring the drain that
+/// each of them had before, if any. A failure to roll back is only logged.
 async fn undo(
     plane: &Plane,
     fleet: &Arc<Fleet>,
@@ -246,7 +253,7 @@ async fn undo(
     caller: &Caller,
 ) {
     let caller = Caller {
-        reason: "it could not be drained for all services".to_owned(),
+        reason: "rolled back because the region could not be drained for all services".to_owned(),
         ..caller.clone()
     };
     for (known, before) in done {
@@ -254,7 +261,7 @@ async fn undo(
         if let Err(error) = put(plane, fleet, known, region, before, &caller).await {
             tracing::error!(
                 %service, %region, error = error.message(),
-                "a drain that was to be undone stays in force until it runs out"
+                "failed to roll back a drain, so it stays active until it expires"
             );
         }
     }
