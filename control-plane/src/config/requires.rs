@@ -156,7 +156,7 @@ mod tests {
         store.heartbeat(Presence::default()).await.unwrap();
         crate::peers::refresh(&plane).await;
         split("v2", 1).await.unwrap();
-        let why = "`split`: upgrade old";
+        let why = "`split`, so their agents may ignore it: upgrade old";
         assert!(split("v3", 5).await.unwrap_err().to_string().contains(why));
         let live = plane.in_force().unwrap();
         assert!(unmet(&plane, &live.file)[0].contains(why));

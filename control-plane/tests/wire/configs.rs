@@ -429,7 +429,7 @@ async fn a_service_with_callers_goes_only_if_an_operator_confirms_or_drains_it()
             .find(|e| e.kind() == EventKind::ConfigRefused)?;
         let problems = replica.summary().await.problems;
         let shown = problems.iter().any(|p| p.contains("removes pay ("));
-        (shown && refused.summary.contains("removes pay (")).then_some(())
+        (shown && refused.summary.contains("would remove pay (")).then_some(())
     })
     .await;
 
