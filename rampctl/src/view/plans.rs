@@ -73,7 +73,7 @@ pub(crate) fn origins(origins: &[OriginPlan]) -> Table {
 fn goes_to(origin: &OriginPlan) -> String {
     let parts = origin.regions.iter().map(|region| {
         let room = match region.headroom {
-            room if room > 0.0 => format!(" (room for {} more)", words::percent(room)),
+            room if room > 0.0 => format!(" (headroom {})", words::percent(room)),
             _ => String::new(),
         };
         format!("{} {}{room}", region.region, words::percent(region.share))
