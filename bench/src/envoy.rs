@@ -56,9 +56,10 @@ impl Envoy {
         let address = free_address()?;
         let file = dir.join(format!("{name}.json"));
         std::fs::write(&file, format!("{:#}", config(address, setup)))?;
-        let mut command = match setup.pinned {
-            true => on_the_gateways_core(&program),
-            false => Command::new(program),
+        let mut command = if setup.pinned {
+            on_the_gateways_core(&program)
+        } else {
+            Command::new(program)
         };
         command.arg("-c").arg(&file).args([
             "--concurrency",

@@ -135,10 +135,12 @@ impl Lab {
 
     async fn turn(&self, gateway: &Gateway, duty: &Duty, load: &Load) -> anyhow::Result<Sample> {
         let pid = gateway.id();
-        let (from, ran) = (Instant::now(), run_time(pid)?);
+        let from = Instant::now();
+        let ran = run_time(pid)?;
         let forwarded = gateway.forwarded().await?;
         let seen = load.run(gateway.address, self.seconds, self.dir()).await?;
-        let (took, ran) = (from.elapsed(), run_time(pid)?.saturating_sub(ran));
+        let took = from.elapsed();
+        let ran = run_time(pid)?.saturating_sub(ran);
         let wrong = match (duty.backend, forwarded) {
             (Some(_), _) => seen.failed,
             (None, None) => seen.answered - seen.failed,

@@ -197,7 +197,8 @@ fn h2load_report(log: &str, secs: u64) -> Option<Seen> {
     let mut micros = Vec::new();
     for line in log.lines() {
         let mut fields = line.split('\t').skip(1).map(str::parse::<i64>);
-        let (status, took) = (fields.next()?.ok()?, fields.next()?.ok()?);
+        let status = fields.next()?.ok()?;
+        let took = fields.next()?.ok()?;
         if status < 0 {
             seen.broken += 1;
             continue;

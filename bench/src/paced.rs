@@ -54,7 +54,9 @@ pub async fn run(
     let mut clients = JoinSet::new();
     let local = LocalSet::new();
     for mut stream in streams {
-        let (turns, begun, took) = (turns.clone(), begun.clone(), took.clone());
+        let turns = turns.clone();
+        let begun = begun.clone();
+        let took = took.clone();
         let client = async move {
             loop {
                 let late = turns.try_acquire().map(|turn| turn.forget()).is_ok();

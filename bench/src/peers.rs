@@ -85,14 +85,15 @@ fn nginx_config(listen: SocketAddr, duty: &Duty) -> String {
         }
         None => ("", String::new()),
     };
-    let (redirect, fields) = match duty.filters {
-        true => (
+    let (redirect, fields) = if duty.filters {
+        (
             "location = /old { return 301 /lab; }",
             "proxy_set_header X-Env lab;
             proxy_set_header X-Debug \"\";
             add_header Strict-Transport-Security max-age=31536000 always;",
-        ),
-        false => ("", ""),
+        )
+    } else {
+        ("", "")
     };
     let temporary: String = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
         .map(|module| format!("{module}_temp_path {module};\n    "))
@@ -136,14 +137,13 @@ fn haproxy_config(listen: SocketAddr, duty: &Duty) -> String {
         ),
         None => ("http-request return status 503", String::new()),
     };
-    let filters = match duty.filters {
-        true => {
-            "http-request redirect location /lab code 301 if { path /old }
+    let filters = if duty.filters {
+        "http-request redirect location /lab code 301 if { path /old }
     http-request set-header X-Env lab
     http-request del-header X-Debug
     http-after-response add-header Strict-Transport-Security max-age=31536000"
-        }
-        false => "",
+    } else {
+        ""
     };
     format!(
         "global

@@ -57,7 +57,8 @@ impl Refusals {
             return false;
         }
         if now.since(self.since) > REFUSING_FOR {
-            (self.since, self.count) = (now, 0);
+            self.since = now;
+            self.count = 0;
         }
         self.count = self.count.saturating_add(overloads);
         self.count >= REFUSALS
@@ -112,12 +113,13 @@ impl Asking {
         users: Vec<(Agent, PopId)>,
         now: Timestamp,
     ) -> Turns<Agent> {
-        match users.len() <= ASKED_AT_ONCE {
-            true => self.for_verdict(|| users, now),
-            false => Turns {
+        if users.len() <= ASKED_AT_ONCE {
+            self.for_verdict(|| users, now)
+        } else {
+            Turns {
                 first: Vec::new(),
                 second: Some(SecondTurn(None)),
-            },
+            }
         }
     }
 
@@ -163,9 +165,10 @@ impl Asking {
         users: impl FnOnce() -> Vec<User>,
         now: Timestamp,
     ) -> Vec<User> {
-        match take_if_due(&mut self.at_all, AGAIN_SOON, now) {
-            true => users(),
-            false => Vec::new(),
+        if take_if_due(&mut self.at_all, AGAIN_SOON, now) {
+            users()
+        } else {
+            Vec::new()
         }
     }
 }
@@ -186,13 +189,15 @@ fn take_if_due(asked: &mut Option<Timestamp>, again: Duration, now: Timestamp) -
 fn in_turns<Agent>(users: Vec<(Agent, PopId)>) -> (Vec<Agent>, Vec<Agent>) {
     let are_few = users.len() <= ASKED_AT_ONCE;
     let mut of_pop = BTreeMap::<PopId, usize>::new();
-    let (mut first, mut others) = (Vec::new(), Vec::new());
+    let mut first = Vec::new();
+    let mut others = Vec::new();
     for (agent, pop) in users {
         let number = of_pop.entry(pop).or_default();
         *number += 1;
-        match are_few || *number <= FIRST_OF_EACH_POP || *number % FIRST_ONE_IN == 1 {
-            true => first.push(agent),
-            false => others.push(agent),
+        if are_few || *number <= FIRST_OF_EACH_POP || *number % FIRST_ONE_IN == 1 {
+            first.push(agent)
+        } else {
+            others.push(agent)
         }
     }
     (first, others)

@@ -307,7 +307,8 @@ impl Rule {
         let slots = newest_first.take_while(|(index, _)| *index >= first);
         let slots = slots.map(|(index, seen)| (index, self.of(seen)));
         let mut best = Score::default();
-        let (mut requests, mut bad) = (0_u64, 0_u64);
+        let mut requests = 0_u64;
+        let mut bad = 0_u64;
         let mut late = Late::new(self.forgives);
         for (index, counts) in slots.clone() {
             // Stop looking further back in time, because there are no older failures. An earlier

@@ -46,7 +46,8 @@ pub fn evidence(evidence: &Evidence) -> String {
             AccusedKind::Url => "to a single URL",
             AccusedKind::Caller => "from a single client",
         };
-        let (bad, requests) = (blamed.bad, blamed.requests);
+        let bad = blamed.bad;
+        let requests = blamed.requests;
         let _ = write!(
             text,
             "; {bad} of {requests} requests {cause} failed or were slow, but other requests are \
@@ -86,7 +87,8 @@ pub fn throttle(name: &str, admission: f64, accepted: f64, wanted: f64) -> Strin
 /// throughput.
 pub fn queue(queue: &QueueState) -> String {
     let mut text = waits(queue);
-    let (served, wanted) = (rate(queue.served), rate(queue.wanted));
+    let served = rate(queue.served);
+    let wanted = rate(queue.wanted);
     let _ = write!(text, "; the backend serves {served} of {wanted} requests/s");
     if queue.held >= 1.0 {
         let _ = write!(
@@ -113,9 +115,11 @@ pub fn waits(queue: &QueueState) -> String {
 /// Describes a learned concurrency limit: its value, the throughput, the queue length and the
 /// rejected priorities.
 pub fn limit(limit: &Limit) -> String {
-    let (places, demand) = (limit.memory.places, &limit.demand);
+    let places = limit.memory.places;
+    let demand = &limit.demand;
     let wanted = demand.rate();
-    let (served, wanted) = (rate(demand.answered.min(wanted)), rate(wanted));
+    let served = rate(demand.answered.min(wanted));
+    let wanted = rate(wanted);
     let mut text = format!(
         "has a concurrency limit of {places:.0} and serves {served} of {wanted} requests/s, with \
          {:.0} queued",
@@ -140,9 +144,10 @@ pub fn limit(limit: &Limit) -> String {
 }
 
 fn seconds(seconds: f64) -> String {
-    match seconds < 0.95 {
-        true => format!("{:.0} ms", seconds * 1e3),
-        false => format!("{seconds:.1} s"),
+    if seconds < 0.95 {
+        format!("{:.0} ms", seconds * 1e3)
+    } else {
+        format!("{seconds:.1} s")
     }
 }
 
@@ -215,16 +220,16 @@ fn fleet(evidence: &Evidence) -> String {
         seen(evidence.rule, overall),
         how(evidence)
     );
-    let (failing, needed) = (evidence.pops_failing, evidence.pops_needed);
+    let failing = evidence.pops_failing;
+    let needed = evidence.pops_needed;
     let is_rare = (overall.bad as f64) < evidence.intolerable * overall.requests as f64;
     if overall.failing && needed == 0 {
         return text
-            + match overall.nats < CONVICT_SCORE {
-                true => {
-                    "; no request has succeeded since, and either the backend was recently down \
+            + if overall.nats < CONVICT_SCORE {
+                "; no request has succeeded since, and either the backend was recently down \
                      or its whole region is down"
-                }
-                false => "; no request has succeeded since",
+            } else {
+                "; no request has succeeded since"
             };
     }
     // Name the agents' open local breakers as the cause if the backend counts as failing despite a

@@ -204,9 +204,10 @@ impl Standby {
         let is_worse = from.has_moved && self.queue.loses_callers_of(&from.queue);
         let is_full =
             self.is_metered || is_worse || !self.queue.can_replace(&from.queue, from.is_slow);
-        match self.is_allowed && self.availability.can_serve() && !is_full {
-            true => self.capacity,
-            false => 0.0,
+        if self.is_allowed && self.availability.can_serve() && !is_full {
+            self.capacity
+        } else {
+            0.0
         }
     }
 }
@@ -216,9 +217,10 @@ impl BreakerPolicy {
     /// [`is_alone`]), returns the [`alone`](Self::alone) variant, under which the breaker opens
     /// less readily. Otherwise returns this policy unchanged.
     pub fn in_force(&self, is_alone: bool) -> Cow<'_, Self> {
-        match is_alone {
-            true => Cow::Owned(self.alone()),
-            false => Cow::Borrowed(self),
+        if is_alone {
+            Cow::Owned(self.alone())
+        } else {
+            Cow::Borrowed(self)
         }
     }
 }

@@ -61,7 +61,8 @@ impl LoadLimiter {
         self.most_served = self.most_served.max(served);
         let step = now.since(std::mem::replace(&mut self.followed_at, now));
         let factor = load.recip().sqrt().clamp(MIN_FACTOR, MAX_FACTOR);
-        let (mut limit, before) = (served * factor, self.limit.unwrap_or_default());
+        let mut limit = served * factor;
+        let before = self.limit.unwrap_or_default();
         if load < NEARLY_FULL {
             // The backend is lightly loaded, so do not lower its rate limit: serving fewer requests
             // then reflects lower demand, not lower capacity.
@@ -83,7 +84,9 @@ mod tests {
     /// Offers a backend 200 requests/s for a minute. `backend` maps an offered rate to the served
     /// rate and the load. Returns the final served rate and load.
     fn settle(mut backend: impl FnMut(f64) -> (f64, f64)) -> (f64, f64) {
-        let (mut limiter, mut last, mut mean) = (LoadLimiter::default(), (0.0, 0.0), 100.0);
+        let mut limiter = LoadLimiter::default();
+        let mut last = (0.0, 0.0);
+        let mut mean = 100.0;
         for step in 0..240 {
             last = backend(limiter.limit().unwrap_or(f64::MAX).min(200.0));
             mean += (last.0 - mean) / 6.0;
@@ -136,9 +139,8 @@ mod tests {
 
     #[test]
     fn the_limit_ends_once_it_is_far_from_full() {
-        let (mut limiter, at) = (LoadLimiter::default(), |s: u64| {
-            Timestamp::from_millis(1000 * s)
-        });
+        let mut limiter = LoadLimiter::default();
+        let at = |s: u64| Timestamp::from_millis(1000 * s);
         limiter.follow(0.4, 50.0, at(100));
         assert_eq!(limiter.limit(), None);
         limiter.follow(1.0, 50.0, at(101));

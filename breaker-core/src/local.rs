@@ -310,9 +310,10 @@ impl LocalBreaker {
     /// see consecutive failures by chance.
     fn volume(&self, situation: &Situation<'_>) -> u32 {
         let volume = self.policy.min_request_volume;
-        match situation.alone && situation.metered && !situation.tuning.fixed_volume {
-            true => volume.max(VOLUME_BESIDE_FLEET),
-            false => volume,
+        if situation.alone && situation.metered && !situation.tuning.fixed_volume {
+            volume.max(VOLUME_BESIDE_FLEET)
+        } else {
+            volume
         }
     }
 
@@ -322,9 +323,10 @@ impl LocalBreaker {
     fn threshold(&self, situation: &Situation<'_>) -> f64 {
         let threshold = self.policy.failure_rate_threshold;
         let is_default = threshold > self.configured.failure_rate_threshold;
-        match situation.alone && situation.metered && is_default {
-            true => 1.0,
-            false => threshold,
+        if situation.alone && situation.metered && is_default {
+            1.0
+        } else {
+            threshold
         }
     }
 
@@ -343,7 +345,8 @@ impl LocalBreaker {
     /// Presents this agent's request outcomes as those of a fleet with one agent. This lets the
     /// local breaker reuse the fleet-wide breaker logic.
     fn view(&self, situation: &Situation<'_>) -> FleetView {
-        let (baseline, since) = (Baseline::default(), self.breaker.evidence_since());
+        let baseline = Baseline::default();
+        let since = self.breaker.evidence_since();
         let mine = std::iter::once((situation.agent, &self.window));
         let pop = situation.pop.clone();
         let mut pop = PopView::of_agents(pop, mine, &self.policy, baseline, since);

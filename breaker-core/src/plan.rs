@@ -179,9 +179,10 @@ pub fn plan(input: &PlanInput, previous: Option<&Plan>, now: Timestamp) -> Plan 
 fn held(planned: f64, demand: f64, age: Duration) -> f64 {
     let risen = demand > planned * (1.0 + RISE);
     let fallen = demand < planned * FALL;
-    match risen || fallen || age >= HOLD {
-        true => demand,
-        false => planned,
+    if risen || fallen || age >= HOLD {
+        demand
+    } else {
+        planned
     }
 }
 
@@ -193,14 +194,16 @@ pub(crate) fn followed(planned: Mix, demand: ByPriority, sheds: bool) -> Mix {
     if !(total > 0.0 && total.is_finite()) {
         return planned;
     }
-    let (old, new) = (planned.shares(), Mix::of(demand).shares());
+    let old = planned.shares();
+    let new = Mix::of(demand).shares();
     let moves = |priority: Priority| (new[priority] - old[priority]).abs();
     let most = Priority::ALL.map(moves).into_iter().fold(0.0, f64::max);
     let bar = if sheds { MIX_MOVES_SHEDDING } else { MIX_MOVES };
     let chance = 1.0 / (total * MIX_SECONDS).sqrt();
-    match most > bar.max(chance) {
-        true => Mix::of(demand),
-        false => planned,
+    if most > bar.max(chance) {
+        Mix::of(demand)
+    } else {
+        planned
     }
 }
 

@@ -114,9 +114,10 @@ impl Health {
         if succeeded == self.healthy {
             return Self::new(self.healthy);
         }
-        let needed = match self.healthy {
-            true => limits.fall,
-            false => limits.rise,
+        let needed = if self.healthy {
+            limits.fall
+        } else {
+            limits.rise
         };
         let against = self.against + 1;
         if against >= needed {
@@ -177,9 +178,10 @@ pub fn merge<'a>(findings: impl IntoIterator<Item = Finding<'a>>) -> BTreeMap<St
         let saying = pops.iter().filter(|(_, (h, u))| u > h);
         let saying: BTreeSet<PopId> = saying.map(|(pop, _)| (*pop).clone()).collect();
         let most = saying.len() * 2 > probing;
-        let unhealthy = match most {
-            true => Unhealthy::Everywhere,
-            false => Unhealthy::At(saying),
+        let unhealthy = if most {
+            Unhealthy::Everywhere
+        } else {
+            Unhealthy::At(saying)
         };
         (unhealthy != Unhealthy::At(BTreeSet::new())).then(|| (endpoint.to_owned(), unhealthy))
     });

@@ -159,9 +159,10 @@ impl QueueState {
 
     /// Returns the seconds that requests spend in the backend's queue.
     pub fn queued(&self) -> f64 {
-        match self.is_slow() {
-            true => (self.latency - self.usual).max(0.0),
-            false => 0.0,
+        if self.is_slow() {
+            (self.latency - self.usual).max(0.0)
+        } else {
+            0.0
         }
     }
 
@@ -169,9 +170,10 @@ impl QueueState {
     /// has stalled. Returns 0 if a traffic spike has already shown that the backend cannot serve
     /// all demand.
     pub fn recovery(&self) -> f64 {
-        match self.began_with_crowd {
-            true => 0.0,
-            false => RECOVERY * self.usual,
+        if self.began_with_crowd {
+            0.0
+        } else {
+            RECOVERY * self.usual
         }
     }
 
@@ -224,18 +226,20 @@ impl QueueState {
     /// is below the number of pending requests if fast responses show that new requests overtake
     /// pending ones.
     fn ahead(&self) -> f64 {
-        match self.is_answering {
-            true => self.waiting.min(OVERTAKES * self.delay * self.served),
-            false => self.waiting,
+        if self.is_answering {
+            self.waiting.min(OVERTAKES * self.delay * self.served)
+        } else {
+            self.waiting
         }
     }
 
     /// Returns the share of the demand to admit so that the backend receives `part` times its
     /// current throughput. Returns 0 while the backend is not responding.
     fn share_to_serve(&self, part: f64) -> f64 {
-        match self.is_answering {
-            true => part * self.served / self.wanted,
-            false => 0.0,
+        if self.is_answering {
+            part * self.served / self.wanted
+        } else {
+            0.0
         }
     }
 }

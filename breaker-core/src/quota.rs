@@ -48,9 +48,10 @@ pub fn split(rate: f64, reserved: f64, claims: &[Claim]) -> Vec<f64> {
     let wanted: f64 = claims.iter().map(|claim| claim.wanted).sum();
     let part = |claim: &Claim| {
         let even = f64::from(claim.agents) / agents.max(1.0);
-        match wanted > 0.0 {
-            true => rest * (FLOOR * even + (1.0 - FLOOR) * claim.wanted / wanted),
-            false => rest * even,
+        if wanted > 0.0 {
+            rest * (FLOOR * even + (1.0 - FLOOR) * claim.wanted / wanted)
+        } else {
+            rest * even
         }
     };
     claims.iter().map(part).collect()

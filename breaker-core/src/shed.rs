@@ -104,9 +104,10 @@ impl Mix {
         }
         // Do not rescale shares that already add up to 1, so that rounding does not alter a
         // priority mix that is serialised and read back.
-        let total = match (total - 1.0).abs() < 1e-9 {
-            true => 1.0,
-            false => total,
+        let total = if (total - 1.0).abs() < 1e-9 {
+            1.0
+        } else {
+            total
         };
         Self(ByPriority(
             demand.0.map(|rate| (rate / total).clamp(0.0, 1.0)),
@@ -136,11 +137,12 @@ impl Mix {
         }
         let before: f64 = self.0.0[..priority as usize].iter().sum();
         let share = self.0[priority];
-        match share > 0.0 {
-            true => ((admission - before) / share).clamp(0.0, 1.0),
+        if share > 0.0 {
+            ((admission - before) / share).clamp(0.0, 1.0)
+        } else {
             // No requests of this priority have been seen so far. Admit the priority fully if the
             // higher priorities do not use up the admitted share, and reject it fully if they do.
-            false => f64::from(u8::from(before < admission)),
+            f64::from(u8::from(before < admission))
         }
     }
 }

@@ -9,9 +9,10 @@
 pub fn divide(total: u32, wanted: &[u32]) -> Vec<u32> {
     let needs = Vec::from_iter(wanted.iter().map(|wanted| (f64::from(*wanted), 1.0)));
     let spare = f64::from(total) - needs.iter().map(|(need, _)| need).sum::<f64>();
-    let (level, extra) = match spare >= 0.0 {
-        true => (u32::MAX, (spare / wanted.len() as f64) as u32),
-        false => (fair_level(f64::from(total), needs) as u32, 0),
+    let (level, extra) = if spare >= 0.0 {
+        (u32::MAX, (spare / wanted.len() as f64) as u32)
+    } else {
+        (fair_level(f64::from(total), needs) as u32, 0)
     };
     let mut parts = Vec::from_iter(wanted.iter().map(|wanted| level.min(*wanted) + extra));
     let odd = total - parts.iter().sum::<u32>();

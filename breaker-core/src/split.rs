@@ -60,7 +60,8 @@ impl Outcomes {
 
     /// Returns the weighted sum `self * own_weight + other * weight`.
     fn combined(self, own_weight: f64, other: Self, weight: f64) -> Self {
-        let (own, other) = (self.figures(), other.figures());
+        let own = self.figures();
+        let other = other.figures();
         Self::new([0, 1, 2].map(|at| own[at] * own_weight + other[at] * weight))
     }
 }
@@ -142,7 +143,9 @@ impl Comparison {
         let [all, others, other_users] =
             [&Self::default(), worst, users].map(|part| self.plus(part, -1.0, now).scales);
         (0..SCALES.len()).find_map(|scale| {
-            let (all, others, other_users) = (all[scale], others[scale], other_users[scale]);
+            let all = all[scale];
+            let others = others[scale];
+            let other_users = other_users[scale];
             let is_alone = others[1].requests < (1.0 - ONLY_WITNESS) * all[1].requests;
             [Trouble::Fails, Trouble::Slow]
                 .into_iter()
@@ -161,7 +164,8 @@ impl Comparison {
     fn plus(&self, other: &Self, weight: f64, now: Timestamp) -> Self {
         let scales = std::array::from_fn(|at| {
             let left = |of: &Self| (-now.since(of.faded).as_secs_f64() / SCALES[at]).exp();
-            let (own_weight, weight) = (left(self), weight * left(other));
+            let own_weight = left(self);
+            let weight = weight * left(other);
             [0, 1].map(|version| {
                 self.scales[at][version].combined(own_weight, other.scales[at][version], weight)
             })

@@ -55,9 +55,10 @@ impl Breaker {
                     jitter,
                 };
                 stepping.tick(verdict, opening, may_open);
-                match stepping.has_own_answer(verdict, opening) {
-                    true => stepping.unmeter(),
-                    false => stepping.meter(load),
+                if stepping.has_own_answer(verdict, opening) {
+                    stepping.unmeter()
+                } else {
+                    stepping.meter(load)
                 }
             }
             Input::Grant { pop, lease } => stepping.grant(pop, lease),
@@ -76,9 +77,10 @@ impl Breaker {
             ),
             Input::SlowTrial { lease, jitter } => stepping.end_trial(
                 lease,
-                match self.slow {
-                    true => TrialOutcome::Failed,
-                    false => TrialOutcome::Succeeded,
+                if self.slow {
+                    TrialOutcome::Failed
+                } else {
+                    TrialOutcome::Succeeded
                 },
                 Opening {
                     retry_after: None,

@@ -32,9 +32,10 @@ fn replace<'t>(text: &'t str, kept: &[char], spell: fn(char) -> String) -> Cow<'
     }
     let mut safe = String::with_capacity(text.len());
     for c in text.chars() {
-        match is_replaced(c) {
-            true => safe += &spell(c),
-            false => safe.push(c),
+        if is_replaced(c) {
+            safe += &spell(c);
+        } else {
+            safe.push(c)
         }
     }
     Cow::Owned(safe)

@@ -241,16 +241,18 @@ pub(crate) fn set(held: Option<Throttle>, admission: f64, now: Timestamp) -> Opt
     };
     Some(held.map_or(fresh, |held| Throttle {
         since: held.since,
-        told: match deserves_event(held.told, admission) {
-            true => admission,
-            false => held.told,
+        told: if deserves_event(held.told, admission) {
+            admission
+        } else {
+            held.told
         },
         ..fresh
     }))
 }
 
 fn deserves_event(reported: f64, next: f64) -> bool {
-    let (low, high) = (reported.min(next), reported.max(next));
+    let low = reported.min(next);
+    let high = reported.max(next);
     high - low >= EVENT_STEP || low <= high / 2.0
 }
 
@@ -266,14 +268,16 @@ fn admission_after(held: Option<Throttle>, load: &Load, now: Timestamp) -> f64 {
     // If the throttle was constant during the whole measurement period, derive the new share from
     // the current one and the rejection rate. That is more exact than using the request counts,
     // which vary with how active the admitted users happen to be.
-    let target = match held.is_some_and(|held| now.since(held.changed) >= load.span + LAG) {
-        true => MARGIN * (1.0 - load.refused()) * admission,
-        false => load.admission(),
+    let target = if held.is_some_and(|held| now.since(held.changed) >= load.span + LAG) {
+        MARGIN * (1.0 - load.refused()) * admission
+    } else {
+        load.admission()
     };
-    match target >= admission || load.is_overloaded() {
-        true => target.clamp(FLOOR.min(admission), 1.0),
+    if target >= admission || load.is_overloaded() {
+        target.clamp(FLOOR.min(admission), 1.0)
+    } else {
         // Do not tighten the throttle. The computed share is lower than the current one, but the
         // backend is not overloaded, so the drop in accepted requests has another cause.
-        false => admission,
+        admission
     }
 }

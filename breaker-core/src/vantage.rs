@@ -123,9 +123,10 @@ fn oldest_evidence(
     now: Timestamp,
 ) -> Timestamp {
     let within = since.max(now - policy.window);
-    match since < within && !policy.is_alone && view.has_trouble_since(within) {
-        true => since.max(now - reach(view.pops.iter().map(|pop| &pop.total), policy.window, now)),
-        false => within,
+    if since < within && !policy.is_alone && view.has_trouble_since(within) {
+        since.max(now - reach(view.pops.iter().map(|pop| &pop.total), policy.window, now))
+    } else {
+        within
     }
 }
 

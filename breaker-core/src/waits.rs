@@ -142,7 +142,8 @@ pub(crate) fn middle(bucket: usize) -> f64 {
     let start = |bucket: usize| match (bucket as u32).checked_sub(1) {
         None => 0,
         Some(nth) => {
-            let (octave, part) = (FIRST_OCTAVE + nth / PER_OCTAVE, nth % PER_OCTAVE);
+            let octave = FIRST_OCTAVE + nth / PER_OCTAVE;
+            let part = nth % PER_OCTAVE;
             (PER_OCTAVE + part) << (octave - PER_OCTAVE.ilog2())
         }
     };

@@ -151,7 +151,8 @@ impl Weights {
     /// Routes a few requests to the region at index `at` as trials. `demand` is the proxy's total
     /// requests per second.
     pub fn offer_trial(&mut self, at: usize, demand: f64) {
-        let (before, share) = (self.0[at].share, (TRIAL_RATE / demand).min(1.0));
+        let before = self.0[at].share;
+        let share = (TRIAL_RATE / demand).min(1.0);
         if before < share {
             let kept = (1.0 - share) / (1.0 - before);
             self.0.iter_mut().for_each(|weight| weight.share *= kept);
@@ -191,12 +192,15 @@ impl<'a> Spread<'a> {
         let home = present()
             .find(|at| !regions[*at].is_drained)
             .or_else(|| present().next())?;
-        let admitted = |region: &Region| match region.is_missing {
-            true => 0.0,
-            false => region
-                .limits
-                .binding(now, planned)
-                .map_or(1.0, |(share, _)| share),
+        let admitted = |region: &Region| {
+            if region.is_missing {
+                0.0
+            } else {
+                region
+                    .limits
+                    .binding(now, planned)
+                    .map_or(1.0, |(share, _)| share)
+            }
         };
         let weight = |region: &Region| Weight {
             limit: region.limits.binding(now, false).map(|(_, reason)| reason),
@@ -276,34 +280,41 @@ impl<'a> Spread<'a> {
     /// clients give up waiting. The traffic goes to the next region that admits all requests, or
     /// else back to the preferred region.
     fn relieve_overrun(&mut self, now: Timestamp) {
-        let (home, mut excess) = (&self.regions[self.home], 0.0);
+        let home = &self.regions[self.home];
+        let mut excess = 0.0;
         if home.is_drained || self.weights[self.home].limit == Some(RefusalReason::Override) {
             return;
         }
         for at in self.home + 1..self.regions.len() {
-            let (region, weight) = (&self.regions[at], &mut self.weights[at]);
+            let region = &self.regions[at];
+            let weight = &mut self.weights[at];
             if !region.is_drained && self.admitted[at] >= 1.0 {
                 weight.share += std::mem::take(&mut excess);
             }
-            let room = match region.recent.was_overrun(now) && home.recent.is_well() {
-                true => 0.0,
-                false => region.recent.room(now),
+            let room = if region.recent.was_overrun(now) && home.recent.is_well() {
+                0.0
+            } else {
+                region.recent.room(now)
             };
             excess += weight.share * (1.0 - room);
-            (weight.share, weight.refused) = (weight.share * room, weight.refused * room);
+            weight.share = weight.share * room;
+            weight.refused = weight.refused * room;
         }
         let first = &mut self.weights[self.home];
-        (first.share, first.moved) = (first.share + excess, (first.moved - excess).max(0.0));
+        first.share = first.share + excess;
+        first.moved = (first.moved - excess).max(0.0);
     }
 
     fn finish(mut self) -> Weights {
         for at in 0..self.weights.len() {
             let refuses_all = self.regions[at].limits.shut.is_some() && self.refusal_helps(at);
             let weight = &mut self.weights[at];
-            weight.refused = match weight.share > 0.0 {
-                _ if refuses_all => 1.0,
-                true => weight.refused / weight.share,
-                false => 0.0,
+            weight.refused = if refuses_all {
+                1.0
+            } else if weight.share > 0.0 {
+                weight.refused / weight.share
+            } else {
+                0.0
             };
         }
         Weights(self.weights)

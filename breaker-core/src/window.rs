@@ -186,7 +186,8 @@ impl Window {
     /// Adds up the request outcomes of many windows, time slot by time slot.
     pub fn sum<'a>(windows: impl Iterator<Item = &'a Self> + Clone) -> Self {
         let ends = windows.clone().filter_map(|window| {
-            let (first, last) = (window.slots.front()?, window.slots.back()?);
+            let first = window.slots.front()?;
+            let last = window.slots.back()?;
             Some((first.index, last.index))
         });
         let (first, last) = ends.fold((u64::MAX, 0), |(first, last), (from, to)| {
@@ -282,7 +283,8 @@ impl Window {
         while self.slots.back().is_some_and(|slot| slot.index > ahead) {
             self.slots.pop_back();
         }
-        let (expired, merging) = ((now - keep).as_millis(), (now - FINE).as_millis());
+        let expired = (now - keep).as_millis();
+        let merging = (now - FINE).as_millis();
         let ended_by = |at: u64| move |slot: &Slot| end(slot.index) <= at;
         let gone = self.slots.partition_point(ended_by(expired.min(merging)));
         self.slots.drain(..gone);

@@ -103,16 +103,18 @@ fn read(range: &[u8], length: usize) -> Option<RangeWanted> {
         ("", suffix) => length.saturating_sub(number(suffix)?)..length,
         (first, "") => number(first)?..length,
         (first, last) => {
-            let (first, last) = (number(first)?, number(last)?);
+            let first = number(first)?;
+            let last = number(last)?;
             if last < first {
                 return None;
             }
             first..last.saturating_add(1).min(length)
         }
     };
-    Some(match bytes.start < bytes.end {
-        true => RangeWanted::Bytes(bytes),
-        false => RangeWanted::Beyond,
+    Some(if bytes.start < bytes.end {
+        RangeWanted::Bytes(bytes)
+    } else {
+        RangeWanted::Beyond
     })
 }
 

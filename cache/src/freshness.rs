@@ -67,14 +67,20 @@ pub(crate) fn terms(
     said: &Directives,
     now: SystemTime,
 ) -> Terms {
-    let expires = || match headers.contains_key(TARGETED) && targeted(headers).is_some() {
-        true => None,
-        false => expires(headers, now),
+    let expires = || {
+        if headers.contains_key(TARGETED) && targeted(headers).is_some() {
+            None
+        } else {
+            expires(headers, now)
+        }
     };
     let stated = said.s_maxage.or(said.max_age).or_else(expires);
-    let guessed = || match understood_as_lasting(status) || said.public {
-        true => heuristic(headers, now),
-        false => Duration::ZERO,
+    let guessed = || {
+        if understood_as_lasting(status) || said.public {
+            heuristic(headers, now)
+        } else {
+            Duration::ZERO
+        }
     };
     Terms {
         lifetime: stated.unwrap_or_else(guessed),
@@ -160,19 +166,23 @@ impl Terms {
         }
         if age < self.lifetime {
             let left = self.lifetime - age;
-            return match left >= asked.min_fresh.unwrap_or_default() {
-                true => Use::Fresh,
-                false => Use::Ask,
+            return if left >= asked.min_fresh.unwrap_or_default() {
+                Use::Fresh
+            } else {
+                Use::Ask
             };
         }
         let stale_for = age - self.lifetime;
         let taken = asked.max_stale.is_some_and(|most| stale_for <= most);
         let being_asked = asked.min_fresh.is_none() && stale_for < self.stale_while_revalidate;
-        match self.revalidate {
-            true => Use::Ask,
-            false if taken => Use::Stale,
-            false if being_asked => Use::StaleAndAsk,
-            false => Use::Ask,
+        if self.revalidate {
+            Use::Ask
+        } else if taken {
+            Use::Stale
+        } else if being_asked {
+            Use::StaleAndAsk
+        } else {
+            Use::Ask
         }
     }
 

@@ -49,9 +49,10 @@ pub(crate) fn keeps(
         && status != StatusCode::PARTIAL_CONTENT
         && status != StatusCode::NOT_MODIFIED;
     let known = understood_as_lasting(status) || known(status);
-    let forbidden = match said.must_understand {
-        true => !known,
-        false => said.no_store,
+    let forbidden = if said.must_understand {
+        !known
+    } else {
+        said.no_store
     };
     let allowed = understood_as_lasting(status) || terms.explicit;
     let every_variant = varies_without_end(headers);

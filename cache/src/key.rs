@@ -40,9 +40,10 @@ impl Key {
         // contains a space, and only the query can contain a question mark.
         let mark = if query.is_some() { "?" } else { "" };
         let query = query.unwrap_or_default();
-        let authority = match authority.bytes().any(|b| b.is_ascii_uppercase()) {
-            true => Cow::Owned(authority.to_ascii_lowercase()),
-            false => Cow::Borrowed(authority),
+        let authority = if authority.bytes().any(|b| b.is_ascii_uppercase()) {
+            Cow::Owned(authority.to_ascii_lowercase())
+        } else {
+            Cow::Borrowed(authority)
         };
         Self(format!("{service} {scheme}://{authority}{path}{mark}{query}").into())
     }

@@ -103,7 +103,8 @@ impl<'a> Asker<'a> {
 /// Returns whether some servers treat the two header names as the same, such as `X-Key` and
 /// `X_Key`. This happens because CGI reads every punctuation character as `_` (RFC 3875 §4.1.18).
 pub fn is_read_as(sent: &HeaderName, name: &HeaderName) -> bool {
-    let (sent, name) = (sent.as_str().as_bytes(), name.as_str().as_bytes());
+    let sent = sent.as_str().as_bytes();
+    let name = name.as_str().as_bytes();
     let same =
         |(a, b): (&u8, &u8)| a == b || !(a.is_ascii_alphanumeric() || b.is_ascii_alphanumeric());
     sent.len() == name.len() && sent.iter().zip(name).all(same)

@@ -257,7 +257,8 @@ impl Slot {
     /// Adds a response to those stored under this cache key, replacing any response with the same
     /// route and `Vary` header values. If the key has too many responses, the oldest is removed.
     fn add(&mut self, answer: Arc<Stored>) {
-        let (answers, head) = (&mut self.answers, &answer.head);
+        let answers = &mut self.answers;
+        let head = &answer.head;
         answers
             .retain(|other| other.head.route != head.route || other.head.variant != head.variant);
         let mut of_route = (0..answers.len())

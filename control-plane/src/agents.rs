@@ -466,9 +466,11 @@ mod tests {
     #[test]
     fn a_round_trip_counts_as_distance_once_the_next_confirms_it() {
         let after = |samples: &[u64]| {
-            let (mut known, mut before) = (Duration::ZERO, Duration::ZERO);
+            let mut known = Duration::ZERO;
+            let mut before = Duration::ZERO;
             for latest in samples.iter().copied().map(Duration::from_millis) {
-                (known, before) = (distance(known, before, latest), latest);
+                known = distance(known, before, latest);
+                before = latest;
             }
             known.as_millis()
         };

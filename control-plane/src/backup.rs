@@ -182,9 +182,10 @@ fn make(plane: &Plane) {
     // the largest part, so it is the first to be left out if the backup gets too large.
     for kind in Kind::all(plane).into_iter().rev() {
         let part = kind.save(plane);
-        match backup.encoded_len() + part.encoded_len() <= MOST_BYTES {
-            true => backup.parts.push(part),
-            false => state.left_out.push(kind),
+        if backup.encoded_len() + part.encoded_len() <= MOST_BYTES {
+            backup.parts.push(part)
+        } else {
+            state.left_out.push(kind)
         }
     }
     signing::sign(&plane.access, &mut backup);
@@ -228,13 +229,14 @@ async fn restore(plane: &Plane, agent: &AgentId, backup: &v1::Backup) {
         )
     };
     let mut lost = lacking();
-    let checked = match is_named || plane.access.pki.is_some() {
-        true => signing::check(&plane.access, backup),
-        false => Err(
+    let checked = if is_named || plane.access.pki.is_some() {
+        signing::check(&plane.access, backup)
+    } else {
+        Err(
             "the backup has another fleet's identity, and without --pki it cannot be verified as \
              this fleet's"
                 .to_owned(),
-        ),
+        )
     };
     if checked.is_ok() {
         for kind in Kind::all(plane) {

@@ -60,9 +60,10 @@ pub struct Seen {
 
 impl Seen {
     pub(crate) fn sign(&self, now: Timestamp) -> Sign {
-        match self.is_down() {
-            true => Sign::Down,
-            false => Sign::of(&self.breaker, &self.figures.fleet, now),
+        if self.is_down() {
+            Sign::Down
+        } else {
+            Sign::of(&self.breaker, &self.figures.fleet, now)
         }
     }
 

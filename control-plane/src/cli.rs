@@ -247,9 +247,10 @@ impl Args {
             name,
             addresses: self.advertise.clone(),
             listen: self.listen.ip(),
-            plain_text: match self.insecure {
-                true => PlainText::Everywhere,
-                false => PlainText::ThisMachine,
+            plain_text: if self.insecure {
+                PlainText::Everywhere
+            } else {
+                PlainText::ThisMachine
             },
             requires_login: self.require_login,
         })

@@ -48,7 +48,8 @@ pub(crate) fn for_agents(plane: &Plane) -> v1::DrainedEndpoints {
     for drain in in_force(plane) {
         let mut one = v1::DrainedEndpoint::default();
         one.expires_in = Some(duration(now.until(time(drain.expire_time))));
-        (one.backend, one.endpoint) = (drain.backend, drain.endpoint);
+        one.backend = drain.backend;
+        one.endpoint = drain.endpoint;
         message.endpoints.push(one);
     }
     message
@@ -61,7 +62,9 @@ pub(crate) fn sentences(plane: &Plane, name: &BackendName) -> String {
     let drains = in_force(plane).into_iter();
     let said = drains.filter(|d| d.backend == name.as_str()).map(|drain| {
         let left = now.until(time(drain.expire_time)).as_secs_f64();
-        let (actor, endpoint, reason) = (drain.actor, drain.endpoint, drain.reason);
+        let actor = drain.actor;
+        let endpoint = drain.endpoint;
+        let reason = drain.reason;
         format!(" Endpoint {endpoint} is drained by {actor} for another {left:.0} s: {reason}.")
     });
     said.collect()
@@ -84,7 +87,9 @@ pub(crate) async fn report(plane: &Plane, drain: &v1::EndpointDrain, caller: Opt
     let Ok(name) = BackendName::parse(&drain.backend) else {
         return;
     };
-    let (endpoint, actor, reason) = (&drain.endpoint, &drain.actor, &drain.reason);
+    let endpoint = &drain.endpoint;
+    let actor = &drain.actor;
+    let reason = &drain.reason;
     let (kind, summary) = match (drain.expire_time, caller) {
         (Some(_), _) => {
             let lasts = time(drain.expire_time).since(drain.time()).as_secs_f64();

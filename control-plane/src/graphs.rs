@@ -133,7 +133,8 @@ pub(crate) async fn run(plane: Arc<Plane>) {
         let Some(fleet) = plane.fleet().filter(|_| *plane.store_up.borrow()) else {
             continue;
         };
-        let (now, mut points) = (plane.clock.now(), Vec::new());
+        let now = plane.clock.now();
+        let mut points = Vec::new();
         for some in plane.board.all().chunks(AT_ONCE) {
             points.extend(some.iter().filter_map(|(name, seen)| {
                 let policy = fleet.config.policy(name)?;
@@ -164,9 +165,10 @@ fn point(
         traffic.requests_per_second * traffic.failure_rate.unwrap_or_default(),
         traffic.rejected_per_second + shed,
         plane.figures.diversions.moved(name, now) + moved,
-        match service.steering.drains.contains_key(name.region()) {
-            true => 0.0,
-            false => seen.breaker.admission(policy, None, now),
+        if service.steering.drains.contains_key(name.region()) {
+            0.0
+        } else {
+            seen.breaker.admission(policy, None, now)
         },
         seconds(traffic.latency_p50),
         seconds(traffic.latency_p99),

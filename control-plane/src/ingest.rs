@@ -135,7 +135,8 @@ impl Ingest {
         let Some(fleet) = plane.fleet() else {
             return;
         };
-        let (who, now) = (&session.who, plane.clock.now());
+        let who = &session.who;
+        let now = plane.clock.now();
         let known = |name: &BackendName| fleet.config.backend(name).is_some();
         let diversions = &plane.figures.diversions;
         let intake = diversions.record(&who.agent, &who.pop, report, known, now);

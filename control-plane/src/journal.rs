@@ -126,9 +126,10 @@ impl Tables {
         let mut has_backlog = reply.is_full();
         self.is_read |= !has_backlog;
         for table in self.all() {
-            match is_same {
-                true => table.confirm(),
-                false => table.write_all_again(),
+            if is_same {
+                table.confirm()
+            } else {
+                table.write_all_again()
             }
             for (id, entry) in &reply.entries {
                 table.read(*id, entry);
@@ -181,7 +182,8 @@ pub(crate) async fn catch_up(plane: &Plane) -> bool {
 /// Notifies the agents' streams of any change to endpoint drains, splits or backed-up decisions, so
 /// that they send the new lists.
 pub(crate) fn announce(plane: &Plane) {
-    let (journal, mut tables) = (&plane.journal, plane.journal.lock());
+    let journal = &plane.journal;
+    let mut tables = plane.journal.lock();
     // Notify no agent until the whole journal has been read from the store. Agents treat each list
     // of endpoint drains or split rollbacks as complete, so a partial list would cancel those that
     // it omits.

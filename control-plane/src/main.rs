@@ -78,7 +78,8 @@ async fn run(flags: Flags) -> Result<(), (u8, String)> {
         .await
         .map_err(with_code)?;
     let address = |listener: &TcpListener| listener.local_addr().map_err(|e| (1, e.to_string()));
-    let (grpc, http) = (address(&listeners.grpc)?, address(&listeners.http)?);
+    let grpc = address(&listeners.grpc)?;
+    let http = address(&listeners.http)?;
     // Print the listening addresses. Write errors are ignored, because a closed stdout should not
     // stop the server.
     let _ = writeln!(
@@ -122,14 +123,15 @@ async fn bind(flag: &str, address: SocketAddr) -> Result<TcpListener, (u8, Strin
 /// changes, so no signal is needed to reload it.
 async fn log_hang_ups(mut hang_ups: Signal, has_file: bool) {
     while hang_ups.recv().await.is_some() {
-        match has_file {
-            true => tracing::info!(
+        if has_file {
+            tracing::info!(
                 "received SIGHUP, which is not needed: the fleet file is read every second and \
                  changes are applied automatically"
-            ),
-            false => tracing::info!(
+            )
+        } else {
+            tracing::info!(
                 "received SIGHUP, but there is nothing to reload because --config is not set"
-            ),
+            )
         }
     }
 }

@@ -284,7 +284,8 @@ mod tests {
     fn transitions_are_counted_by_backend_and_scope_and_in_all() {
         let metrics = Metrics::default();
         let name = |name: &str| BackendName::parse(name).expect("a valid name");
-        let (east, west) = (name("pay/us-east"), name("pay/us-west"));
+        let east = name("pay/us-east");
+        let west = name("pay/us-west");
         for to in [StateName::Open, StateName::HalfOpen, StateName::Open] {
             metrics.transition(&east, Scope::Fleet, to);
         }

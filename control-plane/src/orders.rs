@@ -57,7 +57,8 @@ fn key(backend: &str, is_drain: bool) -> String {
 /// Builds the journal record (`Order`) that matches the override in a backend's committed breaker.
 pub(crate) fn of_breaker(name: &BackendName, breaker: &Breaker) -> Order {
     let mut order = Order::default();
-    (order.backend, order.over) = (name.to_string(), breaker.over.as_ref().map(codec::over));
+    order.backend = name.to_string();
+    order.over = breaker.over.as_ref().map(codec::over);
     at_version(order, breaker.version)
 }
 
@@ -69,7 +70,8 @@ pub(crate) fn of_steering(
     steering: &Steering,
 ) -> Order {
     let mut order = Order::default();
-    (order.backend, order.is_drain) = (format!("{service}/{region}"), true);
+    order.backend = format!("{service}/{region}");
+    order.is_drain = true;
     order.drain = steering
         .drains
         .get(region)
@@ -78,7 +80,8 @@ pub(crate) fn of_steering(
 }
 
 fn at_version(mut order: Order, version: Version) -> Order {
-    (order.epoch, order.revision) = (version.epoch, version.revision);
+    order.epoch = version.epoch;
+    order.revision = version.revision;
     order
 }
 
@@ -211,12 +214,13 @@ impl Place {
     fn of(order: &Order, fleet: &Fleet) -> Option<Self> {
         let name = BackendName::parse(&order.backend).ok()?;
         fleet.config.backend(&name)?;
-        Some(match order.is_drain {
-            true => Self::Service(
+        Some(if order.is_drain {
+            Self::Service(
                 ServiceName::new(name.service()).ok()?,
                 RegionName::new(name.region()).ok()?,
-            ),
-            false => Self::Backend(name),
+            )
+        } else {
+            Self::Backend(name)
         })
     }
 
@@ -253,7 +257,8 @@ impl Records {
             return None;
         }
         let reply = plane.sync(request).await.ok()?;
-        let (backends, services) = (reply.backends.into_iter(), reply.services.into_iter());
+        let backends = reply.backends.into_iter();
+        let services = reply.services.into_iter();
         Some(Self {
             backends: backends
                 .map(|state| (state.name.clone(), BackendRecord::of(state)))
@@ -297,7 +302,8 @@ async fn reconcile_override(
     mut known: BackendRecord,
     order: &Order,
 ) -> Option<Order> {
-    let (committed, now) = (of_breaker(&known.name, &known.breaker), plane.clock.now());
+    let committed = of_breaker(&known.name, &known.breaker);
+    let now = plane.clock.now();
     match judge(order, &committed, now) {
         Verdict::Agrees => None,
         Verdict::Follow => Some(committed),
@@ -333,10 +339,8 @@ async fn reconcile_drain(
     region: &RegionName,
     order: &Order,
 ) -> Option<Order> {
-    let (committed, now) = (
-        of_steering(&known.name, region, &known.steering),
-        plane.clock.now(),
-    );
+    let committed = of_steering(&known.name, region, &known.steering);
+    let now = plane.clock.now();
     let service = fleet.config.services.get(&known.name)?;
     match judge(order, &committed, now) {
         Verdict::Agrees => None,
@@ -391,7 +395,8 @@ fn is_one_too_many(
     name: &ServiceName,
     service: &fleet_config::Service,
 ) -> bool {
-    let (orders, now) = (&plane.journal.lock().orders, plane.clock.now());
+    let orders = &plane.journal.lock().orders;
+    let now = plane.clock.now();
     service.backends.keys().all(|region| {
         let other = orders.get(&key(&format!("{name}/{region}"), true));
         let later = other.filter(|other| other.time_ms >= order.time_ms);

@@ -103,14 +103,16 @@ pub(crate) fn observe(plane: &Plane, fleet: &Fleet, name: &BackendName) {
         if let Some((revision, at)) = change.filter(|(_, at)| {
             (*at..*at + JUST_AFTER).contains(&start(&next)) && next.drill_id.is_empty()
         }) {
-            (next.revision, next.revision_ms) = (revision, at.as_millis());
+            next.revision = revision;
+            next.revision_ms = at.as_millis();
         }
-        match latest
+        if latest
             .as_ref()
             .is_none_or(|latest| record::is_news(latest, &next))
         {
-            true => outages.put(next),
-            false => outages.put_here(next),
+            outages.put(next)
+        } else {
+            outages.put_here(next)
         }
     }
 }
@@ -120,7 +122,8 @@ pub(crate) fn observe(plane: &Plane, fleet: &Fleet, name: &BackendName) {
 fn latest(outages: &mut Table<OutageRecord>, backend: &str) -> Option<OutageRecord> {
     loop {
         let mut newest = outages.of(backend).rev().cloned();
-        let (last, before) = (newest.next()?, newest.next());
+        let last = newest.next()?;
+        let before = newest.next();
         drop(newest);
         match before {
             Some(before) if before.end_ms == 0 || before.end_ms > last.start_ms => {
@@ -152,7 +155,8 @@ pub(crate) fn ongoing(plane: &Plane) -> Vec<v1::Outage> {
 /// Describes each ongoing outage in one sentence, starting with the one that affects the most
 /// requests. Backends that are already recovering are omitted.
 pub(crate) fn sentences(plane: &Plane) -> Vec<String> {
-    let (mut outages, now) = (ongoing_records(plane), plane.clock.now());
+    let mut outages = ongoing_records(plane);
+    let now = plane.clock.now();
     outages.retain(|outage| state(outage.state) != OutageState::Recovering);
     let hurt = |outage: &OutageRecord| {
         BackendName::parse(&outage.backend).map_or(0.0, |name| hurt_per_second(plane, &name))
@@ -190,10 +194,12 @@ pub(crate) fn sentence_about(plane: &Plane, name: &BackendName) -> Option<String
 /// Converts an outage record to its API message.
 pub(crate) fn wire(record: &OutageRecord, now: Timestamp) -> v1::Outage {
     let mut outage = v1::Outage::default();
-    (outage.id, outage.backend) = (record.key(), record.backend.clone());
+    outage.id = record.key();
+    outage.backend = record.backend.clone();
     outage.summary = words::summary(record, now);
-    (outage.state, outage.first_cause, outage.cause) =
-        (record.state, record.first_cause, record.cause);
+    outage.state = record.state;
+    outage.first_cause = record.first_cause;
+    outage.cause = record.cause;
     outage.start_time = Some(timestamp(start(record)));
     outage.end_time = end(record).map(timestamp);
     outage.after_revision = record.revision;
@@ -205,7 +211,8 @@ pub(crate) fn wire(record: &OutageRecord, now: Timestamp) -> v1::Outage {
     ] = [record.failed, record.refused, record.moved].map(|count| count.round() as u64);
     outage.uncounted =
         (record.uncounted_ms > 0).then(|| duration(Duration::from_millis(record.uncounted_ms)));
-    (outage.pops, outage.shadow) = (record.pops.clone(), record.shadow);
+    outage.pops = record.pops.clone();
+    outage.shadow = record.shadow;
     outage.drill_id.clone_from(&record.drill_id);
     outage.drill_actor.clone_from(&record.drill_actor);
     outage.drill_reason.clone_from(&record.drill_reason);

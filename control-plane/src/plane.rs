@@ -240,15 +240,17 @@ impl Plane {
             let services = self.held.services(&fleet, now);
             request.held_services.extend(services);
         }
-        let (held, services) = (request.held.clone(), request.held_services.clone());
+        let held = request.held.clone();
+        let services = request.held_services.clone();
         let asks = !request.is_empty();
         let answer = self.store.sync(request);
         // An empty sync request writes nothing, so its success does not show that the store accepts
         // writes. Such a request therefore goes through `look`, which never marks the store as
         // available.
-        let reply = match asks {
-            true => self.ask("sync", answer).await?,
-            false => self.look("sync", answer).await?,
+        let reply = if asks {
+            self.ask("sync", answer).await?
+        } else {
+            self.look("sync", answer).await?
         };
         if asks {
             self.clock.set(reply.now, start.elapsed());

@@ -76,8 +76,9 @@ impl Record for v1::Rollout {
             std::mem::swap(self, &mut other);
         }
         if self.is_open() && (other.time(), other.state) > (self.time(), self.state) {
-            (self.state, self.reason, self.update_time) =
-                (other.state, other.reason, other.update_time);
+            self.state = other.state;
+            self.reason = other.reason;
+            self.update_time = other.update_time;
         }
     }
 }
@@ -160,7 +161,8 @@ pub(crate) async fn begin(
 ) -> Result<v1::Rollout, ChangeError> {
     let _turn = plane.rollouts.turn.lock().await;
     while journal::exchange(plane).await? {}
-    let (digest, now) = (config::digest(&next.text), plane.clock.now());
+    let digest = config::digest(&next.text);
+    let now = plane.clock.now();
     let tried = of_input(plane, &next.input_digest)
         .filter(|last| next.is_on_disk() && !last.is_open() && last.state() != RolloutState::Done);
     match (open(plane).into_iter().next(), tried) {
@@ -175,24 +177,16 @@ pub(crate) async fn begin(
     // Derive the rollout's ID from the fleet file's digest, so that replicas that find the same
     // file on their disks start the same rollout.
     let last = all(plane, |_| true).pop().unwrap_or_default();
-    let (hash, mut rollout) = (
-        ShedKey::of(format!("{digest} {}", last.id).as_bytes()).bits(),
-        v1::Rollout::default(),
-    );
-    (rollout.revision, rollout.id) = (
-        live.revision + 1,
-        format!("{}-{:06x}", live.revision + 1, hash & 0xff_ffff),
-    );
-    (rollout.base_digest, rollout.digest, rollout.input_digest) = (
-        config::digest(&live.yaml),
-        digest,
-        next.input_digest.clone(),
-    );
-    (rollout.actor, rollout.source, rollout.changes) = (
-        next.caller.actor.clone(),
-        next.source.clone(),
-        shorten(&next.changes, LONGEST),
-    );
+    let hash = ShedKey::of(format!("{digest} {}", last.id).as_bytes()).bits();
+    let mut rollout = v1::Rollout::default();
+    rollout.revision = live.revision + 1;
+    rollout.id = format!("{}-{:06x}", live.revision + 1, hash & 0xff_ffff);
+    rollout.base_digest = config::digest(&live.yaml);
+    rollout.digest = digest;
+    rollout.input_digest = next.input_digest.clone();
+    rollout.actor = next.caller.actor.clone();
+    rollout.source = next.source.clone();
+    rollout.changes = shorten(&next.changes, LONGEST);
     rollout.owners.extend(teams.into_iter().flatten());
     rollout
         .notes
@@ -225,12 +219,11 @@ pub(crate) async fn begin(
 }
 
 fn keep_file(plane: &Plane, rollout: &v1::Rollout, next: &Revision) {
-    let (mut file, caller) = (v1::StagedFile::default(), next.caller.clone());
-    (file.rollout, file.time_ms, file.yaml) = (
-        rollout.id.clone(),
-        plane.clock.now().as_millis(),
-        next.text.clone(),
-    );
+    let mut file = v1::StagedFile::default();
+    let caller = next.caller.clone();
+    file.rollout = rollout.id.clone();
+    file.time_ms = plane.clock.now().as_millis();
+    file.yaml = next.text.clone();
     if !next.is_on_disk() {
         (
             file.reason,
@@ -389,11 +382,9 @@ mod tests {
     fn copies_merge_in_any_order_and_lose_neither_a_pause_nor_an_end() {
         let copy = |(state, stage, at): (RolloutState, u32, u64)| {
             let mut rollout = v1::Rollout::default();
-            (rollout.state, rollout.stage, rollout.update_time) = (
-                state.into(),
-                stage,
-                Some(timestamp(Timestamp::from_millis(at))),
-            );
+            rollout.state = state.into();
+            rollout.stage = stage;
+            rollout.update_time = Some(timestamp(Timestamp::from_millis(at)));
             rollout
         };
         for (one, other, expected) in [

@@ -84,10 +84,12 @@ impl Replica {
         is_runtime: bool,
         up: BoxStream<'static, Bytes>,
     ) -> impl Stream<Item = Result<Bytes, Status>> + use<> {
-        let (plane, up) = (self.plane.clone(), up.map(Ok));
-        match is_runtime {
-            true => envoy::runtime::serve(plane, envoy::Caller::default(), up),
-            false => envoy::load_stats::serve(plane, envoy::Caller::default(), up),
+        let plane = self.plane.clone();
+        let up = up.map(Ok);
+        if is_runtime {
+            envoy::runtime::serve(plane, envoy::Caller::default(), up)
+        } else {
+            envoy::load_stats::serve(plane, envoy::Caller::default(), up)
         }
     }
 

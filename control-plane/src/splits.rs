@@ -47,7 +47,8 @@ impl Record for v1::Split {
 /// was never rolled back.
 pub(crate) fn get(plane: &Plane, (service, target): &SplitName) -> v1::Split {
     let mut blank = v1::Split::default();
-    (blank.service, blank.target) = (service.to_string(), target.to_string());
+    blank.service = service.to_string();
+    blank.target = target.to_string();
     let stored = plane.journal.lock().splits.get(&blank.key()).cloned();
     stored.unwrap_or(blank)
 }
@@ -71,11 +72,9 @@ pub(crate) fn with_outcomes(plane: &Plane) -> Vec<v1::Split> {
         let outcomes = plane.usage.split_outcomes(&name, plane.clock.now());
         [split.service_outcomes, split.target_outcomes] = outcomes.map(|outcomes| {
             let mut wire = v1::SplitOutcomes::default();
-            (wire.requests, wire.failed, wire.slow) = (
-                outcomes.requests.round(),
-                outcomes.failed.round(),
-                outcomes.slow.round(),
-            );
+            wire.requests = outcomes.requests.round();
+            wire.failed = outcomes.failed.round();
+            wire.slow = outcomes.slow.round();
             (!split.rolled_back).then_some(wire)
         });
         splits.push(split);
@@ -94,7 +93,8 @@ pub(crate) fn for_agents(plane: &Plane) -> v1::RolledBackSplits {
         .filter(|split| split.rolled_back)
     {
         let mut split = v1::Split::default();
-        (split.service, split.target) = (stored.service.clone(), stored.target.clone());
+        split.service = stored.service.clone();
+        split.target = stored.target.clone();
         message.splits.push(split);
     }
     message
@@ -140,8 +140,9 @@ pub(crate) fn change(
         .clock
         .now()
         .max(split.time() + Duration::from_millis(1));
-    (split.rolled_back, split.reason, split.update_time) =
-        (rolled_back, reason, Some(timestamp(at)));
+    split.rolled_back = rolled_back;
+    split.reason = reason;
+    split.update_time = Some(timestamp(at));
     split.actor = caller.map_or_else(|| plane.name.to_string(), |caller| caller.actor.clone());
     plane.journal.lock().splits.put(split.clone());
     journal::announce(plane);
@@ -167,13 +168,15 @@ pub(crate) async fn report(
     split: &v1::Split,
     caller: Option<&Caller>,
 ) {
-    let ((service, target), reason) = (name, &split.reason);
+    let (service, target) = name;
+    let reason = &split.reason;
     let by = caller
         .map(|caller| format!(" by {}", caller.actor))
         .unwrap_or_default();
-    let (kind, what) = match split.rolled_back {
-        true => (v1::EventKind::DrainSet, "rolled back"),
-        false => (v1::EventKind::DrainCleared, "resumed"),
+    let (kind, what) = if split.rolled_back {
+        (v1::EventKind::DrainSet, "rolled back")
+    } else {
+        (v1::EventKind::DrainCleared, "resumed")
     };
     let summary = format!("the split of {service} to {target} was {what}{by}: {reason}");
     tracing::warn!(%service, %target, "{summary}");
@@ -190,7 +193,8 @@ pub(crate) async fn report(
 /// Returns the records of the traffic splits that were rolled back or resumed in the last few
 /// seconds, encoded for sending to other replicas.
 pub(crate) fn urgent_changes(plane: &Plane) -> Vec<Vec<u8>> {
-    let (now, tables) = (plane.clock.now(), plane.journal.lock());
+    let now = plane.clock.now();
+    let tables = plane.journal.lock();
     let recent = tables
         .splits
         .all()

@@ -25,9 +25,12 @@ pub fn with_details(code: Code, text: impl Into<String>, details: ErrorDetails) 
     let text = text.into();
     // Estimate how many header bytes each character of the error text takes. The text is sent
     // twice: percent-encoded in the status message, and in base64 with the details.
-    let cost = |c: char| match c.is_ascii_alphanumeric() {
-        true => 3,
-        false => 5 * c.len_utf8(),
+    let cost = |c: char| {
+        if c.is_ascii_alphanumeric() {
+            3
+        } else {
+            5 * c.len_utf8()
+        }
     };
     let bare = Status::with_error_details(code, "", details.clone());
     let room = HEADER_ROOM.saturating_sub(bare.details().len() * 4 / 3);

@@ -85,7 +85,8 @@ fn kept(time: Duration) -> f64 {
 /// multiplied by `share`, so that they can decay.
 fn add(sum: &mut v1::RouteTraffic, share: f64, new: &v1::RouteTraffic) {
     let sane = |count: f64| if count > 0.0 { count.min(1e12) } else { 0.0 };
-    (sum.route, sum.requests) = (new.route, share * sum.requests + sane(new.requests));
+    sum.route = new.route;
+    sum.requests = share * sum.requests + sane(new.requests);
     sum.latencies.resize(
         new.latencies
             .len()
@@ -122,10 +123,8 @@ impl Traffic {
         report: &v1::TrafficReport,
         now: Timestamp,
     ) {
-        let (mut state, covers) = (
-            self.lock(),
-            Duration::from_millis(report.covers_ms.max(1000).into()).min(SELDOM),
-        );
+        let mut state = self.lock();
+        let covers = Duration::from_millis(report.covers_ms.max(1000).into()).min(SELDOM);
         state.unrouted.remove(&session.number);
         for new in report
             .routes
@@ -165,9 +164,8 @@ impl Traffic {
 
     /// Returns the routes in use at this replica's agents, with their rates in requests per second.
     fn routes(&self, now: Timestamp) -> Vec<v1::RouteTraffic> {
-        let (routes, left) = (&mut self.lock().routes, |used: &Used| {
-            used.faded.requests * kept(now.since(used.at))
-        });
+        let routes = &mut self.lock().routes;
+        let left = |used: &Used| used.faded.requests * kept(now.since(used.at));
         routes.retain(|_, used| left(used) >= LEAST);
         let rates = routes.values().map(|used| {
             let mut route = used.faded.clone();
@@ -180,13 +178,12 @@ impl Traffic {
     /// Returns the rate of requests that match no route at this replica's agents, with the host and
     /// path of one such request as an example.
     pub(crate) fn unrouted(&self, now: Timestamp) -> v1::Unrouted {
-        let (mut state, mut own) = (self.lock(), v1::Unrouted::default());
+        let mut state = self.lock();
+        let mut own = v1::Unrouted::default();
         state.unrouted.retain(|_, (_, until)| now < *until);
         if !state.unrouted.is_empty() {
-            (own.requests_per_second, own.example) = (
-                state.unrouted.values().map(|(rate, _)| rate).sum(),
-                state.example.clone(),
-            );
+            own.requests_per_second = state.unrouted.values().map(|(rate, _)| rate).sum();
+            own.example = state.example.clone();
         }
         own
     }
@@ -216,10 +213,8 @@ pub(crate) fn by_route(plane: &Plane, live: &InForce) -> BTreeMap<u64, v1::Route
         }
     }
     for (name, seen) in plane.board.services.all() {
-        let (routes, demand) = (
-            &live.file.service(name.as_str()).routes,
-            seen.figures.demand().total(),
-        );
+        let routes = &live.file.service(name.as_str()).routes;
+        let demand = seen.figures.demand().total();
         if demand > 0.0 && routes.iter().all(|route| !all.contains_key(&route.key())) {
             for route in routes {
                 all.entry(route.key()).or_default().requests = demand / routes.len() as f64;
@@ -276,12 +271,11 @@ pub(crate) async fn run(plane: Arc<Plane>) {
     )
     .await
     {
-        let (mut own, now) = (v1::ReplicaTraffic::default(), plane.clock.now());
-        (own.replica, own.time_ms, own.routes) = (
-            plane.name.to_string(),
-            now.as_millis(),
-            plane.traffic.routes(now),
-        );
+        let mut own = v1::ReplicaTraffic::default();
+        let now = plane.clock.now();
+        own.replica = plane.name.to_string();
+        own.time_ms = now.as_millis();
+        own.routes = plane.traffic.routes(now);
         // Keep fewer sample requests per route when there are many routes, to bound the size of the
         // data that is shared with other replicas.
         let each = (200 * SAMPLES / own.routes.len().max(1)).max(1);

@@ -97,8 +97,10 @@ impl State {
     fn learn(&mut self, others: Option<Vec<(ReplicaId, UsageRegister)>>, now: Timestamp) {
         if let Some(others) = others {
             self.quotas.learn(&others);
-            (self.others, self.read) = (others, now);
-            (self.fails_since, self.is_apart) = (None, false);
+            self.others = others;
+            self.read = now;
+            self.fails_since = None;
+            self.is_apart = false;
             return;
         }
         self.quotas.drop_batches();
@@ -116,7 +118,8 @@ impl Usage {
         let Some(fleet) = plane.in_force() else {
             return;
         };
-        let (agent, now) = (&session.who.agent, plane.clock.now());
+        let agent = &session.who.agent;
+        let now = plane.clock.now();
         let backend = |name: &str| {
             let name = BackendName::parse(name).ok()?;
             fleet.config.backend(&name).is_some().then_some(name)

@@ -73,7 +73,8 @@ impl WhatIf {
 
 /// Samples the demand of all services and refreshes the predictions, until the process exits.
 pub(crate) async fn run(plane: Arc<Plane>) {
-    let (mut looks, mut estimator) = (0_u64, shadow::Estimator::default());
+    let mut looks = 0_u64;
+    let mut estimator = shadow::Estimator::default();
     while pause(&plane, EVERY).await {
         // Skip sampling the services' demand while the store is unreachable, because the fleet's
         // statistics are then not being updated.
@@ -180,10 +181,8 @@ pub(crate) fn service_loss(
     };
     let mut loss = v1::ServiceLoss::default();
     loss.service = name.to_string();
-    (loss.now, loss.peak) = (
-        Some(predict(&now)),
-        Some(predict(peak.as_ref().unwrap_or(&now))),
-    );
+    loss.now = Some(predict(&now));
+    loss.peak = Some(predict(peak.as_ref().unwrap_or(&now)));
     Some(loss)
 }
 
@@ -196,10 +195,8 @@ fn input(
     service: &Service,
     demand: &Demand,
 ) -> PlanInput {
-    let (seen, now) = (
-        plane.board.services.get(name.as_str()).unwrap_or_default(),
-        plane.clock.now(),
-    );
+    let seen = plane.board.services.get(name.as_str()).unwrap_or_default();
+    let now = plane.clock.now();
     let regions = service.backends.iter().map(|(region, backend)| {
         let by_load = plane
             .usage

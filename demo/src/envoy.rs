@@ -157,7 +157,8 @@ impl Envoy {
     ///
     /// Fails if the Envoy's admin port does not respond.
     pub async fn share(&self, cluster: &str) -> anyhow::Result<Option<f64>> {
-        let (runtime, prefix) = (self.runtime().await?, format!("rampmeter.{SERVICE}."));
+        let runtime = self.runtime().await?;
+        let prefix = format!("rampmeter.{SERVICE}.");
         let all: f64 = runtime
             .iter()
             .filter(|(key, _)| key.starts_with(&prefix))

@@ -83,7 +83,8 @@ pub(crate) async fn start_control_plane(
         grpc: tokio::net::TcpListener::bind(ANY).await?,
         http: tokio::net::TcpListener::bind(ANY).await?,
     };
-    let (control_plane, http) = (listeners.grpc.local_addr()?, listeners.http.local_addr()?);
+    let control_plane = listeners.grpc.local_addr()?;
+    let http = listeners.http.local_addr()?;
     let options = Options {
         config: Some(ConfigFile::read(&path).map_err(anyhow::Error::msg)?),
         store: store::open(STORE, name.clone()).await?,

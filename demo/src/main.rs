@@ -21,10 +21,12 @@ async fn main() -> ExitCode {
     ))));
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     let newer = Newer::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
-    let ended = match newer.envoy {
-        true => run::with_envoys(&cli.demo).await,
-        false if newer.overload => run::overload(&cli.demo).await,
-        false => run::run(cli).await,
+    let ended = if newer.envoy {
+        run::with_envoys(&cli.demo).await
+    } else if newer.overload {
+        run::overload(&cli.demo).await
+    } else {
+        run::run(cli).await
     };
     match ended {
         Ok(code) => code,

@@ -56,7 +56,8 @@ pub(crate) async fn play(view: &mut View) -> anyhow::Result<Vec<Check>> {
         "six agents send {RATE} requests/s to a service with {WORKERS} workers; 5 % are CRITICAL \
          payments, the rest are LOW priority"
     ));
-    let (load, mut began) = (load.start(), Vec::new());
+    let load = load.start();
+    let mut began = Vec::new();
     for (millis, seconds) in ACTS {
         let work = Duration::from_millis(millis);
         backend.behave(Behaviour::workers(WORKERS, work));

@@ -80,7 +80,8 @@ async fn demo(options: &Demo) -> anyhow::Result<ExitCode> {
 /// Fails if Envoy is not installed, a component cannot be started, or a phase of the demo times
 /// out.
 pub async fn with_envoys(options: &Demo) -> anyhow::Result<ExitCode> {
-    let (start, mut view) = (Instant::now(), view(options.output));
+    let start = Instant::now();
+    let mut view = view(options.output);
     let backends = scene::Backends::start().await?;
     let (control_plane, http, _dir) =
         start_control_plane(&envoy::story::fleet_file(&backends)).await?;
@@ -115,7 +116,8 @@ pub async fn with_envoys(options: &Demo) -> anyhow::Result<ExitCode> {
 ///
 /// Fails if a component cannot be started.
 pub async fn overload(options: &Demo) -> anyhow::Result<ExitCode> {
-    let (start, mut view) = (Instant::now(), view(options.output));
+    let start = Instant::now();
+    let mut view = view(options.output);
     let checks = crate::overload::play(&mut view).await?;
     Ok(conclude(options.output, &view, &checks, start))
 }
@@ -263,7 +265,9 @@ fn to_try(stage: &Stage) -> String {
         "control plane", stage.fleet.http
     )];
     lines.extend(stage.fleet.agents.iter().map(|agent| {
-        let (name, listen, admin) = (agent.id.to_string(), agent.listen, agent.admin);
+        let name = agent.id.to_string();
+        let listen = agent.listen;
+        let admin = agent.admin;
         format!("  {name:<14} http://{listen} (admin http://{admin})")
     }));
     let east = stage.backends.east.address();

@@ -67,7 +67,8 @@ impl View {
 
     /// Adds a line to the timeline with the time `at`, which may be in the past.
     pub fn tell_at(&mut self, at: Instant, line: impl Into<String>) {
-        let (at, line) = (at.saturating_duration_since(self.start), line.into());
+        let at = at.saturating_duration_since(self.start);
+        let line = line.into();
         self.print(&format!("{:>8.3} s  {line}", at.as_secs_f64()));
         self.timeline.push((at, line));
     }

@@ -333,12 +333,13 @@ impl Addresses {
         let unresolved = TargetAddress::new(endpoint.clone(), None, Newcomer::default());
         self.targets.rcu(|before| {
             let mut unresolved = Some(unresolved.clone());
-            let kept = before
-                .iter()
-                .filter_map(|target| match target.endpoint == *endpoint {
-                    true => unresolved.take(),
-                    false => Some(target.clone()),
-                });
+            let kept = before.iter().filter_map(|target| {
+                if target.endpoint == *endpoint {
+                    unresolved.take()
+                } else {
+                    Some(target.clone())
+                }
+            });
             kept.collect::<Vec<_>>()
         });
         self.changed();
@@ -347,7 +348,8 @@ impl Addresses {
     /// Returns the addresses to try when connecting to `target`: first `target` itself, then
     /// healthy addresses of the same DNS name.
     pub fn candidates(&self, target: &Arc<TargetAddress>) -> Vec<Arc<TargetAddress>> {
-        let (targets, now) = (self.targets.load(), clock::instant());
+        let targets = self.targets.load();
+        let now = clock::instant();
         let sibling = |other: &&Arc<TargetAddress>| {
             other.endpoint == target.endpoint
                 && !Arc::ptr_eq(other, target)

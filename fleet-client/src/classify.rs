@@ -216,7 +216,8 @@ mod tests {
     fn a_wait_in_milliseconds_comes_before_one_in_seconds() {
         let wait =
             |pairs: &[_]| refusal(false, StatusCode::SERVICE_UNAVAILABLE, &headers(pairs))?.wait;
-        let (exact, seconds) = (("retry-after-ms", "1500"), ("retry-after", "2"));
+        let exact = ("retry-after-ms", "1500");
+        let seconds = ("retry-after", "2");
         assert_eq!(wait(&[exact]), Some(Duration::from_millis(1500)));
         assert_eq!(wait(&[exact, seconds]), Some(Duration::from_millis(1500)));
         assert_eq!(

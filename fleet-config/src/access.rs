@@ -160,7 +160,8 @@ pub(crate) fn read(at: &At<'_>, inherited: Option<&Access>) -> Option<Access> {
     if is_none(at.value) {
         return Some(Access::default());
     }
-    let (mut fields, mut access) = (at.fields()?, inherited.cloned().unwrap_or_default());
+    let mut fields = at.fields()?;
+    let mut access = inherited.cloned().unwrap_or_default();
     let written = [
         fields.read("allow", &mut access.allow, or_none(ranges)),
         fields.read("deny", &mut access.deny, or_none(ranges)),
@@ -185,9 +186,12 @@ pub(crate) fn is_none(value: &Value) -> bool {
 }
 
 fn or_none<T: Default>(read: impl Fn(&At<'_>) -> Option<T>) -> impl Fn(&At<'_>) -> Option<T> {
-    move |at| match is_none(at.value) {
-        true => Some(T::default()),
-        false => read(at),
+    move |at| {
+        if is_none(at.value) {
+            Some(T::default())
+        } else {
+            read(at)
+        }
     }
 }
 
@@ -227,7 +231,8 @@ fn forward_auth(at: &At<'_>) -> Option<ForwardAuth> {
 fn jwt(at: &At<'_>) -> Option<Jwt> {
     let mut fields = at.fields()?;
     let text = |at: &At<'_>| at.text().map(str::to_owned);
-    let (errors, jwks_file) = (at.report.count(), fields.optional("jwks_file", file));
+    let errors = at.report.count();
+    let jwks_file = fields.optional("jwks_file", file);
     let jwks_url = fields.optional("jwks_url", url_of_keys);
     let is_discovered = jwks_file.is_none() && jwks_url.is_none() && at.report.count() == errors;
     let issuers = fields.required("issuer", "issuer: https://id.example.com", |at| {
@@ -247,7 +252,8 @@ fn jwt(at: &At<'_>) -> Option<Jwt> {
     if jwks_file.is_some() && jwks_url.is_some() {
         at.error("jwks_file and jwks_url are both given: use one of them");
     }
-    let ((issuer, other_issuers), (audience, other_audiences)) = (issuers?, audiences?);
+    let (issuer, other_issuers) = issuers?;
+    let (audience, other_audiences) = audiences?;
     Some(Jwt {
         issuer,
         audience,
@@ -289,12 +295,13 @@ fn claims(at: &At<'_>) -> Option<Vec<(String, String)>> {
 /// to this machine, because anyone who can replace the keys in transit can forge tokens.
 fn url_of_keys(at: &At<'_>) -> Option<String> {
     let url = http_url(at)?;
-    match is_private(&url) {
-        true => Some(url),
-        false => at.refuse(
+    if is_private(&url) {
+        Some(url)
+    } else {
+        at.refuse(
             "a secure URL for signing keys",
             "use https://, or jwks_file; http:// is for localhost only",
-        ),
+        )
     }
 }
 
@@ -310,12 +317,13 @@ pub(crate) fn is_private(url: &str) -> bool {
 
 pub(crate) fn http_url(at: &At<'_>) -> Option<String> {
     let text = at.text()?;
-    match is_url_text(text) && host_of(text).is_some_and(is_host) {
-        true => Some(text.to_owned()),
-        false => at.refuse(
+    if is_url_text(text) && host_of(text).is_some_and(is_host) {
+        Some(text.to_owned())
+    } else {
+        at.refuse(
             "a URL",
             "use http://HOST:PORT/PATH or https://HOST/PATH, without a user or a password",
-        ),
+        )
     }
 }
 

@@ -44,7 +44,8 @@ pub(crate) fn read<'a>(
 }
 
 fn backend(at: &At<'_>, name: BackendName) -> Option<Backend> {
-    let (mut fields, mut backend) = (at.fields()?, Backend::new(name));
+    let mut fields = at.fields()?;
+    let mut backend = Backend::new(name);
     if !fields.read("endpoints", &mut backend.endpoints, list) {
         at.error("endpoints is missing: give a list, for example [\"http://10.0.0.10:8080\"]");
     }

@@ -114,12 +114,15 @@ pub(crate) fn read(
     options: &mut Option<CorsOptions>,
 ) {
     let mut cors = out.take().unwrap_or_default();
-    let written = fields.read("origins", &mut cors.origins, |at| match at.is_empty() {
-        true => at.refuse(
-            "a list of origins",
-            "give at least one, for example [https://app.example.com], or leave cors out",
-        ),
-        false => list(at, origin),
+    let written = fields.read("origins", &mut cors.origins, |at| {
+        if at.is_empty() {
+            at.refuse(
+                "a list of origins",
+                "give at least one, for example [https://app.example.com], or leave cors out",
+            )
+        } else {
+            list(at, origin)
+        }
     });
     fields.read("credentials", &mut cors.credentials, boolean);
     *options = CorsOptions::read(fields, options.take());
@@ -129,13 +132,14 @@ pub(crate) fn read(
              visitors' credentials: name the origins, or leave out credentials",
         );
     }
-    match cors.origins.is_empty() {
-        false => *out = Some(cors),
-        true if written => {}
-        true => fields.at.error(
+    if !cors.origins.is_empty() {
+        *out = Some(cors);
+    } else if written {
+    } else {
+        fields.at.error(
             "origins is missing: list the origins of the allowed web pages, for example origins: \
              [https://app.example.com]",
-        ),
+        )
     }
 }
 

@@ -25,7 +25,9 @@ impl Fleet {
     /// Returns one line for each setting that differs in the configuration `new`. A changed default
     /// that several services inherit is reported as one line, not once per service.
     pub fn changes_to(&self, new: &Self) -> Vec<String> {
-        let (mut lines, mut of_defaults, mut folded) = (self.diff(new), Vec::new(), Vec::new());
+        let mut lines = self.diff(new);
+        let mut of_defaults = Vec::new();
+        let mut folded = Vec::new();
         let [was, is] = [self, new]
             .map(|fleet| [("defaults".to_owned(), service::show(&fleet.defaults))].into());
         compare("", &was, &is, &mut of_defaults);

@@ -161,8 +161,9 @@ fn is_label(text: &str) -> bool {
 
 fn srv(at: &At<'_>) -> Option<String> {
     let name = at.text()?.to_ascii_lowercase();
-    match is_host(&name) {
-        true => Some(name),
-        false => at.refuse("a DNS name", "use one such as payments.service.consul"),
+    if is_host(&name) {
+        Some(name)
+    } else {
+        at.refuse("a DNS name", "use one such as payments.service.consul")
     }
 }

@@ -57,7 +57,9 @@ fn quoted(text: &str) -> String {
 
 impl fmt::Display for EnvoyBootstrap {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (pop, host, port) = (quoted(&self.pop), quoted(&self.host), self.port);
+        let pop = quoted(&self.pop);
+        let host = quoted(&self.host);
+        let port = self.port;
         write!(
             f,
             "\

@@ -109,9 +109,10 @@ pub fn refusal(why: String) -> ConfigErrors {
 pub(crate) fn read(at: &At<'_>) -> Option<Vec<String>> {
     list(at, |item: &At<'_>| {
         let feature = item.text()?;
-        match lacks(LEVEL, feature) && !at.report.lenient {
-            true => item.refuse("a feature", format!("allowed are {}", known().join(", "))),
-            false => Some(feature.to_owned()),
+        if lacks(LEVEL, feature) && !at.report.lenient {
+            item.refuse("a feature", format!("allowed are {}", known().join(", ")))
+        } else {
+            Some(feature.to_owned())
         }
     })
 }

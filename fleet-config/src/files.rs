@@ -59,7 +59,8 @@ impl Files {
     ///
     /// Returns the error of the first file that is not valid YAML.
     pub fn parse(files: &[File]) -> Result<Self, ConfigErrors> {
-        let (mut all, mut lines) = (Self::default(), 0);
+        let mut all = Self::default();
+        let mut lines = 0;
         for file in files {
             let root = all.add(&file.name, &file.text, lines)?;
             all.roots.push(root);
@@ -206,7 +207,8 @@ impl Files {
     /// Existing services keep their positions, because the earlier service wins when two routes
     /// match a request equally well.
     fn with_live(&self, mut own: Parts, live: Parts) -> Parts {
-        let (teams, absent) = (self.teams(), self.absent_owners());
+        let teams = self.teams();
+        let absent = self.absent_owners();
         let names = BTreeSet::from_iter(own.services.iter().map(|entry| entry.key.clone()));
         let stays = |entry: &Entry| match (owner(&entry.node.value), &teams) {
             (Some(owner), Some(teams)) => !teams.contains(owner),

@@ -123,7 +123,8 @@ pub fn read_value(path: &std::path::Path) -> Result<String, String> {
 }
 
 pub(crate) fn read(at: &At<'_>) -> Option<HeaderChanges> {
-    let (mut fields, mut changes) = (at.fields()?, HeaderChanges::default());
+    let mut fields = at.fields()?;
+    let mut changes = HeaderChanges::default();
     fields.read("set", &mut changes.set, with_values);
     fields.read("add", &mut changes.add, with_values);
     fields.read("remove", &mut changes.remove, |at| {

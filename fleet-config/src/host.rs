@@ -315,7 +315,8 @@ fn listener_tls(fields: &mut Fields<'_>) -> ListenerTls {
 
 fn key_pair(at: &At<'_>) -> Option<KeyPair> {
     let mut fields = at.fields()?;
-    let (mut cert_file, mut key_file) = (None, None);
+    let mut cert_file = None;
+    let mut key_file = None;
     for (key, into) in [("cert_file", &mut cert_file), ("key_file", &mut key_file)] {
         if !fields.read(key, into, |at| file(at).map(Some)) {
             at.error(format_args!(

@@ -35,9 +35,10 @@ pub fn log_filter(text: &str) -> Result<String, String> {
             Some(_) => {}
         }
     }
-    Ok(match for_all {
-        true => text.to_owned(),
-        false => format!("warn,{text}"),
+    Ok(if for_all {
+        text.to_owned()
+    } else {
+        format!("warn,{text}")
     })
 }
 

@@ -120,10 +120,8 @@ impl PathMatcher {
     /// Returns the compiled regular expression if it is worth running on `path`. Returns `None` if
     /// the path lacks a literal substring that every match contains.
     fn regex_for(&self, path: &str) -> Option<&Regex> {
-        let (regex, rest) = (
-            self.regex.as_ref()?,
-            path.strip_prefix(&self.literals.start)?,
-        );
+        let regex = self.regex.as_ref()?;
+        let rest = path.strip_prefix(&self.literals.start)?;
         self.literals
             .later
             .iter()

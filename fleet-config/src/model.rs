@@ -77,13 +77,12 @@ impl Fleet {
         pop: &str,
         service: &str,
     ) -> impl Iterator<Item = &'a Backend> + use<'a> {
-        let (regions, service) = (
-            self.pops
-                .get(pop)
-                .into_iter()
-                .flat_map(|pop| &pop.region_order),
-            self.service(service),
-        );
+        let regions = self
+            .pops
+            .get(pop)
+            .into_iter()
+            .flat_map(|pop| &pop.region_order);
+        let service = self.service(service);
         regions.filter_map(|region| service.backends.get(region))
     }
 

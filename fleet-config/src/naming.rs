@@ -59,12 +59,13 @@ pub(crate) fn host_with_port(at: &At<'_>) -> Option<String> {
     let text = at.text()?.to_ascii_lowercase();
     let valid = host_and_port(&text)
         .is_some_and(|(host, port)| is_host(host) && port.is_none_or(|port| port > 0));
-    match valid {
-        true => Some(text),
-        false => at.refuse(
+    if valid {
+        Some(text)
+    } else {
+        at.refuse(
             "a host",
             "use a name without scheme such as shop.example.com, with :PORT if it needs one",
-        ),
+        )
     }
 }
 
@@ -185,13 +186,15 @@ impl Endpoint {
             Scheme::Https => 443,
         };
         let name = self.name();
-        let host = match name.contains(':') {
-            true => format!("[{name}]"),
-            false => name.to_owned(),
+        let host = if name.contains(':') {
+            format!("[{name}]")
+        } else {
+            name.to_owned()
         };
-        match self.port == default {
-            true => host,
-            false => format!("{host}:{}", self.port),
+        if self.port == default {
+            host
+        } else {
+            format!("{host}:{}", self.port)
         }
     }
 }

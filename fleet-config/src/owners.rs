@@ -74,7 +74,8 @@ pub(crate) fn read(at: &At<'_>) -> Option<BTreeMap<String, Owner>> {
         if !is_name(name) {
             at.error(format_args!("this is not a valid owner name: {NAME_RULE}"));
         }
-        let (mut fields, mut owner) = (at.fields()?, Owner::default());
+        let mut fields = at.fields()?;
+        let mut owner = Owner::default();
         fields.read("routes", &mut owner.routes, |at| items(at, route));
         fields.read("files", &mut owner.files, |at| items(at, file));
         fields.read("identity_headers", &mut owner.identity_headers, |at| {

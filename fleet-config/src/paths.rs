@@ -26,9 +26,10 @@ pub fn normalise(path: &str) -> Result<Cow<'_, str>, BadEscape> {
         return Ok(Cow::Borrowed(path));
     }
     let path = decode_unreserved(path)?;
-    Ok(Cow::Owned(match has_dot_segment(&path) {
-        true => resolve_dots(&path),
-        false => path,
+    Ok(Cow::Owned(if has_dot_segment(&path) {
+        resolve_dots(&path)
+    } else {
+        path
     }))
 }
 
@@ -45,9 +46,10 @@ pub fn unresolved(path: &str) -> Result<String, BadEscape> {
 /// against.
 #[inline]
 pub fn merged(path: &str) -> Cow<'_, str> {
-    match path.as_bytes().windows(2).any(|pair| pair == b"//") {
-        true => Cow::Owned(merge_slashes(path)),
-        false => Cow::Borrowed(path),
+    if path.as_bytes().windows(2).any(|pair| pair == b"//") {
+        Cow::Owned(merge_slashes(path))
+    } else {
+        Cow::Borrowed(path)
     }
 }
 
@@ -72,7 +74,8 @@ pub(crate) fn any_reading(path: &str, holds: impl Fn(&str) -> bool) -> bool {
         return holds(&merged(path));
     }
     let cut = without_parameters(path);
-    let (once, cut_first) = (decode(path), decode(&cut));
+    let once = decode(path);
+    let cut_first = decode(&cut);
     let twice = decode(&once);
     let cut_last = [&once, &twice].map(|path| without_parameters(path));
     let ended = [&once, &twice].map(|path| Some(path.split_once(['?', '#', '\0'])?.0.to_owned()));

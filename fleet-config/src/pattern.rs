@@ -58,9 +58,12 @@ fn extend(regex: &str, part: &Ast, starts: Vec<String>) -> Vec<String> {
 /// to two longer ones, using the first two characters that a URL path allows at that position.
 fn append(starts: &[String], chars: impl Iterator<Item = char> + Clone) -> Vec<String> {
     let longer = starts.iter().flat_map(|start| {
-        let fits = |char: &char| match start.is_empty() {
-            true => *char == '/',
-            false => !matches!(char, '?' | '#'),
+        let fits = |char: &char| {
+            if start.is_empty() {
+                *char == '/'
+            } else {
+                !matches!(char, '?' | '#')
+            }
         };
         chars
             .clone()

@@ -338,9 +338,10 @@ impl<'a> Fields<'a> {
             Some(known) => format!("unknown key: did you mean {known:?}?"),
             None => format!("unknown key: allowed are {}", self.known.join(", ")),
         };
-        match at.report.lenient {
-            true => at.report.warn(format!("{}: {message}", at.path)),
-            false => at.report.error(entry.line, &at.path, message),
+        if at.report.lenient {
+            at.report.warn(format!("{}: {message}", at.path))
+        } else {
+            at.report.error(entry.line, &at.path, message)
         }
     }
 }
@@ -348,9 +349,10 @@ impl<'a> Fields<'a> {
 fn child<'a>(parent: &At<'a>, entry: &'a Entry) -> At<'a> {
     let key = secrets::shown_key(&parent.path, entry);
     let key: String = escape(key).chars().take(80).collect();
-    let path = match parent.path.is_empty() {
-        true => key,
-        false => format!("{}.{key}", parent.path),
+    let path = if parent.path.is_empty() {
+        key
+    } else {
+        format!("{}.{key}", parent.path)
     };
     let line = match entry.node.value {
         Value::List(_) | Value::Map(_) | Value::Null => entry.line,

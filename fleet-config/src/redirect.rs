@@ -168,8 +168,9 @@ fn port_and_status(fields: &mut Fields<'_>, default_status: u16) -> Redirect {
 
 fn host(at: &At<'_>) -> Option<String> {
     let text = at.text()?.to_ascii_lowercase();
-    match is_host(&text) {
-        true => Some(text.trim_end_matches('.').to_owned()),
-        false => at.refuse("a host", "use a name without scheme and port"),
+    if is_host(&text) {
+        Some(text.trim_end_matches('.').to_owned())
+    } else {
+        at.refuse("a host", "use a name without scheme and port")
     }
 }

@@ -12,7 +12,8 @@ use crate::{
 /// Returns the fleet file `text` with the services in `names` copied into it from the fleet file
 /// `other`. Returns `None` if `other` lacks one of those services.
 pub fn with_services_of(text: &str, other: &str, names: &[&str]) -> Option<String> {
-    let (mut file, other) = (read(text)?, read(other)?);
+    let mut file = read(text)?;
+    let other = read(other)?;
     for name in names {
         let service = other.get("services")?.get(name)?.clone();
         file.get_mut("services")?.push(name, service);
@@ -128,7 +129,9 @@ impl Value {
     /// Adds a key to a mapping.
     pub(crate) fn push(&mut self, key: &str, value: Self) {
         if let Self::Map(entries) = self {
-            let (key, line, span) = (key.to_owned(), 0, Span::default());
+            let key = key.to_owned();
+            let line = 0;
+            let span = Span::default();
             let node = Node { line, span, value };
             entries.push(Entry {
                 key,

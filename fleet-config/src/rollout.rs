@@ -42,7 +42,8 @@ impl Rollout {
 }
 
 pub(crate) fn read(at: &At<'_>) -> Option<Rollout> {
-    let (mut fields, mut rollout) = (at.fields()?, Rollout::default());
+    let mut fields = at.fields()?;
+    let mut rollout = Rollout::default();
     fields.read(
         "stage_time",
         &mut rollout.stage_time,

@@ -125,7 +125,8 @@ impl<T> Rules<T> {
             .filter(|(at, _)| self.all[*at].guard.is_some());
         self.by_path = Index::new(self.all.iter().map(|rule| rule.path.start()).enumerate());
         self.guards = Index::new(guards.clone().map(|(at, _)| (at, "")));
-        (self.by_loose_path, self.guards_by_path) = (Index::new(loose), Index::new(guards));
+        self.by_loose_path = Index::new(loose);
+        self.guards_by_path = Index::new(guards);
     }
 }
 

@@ -87,7 +87,8 @@ pub(crate) fn hosts_and_path(fields: &mut Fields<'_>) -> Route {
 
 /// Reports an error if a route has keys that contradict each other.
 fn check_combination(at: &At<'_>, route: &Route) {
-    let (by_prefix, whole) = (route.prefix_rewrite.is_some(), route.path_rewrite.is_some());
+    let by_prefix = route.prefix_rewrite.is_some();
+    let whole = route.path_rewrite.is_some();
     let forwards = by_prefix || whole || !route.split.is_empty() || !route.mirror.is_empty();
     let ends = [route.redirect.is_some(), route.respond.is_some(), forwards];
     at.error(match () {
@@ -173,9 +174,10 @@ fn distinct<T: Ord>(
     let mut list = Vec::new();
     for item in &items {
         let Some(value) = parse(item) else { continue };
-        match list.contains(&value) {
-            true => item.error(format_args!("{} is in the list twice", item.value)),
-            false => list.push(value),
+        if list.contains(&value) {
+            item.error(format_args!("{} is in the list twice", item.value))
+        } else {
+            list.push(value)
         }
     }
     list.sort_unstable();
@@ -237,9 +239,10 @@ fn is_dns_name(name: &str) -> bool {
     let numeric = name
         .bytes()
         .all(|byte| byte.is_ascii_digit() || byte == b'.');
-    match numeric {
-        true => matches!(name.parse(), Ok(IpAddr::V4(_))),
-        false => name.len() <= 253 && name.split('.').all(label),
+    if numeric {
+        matches!(name.parse(), Ok(IpAddr::V4(_)))
+    } else {
+        name.len() <= 253 && name.split('.').all(label)
     }
 }
 

@@ -116,9 +116,10 @@ pub fn hide_in_file(text: &str) -> String {
         let mut file = rewrite::read(text)?;
         let mut hidden = HashMap::new();
         hide_below("", &mut file, &mut hidden);
-        match hidden.is_empty() && !has_anchored_secret(text) {
-            true => Some(text.to_owned()),
-            false => rewrite::write(&file),
+        if hidden.is_empty() && !has_anchored_secret(text) {
+            Some(text.to_owned())
+        } else {
+            rewrite::write(&file)
         }
     };
     hide().unwrap_or_default()

@@ -192,12 +192,15 @@ fn timeouts(fields: &mut Fields<'_>, service: &mut Service) {
 /// If the route sets `total`, the route's response header timeouts default to that total, so that
 /// shorter timeouts inherited from the service do not end a request early.
 pub(crate) fn route_timeouts(at: &At<'_>, service: Timeouts) -> Option<Timeouts> {
-    let (mut fields, mut out) = (at.fields()?, service);
+    let mut fields = at.fields()?;
+    let mut out = service;
     let limit = |at: &At<'_>| duration(ms(0)..=secs(24 * 3600))(at);
     if let Some(total) = fields.optional("total", limit) {
         out.total_ends_bodies = !total.is_zero();
         out.total = if total.is_zero() { UNLIMITED } else { total };
-        (out.response_headers, out.call_headers, out.per_try) = (out.total, out.total, None);
+        out.response_headers = out.total;
+        out.call_headers = out.total;
+        out.per_try = None;
         out.connect = out.connect.min(out.total);
     }
     let total = out.total;
@@ -205,7 +208,8 @@ pub(crate) fn route_timeouts(at: &At<'_>, service: Timeouts) -> Option<Timeouts>
         within_total(at, limit(at)?, total).map(|part| (!part.is_zero()).then_some(part))
     };
     if let Some(part) = fields.optional("response_headers", part) {
-        (out.response_headers, out.call_headers) = (part.unwrap_or(total), part.unwrap_or(total));
+        out.response_headers = part.unwrap_or(total);
+        out.call_headers = part.unwrap_or(total);
     }
     fields.read("per_try", &mut out.per_try, part);
     fields.finish();
@@ -486,7 +490,9 @@ fn probe_headers(at: &At<'_>) -> Option<Vec<(String, String)>> {
 fn probe(fields: &mut Fields<'_>, out: &mut Probe) {
     let grpc = matches!(out, Probe::Grpc { .. });
     let protocols = [("http", false), ("grpc", true)];
-    let (mut now_grpc, mut http_path, mut service) = (grpc, None, None);
+    let mut now_grpc = grpc;
+    let mut http_path = None;
+    let mut service = None;
     fields.read("protocol", &mut now_grpc, one_of(&protocols));
     let refuse = |at: &At<'_>, its, ours| {
         at.error(format_args!(
@@ -495,20 +501,27 @@ fn probe(fields: &mut Fields<'_>, out: &mut Probe) {
         ));
         None
     };
-    fields.read("path", &mut http_path, |at| match now_grpc {
-        true => refuse(at, "http", "grpc"),
-        false => path(at).map(Some),
+    fields.read("path", &mut http_path, |at| {
+        if now_grpc {
+            refuse(at, "http", "grpc")
+        } else {
+            path(at).map(Some)
+        }
     });
-    fields.read("grpc_service", &mut service, |at| match now_grpc {
-        true => grpc_service(at).map(Some),
-        false => refuse(at, "grpc", "http"),
+    fields.read("grpc_service", &mut service, |at| {
+        if now_grpc {
+            grpc_service(at).map(Some)
+        } else {
+            refuse(at, "grpc", "http")
+        }
     });
     if now_grpc != grpc {
-        *out = match now_grpc {
-            true => Probe::Grpc {
+        *out = if now_grpc {
+            Probe::Grpc {
                 service: String::new(),
-            },
-            false => Probe::default(),
+            }
+        } else {
+            Probe::default()
         };
     }
     match (out, http_path, service) {

@@ -57,9 +57,10 @@ pub(crate) fn plain_spaces(text: &str) -> Cow<'_, str> {
         out.push_str(before);
         let opens = out.ends_with(['\n', '\r', ':', ',', '-', '?', '{', '[']) || out.is_empty();
         let closes = after.starts_with(['\n', '\r', ':', ',', '#', '}', ']']) || after.is_empty();
-        match opens || closes {
-            true => out.extend(spaces.chars().map(|_| ' ')),
-            false => out.push_str(spaces),
+        if opens || closes {
+            out.extend(spaces.chars().map(|_| ' '))
+        } else {
+            out.push_str(spaces)
         }
         rest = after;
     }

@@ -50,7 +50,9 @@ pub enum MergeError {
 /// Fails if the merged file would be invalid, or if merging would let a team make a change that it
 /// has no permission for.
 pub fn merge(base: &str, preferred: &str, other: &str) -> Result<Merged, MergeError> {
-    let (base_tree, mut tree, other_tree) = (read(base)?, read(preferred)?, read(other)?);
+    let base_tree = read(base)?;
+    let mut tree = read(preferred)?;
+    let other_tree = read(other)?;
     let mut merged = Merged {
         text: preferred.to_owned(),
         taken: Vec::new(),
@@ -68,8 +70,10 @@ pub fn merge(base: &str, preferred: &str, other: &str) -> Result<Merged, MergeEr
     }
     merged.text = rewrite::write(&tree).ok_or(MergeError::Invalid)?;
     let parse = |text| Fleet::parse_lenient(text, "").map_err(|_| MergeError::Invalid);
-    let (base, result) = (parse(base)?, parse(&merged.text)?);
-    let (preferred, other) = (parse(preferred)?, parse(other)?);
+    let base = parse(base)?;
+    let result = parse(&merged.text)?;
+    let preferred = parse(preferred)?;
+    let other = parse(other)?;
     if exceeds_rights([&base, &preferred], [&other, &result])
         || exceeds_rights([&base, &other], [&preferred, &result])
     {
@@ -103,14 +107,16 @@ impl Merged {
     /// or conflicting, and is empty at the top level.
     fn merge_map(&mut self, prefix: &str, base: &Value, target: &mut Value, other: &Value) {
         let Value::Map(entries) = target else { return };
-        let (before, after) = (by_key(base), by_key(other));
+        let before = by_key(base);
+        let after = by_key(other);
         let removed = base.entries().iter();
         let removed = removed.filter(|entry| !after.contains_key(entry.key.as_str()));
         let mut previous: Option<&str> = None;
         for entry in other.entries().iter().chain(removed) {
             let key = entry.key.as_str();
             let predecessor = previous.replace(key);
-            let (old, new) = (before.get(key).copied(), after.get(key).copied());
+            let old = before.get(key).copied();
+            let new = after.get(key).copied();
             if is_same(old, new) {
                 continue;
             }
@@ -288,7 +294,8 @@ mod tests {
     #[test]
     fn a_merge_does_not_use_a_grant_that_the_other_side_has_withdrawn() {
         let grant = "owners: {b: {routes: [{path_prefix: /a/sub}]}}\n";
-        let (base, withdrawn) = (file(BASE) + grant, file(BASE));
+        let base = file(BASE) + grant;
+        let withdrawn = file(BASE);
         let using = file("a:/a:1 b:/a/sub:1") + grant;
         assert_eq!(merge(&base, &withdrawn, &using), Err(MergeError::Forbidden));
         assert_eq!(merge(&base, &using, &withdrawn), Err(MergeError::Forbidden));

@@ -70,9 +70,10 @@ impl Written {
 impl Thresholds {
     /// Builds the breaker policy for a service whose total timeout is `total`.
     pub(crate) fn policy(&self, total: Duration) -> BreakerPolicy {
-        let unmetered = match self.policy.overload_throttle {
-            true => self.policy.overload_rate_threshold,
-            false => self.policy.failure_rate_threshold,
+        let unmetered = if self.policy.overload_throttle {
+            self.policy.overload_rate_threshold
+        } else {
+            self.policy.failure_rate_threshold
         };
         BreakerPolicy {
             overload_rate_threshold: self.overload.unwrap_or(unmetered),
@@ -231,12 +232,13 @@ fn check_overload(fields: &Fields<'_>, asked_for: bool, read: &Thresholds) {
         show_share(threshold),
         show_share(PROBED)
     );
-    match asked_for {
-        true => fields.at.error(message),
-        false => fields
+    if asked_for {
+        fields.at.error(message)
+    } else {
+        fields
             .at
             .report
-            .warn(format!("{}: {message}", fields.at.path)),
+            .warn(format!("{}: {message}", fields.at.path))
     }
 }
 

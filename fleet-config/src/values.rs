@@ -34,7 +34,8 @@ pub(crate) fn duration(range: RangeInclusive<Duration>) -> impl Fn(&At<'_>) -> O
         if range.contains(&duration) {
             return Some(duration);
         }
-        let (min, max) = (show_duration(*range.start()), show_duration(*range.end()));
+        let min = show_duration(*range.start());
+        let max = show_duration(*range.end());
         at.error(format_args!(
             "{} is out of range: use {min} to {max}",
             show_duration(duration)
@@ -84,7 +85,8 @@ pub(crate) fn share(at: &At<'_>) -> Option<f64> {
 /// Returns a parser for a whole number within `range`.
 pub(crate) fn count(range: RangeInclusive<u32>) -> impl Fn(&At<'_>) -> Option<u32> {
     move |at| {
-        let (min, max) = (range.start(), range.end());
+        let min = range.start();
+        let max = range.end();
         let Some(number) = whole(at) else {
             return at.refuse("a whole number", format_args!("use {min} to {max}"));
         };
@@ -160,7 +162,8 @@ pub(crate) fn bytes(range: RangeInclusive<u64>) -> impl Fn(&At<'_>) -> Option<u6
         if range.contains(&bytes) {
             return Some(bytes);
         }
-        let (min, max) = (show_bytes(*range.start()), show_bytes(*range.end()));
+        let min = show_bytes(*range.start());
+        let max = show_bytes(*range.end());
         at.error(format_args!(
             "{} is out of range: use {min} to {max}",
             show_bytes(bytes)
@@ -271,12 +274,13 @@ pub(crate) fn load_metric(at: &At<'_>) -> Option<String> {
         .contains(&text),
         Some((map, name)) => ["named_metrics", "utilization"].contains(&map) && is_token(name),
     };
-    match is_known {
-        true => Some(text.to_owned()),
-        false => at.refuse(
+    if is_known {
+        Some(text.to_owned())
+    } else {
+        at.refuse(
             "a metric",
             "use application_utilization, cpu_utilization, mem_utilization, utilization.NAME or named_metrics.NAME",
-        ),
+        )
     }
 }
 
@@ -401,9 +405,10 @@ pub(crate) const GRPC_CODES: [&str; 16] = [
 /// Parses a file path.
 pub(crate) fn file(at: &At<'_>) -> Option<PathBuf> {
     let text = at.text()?;
-    match text.is_empty() || text.contains('\0') {
-        true => at.refuse("a file", "use a path, for example /etc/rampmeter/ca.pem"),
-        false => Some(PathBuf::from(text)),
+    if text.is_empty() || text.contains('\0') {
+        at.refuse("a file", "use a path, for example /etc/rampmeter/ca.pem")
+    } else {
+        Some(PathBuf::from(text))
     }
 }
 
@@ -443,9 +448,10 @@ pub(crate) fn url(at: &At<'_>) -> Option<String> {
 /// Parses a TLS server name, which is a DNS name or an IP address.
 pub(crate) fn server_name(at: &At<'_>) -> Option<String> {
     let text = at.text()?.to_ascii_lowercase();
-    match is_host(&text) {
-        true => Some(text.strip_suffix('.').unwrap_or(&text).to_owned()),
-        false => at.refuse("a host", "use a DNS name or an address"),
+    if is_host(&text) {
+        Some(text.strip_suffix('.').unwrap_or(&text).to_owned())
+    } else {
+        at.refuse("a host", "use a DNS name or an address")
     }
 }
 

@@ -267,9 +267,10 @@ fn capacity(host: &HostFile, cores: usize, listeners: usize) -> usize {
              limits.max_connections is {allowed}; raise the open file limit with ulimit -Hn or \
              LimitNOFILE"
         );
-        match allowed == HostLimits::default().max_connections as usize {
-            true => tracing::info!("{text}"),
-            false => tracing::warn!("{text}"),
+        if allowed == HostLimits::default().max_connections as usize {
+            tracing::info!("{text}")
+        } else {
+            tracing::warn!("{text}")
         }
     }
     let memory = Memory::of(&host, connections);
@@ -402,7 +403,8 @@ impl ControlParts {
                 program: "gateway-agent",
                 instance: control.lock().identity.agent.as_str().to_owned(),
             };
-            let (control, credentials) = (control.clone(), self.link.credentials());
+            let control = control.clone();
+            let credentials = self.link.credentials();
             let host = self.host.host().clone();
             let page = move || port::families(&control, Some(&host), credentials.as_deref());
             let mut left = leaving.clone();

@@ -346,9 +346,10 @@ fn read_join(
     given: &str,
     dir: Option<&Path>,
 ) -> Result<(Option<String>, Vec<ControlPlane>), String> {
-    let text = match given.starts_with(JoinToken::KIND) {
-        true => given.to_owned(),
-        false => match (
+    let text = if given.starts_with(JoinToken::KIND) {
+        given.to_owned()
+    } else {
+        match (
             fs::read_to_string(given),
             dir.and_then(Credentials::last_host),
         ) {
@@ -368,7 +369,7 @@ fn read_join(
                      {error}"
                 ));
             }
-        },
+        }
     };
     // The `--join` file may contain a whole command line, so search its words for the join token.
     let mut words = text.split_whitespace();

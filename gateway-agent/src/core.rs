@@ -229,7 +229,8 @@ impl Core {
     pub(crate) fn sweep(&self) {
         self.telemetry.refresh();
         self.connections.refresh();
-        let (table, host) = (self.table(), self.edge.host.load());
+        let table = self.table();
+        let host = self.edge.host.load();
         self.connections
             .reserve(discovery::count(&table.snapshot, &host.options));
         for upstream in table.upstreams.values() {
@@ -288,10 +289,8 @@ fn upstreams(
         })
         .collect();
     let upstream = |shared: &Arc<Backend>| {
-        let (service, backend) = (
-            fleet.service(shared.name.service()),
-            fleet.backend(&shared.name)?,
-        );
+        let service = fleet.service(shared.name.service());
+        let backend = fleet.backend(&shared.name)?;
         let known = before.and_then(|table| table.upstream(shared.index));
         let upstream = Upstream {
             name: shared.name.clone(),
@@ -353,7 +352,9 @@ impl Upstream {
         pool: &Pool,
         answer: &Result<BoxedResponse, AgentError>,
     ) {
-        let (core, service, grpc) = (&*trip.core, trip.service(), trip.grpc);
+        let core = &*trip.core;
+        let service = trip.service();
+        let grpc = trip.grpc;
         let answer = match answer {
             _ if service.regions.len() < 2 => return,
             Ok(answer) => answer,

@@ -19,7 +19,8 @@ pub fn request(header: &[u8]) {
     let mut lines = header.split(|byte| *byte == b'\n');
     let first = lines.next().unwrap_or_default();
     let mut words = first.splitn(2, |byte| *byte == b' ');
-    let (method, target) = (words.next(), words.next());
+    let method = words.next();
+    let target = words.next();
     let mut request = Request::builder()
         .method(method.unwrap_or_default())
         .uri(target.unwrap_or_default());
@@ -82,7 +83,8 @@ pub fn framing(bytes: &[u8]) {
 fn passed(bytes: &[u8], size: usize) -> (Vec<u8>, bool) {
     let limits = HostLimits::default();
     let mut framing = Framing::new();
-    let (mut waiting, mut out) = (Vec::new(), Vec::new());
+    let mut waiting = Vec::new();
+    let mut out = Vec::new();
     for piece in bytes.chunks(size) {
         waiting.extend(piece);
         while !waiting.is_empty() {

@@ -150,7 +150,9 @@ impl HeaderLimits {
     /// Checks `headers` against the limits on the size of one header, their total size and their
     /// number. Returns the first limit that is exceeded, if any.
     pub(crate) fn exceeded_by(self, headers: &HeaderMap) -> Option<Excess> {
-        let (mut longest, mut all, mut cookies) = (0, 0, 0_usize);
+        let mut longest = 0;
+        let mut all = 0;
+        let mut cookies = 0_usize;
         for (name, value) in headers {
             let length = name.as_str().len() + value.len();
             longest = length.max(longest);

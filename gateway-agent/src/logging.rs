@@ -92,9 +92,10 @@ impl<F> Limited<F> {
         }
         // If too many different log messages occur in one second, those that do not fit in the
         // table share a single rate limit, so that the table stays bounded.
-        let kind = match kinds.len() < MOST_KINDS || kinds.contains_key(&kind) {
-            true => kind,
-            false => 0,
+        let kind = if kinds.len() < MOST_KINDS || kinds.contains_key(&kind) {
+            kind
+        } else {
+            0
         };
         let flood = kinds.entry(kind).or_insert_with(|| FailureLimit::of(1));
         flood.let_through(second)
@@ -114,9 +115,10 @@ where
         event: &Event<'_>,
     ) -> fmt::Result {
         let asked_for = *event.metadata().level() > Level::INFO;
-        let left_out = match asked_for {
-            true => Some(0),
-            false => self.let_through(kind(event)),
+        let left_out = if asked_for {
+            Some(0)
+        } else {
+            self.let_through(kind(event))
         };
         match left_out {
             None => Ok(()),
@@ -238,7 +240,8 @@ mod tests {
 
     #[test]
     fn a_json_line_has_that_number_as_a_field() {
-        let (lines, mut limited) = (Lines::default(), Limited::new(format::json()));
+        let lines = Lines::default();
+        let mut limited = Limited::new(format::json());
         limited.is_json = true;
         let into = lines.clone();
         let subscriber = tracing_subscriber::fmt()

@@ -47,12 +47,15 @@ async fn run(flags: Flags) -> anyhow::Result<ExitCode> {
     let filter = log_filter(&cli.log).map_err(invalid)?;
     let filter = EnvFilter::try_new(with_fleet_client(&filter))
         .map_err(|error| invalid(error.to_string()))?;
-    match flags.logs_json() {
-        true => logging::start_json(filter),
-        false => logging::start(filter),
+    if flags.logs_json() {
+        logging::start_json(filter)
+    } else {
+        logging::start(filter)
     }
     let collector = cli.otlp_metrics.clone();
-    let (listen, admin, handover) = (cli.listen, cli.admin, cli.handover.clone());
+    let listen = cli.listen;
+    let admin = cli.admin;
+    let handover = cli.handover.clone();
     let settings = flags.settings().map_err(anyhow::Error::msg)?;
     let addresses = cli::addresses(listen, &settings.host.host().load());
     let addresses = addresses.map_err(anyhow::Error::msg)?;

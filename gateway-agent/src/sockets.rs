@@ -78,9 +78,10 @@ impl Sockets {
         let predecessor = taken.predecessor.detach();
         Ok(Self {
             listen: listen.map_err(|error| error.to_string())?,
-            admin: match any || admin == there {
-                true => taken.admin,
-                false => new_admin()?,
+            admin: if any || admin == there {
+                taken.admin
+            } else {
+                new_admin()?
             },
             handover: Some(Handover {
                 path: handover.unwrap_or_default(),

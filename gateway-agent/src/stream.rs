@@ -201,7 +201,8 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("an address");
         let (ours, other) = tokio::join!(TcpStream::connect(address), listener.accept());
-        let (ours, (other, _)) = (ours.expect("it listens"), other.expect("it connects"));
+        let ours = ours.expect("it listens");
+        let (other, _) = other.expect("it connects");
         (Stream::Plain(ours.into()), other)
     }
 

@@ -30,7 +30,8 @@ impl Expiry {
         let mut all = Self::each(file, pem).into_iter();
         let mut own = all.next()?;
         if let Some(issuer) = all.next() {
-            (own.from, own.until) = (own.from.max(issuer.from), own.until.min(issuer.until));
+            own.from = own.from.max(issuer.from);
+            own.until = own.until.min(issuer.until);
         }
         let ends = all.map(|link| link.until).filter(|until| *until > now());
         Some(Self {

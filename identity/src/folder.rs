@@ -61,17 +61,20 @@ impl Folder {
     pub fn names(&self) -> [&'static str; 3] {
         let has = |name: &str| self.path(name).exists();
         let [authority, certificate, key] = OF_CERT_MANAGER;
-        let is_theirs = match has(AUTHORITY) {
+        let is_theirs = if has(AUTHORITY) {
             // Next to Rampmeter's `ca.pem`, a file named `tls.crt` may be unrelated to the fleet.
             // Use `tls.crt` only if it parses as a Rampmeter certificate.
-            true => fs::read(self.path(certificate))
-                .is_ok_and(|pem| crate::Certificate::from_pem(&pem).is_ok()),
-            false => OF_CERT_MANAGER.into_iter().any(has),
+            fs::read(self.path(certificate))
+                .is_ok_and(|pem| crate::Certificate::from_pem(&pem).is_ok())
+        } else {
+            OF_CERT_MANAGER.into_iter().any(has)
         };
-        match is_theirs && !has(CERTIFICATE) {
-            false => [AUTHORITY, CERTIFICATE, KEY],
-            true if has(AUTHORITY) && !has(authority) => [AUTHORITY, certificate, key],
-            true => OF_CERT_MANAGER,
+        if !(is_theirs && !has(CERTIFICATE)) {
+            [AUTHORITY, CERTIFICATE, KEY]
+        } else if has(AUTHORITY) && !has(authority) {
+            [AUTHORITY, certificate, key]
+        } else {
+            OF_CERT_MANAGER
         }
     }
 

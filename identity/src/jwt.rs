@@ -208,9 +208,10 @@ impl Keys {
         loop {
             self.update().await;
             sleep(PAUSE).await;
-            let every = match self.are_current() && !matches!(self.source, KeySource::File(_)) {
-                true => READ_EVERY,
-                false => RETRY_EVERY,
+            let every = if self.are_current() && !matches!(self.source, KeySource::File(_)) {
+                READ_EVERY
+            } else {
+                RETRY_EVERY
             };
             tokio::select! {
                 () = sleep(every.saturating_sub(PAUSE)) => {}
@@ -230,7 +231,8 @@ impl Keys {
     }
 
     fn finish(&self, read: Result<Vec<Key>, String>) {
-        let (mut state, source) = (self.state(), &self.source);
+        let mut state = self.state();
+        let source = &self.source;
         let problem = read.map(|keys| self.keys.store(Arc::new(keys))).err();
         self.version.store(VERSIONS.fetch_add(1, Relaxed), Release);
         let problem = problem.map(|why| format!("{source}: {why}{}", (self.hint)(&why)));

@@ -61,8 +61,10 @@ pub fn prepare(folder: &Folder) -> Result<Roots, Failed> {
 /// Fails if no next CA has been prepared, or the files cannot be read or written.
 pub fn switch(folder: &Folder) -> Result<Roots, Failed> {
     let _lock = folder.lock()?;
-    let (next, next_key) = (read(folder, NEXT)?, read(folder, NEXT_KEY)?);
-    let (trusted, key) = (read(folder, AUTHORITY)?, read(folder, AUTHORITY_KEY)?);
+    let next = read(folder, NEXT)?;
+    let next_key = read(folder, NEXT_KEY)?;
+    let trusted = read(folder, AUTHORITY)?;
+    let key = read(folder, AUTHORITY_KEY)?;
     if !trusted.contains(next.trim_end()) {
         return Err(
             "the next CA is not trusted yet: prepare it first with `rampctl authority prepare`"
@@ -72,10 +74,8 @@ pub fn switch(folder: &Folder) -> Result<Roots, Failed> {
     let before = trusted.replace(next.trim_end(), "");
     let both = format!("{}\n{}", next.trim_end(), before.trim_start());
     if key != next_key {
-        let (old, new) = (
-            Authority::open(&both, &key)?,
-            Authority::open(&both, &next_key)?,
-        );
+        let old = Authority::open(&both, &key)?;
+        let new = Authority::open(&both, &next_key)?;
         let voucher = old.vouch_for(&new, SystemTime::now())?;
         folder.write(VOUCHER, voucher)?;
     }
@@ -120,7 +120,8 @@ mod tests {
         folder.write(AUTHORITY_KEY, key).expect("written");
         folder.write(AUTHORITY, old.pem()).expect("written");
         let signs = || {
-            let (pem, key) = (read(&folder, AUTHORITY), read(&folder, AUTHORITY_KEY));
+            let pem = read(&folder, AUTHORITY);
+            let key = read(&folder, AUTHORITY_KEY);
             let signing = Authority::open(&pem.expect("there"), &key.expect("there"));
             signing
                 .expect("they belong together")

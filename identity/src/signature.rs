@@ -69,11 +69,12 @@ impl Roots {
             ));
         }
         let key = PublicAuthority::from_der(&chain[0]);
-        match key.is_ok_and(|key| key.has_signed(&[CONTEXT, message].concat(), signature)) {
-            true => Ok(()),
-            false => Err(Refusal::Other(
+        if key.is_ok_and(|key| key.has_signed(&[CONTEXT, message].concat(), signature)) {
+            Ok(())
+        } else {
+            Err(Refusal::Other(
                 "the signature does not match the certificate's key".to_owned(),
-            )),
+            ))
         }
     }
 }

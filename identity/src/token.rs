@@ -171,11 +171,12 @@ pub trait Claims: Sized {
         if !authority.has_signed(signed_text(Self::KIND, body).as_bytes(), &signature) {
             return Err(TokenError::Forged);
         }
-        match now < token.until() {
-            true => Ok(token),
-            false => Err(TokenError::Expired {
+        if now < token.until() {
+            Ok(token)
+        } else {
+            Err(TokenError::Expired {
                 made_by: Self::MADE_BY,
-            }),
+            })
         }
     }
 }
@@ -237,7 +238,8 @@ impl Claims for JoinToken {
     }
 
     fn body(&self) -> String {
-        let (uses, made) = (self.uses.unwrap_or(0), seconds(self.made));
+        let uses = self.uses.unwrap_or(0);
+        let made = seconds(self.made);
         format!(
             "{} {} {uses} {made} {}",
             self.id,
@@ -290,7 +292,8 @@ impl Claims for PersonToken {
     }
 
     fn body(&self) -> String {
-        let (made, until) = (seconds(self.made), seconds(self.until));
+        let made = seconds(self.made);
+        let until = seconds(self.until);
         format!("{} {} {} {made} {until}", self.id, self.role, self.name)
     }
 
@@ -375,7 +378,8 @@ mod tests {
     fn a_token_is_taken_in_time_by_its_own_fleet_and_as_it_was_signed() {
         let now = UNIX_EPOCH + Duration::from_secs(1_800_000_000);
         let create = || Authority::create(now).expect("made").0;
-        let (ours, theirs) = (create(), create());
+        let ours = create();
+        let theirs = create();
         let roots = |of: &Authority| Roots::from_pem(of.pem()).expect("one");
         let pop = PopId::new("fra1").expect("a name");
         let until = now + Duration::from_hours(1);
@@ -426,42 +430,43 @@ mod tests {
     }
 
     proptest::proptest! {
-        #![proptest_config(proptest::test_runner::Config {
-            rng_seed: proptest::test_runner::RngSeed::Fixed(30),
-            ..Default::default()
-        })]
+            #![proptest_config(proptest::test_runner::Config {
+                rng_seed: proptest::test_runner::RngSeed::Fixed(30),
+                ..Default::default()
+            })]
 
-        #[test]
-        fn a_token_reads_as_it_was_signed_and_no_changed_one_counts(
-            name in "[a-zA-Z0-9._@-]{1,100}",
-            at: proptest::sample::Index,
-            put in "[a-zA-Z0-9._ =é-]{0,2}",
-        ) {
-            let (ours, _) = Authority::create(now()).expect("made");
-            let roots = Roots::from_pem(ours.pem()).expect("one");
-            let token = PersonToken::new(&name, Role::Viewer, now() + Duration::from_hours(1));
-            let text = token.clone().sign(&ours).expect("signed").to_string();
-            assert_eq!(PersonToken::check(&text, &roots, now()), Ok(token));
-            let (at, mut changed) = (at.index(text.len()), text.clone());
-            changed.replace_range(at..=at, &put);
-            assert_eq!(PersonToken::check(&changed, &roots, now()).is_ok(), changed == text);
-        }
-
-        #[test]
-        fn whatever_body_is_read_is_written_with_the_same_meaning(
-            body in "\\PC{0,12} (admin|fra1|\\PC{0,3})( [0-9]{1,21}){2,4}",
-        ) {
-            fn again<T: Claims + PartialEq + fmt::Debug>(body: &str) {
-                let read = |body: &str| {
-                    let text = format!("{}.a.{}.b", T::KIND, BASE64.encode(body));
-                    T::unchecked(&text).map(|(token, _)| token)
-                };
-                if let Ok(token) = read(body) {
-                    assert_eq!(read(&token.body()), Ok(token));
-                }
+            #[test]
+            fn a_token_reads_as_it_was_signed_and_no_changed_one_counts(
+                name in "[a-zA-Z0-9._@-]{1,100}",
+                at: proptest::sample::Index,
+                put in "[a-zA-Z0-9._ =é-]{0,2}",
+            ) {
+                let (ours, _) = Authority::create(now()).expect("made");
+                let roots = Roots::from_pem(ours.pem()).expect("one");
+                let token = PersonToken::new(&name, Role::Viewer, now() + Duration::from_hours(1));
+                let text = token.clone().sign(&ours).expect("signed").to_string();
+                assert_eq!(PersonToken::check(&text, &roots, now()), Ok(token));
+                let at = at.index(text.len());
+    let mut changed = text.clone();
+                changed.replace_range(at..=at, &put);
+                assert_eq!(PersonToken::check(&changed, &roots, now()).is_ok(), changed == text);
             }
-            again::<JoinToken>(&body);
-            again::<PersonToken>(&body);
+
+            #[test]
+            fn whatever_body_is_read_is_written_with_the_same_meaning(
+                body in "\\PC{0,12} (admin|fra1|\\PC{0,3})( [0-9]{1,21}){2,4}",
+            ) {
+                fn again<T: Claims + PartialEq + fmt::Debug>(body: &str) {
+                    let read = |body: &str| {
+                        let text = format!("{}.a.{}.b", T::KIND, BASE64.encode(body));
+                        T::unchecked(&text).map(|(token, _)| token)
+                    };
+                    if let Ok(token) = read(body) {
+                        assert_eq!(read(&token.body()), Ok(token));
+                    }
+                }
+                again::<JoinToken>(&body);
+                again::<PersonToken>(&body);
+            }
         }
-    }
 }

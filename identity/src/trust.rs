@@ -289,7 +289,9 @@ mod tests {
     fn a_certificate_counts_in_its_time_and_under_a_trusted_authority() {
         let now = SystemTime::now();
         let create = || Authority::create(now - 100 * DAY).expect("made").0;
-        let (old, new, other) = (create(), create(), create());
+        let old = create();
+        let new = create();
+        let other = create();
         let both = format!("{}{}", new.pem(), old.pem());
         let roots = Roots::from_pem(&both).expect("two authorities");
         let check = |der, at| roots.check(&[der], Use::Client, at);
@@ -326,7 +328,8 @@ mod tests {
     fn who_trusts_only_the_old_authority_believes_the_new_one_that_it_vouches_for() {
         let now = SystemTime::now();
         let create = || Authority::create(now).expect("made").0;
-        let (old, new) = (create(), create());
+        let old = create();
+        let new = create();
         let roots = Roots::from_pem(old.pem()).expect("one");
         let mut chain = vec![signed(&new, now)[..].to_vec().into()];
         assert!(roots.check(&chain, Use::Server, now).is_err());

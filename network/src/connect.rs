@@ -72,7 +72,8 @@ pub async fn connect_then<T, F: Future<Output = io::Result<T>>>(
     let addresses =
         addresses.map_err(|(LookupError::NoSuchName(error) | LookupError::Failed(error))| error)?;
     let refused = &std::sync::OnceLock::new();
-    let (handshake, mut attempts) = (&handshake, Vec::new());
+    let handshake = &handshake;
+    let mut attempts = Vec::new();
     for address in alternate_families(addresses, SocketAddr::is_ipv6) {
         attempts.push(async move {
             let stream = TcpStream::connect(address).await?;

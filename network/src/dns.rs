@@ -190,8 +190,9 @@ fn ttl(found: &Lookup) -> Duration {
 }
 
 fn error(error: NetError) -> LookupError {
-    match error.is_no_records_found() {
-        true => LookupError::NoSuchName(std::io::Error::other("DNS has no such record")),
-        false => LookupError::Failed(std::io::Error::other(error.to_string())),
+    if error.is_no_records_found() {
+        LookupError::NoSuchName(std::io::Error::other("DNS has no such record"))
+    } else {
+        LookupError::Failed(std::io::Error::other(error.to_string()))
     }
 }

@@ -108,12 +108,13 @@ impl Authorities {
         let read = small_file::read(path, small_file::MAX_PEM_BYTES);
         let pem = read.map_err(|error| format!("{} cannot be read: {error}", path.display()))?;
         roots.add_parsable_certificates(CertificateDer::pem_slice_iter(&pem).flatten());
-        match roots.is_empty() {
-            true => Err(format!(
+        if roots.is_empty() {
+            Err(format!(
                 "{} has no certificate in PEM format",
                 path.display()
-            )),
-            false => Ok(Self(roots.roots)),
+            ))
+        } else {
+            Ok(Self(roots.roots))
         }
     }
 

@@ -116,7 +116,8 @@ impl Collector {
             };
             match (&called, fails) {
                 (Err(status), false) => {
-                    let (code, why) = (status.code(), status.message());
+                    let code = status.code();
+                    let why = status.message();
                     tracing::warn!("cannot export metrics to the collector: {code:?}: {why}");
                 }
                 (Ok(()), true) => tracing::info!("exporting metrics to the collector works again"),

@@ -83,9 +83,12 @@ fn prefer_typed(command: Command, given: &ArgMatches) -> Command {
     };
     let excluded = others.into_iter().filter(is_excluded);
     let excluded: Vec<_> = excluded.map(|arg| arg.get_id().clone()).collect();
-    let command = command.mut_args(|arg| match excluded.contains(arg.get_id()) {
-        true => arg.env(None::<&str>),
-        false => arg,
+    let command = command.mut_args(|arg| {
+        if excluded.contains(arg.get_id()) {
+            arg.env(None::<&str>)
+        } else {
+            arg
+        }
     });
     match given.subcommand() {
         Some((name, given)) => command.mut_subcommand(name, |command| prefer_typed(command, given)),

@@ -162,14 +162,15 @@ impl Family {
         let mut before = '{';
         for (name, value) in self.pairs(labels).chain(bound.map(|bound| ("le", bound))) {
             write!(out, "{}{name}=\"", std::mem::replace(&mut before, ','))?;
-            match value.contains(['\\', '"', '\n']) {
-                true => out.write_str(
+            if value.contains(['\\', '"', '\n']) {
+                out.write_str(
                     &value
                         .replace('\\', r"\\")
                         .replace('"', "\\\"")
                         .replace('\n', r"\n"),
-                )?,
-                false => out.write_str(value)?,
+                )?
+            } else {
+                out.write_str(value)?
             }
             out.write_char('"')?;
         }

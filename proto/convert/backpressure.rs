@@ -126,7 +126,8 @@ impl v1::LimitGrant {
         [grant.places, grant.probes, grant.reserve] =
             [self.places?, self.probes, self.reserve.min(1.0)].map(number);
         [grant.latency, grant.base] = [self.latency_seconds, self.base_seconds].map(number);
-        (grant.chance, grant.served) = (numbers(&self.chance), numbers(&self.served));
+        grant.chance = numbers(&self.chance);
+        grant.served = numbers(&self.served);
         Some(grant)
     }
 }
@@ -150,7 +151,8 @@ impl From<Demand> for v1::LimitRegister {
 impl From<&v1::LimitRegister> for Demand {
     fn from(wire: &v1::LimitRegister) -> Self {
         let mut demand = Self::default();
-        (demand.wanted, demand.need) = (numbers(&wire.wanted), numbers(&wire.need));
+        demand.wanted = numbers(&wire.wanted);
+        demand.need = numbers(&wire.need);
         [demand.answered, demand.unserved, demand.agents] =
             [wire.answered, wire.unserved, wire.agents].map(number);
         [demand.in_flight, demand.mean_in_flight, demand.waiting] =

@@ -105,8 +105,10 @@ impl From<v1::StageRegister> for Evidence {
 impl From<v1::StageCandidate> for Candidate {
     fn from(wire: v1::StageCandidate) -> Self {
         let mut agent = Self::default();
-        (agent.name, agent.pop, agent.requests, agent.affected) =
-            (wire.name, wire.pop, wire.requests, wire.affected);
+        agent.name = wire.name;
+        agent.pop = wire.pop;
+        agent.requests = wire.requests;
+        agent.affected = wire.affected;
         agent
     }
 }

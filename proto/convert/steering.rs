@@ -197,9 +197,10 @@ fn from_origins(wire: &v1::ServiceDecision, now: Timestamp) -> Result<Option<Pla
 }
 
 fn share(field: &'static str, value: f64) -> Result<f64, WireError> {
-    match (0.0..=1.0).contains(&value) {
-        true => Ok(value),
-        false => Err(WireError::range(field, value, "0 to 1")),
+    if (0.0..=1.0).contains(&value) {
+        Ok(value)
+    } else {
+        Err(WireError::range(field, value, "0 to 1"))
     }
 }
 
@@ -366,9 +367,10 @@ fn from_report(wire: &v1::DrillReport) -> Result<DrillReport, WireError> {
     let rates = |rates: &[v1::RegionRate]| {
         let rate = |rate: &v1::RegionRate| {
             let valid = rate.per_second.is_finite() && rate.per_second >= 0.0;
-            match valid {
-                true => Ok((RegionName::new(&rate.region)?, rate.per_second)),
-                false => Err(WireError::range("rate", rate.per_second, "0 or more")),
+            if valid {
+                Ok((RegionName::new(&rate.region)?, rate.per_second))
+            } else {
+                Err(WireError::range("rate", rate.per_second, "0 or more"))
             }
         };
         rates.iter().map(rate).collect::<Result<_, _>>()

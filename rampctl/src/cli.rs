@@ -484,9 +484,12 @@ fn share(text: &str) -> Result<f64, String> {
 }
 
 fn positive_share(text: &str) -> Result<f64, String> {
-    share(text).and_then(|share| match share > 0.0 {
-        true => Ok(share),
-        false => Err("use a value of more than 0% and at most 100%".to_owned()),
+    share(text).and_then(|share| {
+        if share > 0.0 {
+            Ok(share)
+        } else {
+            Err("use a value of more than 0% and at most 100%".to_owned())
+        }
     })
 }
 

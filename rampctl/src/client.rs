@@ -94,9 +94,10 @@ impl Client {
                 "--token: the value is not a valid token: create one with `rampctl token create`";
             Failure::Refused(why.to_owned())
         })?;
-        let tls = match all.contains("https://") {
-            true => Some(tls(&proof).map_err(Failure::Refused)?),
-            false => None,
+        let tls = if all.contains("https://") {
+            Some(tls(&proof).map_err(Failure::Refused)?)
+        } else {
+            None
         };
         let mut urls = all.split(',');
         if let Some(url) = urls.find(|url| proof.token.is_some() && is_open(url)) {

@@ -198,9 +198,10 @@ async fn run_with(cli: Cli, flags: AddedFlags, io: &mut Io<'_>) -> Result<(), Fa
     let mut proof = cli.proof;
     match cli.command {
         Command::Logout => {
-            let said = match Login::forget()? {
-                true => "deleted the saved token\n",
-                false => "there is no saved token to delete\n",
+            let said = if Login::forget()? {
+                "deleted the saved token\n"
+            } else {
+                "there is no saved token to delete\n"
             };
             return io.print(said);
         }
@@ -245,12 +246,12 @@ async fn run_with(cli: Cli, flags: AddedFlags, io: &mut Io<'_>) -> Result<(), Fa
                 until,
                 limit: limit.unwrap_or(if in_range { 1000 } else { 50 }),
             };
-            match follow {
-                true => follow::follow(client, output, io, &wanted).await,
-                false if limit.is_none() && output == Output::Table => {
-                    follow::folded(client, io, wanted).await
-                }
-                false => follow::past(client, output, io, &wanted).await,
+            if follow {
+                follow::follow(client, output, io, &wanted).await
+            } else if limit.is_none() && output == Output::Table {
+                follow::folded(client, io, wanted).await
+            } else {
+                follow::past(client, output, io, &wanted).await
             }
         }
         Command::Apply(apply) => apply::run(client, output, io, apply, &flags, files).await,
@@ -258,10 +259,13 @@ async fn run_with(cli: Cli, flags: AddedFlags, io: &mut Io<'_>) -> Result<(), Fa
             revision,
             history,
             defaults,
-        } => match defaults {
-            true => config::show_settings(client, output, io, revision).await,
-            false => config::show_config(client, output, io, revision, history).await,
-        },
+        } => {
+            if defaults {
+                config::show_settings(client, output, io, revision).await
+            } else {
+                config::show_config(client, output, io, revision, history).await
+            }
+        }
         Command::Override(over) if over.clear => steer::clear(client, output, io, over).await,
         Command::Override(over) => steer::force(client, output, io, over).await,
         Command::Drain(drain) => region::drain(client, output, io, drain, flags).await,

@@ -40,9 +40,10 @@ named! {
 pub(crate) fn text<M: Named>(message: &M, pretty: bool) -> io::Result<String> {
     let message = json::decode(M::NAME, &message.encode_to_vec()).map_err(io::Error::other)?;
     let mut text = Vec::new();
-    match pretty {
-        true => json::write(&message, &mut Serializer::pretty(&mut text))?,
-        false => json::write(&message, &mut Serializer::new(&mut text))?,
+    if pretty {
+        json::write(&message, &mut Serializer::pretty(&mut text))?
+    } else {
+        json::write(&message, &mut Serializer::new(&mut text))?
     }
     text.push(b'\n');
     let text = String::from_utf8(text).map_err(io::Error::other)?;
@@ -57,7 +58,8 @@ pub(crate) fn with_hosts(
 ) -> io::Result<String> {
     let hosts: serde_json::Value = serde_json::from_str(&text(hosts, false)?)?;
     let hosts = format!("{:#}", hosts["hosts"]).replace('\n', "\n  ");
-    let (list, hosts) = (text(list, true)?, breaker_core::text::escape_json(&hosts));
+    let list = text(list, true)?;
+    let hosts = breaker_core::text::escape_json(&hosts);
     Ok(format!(
         "{},\n  \"hosts\": {hosts}\n}}\n",
         list.trim_end().trim_end_matches('}').trim_end()

@@ -140,9 +140,10 @@ pub(crate) fn clock(at: Option<Timestamp>) -> String {
     };
     let text = millis.to_string();
     let text = text.trim_end_matches('Z').replace('T', " ");
-    match text.contains('.') {
-        true => text,
-        false => text + ".000",
+    if text.contains('.') {
+        text
+    } else {
+        text + ".000"
     }
 }
 

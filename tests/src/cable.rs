@@ -80,8 +80,8 @@ async fn relay(listener: TcpListener, to: SocketAddr, cut: watch::Receiver<Cut>)
             let Ok(far) = TcpStream::connect(to).await else {
                 return;
             };
-            let ((near_read, near_write), (far_read, far_write)) =
-                (near.into_split(), far.into_split());
+            let (near_read, near_write) = near.into_split();
+            let (far_read, far_write) = far.into_split();
             let up = pass(near_read, far_write, cut.clone(), Cut::Up);
             let down = pass(far_read, near_write, cut, Cut::Down);
             tokio::join!(up, down);

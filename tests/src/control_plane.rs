@@ -60,7 +60,8 @@ impl ControlPlane {
     /// Fails if the replica does not start. The error includes its output.
     pub async fn restart(&mut self) -> anyhow::Result<()> {
         self.process.kill();
-        let (listen, http) = (self.address.to_string(), self.http.to_string());
+        let listen = self.address.to_string();
+        let http = self.http.to_string();
         let running = launch(&self.start, &listen, &http).await?;
         self.name = running.name;
         self.process = running.process;

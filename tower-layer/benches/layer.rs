@@ -64,10 +64,8 @@ fn layer(criterion: &mut Criterion) {
         pop: PopId::new("fra1").expect("a name"),
     };
     let mut control = Control::new(identity, 1);
-    let (config, now) = (
-        FleetConfig::parse(FLEET, "bench").expect("a fleet"),
-        control.clock.now(),
-    );
+    let config = FleetConfig::parse(FLEET, "bench").expect("a fleet");
+    let now = control.clock.now();
     control
         .install(ConfigSource::File, 1, config, now)
         .expect("its POP is there");

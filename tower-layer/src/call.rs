@@ -25,7 +25,8 @@ impl Call {
     /// Records that the response headers have arrived. Returns `Some(self)` if the call's outcome
     /// depends on the body or trailers, and `None` if nothing remains to be recorded.
     pub(crate) fn answered(mut self, status: StatusCode, headers: &HeaderMap) -> Option<Self> {
-        let (now, grpc) = (clock::instant(), self.grpc);
+        let now = clock::instant();
+        let grpc = self.grpc;
         let waited = now.saturating_duration_since(self.sent);
         if grpc && is_deadline(headers) && !self.permit.is_late(waited) {
             return None;

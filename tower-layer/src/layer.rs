@@ -126,7 +126,8 @@ where
     }
 
     fn call(&mut self, request: Request<RequestBody>) -> Self::Future {
-        let (shared, gate) = (&*self.shared, self.shared.gate());
+        let shared = &*self.shared;
+        let gate = self.shared.gate();
         let mut routed = shared.routed.load();
         if !gate.is_current(&routed.table) {
             shared
@@ -137,7 +138,8 @@ where
         let Some(route) = &routed.route else {
             return ResponseFuture::sent(self.inner.call(request), None);
         };
-        let (now, grpc) = (clock::instant(), classify::is_grpc(request.headers()));
+        let now = clock::instant();
+        let grpc = classify::is_grpc(request.headers());
         let info = route.info(&request, grpc);
         match gate.admit_at(&route.service, &info, now, &|_| false) {
             Ok(permit) if permit.fault().is_none() => {

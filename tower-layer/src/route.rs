@@ -113,7 +113,8 @@ impl Endpoints {
     /// left out, unless that would leave the list empty.
     fn of(service: &Service, backend: &Arc<Backend>) -> Self {
         let addresses = &backend.shared.addresses;
-        let (changes, unhealthy) = (addresses.changes(), addresses.unhealthy());
+        let changes = addresses.changes();
+        let unhealthy = addresses.unhealthy();
         let mut usable = addresses.undrained().to_vec();
         let is_healthy =
             |address: &Arc<TargetAddress>| !unhealthy.0.contains(&address.endpoint.to_string());

@@ -104,7 +104,8 @@ impl Agent {
             let given = given.and_then(|given| Duration::try_from(given).ok());
             given.filter(|given| !given.is_zero())
         };
-        let (calm, hot) = (welcome.calm_interval, welcome.hot_interval);
+        let calm = welcome.calm_interval;
+        let hot = welcome.hot_interval;
         self.schedule = Schedule::new(interval(calm), interval(hot));
         self.sequence = 0;
         self.next_turn = 0;
@@ -218,12 +219,13 @@ impl Agent {
     /// Moves the agent's next turn earlier if the service at `position` needs a turn sooner.
     fn plan(&mut self, position: usize, now: Micros) {
         let service = &self.services[position];
-        let report = match service.is_urgent() {
-            true => 0,
-            false => service
+        let report = if service.is_urgent() {
+            0
+        } else {
+            service
                 .due(now, &self.schedule)
                 .into_iter()
-                .fold(NEVER, Micros::min),
+                .fold(NEVER, Micros::min)
         };
         let report = self.ticks.next(report.max(self.last_turn + 1));
         let answer = self.pending.front().map_or(NEVER, |first| first.answered);
@@ -254,10 +256,12 @@ impl Agent {
         self.take_answers(now);
         up.extend(self.results.drain(..).map(Up::TrialResult));
         let tick = self.ticks.last(now);
-        let at = match std::mem::take(&mut self.wants_turn) {
-            true => now,
-            false if tick > self.last_turn => tick,
-            false => return,
+        let at = if std::mem::take(&mut self.wants_turn) {
+            now
+        } else if tick > self.last_turn {
+            tick
+        } else {
+            return;
         };
         self.last_turn = at;
         self.report(names, phases, at, up);
@@ -402,7 +406,8 @@ mod tests {
             let mut up = Vec::new();
             while self.now < until {
                 self.now = self.agent.next_turn().clamp(self.now + 1, until);
-                let (names, phases) = (&self.names, &self.phases);
+                let names = &self.names;
+                let phases = &self.phases;
                 self.agent.turn(names, phases, self.now, &mut up);
             }
             up
@@ -469,7 +474,8 @@ mod tests {
             lease_id: "lease-1".to_owned(),
             expires_in: None,
         };
-        let (names, phases) = (&alone.names, &alone.phases);
+        let names = &alone.names;
+        let phases = &alone.phases;
         alone.agent.grant(grant, names, phases, alone.now);
         let up = alone.live(3 * SECOND);
         let results = up.iter().filter_map(|message| match message {

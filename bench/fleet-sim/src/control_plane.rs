@@ -49,7 +49,8 @@ impl ControlPlane {
         log: Option<(&str, PathBuf)>,
         chance: &mut Chance,
     ) -> Result<Self, String> {
-        let (address, http) = (free_port(chance)?, free_port(chance)?);
+        let address = free_port(chance)?;
+        let http = free_port(chance)?;
         let filter = log.as_ref().map_or("error", |(filter, _)| filter);
         let arguments = [
             ["--config", &fleet_file.to_string_lossy()],

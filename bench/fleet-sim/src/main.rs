@@ -180,11 +180,12 @@ fn program_to_measure(options: &Options) -> Result<PathBuf, String> {
     }
     let own = env::current_exe().map_err(|error| error.to_string())?;
     let beside = own.with_file_name("control-plane");
-    match beside.exists() {
-        true => Ok(beside),
-        false => Err(format!(
+    if beside.exists() {
+        Ok(beside)
+    } else {
+        Err(format!(
             "{} does not exist: build it, or name another with --control-plane",
             beside.display()
-        )),
+        ))
     }
 }

@@ -75,9 +75,10 @@ impl Lab {
     /// Adds the time that agents took to get in sync, and their connection attempts, to `section`.
     pub(crate) fn add_sync(&self, times: &Times, attempts: u64, section: &mut Section) {
         let agents = self.world.marks.len();
-        let last = match times.len() == agents {
-            true => times.quantile(1.0) / 1000.0,
-            false => f64::INFINITY,
+        let last = if times.len() == agents {
+            times.quantile(1.0) / 1000.0
+        } else {
+            f64::INFINITY
         };
         section.add(
             "in_sync_median_s",
@@ -207,9 +208,10 @@ impl Lab {
         {
             sleep(Duration::from_millis(20)).await;
         }
-        let took = match world.sums.in_sync.load(Relaxed) as usize == agents {
-            true => micros_to_seconds(world.now() - begin),
-            false => f64::INFINITY,
+        let took = if world.sums.in_sync.load(Relaxed) as usize == agents {
+            micros_to_seconds(world.now() - begin)
+        } else {
+            f64::INFINITY
         };
         section.add("in_sync_s", "all agents in sync after its return, s", took);
         section.add(

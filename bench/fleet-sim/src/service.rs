@@ -181,9 +181,10 @@ impl Service {
             return self.arrivals.next().min(lease.until);
         }
         let binding = self.regions[0].binding(now, self.first_share.is_some());
-        match self.first_share != Some(0.0) && binding.is_none_or(|(share, _)| share > 0.0) {
-            true => self.arrivals.next_failing(),
-            false => NEVER,
+        if self.first_share != Some(0.0) && binding.is_none_or(|(share, _)| share > 0.0) {
+            self.arrivals.next_failing()
+        } else {
+            NEVER
         }
     }
 
@@ -242,12 +243,11 @@ impl Service {
 impl Callers {
     fn got(&mut self, at: Micros, served: bool) {
         self.first = self.first.min(at);
-        match served {
-            true => self.succeeded += 1,
-            false => {
-                self.failed += 1;
-                self.rhythm.failed(timestamp(at));
-            }
+        if served {
+            self.succeeded += 1;
+        } else {
+            self.failed += 1;
+            self.rhythm.failed(timestamp(at));
         }
     }
 }

@@ -182,12 +182,11 @@ impl Session {
     }
 
     fn greet(&self, stream: &mut Stream) -> Result<(), String> {
-        let (fleet, held) = match self.holds {
-            true => {
-                let mut held = self.world.held();
-                (held.fleet.clone(), held.encoded(self.world.now()))
-            }
-            false => Default::default(),
+        let (fleet, held) = if self.holds {
+            let mut held = self.world.held();
+            (held.fleet.clone(), held.encoded(self.world.now()))
+        } else {
+            Default::default()
         };
         let hello = v1::Hello {
             agent: self.agent.id.clone(),

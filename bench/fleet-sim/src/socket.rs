@@ -73,7 +73,8 @@ impl Socket {
 /// Reads into `buffer`. Returns the number of bytes read and their arrival time in microseconds
 /// since the Unix epoch, or 0 if the time is unknown.
 fn read(stream: &TcpStream, buffer: &mut [u8], control: &mut [u8]) -> io::Result<(usize, u64)> {
-    let (fd, buffers) = (stream.as_raw_fd(), &mut [IoSliceMut::new(buffer)]);
+    let fd = stream.as_raw_fd();
+    let buffers = &mut [IoSliceMut::new(buffer)];
     let read = recvmsg::<()>(fd, buffers, Some(control), MsgFlags::empty())?;
     let micros = read.cmsgs()?.find_map(|message| match message {
         ControlMessageOwned::ScmTimestamp(at) => at.num_microseconds().try_into().ok(),

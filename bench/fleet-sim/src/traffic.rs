@@ -45,9 +45,10 @@ impl Phase {
 
     /// Returns the rates of successful and of failing requests, per second.
     fn rates(&self, own: f64, is_target: bool) -> [f64; 2] {
-        let (rate, failing) = match is_target {
-            true => (self.target_rate.unwrap_or(own), self.failing),
-            false => (own, 0.0),
+        let (rate, failing) = if is_target {
+            (self.target_rate.unwrap_or(own), self.failing)
+        } else {
+            (own, 0.0)
         };
         let failing = failing.max(self.noise);
         [rate * (1.0 - failing), rate * failing]

@@ -55,10 +55,8 @@ async fn main() -> anyhow::Result<()> {
     let add = |file: FleetFile, nth| {
         file.service(&format!("s{nth}"), &[("east", nowhere), ("west", nowhere)])
     };
-    let (file, dir) = (
-        (0..services).fold(FleetFile::new(POPS, &["east", "west"]), add),
-        tempfile::tempdir()?,
-    );
+    let file = (0..services).fold(FleetFile::new(POPS, &["east", "west"]), add);
+    let dir = tempfile::tempdir()?;
     file.write(&dir.path().join("fleet.yaml"))?;
     let plane = ControlPlane::start(&dir.path().join("fleet.yaml"), "memory").await?;
     sleep(Duration::from_secs(1)).await;
@@ -94,7 +92,8 @@ async fn main() -> anyhow::Result<()> {
 /// Simulates one Envoy, which sends load reports at the interval that the control plane requests.
 async fn report(url: String, nth: usize, services: usize) -> anyhow::Result<()> {
     let mut node = Node::default();
-    (node.id, node.cluster) = (format!("envoy-{nth}"), format!("pop{}", nth % POPS));
+    node.id = format!("envoy-{nth}");
+    node.cluster = format!("pop{}", nth % POPS);
     let mut node = node.encode_to_vec();
     prost::encoding::bytes::encode(9, &vec![0; NODE_BYTES], &mut node);
     let mut request = LoadStatsRequest::default();
@@ -110,7 +109,8 @@ async fn report(url: String, nth: usize, services: usize) -> anyhow::Result<()> 
         .connect()
         .await?;
     let mut down = channel.oneshot(call).await?.into_body();
-    let (mut interval, mut last) = (Duration::MAX, Instant::now());
+    let mut interval = Duration::MAX;
+    let mut last = Instant::now();
     loop {
         tokio::select! {
             frame = down.frame() => {
@@ -132,8 +132,8 @@ fn clusters(service: usize, covered: Duration) -> [ClusterStats; 2] {
     locality.total_successful_requests = locality.total_issued_requests;
     [("east", vec![locality]), ("west", Vec::new())].map(|(region, localities)| {
         let mut stats = ClusterStats::default();
-        (stats.cluster_name, stats.upstream_locality_stats) =
-            (format!("s{service}-{region}"), localities);
+        stats.cluster_name = format!("s{service}-{region}");
+        stats.upstream_locality_stats = localities;
         stats.load_report_interval = covered.try_into().ok();
         stats
     })

@@ -86,7 +86,8 @@ async fn rampmeter(round: u64) -> anyhow::Result<()> {
 
 async fn envoy(round: u64, dir: &Path) -> anyhow::Result<()> {
     let (east, west) = regions().await?;
-    let (to_east, to_west) = (east.address(), west.address());
+    let to_east = east.address();
+    let to_west = west.address();
     let mut proxies = Vec::new();
     for (name, regions) in [
         ("iad1-0", [to_east, to_west]),

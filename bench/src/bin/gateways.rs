@@ -106,9 +106,10 @@ async fn main() -> anyhow::Result<()> {
 
 async fn run(args: &Args) -> anyhow::Result<()> {
     leave_the_gateways_core()?;
-    raise_descriptors(match args.alone && !args.includes(Measure::Idle) {
-        true => FEW_DESCRIPTORS,
-        false => DESCRIPTORS,
+    raise_descriptors(if args.alone && !args.includes(Measure::Idle) {
+        FEW_DESCRIPTORS
+    } else {
+        DESCRIPTORS
     })?;
     // Check for missing load generators early, rather than after the first benchmarks have run.
     load::check()?;

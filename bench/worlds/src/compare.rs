@@ -86,7 +86,8 @@ fn each<T: Send>(
     run: impl Fn(&World) -> anyhow::Result<T> + Sync,
     done: impl Fn(usize) + Sync,
 ) -> anyhow::Result<Vec<T>> {
-    let (next, finished) = (AtomicUsize::new(0), AtomicUsize::new(0));
+    let next = AtomicUsize::new(0);
+    let finished = AtomicUsize::new(0);
     // Run the largest scenarios first, so that no core idles while a long one finishes.
     let mut order: Vec<_> = worlds.iter().enumerate().collect();
     order.sort_by_key(|(_, world)| Reverse(world.agents + world.rate as usize / 5));

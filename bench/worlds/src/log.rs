@@ -80,7 +80,8 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Recorder {
         }
         let mut spans = context.event_scope(event).into_iter().flatten();
         let agent = spans.find_map(|span| Some(span.extensions().get::<AgentName>()?.0.clone()));
-        let (mut message, mut fields) = (String::new(), String::new());
+        let mut message = String::new();
+        let mut fields = String::new();
         event.record(
             &mut |field: &Field, value: &dyn fmt::Debug| match field.name() {
                 "message" => message = format!("{value:?}"),

@@ -158,7 +158,8 @@ impl Command {
                 report::summary(out, &compared, worst, COMMAND)?;
             }
             Self::Replay(one) => {
-                let (stage, log) = (one.stage(out)?, Log::default());
+                let stage = one.stage(out)?;
+                let log = Log::default();
                 let mut runs = Vec::new();
                 for side in Side::ALL {
                     runs.push((side.name(), side.simulate(&stage, Some(&log))?));

@@ -130,12 +130,13 @@ pub(crate) fn summary(
         out,
         "Good answers in time, in % of the demand; then the worlds in which Rampmeter is"
     )?;
-    let baseline = match all
+    let baseline = if all
         .first()
         .is_some_and(|run| run.world.kind == AgentKind::Envoy)
     {
-        true => "the same Envoy without it",
-        false => "the plain proxy",
+        "the same Envoy without it"
+    } else {
+        "the plain proxy"
     };
     writeln!(
         out,
@@ -191,7 +192,8 @@ pub(crate) fn summary(
             kind,
             ..
         } = &run.world;
-        let (rampmeter, plain) = (run.scores[0].good, run.baseline());
+        let rampmeter = run.scores[0].good;
+        let plain = run.baseline();
         let kind = kind
             .to_possible_value()
             .filter(|_| *kind != AgentKind::Gateway);
@@ -209,13 +211,14 @@ pub(crate) fn summary(
 }
 
 fn troubles(world: &World) -> BTreeSet<&'static str> {
-    match world.troubles.is_empty() {
-        true => ["healthy"].into(),
-        false => world
+    if world.troubles.is_empty() {
+        ["healthy"].into()
+    } else {
+        world
             .troubles
             .iter()
             .map(|trouble| trouble.fault.name())
-            .collect(),
+            .collect()
     }
 }
 

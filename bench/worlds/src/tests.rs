@@ -79,7 +79,8 @@ fn a_run_repeats_with_every_outcome_and_every_line_of_its_log() {
         let run = Rampmeter.simulate(&stage(world), Some(&log)).unwrap();
         (run, log.lines())
     };
-    let (first, second) = (run(), run());
+    let first = run();
+    let second = run();
     assert!(
         first
             .0

@@ -58,7 +58,8 @@ fn the_strictest_of_fleet_pop_throttle_and_local_breaker_binds() {
 
 #[test]
 fn a_plan_stands_in_for_the_fleet_s_ramp_only() {
-    let (fleet, pop) = (closed(0.3), closed(0.8));
+    let fleet = closed(0.3);
+    let pop = closed(0.8);
     let decision = PopDecision::new(&fleet, Some(&pop), None, RAMP);
     let binding = limits(Mode::Enforce, decision, &closed(1.0)).binding(NOW, true);
     assert_eq!(binding, Some((0.8, RefusalReason::Ramp)));
@@ -66,7 +67,8 @@ fn a_plan_stands_in_for_the_fleet_s_ramp_only() {
 
 #[test]
 fn of_a_stale_decision_only_ramps_apply() {
-    let (fleet, pop) = (open(), closed(0.8));
+    let fleet = open();
+    let pop = closed(0.8);
     let stale = PopDecision::new(&fleet, Some(&pop), Some(0.1), RAMP).with_fresh(false);
     let admission = |local| limits(Mode::Enforce, stale, &local).admission(NOW);
     assert_eq!([admission(closed(1.0)), admission(open())], [0.8, 0.0]);

@@ -53,9 +53,10 @@ pub fn hot_reports(agents: usize) -> Duration {
 /// first half is reserved for sending the decision to all agents, and the second half for their
 /// acknowledgements.
 pub fn acknowledge_within(agents: usize) -> Duration {
-    match agents < PACED_FROM_AGENTS as usize {
-        true => Duration::ZERO,
-        false => for_each(ACKNOWLEDGE_FOR_EACH, agents).clamp(ACKNOWLEDGE_LEAST, ACKNOWLEDGE_MOST),
+    if agents < PACED_FROM_AGENTS as usize {
+        Duration::ZERO
+    } else {
+        for_each(ACKNOWLEDGE_FOR_EACH, agents).clamp(ACKNOWLEDGE_LEAST, ACKNOWLEDGE_MOST)
     }
 }
 

@@ -130,16 +130,19 @@ impl Cohorts {
     /// first. Only requests sent before the time `heard` are used, because agents may not have
     /// reported later ones yet.
     pub(super) fn take(&mut self, mut in_flight: f64, usual: f64, heard: f64) -> Vec<Cohort> {
-        let (mut known, mut sums) = (Vec::new(), Sums::default());
+        let mut known = Vec::new();
+        let mut sums = Sums::default();
         in_flight -= self
             .steps
             .values()
             .map(|step| step.sent - step.ended)
             .sum::<f64>();
         self.at_least = 0.0;
-        let (last, mut last_ended) = ((heard / STEP) as u64, 0);
+        let last = (heard / STEP) as u64;
+        let mut last_ended = 0;
         for (&at, step) in self.steps.range(..last) {
-            let (grown, sent_at) = (step.sent - step.ended, (at as f64 + 0.5) * STEP);
+            let grown = step.sent - step.ended;
+            let sent_at = (at as f64 + 0.5) * STEP;
             sums.add(step, sent_at, in_flight + grown / 2.0, heard);
             in_flight += grown;
             if step.answered + step.lost > 0.0 {
@@ -152,7 +155,8 @@ impl Cohorts {
                     // Latency is measured over groups of requests. Start the next group right after
                     // the last completed request, because the pending requests sent later may be
                     // the first sign of a slowdown.
-                    (self.first, self.at_least) = (last_ended + 1, 0.0);
+                    self.first = last_ended + 1;
+                    self.at_least = 0.0;
                 } else {
                     self.at_least = self.at_least.max(sums.latency(1.0));
                 }

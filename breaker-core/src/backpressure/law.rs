@@ -213,7 +213,8 @@ impl Law {
     pub fn decide(&mut self, terms: &Terms, now: f64) -> Option<Limit> {
         let passed = (now - std::mem::replace(&mut self.at, now)).clamp(0.0, 1.0);
         let unix_before = std::mem::replace(&mut self.unix, terms.unix);
-        let (mut all, confirmed) = (terms.own, terms.confirmed.unwrap_or(f64::INFINITY));
+        let mut all = terms.own;
+        let confirmed = terms.confirmed.unwrap_or(f64::INFINITY);
         all += terms.others;
         for mut cohort in self
             .cohorts
@@ -245,7 +246,8 @@ impl Law {
             // Keep the concurrency limit at 1 or more. The limit may have been initialised from one
             // agent's share of the fleet's limit, and that share can be less than 1.
             None if self.is_needed(latency, &all, terms) => {
-                (self.needed_at, self.places) = (Some(now), self.places.max(1.0));
+                self.needed_at = Some(now);
+                self.places = self.places.max(1.0);
             }
             None => self.needed_at = self.needed_at.filter(|at| now - at < STAYS),
         }
@@ -268,8 +270,8 @@ impl Law {
             .follow(&all, is_busy, self.usual.latency, passed);
         self.follow_swing();
         if self.test_since.is_none() && self.needs_test(unix_before, terms) {
-            (self.test_since, self.tested_base) =
-                (Some(now + TAKES_EFFECT), Some(self.backend.base));
+            self.test_since = Some(now + TAKES_EFFECT);
+            self.tested_base = Some(self.backend.base);
         }
         let reserve = self.rate(&all) * self.allowed(terms) / self.places.max(1.0);
         Some(Limit {
@@ -394,8 +396,10 @@ impl Law {
             base,
             is_limiting,
         } = leader;
-        (self.places, self.backend) = (places, Estimate { base, workers: 0.0 });
-        (self.model, self.test_since) = (None, None);
+        self.places = places;
+        self.backend = Estimate { base, workers: 0.0 };
+        self.model = None;
+        self.test_since = None;
         self.needed_at = is_limiting.then_some(self.at);
         if is_limiting {
             self.places = places.max(f64::MIN_POSITIVE);
@@ -413,7 +417,8 @@ impl Law {
         if self.is_calm(terms) {
             self.usual.learn(&cohort, all.rate(), seconds);
             self.model = None;
-            (self.backend.base, self.backend.workers) = (self.usual.latency, 0.0);
+            self.backend.base = self.usual.latency;
+            self.backend.workers = 0.0;
             let generous = self.generous(all, terms);
             blend(&mut self.places, generous, 1.0 - NEAR);
             self.places = self.places.max(generous);

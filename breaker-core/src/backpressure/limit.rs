@@ -57,7 +57,9 @@ impl Limit {
     /// Returns one agent's share of this concurrency limit. `meter` tracks that agent's demand for
     /// the backend.
     pub fn grant(&self, meter: &Meter) -> Grant {
-        let (places, all, own) = (self.memory.places, &self.demand, &meter.demand);
+        let places = self.memory.places;
+        let all = &self.demand;
+        let own = &meter.demand;
         let needed = fill(places, &all.need)
             .into_iter()
             .zip(own.need)
@@ -85,7 +87,8 @@ impl Limit {
 
     /// Returns the share of requests that are rejected, for each priority.
     pub fn refused(&self) -> [f64; 4] {
-        let (wanted, served) = (self.demand.wanted, fill(self.capacity, &self.demand.wanted));
+        let wanted = self.demand.wanted;
+        let served = fill(self.capacity, &self.demand.wanted);
         std::array::from_fn(|priority| {
             let ranks = [2 * priority, 2 * priority + 1];
             let refused: f64 = ranks

@@ -144,11 +144,10 @@ impl Model {
             })
         };
         let is_known = estimate.workers > 0.0;
-        let workers = match is_known {
-            true => {
-                distribution(|at| near_one(workers_at(at) / estimate.workers.max(LEAST_WORKERS)))
-            }
-            false => any_workers(unlikely),
+        let workers = if is_known {
+            distribution(|at| near_one(workers_at(at) / estimate.workers.max(LEAST_WORKERS)))
+        } else {
+            any_workers(unlikely)
         };
         let base = if is_known {
             estimate.base.max(LEAST_BASE)
@@ -170,8 +169,12 @@ impl Model {
     pub(super) fn learn(&mut self, cohort: &Cohort, seconds: f64, changes: &Changes) {
         let latencies = (seconds / (cohort.latency + NOISE)).clamp(0.1, 1.0) as f32;
         let base_jumps = latencies * BASE_JUMPS + CHANGES_AGAIN * self.has_jumped;
-        let (before, by_base, fits) = (self.cells.clone(), self.by_base(), self.fits(cohort));
-        let (mut total, mut jumped, unevenness) = (0.0, 0.0, self.unevenness());
+        let before = self.cells.clone();
+        let by_base = self.by_base();
+        let fits = self.fits(cohort);
+        let mut total = 0.0;
+        let mut jumped = 0.0;
+        let unevenness = self.unevenness();
         for (w, row) in self.cells.iter_mut().enumerate() {
             let load = cohort.in_flight / workers_at(w as f64);
             let ahead = (load.powi(BEND).ln_1p() / f64::from(BEND)).exp_m1();
@@ -204,7 +207,8 @@ impl Model {
     /// Makes the model less certain that the backend is full. A tenth of the probability moves to
     /// the hypothesis that the measured group of requests (`cohort`) was served without queueing.
     pub(super) fn doubt_queue(&mut self, mut usual: Usual, cohort: &Cohort) {
-        (usual.latency, usual.in_flight) = (cohort.latency, cohort.in_flight);
+        usual.latency = cohort.latency;
+        usual.in_flight = cohort.in_flight;
         let other = Self::new(&usual, Estimate::default(), 0.0).cells;
         for (cell, other) in self.cells.iter_mut().flatten().zip(other.iter().flatten()) {
             *cell += (other - *cell) / 10.0;
@@ -296,7 +300,8 @@ fn quantile(shares: impl IntoIterator<Item = f32>, mut below: f32) -> f64 {
         if share >= below {
             return index + f64::from(below / share);
         }
-        (below, index) = (below - share, index + 1.0);
+        below = below - share;
+        index = index + 1.0;
     }
     index
 }

@@ -54,13 +54,13 @@ impl Overload {
         let has_backlog =
             now.waiting > now.answered + NO_QUEUE_IN_FLIGHT && now.rate() > FITS * now.answered;
         let stands = has_backlog || (now.waiting > 0.0 && loses(SOME));
-        let pace = match stands {
-            true if self.is_lasting => 1.0,
-            true if is_busy => {
-                let by_size = (now.waiting / now.agents.max(1.0) / LARGE).min(LASTS_AFTER);
-                by_size.max((now.rate() / now.answered - 1.0).clamp(0.5, 1.0))
-            }
-            _ => -1.0,
+        let pace = if stands && self.is_lasting {
+            1.0
+        } else if stands && is_busy {
+            let by_size = (now.waiting / now.agents.max(1.0) / LARGE).min(LASTS_AFTER);
+            by_size.max((now.rate() / now.answered - 1.0).clamp(0.5, 1.0))
+        } else {
+            -1.0
         };
         let longest = LASTS_AFTER + usual;
         self.stood = (self.stood + pace * passed).clamp(0.0, longest);

@@ -41,7 +41,8 @@ impl Rig {
     }
 
     fn run(&mut self, seconds: f64, rate: f64, workers: usize, work: f64) -> Served {
-        let (ticks, mut latencies) = ((seconds / TICK) as u64, Vec::new());
+        let ticks = (seconds / TICK) as u64;
+        let mut latencies = Vec::new();
         for tick in 0..ticks {
             self.ticks += 1;
             let now = self.ticks;
@@ -107,10 +108,11 @@ impl Rig {
     }
 
     fn decide(&mut self, now: f64) {
-        (self.sample.in_flight[2], self.sample.waiting[2]) =
-            (self.in_flight(), self.waiting.floor());
+        self.sample.in_flight[2] = self.in_flight();
+        self.sample.waiting[2] = self.waiting.floor();
         self.meter.add(std::mem::take(&mut self.sample), now);
-        (self.terms.own, self.terms.unix) = (self.meter.demand(now), now);
+        self.terms.own = self.meter.demand(now);
+        self.terms.unix = now;
         self.limit = self.law.decide(&self.terms, now);
     }
 }
@@ -290,13 +292,11 @@ fn places_go_to_the_higher_priority_and_then_to_a_regions_own_callers() {
     let mut limit = Limit::default();
     limit.memory.places = 10.0;
     let agents = [(0, true), (2, false), (2, true), (3, false)].map(|(priority, is_standby)| {
-        let (mut meter, mut sample) = (
-            Meter::default(),
-            Sample {
-                is_standby,
-                ..Sample::default()
-            },
-        );
+        let mut meter = Meter::default();
+        let mut sample = Sample {
+            is_standby,
+            ..Sample::default()
+        };
         sample.waiting[priority] = 4.0;
         meter.add(sample, 0.0);
         limit.demand += meter.demand(100.0);

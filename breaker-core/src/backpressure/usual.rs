@@ -39,7 +39,9 @@ impl Usual {
     /// queueing.
     pub(super) fn guess(&mut self, latency: f64, in_flight: f64) {
         if self.in_flight == 0.0 {
-            (self.latency, self.in_flight, self.variance) = (latency, in_flight, VARIANCE);
+            self.latency = latency;
+            self.in_flight = in_flight;
+            self.variance = VARIANCE;
         }
     }
 

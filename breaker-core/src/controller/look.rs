@@ -216,7 +216,8 @@ impl<'a> Look<'a> {
     }
 
     fn enter_next_stage(&mut self, breaker: &Breaker, around: &impl Surroundings, now: Timestamp) {
-        let (observed, policy) = (self.observed, self.policy);
+        let observed = self.observed;
+        let policy = self.policy;
         self.attempts_left = ATTEMPTS;
         self.stage = match self.stage {
             Stage::Reset => {
@@ -407,9 +408,10 @@ impl<'a> Look<'a> {
             && around.can_ask()
             && awaits_reports(self.observed.view, self.policy, since, now);
         let opens = verdict.fleet || !verdict.pops.is_empty();
-        self.load = match around.meters() {
-            true => self.load(breaker, &verdict, now),
-            false => None,
+        self.load = if around.meters() {
+            self.load(breaker, &verdict, now)
+        } else {
+            None
         };
         self.verdict = Some(verdict);
         self.wanted_reports |= wants_reports;
@@ -453,8 +455,9 @@ impl<'a> Look<'a> {
 fn share_to_commit(share: f64, breaker: &Breaker) -> Option<f64> {
     let held = breaker.throttle.map_or(1.0, |held| held.admission);
     let differs = (share - held).abs() >= held / SHARE_PARTS;
-    match breaker.is_metered_for_slowness() {
-        true => (differs || share >= 1.0).then_some(share),
-        false => (differs && share < held).then_some(share),
+    if breaker.is_metered_for_slowness() {
+        (differs || share >= 1.0).then_some(share)
+    } else {
+        (differs && share < held).then_some(share)
     }
 }

@@ -73,7 +73,8 @@ pub(super) fn is_over_for_agents(
         return false;
     };
     let from = now - SERVED_WITHIN;
-    let (mut seen, mut agents) = (Counts::default(), 0_u32);
+    let mut seen = Counts::default();
+    let mut agents = 0_u32;
     for pop in &view.pops {
         seen += pop.total.total_since(from);
         agents = agents.saturating_add(pop.agents);

@@ -252,7 +252,8 @@ impl Refusals {
     fn resume(&mut self, figures: &Figures<'_>) -> Option<Load> {
         let is_recent = |(at, _): &(Timestamp, Before)| figures.now.since(*at) < FIRST_PAUSE;
         let (ended, before) = self.throttled.filter(is_recent)?;
-        let (load, after) = (figures.overload()?, figures.since(ended));
+        let load = figures.overload()?;
+        let after = figures.since(ended);
         let odds = |refused: f64| refused / (1.0 - refused);
         if !before.has_worsened(&after) || odds(after.refused()) <= RELAPSE * odds(before.refused) {
             return None;
@@ -264,7 +265,8 @@ impl Refusals {
 
 impl State {
     fn load(&mut self, admission: f64, figures: &Figures<'_>) -> Option<Load> {
-        let (now, not_by_load) = (figures.now, figures.not_by_load());
+        let now = figures.now;
+        let not_by_load = figures.not_by_load();
         let is_cut = admission < 1.0;
         let accepted_now = figures.load.per_second(figures.load.accepted);
         match *self {
@@ -433,7 +435,8 @@ impl Before {
     /// changed to `refused`. The result is a log-likelihood ratio in nats. A positive value favours
     /// the rate `refused`, and a negative value favours the earlier rate stored in `self`.
     fn nats_for(&self, refused: f64, load: &Load) -> f64 {
-        let (now, before) = (refused.clamp(0.01, 0.99), self.refused.clamp(0.01, 0.95));
+        let now = refused.clamp(0.01, 0.99);
+        let before = self.refused.clamp(0.01, 0.95);
         load.overloads() as f64 * (now / before).ln()
             + load.accepted as f64 * ((1.0 - now) / (1.0 - before)).ln()
     }

@@ -48,7 +48,8 @@ impl TrialResult {
     }
 
     pub(super) fn input(&self, observed: &Observations<'_>) -> Input<'_> {
-        let (lease, jitter) = (self.lease.as_str(), observed.jitter);
+        let lease = self.lease.as_str();
+        let jitter = observed.jitter;
         match self.outcome {
             TrialOutcome::Succeeded if self.slow => Input::SlowTrial { lease, jitter },
             outcome => Input::Trial {
@@ -121,9 +122,10 @@ pub(super) fn grant(
         let spares = spares_unhealthy(breaker.circuit(pop.as_ref())?, policy, now);
         let may_try = |agent: &&TrialCandidate| !(spares && around.is_unhealthy_at(&agent.pop));
         let candidates: Vec<_> = candidates.iter().filter(may_try).cloned().collect();
-        let chosen = match policy.tries_side_by_side() {
-            true => beside_others(breaker, pop.as_ref(), &candidates, policy, now)?,
-            false => choose_trial(breaker, pop.as_ref(), &candidates)?,
+        let chosen = if policy.tries_side_by_side() {
+            beside_others(breaker, pop.as_ref(), &candidates, policy, now)?
+        } else {
+            choose_trial(breaker, pop.as_ref(), &candidates)?
         };
         let lease = TrialLease {
             id: around.lease_id(),

@@ -56,14 +56,16 @@ pub fn cheaper_of_two<T>(candidates: &[T], cost: impl Fn(&T) -> Cost, roll: u64)
     }
     let first = roll % count;
     let second = (first + 1 + (roll >> 32) % (count - 1)) % count;
-    let (first, second) = (&candidates[first as usize], &candidates[second as usize]);
+    let first = &candidates[first as usize];
+    let second = &candidates[second as usize];
     // Take a second random number from the middle bits of `roll`, for choosing between the two
     // candidates. These bits barely affected which candidates were drawn, so the number is nearly
     // independent of the draw.
     let luck = f64::from((roll >> 16) as u16) / 65536.0;
-    Some(match cost(first).wins(cost(second), luck) {
-        true => first,
-        false => second,
+    Some(if cost(first).wins(cost(second), luck) {
+        first
+    } else {
+        second
     })
 }
 
@@ -109,7 +111,8 @@ mod tests {
             let usable = Usable::of(endpoints, |e| e.0, |_| false, left);
             (usable.indexes, usable.holds_for.map(|left| left.as_secs()))
         };
-        let (good, sick) = ((true, None), (false, None));
+        let good = (true, None);
+        let sick = (false, None);
         let ejected = |seconds| (true, Some(seconds));
         assert_eq!(usable(&[good, sick, good]), (vec![0, 2], None));
         assert_eq!(usable(&[ejected(9), good, ejected(4)]), (vec![1], Some(4)));

@@ -110,7 +110,8 @@ impl Comparison {
     pub fn add(&mut self, ending: Ending, all: Totals) {
         if self.has_begun() {
             self.count(ending);
-            let (own, siblings) = (self.errors().share(), self.siblings(all.with(ending)));
+            let own = self.errors().share();
+            let siblings = self.siblings(all.with(ending));
             if own >= LEAST_SHARE && own > MORE_OFTEN * siblings.share() {
                 return;
             }
@@ -153,7 +154,8 @@ impl Comparison {
     /// backend's other endpoints. The endpoint must have at least as many errors as the
     /// `consecutive_failures` setting, but the errors need not be consecutive.
     pub fn verdict(&self, all: Totals, settings: &Ejection) -> Option<EjectionReason> {
-        let (own, siblings) = (self.errors(), self.siblings(all));
+        let own = self.errors();
+        let siblings = self.siblings(all);
         let least = u64::from(settings.consecutive_failures);
         if least == 0 || own.lost < least || own.share() <= MORE_OFTEN * siblings.share() {
             return None;
@@ -163,9 +165,10 @@ impl Comparison {
             lost: own.lost + siblings.lost,
         };
         let ratio = own.likelihood() + siblings.likelihood() - together.likelihood();
-        (ratio >= CERTAIN).then_some(match self.refused > self.failed {
-            true => EjectionReason::RefusesMoreOften,
-            false => EjectionReason::FailsMoreOften,
+        (ratio >= CERTAIN).then_some(if self.refused > self.failed {
+            EjectionReason::RefusesMoreOften
+        } else {
+            EjectionReason::FailsMoreOften
         })
     }
 
@@ -177,7 +180,8 @@ impl Comparison {
 
     /// Describes the error counts of this endpoint and of the backend's other endpoints, for logs.
     pub fn describe(&self, all: Totals) -> String {
-        let (own, siblings) = (self.errors(), self.siblings(all));
+        let own = self.errors();
+        let siblings = self.siblings(all);
         format!(
             "{} of {} requests, compared with {} of {} at the other endpoints",
             own.lost, own.requests, siblings.lost, siblings.requests
@@ -187,9 +191,10 @@ impl Comparison {
     /// Creates a `Review`, which checks whether ejecting this endpoint helps. If the endpoint's
     /// error rate was not being measured, the endpoint is assumed to fail every request.
     pub fn review(&self) -> Review {
-        let errors = match self.has_begun() {
-            true => self.errors().share(),
-            false => 1.0,
+        let errors = if self.has_begun() {
+            self.errors().share()
+        } else {
+            1.0
         };
         // Compute the latency above which the remaining endpoints count as overloaded by this
         // ejection. Base it on the ejected endpoint's mean latency. A threshold based on the

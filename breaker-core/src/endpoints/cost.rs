@@ -54,9 +54,10 @@ impl Misses {
             },
             _ => Self {
                 in_a_row: self.in_a_row.saturating_add(1),
-                errors_in_a_row: match ending.is_error() {
-                    true => self.errors_in_a_row.saturating_add(1),
-                    false => 0,
+                errors_in_a_row: if ending.is_error() {
+                    self.errors_in_a_row.saturating_add(1)
+                } else {
+                    0
                 },
                 refusals_in_a_row: match ending {
                     Ending::Refused => self.refusals_in_a_row.saturating_add(1),
@@ -93,9 +94,10 @@ impl Misses {
         // Do not penalise this endpoint for requests that its clients abandoned if the endpoint
         // `other` keeps returning errors, because a slow endpoint is better than a failing one.
         let is_only_late = || self.errors_in_a_row == 0 && other.errors_in_a_row >= 2;
-        match self.in_a_row > 0 && is_worse() && !is_only_late() {
-            true => 0.5_f64.powi(self.in_a_row.into()).max(LEAST_PART),
-            false => 1.0,
+        if self.in_a_row > 0 && is_worse() && !is_only_late() {
+            0.5_f64.powi(self.in_a_row.into()).max(LEAST_PART)
+        } else {
+            1.0
         }
     }
 }
@@ -149,9 +151,10 @@ impl Cost {
     /// `luck` is a uniform random number in [0, 1).
     #[inline]
     pub(super) fn wins(self, other: Self, luck: f64) -> bool {
-        match self.times(other) * self.load() <= other.load() {
-            true => luck < self.part_beside(other),
-            false => luck >= other.part_beside(self),
+        if self.times(other) * self.load() <= other.load() {
+            luck < self.part_beside(other)
+        } else {
+            luck >= other.part_beside(self)
         }
     }
 
@@ -164,9 +167,10 @@ impl Cost {
         // Ignore latency if either endpoint is still warming up, because a cold endpoint stays slow
         // unless it gets requests. Also ignore latency if the faster endpoint is failing, because
         // its latency measurement is then out of date.
-        match self.warmth < 1.0 || other.warmth < 1.0 || quicker.misses.in_a_row > 0 {
-            true => 1.0,
-            false => times,
+        if self.warmth < 1.0 || other.warmth < 1.0 || quicker.misses.in_a_row > 0 {
+            1.0
+        } else {
+            times
         }
     }
 
@@ -183,9 +187,10 @@ impl Cost {
         // has warmed up. Until then the new endpoint takes requests freely, which relieves
         // endpoints that have a queue.
         let has_its_part = self.load() * other.warmth > other.load() * self.warmth;
-        let started = match has_its_part {
-            true => (self.warmth / other.warmth).min(1.0),
-            false => 1.0,
+        let started = if has_its_part {
+            (self.warmth / other.warmth).min(1.0)
+        } else {
+            1.0
         };
         let part = self.misses.part_beside(other.misses);
         // Let this failing endpoint keep at least half of its requests if the other endpoint is far

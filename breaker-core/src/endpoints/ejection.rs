@@ -229,7 +229,8 @@ mod tests {
         let settings = Ejection::default();
         let good = EjectionRecord::default();
         let ejected_at = |now| good.ejected(now, &settings);
-        let (first, second) = (ejected_at(SECOND), ejected_at(3 * SECOND / 2));
+        let first = ejected_at(SECOND);
+        let second = ejected_at(3 * SECOND / 2);
         let restores = |records: &[EjectionRecord], now| {
             let room = settings.room(records, |record| *record, now);
             room.map(|room| room.restore.copied())

@@ -40,10 +40,12 @@ impl PeakEwma {
         let Some(age) = at.checked_sub(self.at) else {
             return self;
         };
-        let (seconds, weight) = (waited.max(FLOOR).as_secs_f64(), weight(age));
-        let seconds = match seconds > self.seconds * weight {
-            true => seconds,
-            false => self.seconds * weight + seconds * (1.0 - weight),
+        let seconds = waited.max(FLOOR).as_secs_f64();
+        let weight = weight(age);
+        let seconds = if seconds > self.seconds * weight {
+            seconds
+        } else {
+            self.seconds * weight + seconds * (1.0 - weight)
         };
         Self { seconds, at }
     }
@@ -54,9 +56,10 @@ impl PeakEwma {
     #[must_use]
     pub fn at_least(self, waited: Duration, at: Duration) -> Self {
         let seconds = waited.as_secs_f64();
-        match self.seconds > 0.0 && seconds > self.seconds {
-            true => Self { seconds, at },
-            false => self,
+        if self.seconds > 0.0 && seconds > self.seconds {
+            Self { seconds, at }
+        } else {
+            self
         }
     }
 
@@ -71,7 +74,8 @@ impl PeakEwma {
         if self.seconds == 0.0 || other.seconds == 0.0 || !differ(self.seconds, other.seconds) {
             return 1.0;
         }
-        let (own, others) = (self.aged_beside(other), other.aged_beside(self));
+        let own = self.aged_beside(other);
+        let others = other.aged_beside(self);
         if differ(own, others) {
             own / others
         } else {
@@ -106,7 +110,8 @@ mod tests {
 
     #[test]
     fn an_old_measurement_makes_an_endpoint_neither_worse_nor_better() {
-        let (start, later) = (Duration::ZERO, 3 * DECAY);
+        let start = Duration::ZERO;
+        let later = 3 * DECAY;
         assert!(measured(100, start).times(measured(10, start)) > 9.0);
         assert_eq!(measured(100, start).times(measured(10, later)), 1.0);
         assert_eq!(measured(10, start).times(measured(100, later)), 1.0);

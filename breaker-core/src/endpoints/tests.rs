@@ -40,7 +40,8 @@ fn run(
 ) -> Vec<Endpoint> {
     let places = Vec::from_iter(0..endpoints.len());
     let mut running: Vec<(Duration, usize, Ending)> = Vec::new();
-    let (mut all, mut dice) = (Totals::default(), 0x9e37_79b9_7f4a_7c15_u64);
+    let mut all = Totals::default();
+    let mut dice = 0x9e37_79b9_7f4a_7c15_u64;
     let mut roll = || {
         dice ^= dice << 13;
         dice ^= dice >> 7;
@@ -97,7 +98,8 @@ fn ejected(endpoints: &[Endpoint]) -> Vec<usize> {
 /// Returns the comparison for an endpoint with the given outcomes, while the other endpoints serve
 /// every request.
 fn compared(endings: &[Ending]) -> Comparison {
-    let (mut comparison, mut all) = (Comparison::default(), Totals::default());
+    let mut comparison = Comparison::default();
+    let mut all = Totals::default();
     for ending in endings {
         comparison.add(*ending, all);
         all = all.with(*ending).with(GOOD);
@@ -130,9 +132,12 @@ fn an_endpoint_without_good_answers_gets_few_requests_however_quick_it_is() {
 #[test]
 fn quick_errors_get_no_more_than_an_even_share_also_among_errors_that_all_have() {
     for (own, shared) in [(0.33, 0.0), (1.0, 0.3), (1.0, 0.75)] {
-        let ends = |at, _, luck| match luck < if at == 0 { own } else { shared } {
-            true => Refused,
-            false => GOOD,
+        let ends = |at, _, luck| {
+            if luck < if at == 0 { own } else { shared } {
+                Refused
+            } else {
+                GOOD
+            }
         };
         let got = requests(&run(equals(3), 9000, ends));
         assert!(got[0] < 3150, "{own} beside {shared}: {got:?}");
@@ -154,9 +159,12 @@ fn an_endpoint_that_refuses_everything_is_ejected_after_a_few_requests() {
 #[test]
 fn one_of_five_that_fails_a_third_is_ejected_also_among_other_errors() {
     for (shared, most) in [(0.0, 15), (0.02, 30)] {
-        let ends = |at, _, luck| match luck < if at == 0 { 0.33 } else { shared } {
-            true => Failed,
-            false => GOOD,
+        let ends = |at, _, luck| {
+            if luck < if at == 0 { 0.33 } else { shared } {
+                Failed
+            } else {
+                GOOD
+            }
         };
         let endpoints = run(equals(5), 3000, ends);
         assert_eq!(ejected(&endpoints), [0]);
@@ -168,10 +176,7 @@ fn one_of_five_that_fails_a_third_is_ejected_also_among_other_errors() {
 
 #[test]
 fn an_endpoint_that_fails_one_in_fifty_is_worth_keeping() {
-    let ends = |at, _, luck| match at == 0 && luck < 0.02 {
-        true => Failed,
-        false => GOOD,
-    };
+    let ends = |at, _, luck| if at == 0 && luck < 0.02 { Failed } else { GOOD };
     let endpoints = run(equals(3), 10_000, ends);
     assert!(endpoints[0].errors > 30 && ejected(&endpoints).is_empty());
 }
@@ -267,7 +272,8 @@ fn an_ejection_ends_when_the_siblings_do_no_better() {
         let endings = siblings.iter().cycle().take(1000);
         endings.take_while(|ending| review.add(**ending, 0)).count()
     };
-    let (dead, flaky) = (compared(&[Failed; 5]), compared(&[Failed, GOOD, GOOD]));
+    let dead = compared(&[Failed; 5]);
+    let flaky = compared(&[Failed, GOOD, GOOD]);
     let queued = Served(900 * MS);
     assert_eq!(lasts(flaky, &[Served(200 * MS)]), 1000, "slower, but quick");
     assert_eq!(lasts(dead, &[Failed]), 9);

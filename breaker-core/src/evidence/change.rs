@@ -44,9 +44,10 @@ impl Rule {
             }
         });
         scores.fold(Score::default(), |best, this| {
-            match this.cmp_strength(&best).is_gt() {
-                true => this,
-                false => best,
+            if this.cmp_strength(&best).is_gt() {
+                this
+            } else {
+                best
             }
         })
     }
@@ -69,10 +70,8 @@ impl Rule {
             let enough = since.0.saturating_add(long);
             let at = sums.partition_point(|(_, (requests, _))| *requests < enough);
             let (_, (requests, bad)) = sums.get(at)?;
-            let (requests, bad) = (
-                requests.saturating_sub(since.0),
-                bad.saturating_sub(since.1),
-            );
+            let requests = requests.saturating_sub(since.0);
+            let bad = bad.saturating_sub(since.1);
             Some((requests.max(1), bad as f64))
         };
         while let Some((requests, bad)) = before(long) {

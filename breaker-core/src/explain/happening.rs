@@ -78,9 +78,10 @@ pub fn happening(name: &str, happening: &Happening, now: Timestamp) -> String {
             limited,
             ..
         } => {
-            let why = match limited {
-                true => "too many backends opened within a minute, which suggests faulty telemetry",
-                false => "its mode is SHADOW",
+            let why = if limited {
+                "too many backends opened within a minute, which suggests faulty telemetry"
+            } else {
+                "its mode is SHADOW"
             };
             format!(
                 "{name} would have opened {}, but {why}: {}",

@@ -63,9 +63,10 @@ pub fn plan(service: &str, plan: &Plan) -> String {
         .filter_map(|(name, figures)| reduced(name, figures))
         .collect();
     let away = moves(plan);
-    match away.is_empty() {
-        true => parts.push(at_home(plan, !parts.is_empty())),
-        false => parts.extend(away),
+    if away.is_empty() {
+        parts.push(at_home(plan, !parts.is_empty()))
+    } else {
+        parts.extend(away)
     }
     format!("{service}: {}", parts.join("; "))
 }
@@ -230,9 +231,10 @@ fn rehearsed(drill: &Drill) -> String {
         Fault::Dead => "failing to connect".to_owned(),
     };
     let pops: Vec<&str> = drill.pops.iter().map(|pop| pop.as_str()).collect();
-    let place = match pops.is_empty() {
-        true => String::new(),
-        false => format!(" at {}", pops.join(", ")),
+    let place = if pops.is_empty() {
+        String::new()
+    } else {
+        format!(" at {}", pops.join(", "))
     };
     format!("{share} requests to {}{place} {fault}", drill.backend)
 }
@@ -245,9 +247,10 @@ fn by(actor: &str) -> &str {
 }
 
 const fn broken_glass(drain: &Drain) -> &'static str {
-    match drain.break_glass {
-        true => " (break-glass: this is the last available region)",
-        false => "",
+    if drain.break_glass {
+        " (break-glass: this is the last available region)"
+    } else {
+        ""
     }
 }
 

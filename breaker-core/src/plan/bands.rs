@@ -68,9 +68,12 @@ impl Bands {
     /// confirms. All requests go to the region at index `home` first. Each other region takes
     /// requests that `home` rejects, up to its last planned share plus its spare capacity.
     pub fn stale(&self, home: usize) -> Self {
-        let part = |(at, band): (usize, &Band)| match at == home {
-            true => (1.0, 0.0),
-            false => (0.0, (band.share + band.headroom).min(1.0)),
+        let part = |(at, band): (usize, &Band)| {
+            if at == home {
+                (1.0, 0.0)
+            } else {
+                (0.0, (band.share + band.headroom).min(1.0))
+            }
         };
         Self::new(self.0.iter().enumerate().map(part))
     }
@@ -137,9 +140,10 @@ impl Bands {
 
 #[inline]
 fn endless(to: f64) -> f64 {
-    match to >= 1.0 - ROUNDING {
-        true => f64::INFINITY,
-        false => to,
+    if to >= 1.0 - ROUNDING {
+        f64::INFINITY
+    } else {
+        to
     }
 }
 
@@ -253,10 +257,11 @@ mod tests {
         #[test]
         fn a_request_of_higher_rank_is_never_shed_while_a_lower_one_is_placed(
             shares in prop::collection::vec(0.0..0.4f64, 1..5),
-            (high, low) in (0.0..1.0f64, 0.0..1.0f64),
+            (one, other) in (0.0..1.0f64, 0.0..1.0f64),
         ) {
             let bands = Bands::new(shares.iter().map(|share| (*share, 0.0)));
-            let (high, low) = (high.min(low), high.max(low));
+            let high = one.min(other);
+            let low = one.max(other);
             let nearest = |x| bands.place(x).map_or(usize::MAX, |placed| placed.region);
             prop_assert!(nearest(high) <= nearest(low));
         }

@@ -64,9 +64,10 @@ impl Plan {
         if self.lost_a_region(next) || self.overfills(next, target_utilization) {
             return Change::Urgent;
         }
-        let mut change = match self.regions_changed(next) {
-            true => Change::Gradual,
-            false => Change::None,
+        let mut change = if self.regions_changed(next) {
+            Change::Gradual
+        } else {
+            Change::None
         };
         for (order, origin) in &next.origins {
             change = change.max(match self.origins.get(order) {
@@ -177,16 +178,18 @@ impl OriginPlan {
         if moves || arrives || self.mix != next.mix {
             return Change::Gradual;
         }
-        let (less, more) = match self.demand < next.demand {
-            true => (self.demand, next.demand),
-            false => (next.demand, self.demand),
+        let (less, more) = if self.demand < next.demand {
+            (self.demand, next.demand)
+        } else {
+            (next.demand, self.demand)
         };
         let by_chance = |demand: f64| BY_CHANCE * (demand / MEASURED_OVER).sqrt();
         let other_demand =
             more > less * OTHER_DEMAND && more - less > by_chance(less) + by_chance(more);
-        match self.headroom_differs(next) || other_demand {
-            true => Change::Headroom,
-            false => Change::None,
+        if self.headroom_differs(next) || other_demand {
+            Change::Headroom
+        } else {
+            Change::None
         }
     }
 

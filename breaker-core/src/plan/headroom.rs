@@ -29,10 +29,12 @@ pub(super) fn headrooms(water: &Waterfall<'_>) -> Vec<Vec<f64>> {
     let part = |name: &RegionName| {
         let room = water.regions.get(name).map_or(0.0, |basin| basin.room(1));
         let could_come = could_come.get(name).copied().unwrap_or_default();
-        match room >= could_come {
-            true if room > 0.0 => 1.0,
-            true => 0.0,
-            false => room / could_come,
+        if !(room >= could_come) {
+            room / could_come
+        } else if room > 0.0 {
+            1.0
+        } else {
+            0.0
         }
     };
     let of_flow = |flow: &Flow<'_>| {

@@ -160,9 +160,10 @@ impl Flow<'_> {
         let lacks = self.end(priority) - (self.demand - self.left);
         // Treat a tiny amount of unserved traffic as zero, because it can only be a floating-point
         // rounding error.
-        match lacks > NOTHING * self.demand {
-            true => lacks.min(self.want(ring, false)),
-            false => 0.0,
+        if lacks > NOTHING * self.demand {
+            lacks.min(self.want(ring, false))
+        } else {
+            0.0
         }
     }
 

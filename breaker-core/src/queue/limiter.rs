@@ -170,9 +170,10 @@ impl Limiter {
             // A response arrived, so every request sent before it has been processed and the queue
             // has drained.
             State::Draining { .. } => {
-                let recovery = match self.was_overloaded(now) {
-                    true => 0.0,
-                    false => queue.recovery(),
+                let recovery = if self.was_overloaded(now) {
+                    0.0
+                } else {
+                    queue.recovery()
                 };
                 monitor.restart(self.capacity, recovery);
                 self.overloaded_at = Some(now);
@@ -214,11 +215,12 @@ impl Limiter {
             let kept = (-passed.as_secs_f64() / CAPACITY_SPAN).exp();
             self.capacity = self.capacity * kept + queue.served * (1.0 - kept);
         }
-        self.tolerated = match queue.leaving > NEARLY_ALL {
+        self.tolerated = if queue.leaving > NEARLY_ALL {
             // Almost all clients are giving up, so stop tolerating the backend's high latency and
             // let limiting start again. There is little left to lose.
-            true => 0.0,
-            false => self.tolerated.min(2.0 * queue.latency),
+            0.0
+        } else {
+            self.tolerated.min(2.0 * queue.latency)
         };
         self.leaving_since = (queue.leaving > 0.5).then(|| self.leaving_since.unwrap_or(now));
     }
@@ -334,9 +336,10 @@ fn rate_for(queue: &QueueState, limit: f64) -> f64 {
     // Count abandoned requests as part of the backend's throughput, except during a traffic spike.
     // Such requests are left over from an earlier fault, so each one that leaves the queue makes
     // room for a new request.
-    let steady = match queue.is_in_demand {
-        true => queue.served,
-        false => queue.outflow(),
+    let steady = if queue.is_in_demand {
+        queue.served
+    } else {
+        queue.outflow()
     };
     steady + room / (limit / 2.0).max(1.0)
 }
@@ -372,7 +375,8 @@ impl QueueState {
         // Estimate the spare capacity as if no client gave up, so that abandoned requests do not
         // count as freeing capacity.
         let mut queue = *self;
-        (queue.served, queue.leaving) = (served, 0.0);
+        queue.served = served;
+        queue.leaving = 0.0;
         rate_for(&queue, self.short_wait())
     }
 }
@@ -381,8 +385,9 @@ impl QueueState {
 /// queue is so long that another region would serve the excess requests sooner.
 fn kept_home(queue: &QueueState, elsewhere: Elsewhere) -> f64 {
     let limit = queue.short_wait() + elsewhere.excess;
-    match elsewhere.room > 0.0 && queue.is_slow() && queue.delay > limit / 2.0 {
-        true => share_for(queue, limit).max(1.0 - elsewhere.room / queue.wanted),
-        false => 1.0,
+    if elsewhere.room > 0.0 && queue.is_slow() && queue.delay > limit / 2.0 {
+        share_for(queue, limit).max(1.0 - elsewhere.room / queue.wanted)
+    } else {
+        1.0
     }
 }

@@ -144,9 +144,10 @@ impl QueueMonitor {
     /// regions if [`expect`](Self::expect) set one, and otherwise this backend's own. Returns 0 if
     /// neither is known.
     pub(super) fn expected(&self) -> f64 {
-        match self.expected_stay > 0.0 {
-            true => self.expected_stay,
-            false => self.state.stay,
+        if self.expected_stay > 0.0 {
+            self.expected_stay
+        } else {
+            self.state.stay
         }
     }
 
@@ -175,7 +176,8 @@ impl QueueMonitor {
         // Ignore clients that gave up sooner than the backend normally responds, because they say
         // nothing about the backend.
         let mut gave_up = waits.left.longer_than(self.usual_latency.get());
-        let (answered, left) = (waits.answered.total() as f64, gave_up.total() as f64);
+        let answered = waits.answered.total() as f64;
+        let left = gave_up.total() as f64;
         self.wanted
             .add_rate(waits.wanted as f64, passed, SAMPLE_SECONDS);
         // Average the response rate over a longer period if the backend's queue is long. A long
@@ -190,9 +192,10 @@ impl QueueMonitor {
         // Count failed requests as completed only if no other request is still waiting. Failures
         // then show that the backend's queue is gone. While requests are waiting, failures say
         // nothing about the queue.
-        let errors = match waits.waiting.longer_than(NOISE).is_empty() {
-            true => failed,
-            false => 0.0,
+        let errors = if waits.waiting.longer_than(NOISE).is_empty() {
+            failed
+        } else {
+            0.0
         };
         let ended = answered + left + errors;
         self.leaving.add(left, ended, (-ended / latest).exp());
@@ -237,7 +240,8 @@ impl QueueMonitor {
     /// time. Its measured response rate then says nothing about how fast it will be when it
     /// resumes.
     fn has_stalled(&self) -> bool {
-        let (queue, silent) = (&self.state, self.silent_for());
+        let queue = &self.state;
+        let silent = self.silent_for();
         queue.is_slow()
             && silent > queue.short_wait()
             && silent * queue.usual_rate > SAMPLE_REQUESTS / 2.0
@@ -268,9 +272,10 @@ impl QueueMonitor {
         let is_used = waits.in_flight > 0 || self.wanted.sum >= 1.0;
         let mut state = QueueState {
             wanted: self.wanted.get(),
-            served: match self.is_recovering() && !self.state.is_slow() {
-                true => self.served.get().max(self.assumed_capacity),
-                false => self.served.get(),
+            served: if self.is_recovering() && !self.state.is_slow() {
+                self.served.get().max(self.assumed_capacity)
+            } else {
+                self.served.get()
             },
             waiting: waits.in_flight as f64,
             held: waits.held as f64,
@@ -285,9 +290,10 @@ impl QueueMonitor {
             excess: if is_used { excess.max(0.0) } else { 0.0 },
             patience,
             usual_rate: self.usual_rate.get(),
-            stay: match self.usual_rate.weight >= LONGEST_SAMPLE {
-                true => self.usual_stay.get().max(usual),
-                false => self.expected_stay,
+            stay: if self.usual_rate.weight >= LONGEST_SAMPLE {
+                self.usual_stay.get().max(usual)
+            } else {
+                self.expected_stay
             },
             is_answering: quick.is_some_and(|quick| quick > silent),
             outlasts_failures: self
@@ -314,9 +320,10 @@ impl QueueMonitor {
         if state.is_full {
             self.full_at = Some(now);
         }
-        state.worst = match state.is_slow() || waits.answered.is_empty() {
-            true => state.latency.max(self.state.worst),
-            false => state.latency,
+        state.worst = if state.is_slow() || waits.answered.is_empty() {
+            state.latency.max(self.state.worst)
+        } else {
+            state.latency
         };
         if is_used {
             self.used_at = now;
@@ -339,21 +346,24 @@ impl QueueMonitor {
             return;
         }
         let weight = if self.state.is_full { WHILE_FULL } else { 1.0 };
-        let (count, passed) = (weight * answered.total() as f64, weight * passed);
+        let count = weight * answered.total() as f64;
+        let passed = weight * passed;
         let kept = (-passed / USUAL_AFTER).exp();
         let counts = answered.counts().iter().map(|count| *count as f32);
         // While the backend has a queue, cap the latency that enters its baseline, because waits of
         // many seconds would outweigh all other samples.
-        let latency = match self.state.is_full && self.usual_latency.weight >= SAMPLE_REQUESTS {
-            true => mean(counts).min(self.state.short_wait()),
-            false => mean(counts),
+        let latency = if self.state.is_full && self.usual_latency.weight >= SAMPLE_REQUESTS {
+            mean(counts).min(self.state.short_wait())
+        } else {
+            mean(counts)
         };
         self.usual_latency.add(latency * count, count, kept);
         // Update the baseline request rate only after the first response and while there is demand,
         // so that idle periods do not lower it.
         if self.usual_quick.is_some() && self.wanted.sum >= 1.0 {
             self.usual_rate.add(count, passed, kept);
-            let (waiting, wanted) = (self.state.waiting, self.state.wanted);
+            let waiting = self.state.waiting;
+            let wanted = self.state.wanted;
             self.usual_stay.add(waiting * passed, wanted * passed, kept);
         }
         let is_measured = self.assumed_answer <= QUICK * self.latest.iter().sum::<f32>();
@@ -366,7 +376,8 @@ impl QueueMonitor {
     /// Returns the baseline demand in requests per second. This exceeds the baseline throughput,
     /// because some requests fail or are abandoned.
     fn usual_demand(&self) -> f64 {
-        let (wanted, seconds) = (self.usual_stay.weight, self.usual_rate.weight);
+        let wanted = self.usual_stay.weight;
+        let seconds = self.usual_rate.weight;
         // Before the first response, the division is 0 / 0. The resulting NaN is harmless, because
         // `max` ignores it.
         (wanted / seconds).max(self.usual_rate.get())
@@ -398,7 +409,8 @@ impl QueueMonitor {
         self.served = Mean::of_rate(capacity);
         self.leaving = Mean::default();
         self.latest = [0.0; BUCKETS];
-        (self.latest[0], self.assumed_answer) = (1.0, 1.0);
+        self.latest[0] = 1.0;
+        self.assumed_answer = 1.0;
         self.state.served = capacity;
         self.state.leaving = 0.0;
         self.state.delay = 0.0;

@@ -196,16 +196,13 @@ impl Queue {
                     return (State::Itself { until }, Slowness::Itself);
                 }
                 let passed = now.since(at).as_secs_f64();
-                let (capacity, let_in) = match waits > 0.0 {
+                let (capacity, let_in) = if waits > 0.0 {
                     // A backend with a queue is always busy, so its response rate is its capacity.
-                    true => {
-                        let capacity = flow.answered.max(0.8 * capacity);
-                        (capacity, capacity - waits / RUN_OFF.as_secs_f64())
-                    }
-                    false => {
-                        let capacity = capacity * (1.0 + MORE * passed);
-                        (capacity, capacity * CAREFUL)
-                    }
+                    let capacity = flow.answered.max(0.8 * capacity);
+                    (capacity, capacity - waits / RUN_OFF.as_secs_f64())
+                } else {
+                    let capacity = capacity * (1.0 + MORE * passed);
+                    (capacity, capacity * CAREFUL)
                 };
                 let sent = flow.answered + self.grew() / SPAN.as_secs_f64();
                 let wanted = (sent + flow.refused).max(1.0);

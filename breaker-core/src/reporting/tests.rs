@@ -39,8 +39,9 @@ proptest! {
         (calm_us, hot_us) in (0..600_000_u64, 0..200_000_u64),
         calm in any::<bool>(),
     ) {
-        let (sent, from) = (at(sent), sent + wait);
-        let (hot_until, prompt_until) = (at(hot_until), at(prompt_until));
+        let from = sent + wait; let sent = at(sent);
+        let hot_until = at(hot_until);
+        let prompt_until = at(prompt_until);
         let rhythm = Rhythm { urgent: false, hot_until, prompt_until, sent };
         let intervals = (Duration::from_micros(calm_us), Duration::from_micros(hot_us));
         let has_passed = |now: &Timestamp| {

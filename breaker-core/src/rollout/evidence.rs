@@ -197,7 +197,8 @@ impl Evidence {
                 service.others += windows.stage;
                 service.note_outage(&windows);
             } else {
-                (service.staged, service.before) = (windows.stage, windows.before);
+                service.staged = windows.stage;
+                service.before = windows.before;
             }
         }
     }

@@ -145,7 +145,8 @@ impl Counts {
     }
 
     fn fade(&mut self, kept: f64, new: Self) {
-        let (old, new) = (self.figures(), new.figures());
+        let old = self.figures();
+        let new = new.figures();
         *self = Self::of(array::from_fn(|at| kept * old[at] + new[at]));
     }
 }
@@ -201,9 +202,10 @@ impl Meter {
         let passed = now
             .since(std::mem::replace(&mut self.read_at, now))
             .as_secs_f64();
-        let slow_from = match self.usual.iter().sum::<f64>() >= KNOWN_FROM {
-            true => slow_from(quantile(&self.usual, 0.5)),
-            false => Duration::MAX,
+        let slow_from = if self.usual.iter().sum::<f64>() >= KNOWN_FROM {
+            slow_from(quantile(&self.usual, 0.5))
+        } else {
+            Duration::MAX
         };
         let slow = (0..LATENCY_BUCKETS)
             .filter(|at| bucket_start(*at) >= slow_from)
@@ -256,7 +258,8 @@ impl Meter {
     /// Returns the request counts from before and during the rollout stage, as of the last
     /// observation. Requests that have been pending for too long are counted as slow.
     pub fn windows(&self) -> Windows {
-        let (mut windows, overdue) = (self.windows, (self.overdue - self.overdue_before).max(0.0));
+        let mut windows = self.windows;
+        let overdue = (self.overdue - self.overdue_before).max(0.0);
         for counts in [&mut windows.stage, &mut windows.recent] {
             counts.requests += overdue;
             counts.slow += overdue;

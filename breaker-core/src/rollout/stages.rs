@@ -46,7 +46,8 @@ impl Stages {
             pop.affected += agent.affected;
         }
         let pops = Vec::from_iter(pops.into_values());
-        let (mut taken, mut agents) = (BTreeMap::<&str, usize>::new(), fitting(candidates));
+        let mut taken = BTreeMap::<&str, usize>::new();
+        let mut agents = fitting(candidates);
         agents.sort_by_cached_key(|agent| {
             *taken
                 .entry(&agent.pop)

@@ -85,15 +85,15 @@ fn taken_back(
             Witness::default(),
         )
     }));
-    let (start, harm, hit, pops) = (
-        dice.u64(STAGE - 10..3 * STAGE),
-        HARMS[dice.usize(..5)],
-        dice.usize(..=SERVICES),
-        dice.usize(2..=4),
-    );
-    let (outage, share) = (start..start + dice.u64(2..100), 0.05 + 1.5 * dice.f64());
+    let start = dice.u64(STAGE - 10..3 * STAGE);
+    let harm = HARMS[dice.usize(..5)];
+    let hit = dice.usize(..=SERVICES);
+    let pops = dice.usize(2..=4);
+    let outage = start..start + dice.u64(2..100);
+    let share = 0.05 + 1.5 * dice.f64();
     let shares = [(); 4].map(|()| share * (0.6 + 0.4 * dice.f64()));
-    let (mut evidence, mut judge) = (Evidence::default(), Judge::default());
+    let mut evidence = Evidence::default();
+    let mut judge = Judge::default();
     for turn in 0..3 * STAGE {
         let now = Timestamp::from_millis(500 * (turn + 1));
         for (number, (flows, witness)) in fleet.iter_mut().enumerate() {
@@ -168,14 +168,12 @@ fn agents_that_vanish_condemn_a_file_unless_others_vanish_too() {
         ([15, 1], false),
         ([3, 0], false),
     ] {
-        let (evidence, mut judge) = (
-            Evidence {
-                agents: [19, 1],
-                vanished,
-                ..Evidence::default()
-            },
-            Judge::default(),
-        );
+        let evidence = Evidence {
+            agents: [19, 1],
+            vanished,
+            ..Evidence::default()
+        };
+        let mut judge = Judge::default();
         let verdicts = [0, 2000].map(|at| {
             judge
                 .verdict(&evidence, Timestamp::from_millis(at))

@@ -105,14 +105,16 @@ fn within(current: Option<&Plan>, input: &PlanInput) -> Within {
     let of = |order: &RegionOrder| {
         let current = current.and_then(|plan| plan.origins.get(order));
         let shares = current.map_or(&[][..], |origin| &origin.shares);
-        let used: Vec<bool> = match shares.iter().any(|s| *s > UNUSED) {
-            true => shares.iter().map(|s| *s > UNUSED).collect(),
-            false => order.iter().enumerate().map(|(at, _)| at == 0).collect(),
+        let used: Vec<bool> = if shares.iter().any(|s| *s > UNUSED) {
+            shares.iter().map(|s| *s > UNUSED).collect()
+        } else {
+            order.iter().enumerate().map(|(at, _)| at == 0).collect()
         };
         let mut regions = order.iter().zip(&used).filter(|(_, used)| **used);
-        match regions.all(|(name, _)| drained(name)) {
-            true => vec![true; order.len()],
-            false => used,
+        if regions.all(|(name, _)| drained(name)) {
+            vec![true; order.len()]
+        } else {
+            used
         }
     };
     let orders = input.origins.keys();

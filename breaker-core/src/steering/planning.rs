@@ -96,8 +96,10 @@ impl Stepping<'_> {
             None => !plan.all_home(),
             Some(old) => old.deserves_event(&plan),
         };
-        let (shed, demand) = (plan.shed, plan.demand());
-        let (sheds, shed_before) = (plan.sheds(), old.as_ref().is_some_and(Plan::sheds));
+        let shed = plan.shed;
+        let demand = plan.demand();
+        let sheds = plan.sheds();
+        let shed_before = old.as_ref().is_some_and(Plan::sheds);
         if approved {
             self.happened(Steered::PlanApproved(plan));
         } else if news {

@@ -67,7 +67,8 @@ impl Stepping<'_> {
     /// The maintenance page is then more useful to clients than a rejection by the agent, and is
     /// cheap to serve.
     pub(super) fn has_own_answer(&self, verdict: &Verdict, opening: Opening) -> bool {
-        let (seen, recent) = (&verdict.evidence, verdict.recent);
+        let seen = &verdict.evidence;
+        let recent = verdict.recent;
         let all = &seen.overall;
         // A backend that keeps serving some requests is overloaded, not in maintenance. For this
         // check, ignore a few successes that may predate the maintenance. Also ignore the last
@@ -263,7 +264,8 @@ pub(crate) fn served_part(last_open: Duration) -> Duration {
 /// threshold for opening the breaker.
 fn bad_lately(verdict: &Verdict, policy: &BreakerPolicy) -> bool {
     Rule::new(verdict.evidence.rule, policy, Baseline::default()).is_some_and(|rule| {
-        let (requests, bad) = (verdict.recent.requests, rule.bad_of(verdict.recent));
+        let requests = verdict.recent.requests;
+        let bad = rule.bad_of(verdict.recent);
         requests > 0 && bad as f64 >= rule.intolerable * requests as f64
     })
 }

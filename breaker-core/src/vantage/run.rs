@@ -79,11 +79,14 @@ impl Run {
             .rev()
             .take_while(|(index, _)| slot_start(*index) >= since)
         {
-            let (requests, bad) = (rule.of(seen).requests, rule.bad_of(rule.of(seen)));
+            let requests = rule.of(seen).requests;
+            let bad = rule.bad_of(rule.of(seen));
             if run.earlier > 0 || bad < requests {
-                (run.earlier, run.earlier_bad) = (run.earlier + requests, run.earlier_bad + bad);
+                run.earlier = run.earlier + requests;
+                run.earlier_bad = run.earlier_bad + bad;
             } else if bad > 0 {
-                (run.bad, run.onset) = (run.bad + bad, slot_start(index));
+                run.bad = run.bad + bad;
+                run.onset = slot_start(index);
             }
         }
         run
@@ -128,7 +131,8 @@ pub(crate) fn judge_run(
     let outcomes = Window::sum(view.pops.iter().map(|pop| &pop.total));
     Rule::all(policy, view.baseline).iter().find_map(|rule| {
         let run = Some(Run::of(rule, &outcomes, since)).filter(|run| run.bad > 0)?;
-        let (age, volume) = (now.since(run.onset), policy.min_request_volume);
+        let age = now.since(run.onset);
+        let volume = policy.min_request_volume;
         let is_quiet = prior.demand <= QUIET && age >= LASTS;
         let is_complete = age >= REPORTED_WITHIN
             || prior.demand * (age + SLOT).as_secs_f64() <= run.bad as f64 + MISSING;
@@ -200,7 +204,9 @@ impl<'a> Scope<'a> {
             Self::Pop(view) => (false, vec![view.pop.clone()]),
         };
         let evidence = &mut verdict.evidence;
-        (evidence.overall.failing, evidence.blamed, verdict.thin) = (true, None, false);
+        evidence.overall.failing = true;
+        evidence.blamed = None;
+        verdict.thin = false;
         evidence.pops_needed = 0;
         evidence.suspects.clear();
         verdict

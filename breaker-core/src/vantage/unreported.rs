@@ -56,15 +56,14 @@ pub(super) fn may_outweigh(rule: &Rule, score: &Score, pops: &[&PopView], now: T
 fn began(rule: &Rule, score: &Score, pops: &[&PopView], end: Timestamp) -> Timestamp {
     let bad = |pop: &&PopView| rule.bad_of(rule.total(&pop.total, score.onset - MEASURED));
     let before = pops.iter().map(bad).sum::<u64>().saturating_sub(score.bad);
-    match pops.len() > 1 && before < score.bad {
-        true => {
-            score.onset
-                + end
-                    .since(score.onset)
-                    .mul_f64(MAX_ROUNDING_SHARE)
-                    .min(ROUNDING)
-        }
-        false => score.onset,
+    if pops.len() > 1 && before < score.bad {
+        score.onset
+            + end
+                .since(score.onset)
+                .mul_f64(MAX_ROUNDING_SHARE)
+                .min(ROUNDING)
+    } else {
+        score.onset
     }
 }
 

@@ -97,9 +97,10 @@ impl PopView {
             accused: Vec::new(),
             failures: FailureCounts::default(),
         };
-        let rules = match view.total.has_trouble() {
-            true => Rule::all(policy, baseline),
-            false => Vec::new(),
+        let rules = if view.total.has_trouble() {
+            Rule::all(policy, baseline)
+        } else {
+            Vec::new()
         };
         let mut accused: Vec<(&AgentId, &Window)> = rules
             .iter()

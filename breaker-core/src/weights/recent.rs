@@ -87,7 +87,8 @@ impl Recent {
     pub fn record(&mut self, ends: Ends, now: Timestamp) {
         let (count, first, _) = self.failures;
         if ends.served > 0 {
-            (self.failures.0, self.keeps_waiting) = (0, false);
+            self.failures.0 = 0;
+            self.keeps_waiting = false;
         } else if ends.failed > 0 {
             let first = if count == 0 { now } else { first };
             self.failures = (count.saturating_add(ends.failed), first, now);
@@ -115,7 +116,8 @@ impl Recent {
         let count = sample.count() as f64;
         self.is_well = sample.served as f64 >= WELL * count;
         if sample.gone > sample.count() / 2 {
-            (self.overrun, self.full) = (Some((now, self.room(now) / 2.0)), Some(now));
+            self.overrun = Some((now, self.room(now) / 2.0));
+            self.full = Some(now);
         }
         let took = sample.waited.as_secs_f64() / count;
         if self

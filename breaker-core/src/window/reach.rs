@@ -33,7 +33,8 @@ pub fn reach<'a>(
             return window;
         }
     }
-    let (mut requests, mut oldest) = (0, now);
+    let mut requests = 0;
+    let mut oldest = now;
     for (index, seen) in Window::sum(outcomes).seen().rev() {
         requests += seen.counts.requests.max(seen.overdue);
         if requests > LATEST {

@@ -49,7 +49,8 @@ impl Scene {
     }
 
     fn tick(&mut self, now: Timestamp) -> StateName {
-        let (pop, agent) = (name::<PopId>("fra"), name::<AgentId>("f1"));
+        let pop = name::<PopId>("fra");
+        let agent = name::<AgentId>("f1");
         let since = self.breaker.evidence_since();
         let seen = [(&agent, &self.window)].into_iter();
         let view = PopView::of_agents(pop, seen, &self.policy, Baseline::default(), since);

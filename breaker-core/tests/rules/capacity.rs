@@ -36,7 +36,8 @@ proptest! {
     fn it_learns_the_load_that_was_often_served(
         loads in prop::collection::vec((prop_oneof![0.0..10.0, 0.0..5000.0], 300..2500_u64), 0..300)
     ) {
-        let (mut learned, mut naive) = (LearnedCapacity::default(), Naive::default());
+        let mut learned = LearnedCapacity::default();
+        let mut naive = Naive::default();
         let mut now = 0;
         for (load, wait) in loads {
             learned.observe(load, at(now));

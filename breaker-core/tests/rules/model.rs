@@ -137,7 +137,8 @@ mod naive {
             let enough = |onset: &u64| stretch(*onset).count() >= long;
             let onset = onsets.iter().copied().rev().find(enough);
             let onset = onset.expect("they are as many");
-            let (theirs, failed) = (stretch(onset), stretch(onset).filter(|s| s.failed));
+            let theirs = stretch(onset);
+            let failed = stretch(onset).filter(|s| s.failed);
             let rate = failed.count() as f64 / theirs.count() as f64;
             if rate > 0.03 && nats_against(rate.min(0.999)) < bar {
                 return false;
@@ -319,7 +320,8 @@ proptest! {
     #[test]
     fn what_is_added_can_be_taken_away(events in events()) {
         let (ours, theirs): (Vec<Seen>, Vec<Seen>) = events.iter().partition(|s| s.agent == 0);
-        let (ours, theirs) = (window(&ours), window(&theirs));
+        let ours = window(&ours);
+        let theirs = window(&theirs);
         let mut sum = ours.clone();
         sum.merge(&theirs);
         prop_assert_eq!(sum.without(&theirs), ours);

@@ -154,7 +154,8 @@ fn refusing(serves: impl Fn(u64) -> bool, reported: Timestamp) -> FleetView {
     }
     let agent = AgentId::new("a").expect("a name");
     let pop = PopId::new("fra1").expect("a name");
-    let (policy, since) = (BreakerPolicy::default(), Timestamp::default());
+    let policy = BreakerPolicy::default();
+    let since = Timestamp::default();
     let seen = [(&agent, &window)].into_iter();
     let view = PopView::of_agents(pop, seen, &policy, Baseline::default(), since);
     FleetView {
@@ -324,7 +325,8 @@ proptest! {
 
     #[test]
     fn buckets_rise_and_never_run_out(micros in any::<u64>(), more in any::<u64>()) {
-        let (low, high) = (micros.min(more), micros.max(more));
+        let low = micros.min(more);
+        let high = micros.max(more);
         prop_assert!(bucket(low) <= bucket(high));
         prop_assert!(bucket(high) < BUCKETS);
     }

@@ -263,7 +263,8 @@ fn requests_that_would_be_shed_return_as_fast_as_the_ramp_allows() {
 #[test]
 fn when_the_refuge_dies_during_the_failback_everything_goes_home_at_once() {
     let origins = [("a b", 500.0)];
-    let (a, b) = (("a", takes(1000.0)), ("b", takes(1000.0)));
+    let a = ("a", takes(1000.0));
+    let b = ("b", takes(1000.0));
     let dead = |name| (name, admits(0.0, takes(1000.0)));
     let away = plan(&input(&[dead("a"), b], &origins), None, at(0));
     let back = plan(&input(&[a, b], &origins), Some(&away), at(200));
@@ -454,7 +455,8 @@ proptest! {
                 .collect(),
             ..input.clone()
         };
-        let (one, two) = (plan(&input, None, at(0)), plan(&renamed, None, at(0)));
+        let one = plan(&input, None, at(0));
+        let two = plan(&renamed, None, at(0));
         prop_assert!(close(one.shed, two.shed));
         for (order, origin) in &one.origins {
             let twin: RegionOrder = order.iter().map(other).collect();

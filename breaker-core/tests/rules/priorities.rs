@@ -244,7 +244,9 @@ fn no_placement_gets_more_of_what_is_important_into_two_regions() {
     };
     for case in 0..3_u32.pow(6) {
         let d: Vec<u32> = digits(case).take(6).collect();
-        let (rooms, critical, low) = ([d[0], d[1]], [d[2], d[3]], [d[4], d[5]]);
+        let rooms = [d[0], d[1]];
+        let critical = [d[2], d[3]];
+        let low = [d[4], d[5]];
         let f = f64::from;
         let regions = [("a", takes(f(rooms[0]))), ("b", takes(f(rooms[1])))];
         let origins = [

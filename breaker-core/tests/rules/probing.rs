@@ -60,7 +60,8 @@ proptest! {
         count in 0_usize..40,
         k in 1_u32..5,
     ) {
-        let (endpoints, agents) = (endpoints(count, k), agents(&sizes));
+        let endpoints = endpoints(count, k);
+        let agents = agents(&sizes);
         let probers = probers(&endpoints, &agents);
         for probed in &endpoints {
             for of_pop in agents.values() {
@@ -80,15 +81,18 @@ proptest! {
         k in 1_u32..4,
         leaver in any::<prop::sample::Index>(),
     ) {
-        let (endpoints, before) = (endpoints(count, k), agents(&sizes));
+        let endpoints = endpoints(count, k);
+        let before = agents(&sizes);
         let everyone: Vec<_> = before.values().flatten().cloned().collect();
         let gone = &everyone[leaver.index(everyone.len())];
         let mut after = before.clone();
         after.values_mut().for_each(|pop| { pop.remove(gone); });
-        let (then, now) = (probers(&endpoints, &before), probers(&endpoints, &after));
+        let then = probers(&endpoints, &before);
+        let now = probers(&endpoints, &after);
         let none = BTreeSet::new();
         for probed in &endpoints {
-            let (then, now) = (then.get(probed).unwrap_or(&none), now.get(probed).unwrap_or(&none));
+            let then = then.get(probed).unwrap_or(&none);
+            let now = now.get(probed).unwrap_or(&none);
             let mut stayed = then.clone();
             let moved = stayed.remove(gone);
             prop_assert!(now.is_superset(&stayed), "the other probers stay");
@@ -106,8 +110,9 @@ proptest! {
         one.retain(|name, _| *name == pop(0));
         let endpoints = endpoints(count, 1);
         let reversed: Vec<_> = endpoints.iter().rev().cloned().collect();
-        let (all, one, reversed) =
-            (assign(&endpoints, &all), assign(&endpoints, &one), assign(&reversed, &one));
+        let all = assign(&endpoints, &all);
+        let reversed = assign(&reversed, &one);
+        let one = assign(&endpoints, &one);
         for (agent, theirs) in one {
             prop_assert_eq!(&theirs, &all[&agent]);
             let theirs: BTreeSet<_> = theirs.into_iter().collect();
@@ -125,7 +130,8 @@ proptest! {
     ) {
         let limits = RiseFall { rise, fall };
         let mut health = Health::new(start);
-        let (mut naive, mut seen) = (start, Vec::new());
+        let mut naive = start;
+        let mut seen = Vec::new();
         for succeeded in probes {
             health = health.after(succeeded, limits);
             seen.push(succeeded);
@@ -142,7 +148,8 @@ proptest! {
 
 #[test]
 fn two_hundred_agents_share_the_work_about_evenly() {
-    let (endpoints, agents) = (endpoints(1000, 1), agents(&[50; 4]));
+    let endpoints = endpoints(1000, 1);
+    let agents = agents(&[50; 4]);
     let loads: Vec<_> = assign(&endpoints, &agents)
         .into_values()
         .map(|e| e.len())

@@ -157,7 +157,8 @@ fn while_everyone_refuses_only_leased_requests_reach_the_backend() {
         );
         world.run_until(secs(10));
         world.run_while(secs(20), |w| !w.all_refuse());
-        let (since, before) = (world.time(), world.reached.len());
+        let since = world.time();
+        let before = world.reached.len();
         world.run_until(secs(60));
         let granted = |h: &&Happening| matches!(h, Happening::TrialGranted(_));
         let later = |(at, ..): &&(Timestamp, _, Vec<Happening>)| *at >= since;

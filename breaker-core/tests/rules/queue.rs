@@ -43,11 +43,13 @@ impl Backend {
         for _ in 0..10 * lasts {
             self.now = self.now + Duration::from_millis(100);
             let mut waits = Waits::default();
-            (waits.wanted, waits.in_flight) = (1, (10.0 * after) as u64);
+            waits.wanted = 1;
+            waits.in_flight = (10.0 * after) as u64;
             waits.confirmed = wait;
             end(&mut waits, wait);
             self.monitor.observe(&waits, self.now);
-            let (monitor, terms) = (&mut self.monitor, Terms::default());
+            let monitor = &mut self.monitor;
+            let terms = Terms::default();
             self.share = self.limiter.share(monitor, &waits, &terms, self.now);
         }
         self.monitor.state()
@@ -89,7 +91,8 @@ fn a_backend_keeps_its_share_after_a_stall_until_its_answers_are_overdue() {
     let first = backend.now + Duration::from_millis(100);
     let mut waits = Waits::default();
     waits.answered.add(Duration::from_secs(1), 1);
-    let (monitor, terms) = (&mut backend.monitor, Terms::default());
+    let monitor = &mut backend.monitor;
+    let terms = Terms::default();
     monitor.observe(&waits, first);
     backend.limiter.share(monitor, &waits, &terms, first);
     backend.now = first;

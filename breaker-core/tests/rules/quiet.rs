@@ -14,14 +14,16 @@ const WEEK_MS: u64 = 7 * 24 * 3_600_000;
 /// Returns how often the breaker opens within `span_ms`, when one of the agents sends a request
 /// every `apart_ms`.
 fn openings((pops, per_pop): (usize, usize), apart_ms: u64, errors: f64, span_ms: u64) -> usize {
-    let (policy, mut dice) = (BreakerPolicy::default(), fastrand::Rng::with_seed(apart_ms));
+    let policy = BreakerPolicy::default();
+    let mut dice = fastrand::Rng::with_seed(apart_ms);
     let mut agents = Vec::from_iter((0..pops * per_pop).map(|n| {
         (
             AgentId::new(&format!("a{n}")).expect("a name"),
             Window::default(),
         )
     }));
-    let (start, mut openings) = (Timestamp::default(), 0);
+    let start = Timestamp::default();
+    let mut openings = 0;
     for now in (1..span_ms / apart_ms).map(|nth| Timestamp::from_millis(nth * apart_ms)) {
         let failures = u64::from(dice.f64() < errors);
         agents[dice.usize(..pops * per_pop)].1.record(
@@ -55,7 +57,8 @@ fn openings((pops, per_pop): (usize, usize), apart_ms: u64, errors: f64, span_ms
             agents_known: 1,
             agents_reporting: 1,
         };
-        let (mut observed, mut breaker) = (Observations::new(&view, 0.5), Breaker::new(1, start));
+        let mut observed = Observations::new(&view, 0.5);
+        let mut breaker = Breaker::new(1, start);
         observed.demand = Some(1e3 / apart_ms as f64);
         Controller::default()
             .look(&observed, &policy)

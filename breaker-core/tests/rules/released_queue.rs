@@ -75,8 +75,12 @@ fn run(
     mut backend: Backend,
     change: impl Fn(&mut Backend, u64),
 ) -> Run {
-    let (mut limiter, mut share, mut next_share) = (Queue::default(), 1.0_f64, 1.0_f64);
-    let (mut due, mut lot, mut refused) = (0.0, 0.0, 0);
+    let mut limiter = Queue::default();
+    let mut share = 1.0_f64;
+    let mut next_share = 1.0_f64;
+    let mut due = 0.0;
+    let mut lot = 0.0;
+    let mut refused = 0;
     let mut refusals: VecDeque<u64> = VecDeque::new();
     let mut last = Slowness::None;
     for now in 0..seconds * 1000 {

@@ -29,9 +29,11 @@ fn rollback_beside(
     let mut dice = rng::Rng::new(seed);
     let agents =
         Vec::from_iter((0..20).map(|nth| AgentId::new(&format!("a{nth}")).expect("a name")));
-    let (mut witnesses, mut failures) = (Witnesses::default(), 0);
+    let mut witnesses = Witnesses::default();
+    let mut failures = 0;
     for nth in 0..seconds * RATE {
-        let (agent, version) = (dice.between(0, 19) as usize, usize::from(dice.chance(0.05)));
+        let agent = dice.between(0, 19) as usize;
+        let version = usize::from(dice.chance(0.05));
         let is_that_user = version == 1 && dice.chance(one_user);
         let group = if is_that_user {
             3

@@ -145,7 +145,8 @@ fn the_home_share_rises_by_a_tenth_a_second_and_by_what_was_shed() {
     );
     assert_eq!(seen.last().map(|(home, _)| *home), Some(1.0), "{seen:?}");
     for second in seen.windows(11) {
-        let ((home, shed), (later, still)) = (second[0], second[10]);
+        let (home, shed) = second[0];
+        let (later, still) = second[10];
         // Allow for one failback step of 2 % that may already have been due.
         let most = 0.1 + 0.02 + (shed - still).max(0.0);
         assert!(later - home <= most + 1e-9, "{home} {later}: {seen:?}");

@@ -290,7 +290,9 @@ impl World {
     }
 
     fn check(&mut self) {
-        let (breaker, policy, now) = (&self.breaker, &self.policy, self.now);
+        let breaker = &self.breaker;
+        let policy = &self.policy;
+        let now = self.now;
         self.out.retain(|lease| lease.expires > now);
         let most = policy.half_open_max_trials as usize;
         assert!(

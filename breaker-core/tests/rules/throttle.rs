@@ -65,9 +65,12 @@ impl Scene {
     fn new(setup: Setup, backend: Backend) -> Self {
         let backend = Rc::new(RefCell::new(backend));
         let asked = backend.clone();
-        let fault = move |_, now| match asked.borrow_mut().takes(now) {
-            true => 0.0,
-            false => 1.0,
+        let fault = move |_, now| {
+            if asked.borrow_mut().takes(now) {
+                0.0
+            } else {
+                1.0
+            }
         };
         let setup = Setup {
             overloads: true,
@@ -205,7 +208,8 @@ fn scene(case: &Case, seed: u64, capacity: f64) -> Scene {
 #[test]
 fn a_backend_whose_capacity_halves_is_metered_and_serves_what_it_can() {
     for case in &CASES {
-        let (mut worst_first, mut worst) = (f64::MAX, f64::MAX);
+        let mut worst_first = f64::MAX;
+        let mut worst = f64::MAX;
         for seed in 1..=SEEDS {
             let mut scene = scene(case, seed, 1.25);
             scene.run(20);
@@ -329,7 +333,8 @@ fn without_a_throttle_goodput_collapses_where_the_breaker_does_not_open() {
         scene.run(60);
         scene.taken(50) / 200.0
     };
-    let (bare, metered) = (goodput(false), goodput(true));
+    let bare = goodput(false);
+    let metered = goodput(true);
     println!("goodput {bare:.2} without the throttle, {metered:.2} with it");
     assert!(bare < 0.5, "{bare:.2}");
     assert!(metered >= 0.9, "{metered:.2}");
@@ -344,15 +349,19 @@ fn a_broken_path_of_one_agent_or_pop_meters_nobody_else() {
                 ..Setup::even(seed, 20, 4, 400.0)
             };
             for agent in 0..20 {
-                setup.weights[agent] = match broken.contains(&agent) {
-                    true => weight / broken.len() as f64,
-                    false => (1.0 - weight) / (20 - broken.len()) as f64,
+                setup.weights[agent] = if broken.contains(&agent) {
+                    weight / broken.len() as f64
+                } else {
+                    (1.0 - weight) / (20 - broken.len()) as f64
                 };
             }
             let broken = broken.clone();
-            let fault = move |agent, now| match broken.contains(&agent) {
-                true if now >= secs(10) => 0.6,
-                _ => 0.0,
+            let fault = move |agent, now| {
+                if broken.contains(&agent) && now >= secs(10) {
+                    0.6
+                } else {
+                    0.0
+                }
             };
             let mut world = World::new(setup, Box::new(fault));
             world.run_until(secs(40));

@@ -145,7 +145,8 @@ fn a_proxy_that_lacks_the_other_region_keeps_sending() {
 
 #[test]
 fn the_only_region_refuses_once_it_has_served_nobody_for_a_second() {
-    let (mut brief, mut serving) = (Recent::default(), down());
+    let mut brief = Recent::default();
+    let mut serving = down();
     brief.record(ends([0, 1000, 0], 0), NOW);
     serving.record(ends([1, 99, 0], 0), NOW);
     for recent in [brief, serving] {
@@ -269,7 +270,8 @@ proptest! {
         let regions = Vec::from_iter(drawn.iter().map(|(state, [is_alone, is_missing, is_drained], ..)| {
             let circuit = [open(), ramp(0.5), ramp(1.0)][*state as usize].clone();
             let mut region = if *is_alone { alone(circuit, down()) } else { replaceable(circuit) };
-            (region.is_missing, region.is_drained) = (*is_missing, *is_drained);
+            region.is_missing = *is_missing;
+region.is_drained = *is_drained;
             region
         }));
         let bands = Vec::from_iter(drawn.iter().map(|(.., share, headroom)| (*share, *headroom)));

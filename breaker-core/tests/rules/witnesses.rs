@@ -47,7 +47,8 @@ fn judged_of(
     let id = |name: &&str| AgentId::new(name).expect("a valid name");
     let agents: Vec<_> = agents.iter().map(id).collect();
     let pop = PopId::new("fra").expect("a valid name");
-    let (baseline, since) = (Baseline::default(), Timestamp::default());
+    let baseline = Baseline::default();
+    let since = Timestamp::default();
     let agents = agents.iter().map(|agent| (agent, window));
     let pop = PopView {
         connected,
@@ -109,7 +110,8 @@ fn accused(kind: AccusedKind, window: Window, share: f64) -> Accused {
 fn one_url_or_caller_that_fails_again_and_again_opens_nothing_for_others() {
     let mut requests = vec![GOOD; 300];
     requests.extend([FAILED; 8]);
-    let (all, own) = (seen(&requests), seen(&[FAILED; 8]));
+    let all = seen(&requests);
+    let own = seen(&[FAILED; 8]);
     assert!(judged(&all, 1, 1, Vec::new()).fleet, "by numbers alone");
     for kind in [AccusedKind::Url, AccusedKind::Caller] {
         let one = accused(kind, own.clone(), 0.03);
@@ -139,7 +141,8 @@ fn one_failure_of_another_url_is_enough_to_believe_the_first() {
 fn the_first_request_of_a_new_agent_does_not_count_as_all_of_its_traffic() {
     let mut requests = vec![GOOD; 300];
     requests.extend([FAILED; 8]);
-    let (all, own) = (seen(&requests), seen(&[FAILED; 8]));
+    let all = seen(&requests);
+    let own = seen(&[FAILED; 8]);
     let new = Accused {
         share_of: 1,
         ..accused(AccusedKind::Url, own, 1.0)

@@ -51,9 +51,10 @@ impl Access {
     /// such a client has no access.
     pub fn role_without_token(&self, peer: &Peer) -> Option<Role> {
         let is_trusted = matches!(peer.proof, Proof::Plain) && self.expects(peer);
-        is_trusted.then_some(match self.requires_login {
-            true => Role::Viewer,
-            false => Role::Admin,
+        is_trusted.then_some(if self.requires_login {
+            Role::Viewer
+        } else {
+            Role::Admin
         })
     }
 
@@ -169,12 +170,13 @@ impl Access {
             return Ok(Who::Known(known));
         }
         let roots = &pki.current().roots;
-        let checked = match token.starts_with(OwnerToken::KIND) {
-            true => OwnerToken::check(token, roots, now).map(|limited| PersonToken {
+        let checked = if token.starts_with(OwnerToken::KIND) {
+            OwnerToken::check(token, roots, now).map(|limited| PersonToken {
                 role: Role::Viewer,
                 ..limited.person
-            }),
-            false => PersonToken::check(token, roots, now),
+            })
+        } else {
+            PersonToken::check(token, roots, now)
         };
         let token = checked.map_err(|error| error.to_string())?;
         let known = Known {
@@ -318,14 +320,17 @@ impl Access {
             (Need::Agent | Need::Envoy | Need::Certificate, _) => {
                 Err("only agents may make this call, using their certificates".to_owned())
             }
-            (Need::Role(role), None) => match self.requires_login && role > Role::Viewer {
-                true => Err(format!(
-                    "a token is needed even from {}, because the control plane runs with \
+            (Need::Role(role), None) => {
+                if self.requires_login && role > Role::Viewer {
+                    Err(format!(
+                        "a token is needed even from {}, because the control plane runs with \
                      --require-login: run rampctl login",
-                    peer.shown()
-                )),
-                false => Ok(()),
-            },
+                        peer.shown()
+                    ))
+                } else {
+                    Ok(())
+                }
+            }
             (Need::Role(needed), Some(Holder::Person { role, .. })) if *role >= needed => Ok(()),
             (Need::Role(needed), Some(holder)) => Err(format!(
                 "{} may not make this call: it needs the role {needed}",

@@ -54,7 +54,8 @@ pub(crate) fn problem(plane: &Plane) -> Option<String> {
 /// list of revoked credentials.
 fn has_backup(plane: &Plane) -> bool {
     let keeps = |version: &str| features::level_of(version) >= BACKUP_LEVEL;
-    let (own, all) = (plane.agents.connected(), plane.peers.agents());
+    let own = plane.agents.connected();
+    let all = plane.peers.agents();
     own.iter().any(|session| keeps(&session.who.version))
         || all.iter().any(|(_, agent)| keeps(&agent.version))
 }

@@ -55,7 +55,8 @@ impl Oidc {
     /// Sets the CA file and the bearer token file to use when fetching the identity provider's
     /// signing keys.
     pub(crate) fn with_files(mut self, ca: Option<PathBuf>, token: Option<PathBuf>) -> Self {
-        (self.keys.ca_file, self.keys.token_file) = (ca, token);
+        self.keys.ca_file = ca;
+        self.keys.token_file = token;
         self
     }
 
@@ -146,7 +147,8 @@ impl Oidc {
     /// Returns, for each owner (a team that owns services), the highest role that the token grants
     /// on that owner's services.
     pub(super) fn owner_roles(&self, token: &str) -> BTreeMap<String, Role> {
-        let (claims, mut roles) = (claims::read(token).unwrap_or_default(), BTreeMap::new());
+        let claims = claims::read(token).unwrap_or_default();
+        let mut roles = BTreeMap::new();
         for (rule, owner) in self
             .of_owners
             .iter()

@@ -339,7 +339,8 @@ impl Current {
             },
             (None, None, Some(authority)) => {
                 let request = SigningRequest::new().map_err(|e| text(&e))?;
-                let (holder, term) = (Holder::Replica(name.to_owned()), Validity::of_machine(now));
+                let holder = Holder::Replica(name.to_owned());
+                let term = Validity::of_machine(now);
                 let signed = authority.certify(&request.pem, &holder, names, term);
                 Own {
                     certificate: signed.map_err(|e| text(&e))?,
@@ -402,15 +403,14 @@ mod tests {
     fn an_agents_certificate_in_the_folder_is_ignored_or_explained() {
         let dir = tempfile::tempdir().unwrap();
         let running = Pki::open(dir.path(), "a", &[]).unwrap();
-        let (current, request) = (running.current(), SigningRequest::new().unwrap());
+        let current = running.current();
+        let request = SigningRequest::new().unwrap();
         let agent = Holder::Agent {
             pop: PopId::new("fra1").unwrap(),
             agent: AgentId::new("edge").unwrap(),
         };
-        let (authority, term) = (
-            current.authority.as_ref().unwrap(),
-            Validity::of_machine(SystemTime::now()),
-        );
+        let authority = current.authority.as_ref().unwrap();
+        let term = Validity::of_machine(SystemTime::now());
         let certificate = authority.certify(&request.pem, &agent, &[], term).unwrap();
         running
             .folder

@@ -137,9 +137,10 @@ pub async fn run(plane: &Plane) {
 async fn follow(plane: &Plane) {
     loop {
         sync(plane).await;
-        let wait = match plane.access.has_synced() {
-            true => LOOK_EVERY,
-            false => LOOK_EVERY / 20,
+        let wait = if plane.access.has_synced() {
+            LOOK_EVERY
+        } else {
+            LOOK_EVERY / 20
         };
         if !pause(plane, wait).await {
             return;

@@ -288,7 +288,8 @@ fn an_authority_is_made_once_and_half_of_one_is_named() {
 
 #[test]
 fn a_sidecar_and_a_proxy_that_says_so_are_not_this_machine() {
-    let (fleet, now) = (fleet(PlainText::ThisMachine, true), SystemTime::now());
+    let fleet = fleet(PlainText::ThisMachine, true);
+    let now = SystemTime::now();
     let forwarded = HeaderMap::from_iter([(header::VIA, "1.1 proxy".parse().unwrap())]);
     for (peer, headers) in [
         (plain([127, 0, 0, 6]), HeaderMap::new()),

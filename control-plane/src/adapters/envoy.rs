@@ -233,9 +233,10 @@ fn send(outbound: &mpsc::Sender<Outbound>, message: &impl prost::Message) -> Res
 pub(crate) struct EnvoyServer<const IS_RUNTIME: bool>(pub(crate) Arc<Plane>);
 
 impl<const IS_RUNTIME: bool> NamedService for EnvoyServer<IS_RUNTIME> {
-    const NAME: &'static str = match IS_RUNTIME {
-        true => "envoy.service.runtime.v3.RuntimeDiscoveryService",
-        false => "envoy.service.load_stats.v3.LoadReportingService",
+    const NAME: &'static str = if IS_RUNTIME {
+        "envoy.service.runtime.v3.RuntimeDiscoveryService"
+    } else {
+        "envoy.service.load_stats.v3.LoadReportingService"
     };
 }
 

@@ -362,8 +362,8 @@ impl HaProxy {
     fn join(&mut self, plane: &Arc<Plane>, from: IpAddr) {
         if self.proxy.is_none() && self.refused.is_none_or(|at| at.elapsed() >= SILENCE) {
             self.proxy = Proxy::join(plane, self.who.clone(), Some(from)).ok();
-            (self.refused, self.reported) =
-                (self.proxy.is_none().then(Instant::now), Instant::now());
+            self.refused = self.proxy.is_none().then(Instant::now);
+            self.reported = Instant::now();
             if self.proxy.is_none() {
                 tracing::warn!(agent = %self.who.agent, %from, "ignoring this HAProxy's log, because another agent has the same ID");
             }

@@ -55,7 +55,8 @@ impl Outcomes {
     /// identified by `key`.
     pub(super) fn count_at(&mut self, key: ShedKey, served: u64, failed: u64) {
         if let Some(known) = self.endpoints.iter_mut().find(|known| known.key == key) {
-            (known.served, known.failed) = (known.served + served, known.failed + failed);
+            known.served = known.served + served;
+            known.failed = known.failed + failed;
         } else if served + failed > 0 && self.endpoints.len() < ENDPOINTS_KEPT {
             self.endpoints.push(AtEndpoint {
                 key,
@@ -71,8 +72,10 @@ impl Outcomes {
 
     pub(super) fn ends(&self) -> Ends {
         let mut ends = Ends::default();
-        (ends.served, ends.failed) = (self.served, self.failed + self.overloads);
-        (ends.gone, ends.waited) = (self.client_gone, self.waited);
+        ends.served = self.served;
+        ends.failed = self.failed + self.overloads;
+        ends.gone = self.client_gone;
+        ends.waited = self.waited;
         ends
     }
 
@@ -86,7 +89,8 @@ impl Outcomes {
             let part = |total: u64| {
                 u32::try_from(until(total, nth + 1) - until(total, nth)).unwrap_or(u32::MAX)
             };
-            let (failures, overloads) = (part(self.failed), part(self.overloads));
+            let failures = part(self.failed);
+            let overloads = part(self.overloads);
             let middle = span.length.mul_f64(1.0 - (nth as f64 + 0.5) / count as f64);
             v1::Slot {
                 age_ms: (span.age + middle).as_millis() as u32,

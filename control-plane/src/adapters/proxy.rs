@@ -161,7 +161,8 @@ impl Proxy {
     /// set has changed, all weights are recomputed at the next refresh.
     pub(super) fn set_steerable(&mut self, backends: BTreeSet<BackendName>) {
         if self.steerable != backends {
-            (self.steerable, self.read) = (backends, None);
+            self.steerable = backends;
+            self.read = None;
         }
     }
 
@@ -261,7 +262,8 @@ impl Proxy {
     }
 
     fn steer(&mut self, fleet: &Fleet, service: ServiceName) {
-        let (who, now) = (&self.session.who, self.plane.clock.now());
+        let who = &self.session.who;
+        let now = self.plane.clock.now();
         let has = |name: &BackendName| self.steerable.contains(name);
         let asker = Asker {
             kind: self.session.kind,
@@ -289,7 +291,8 @@ impl Proxy {
             used.trial
                 .take_if(|trial| lease.is_none_or(|lease| lease.id != trial.lease));
             if let Some(lease) = lease {
-                let (lease, granted) = (lease.id.clone(), lease.granted);
+                let granted = lease.granted;
+                let lease = lease.id.clone();
                 let trial = used.trial.get_or_insert(Trial {
                     lease,
                     granted,
@@ -351,7 +354,8 @@ impl Drop for Proxy {
 impl BackendUse {
     fn set_out(&mut self, is_out: bool, now: Timestamp) {
         if is_out && !self.is_out {
-            (self.out_since, self.stragglers) = (now, self.in_flight);
+            self.out_since = now;
+            self.stragglers = self.in_flight;
         }
         self.is_out = is_out;
     }
@@ -404,7 +408,8 @@ impl Trial {
 
     fn end(&mut self, plane: &Plane, backend: &BackendName, outcome: TrialOutcome) {
         if !self.is_over {
-            let (backend, lease) = (backend.clone(), self.lease.clone());
+            let backend = backend.clone();
+            let lease = self.lease.clone();
             // Queue the trial request's result for the task that evaluates the backend's breaker.
             // If the queue is full, the result is dropped, and the permission for this trial (the
             // lease) simply expires.

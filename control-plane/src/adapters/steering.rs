@@ -99,29 +99,28 @@ impl Steering {
                 Region::of(breaker, policy, asker.pop, recent, now)
             });
             let mut region = region.unwrap_or_default();
-            (region.is_missing, region.is_drained) =
-                (!(asker.has)(name), steering.is_drained(name.region(), now));
+            region.is_missing = !(asker.has)(name);
+            region.is_drained = steering.is_drained(name.region(), now);
             region
         };
         let mut regions = Vec::from_iter(backends.iter().enumerate().map(region));
 
         let planned = steering.strategy(&names, true, now);
-        let (mut weights, shadowed) = match regions.iter().any(|region| region.limits.shadow) {
-            false => (Weights::of(&planned, &regions, now), None),
-            true => {
-                // Compute the weights to apply from operators' manual overrides and drains alone,
-                // because SHADOW (observe-only) mode reports automatic decisions without applying
-                // them.
-                let by_hand = Weights::of(
-                    &Strategy::InOrder(steering.undrained(&names, now).into()),
-                    &regions,
-                    now,
-                );
-                regions
-                    .iter_mut()
-                    .for_each(|region| region.limits.shadow = false);
-                (by_hand, Weights::of(&planned, &regions, now))
-            }
+        let (mut weights, shadowed) = if regions.iter().any(|region| region.limits.shadow) {
+            // Compute the weights to apply from operators' manual overrides and drains alone,
+            // because SHADOW (observe-only) mode reports automatic decisions without applying
+            // them.
+            let by_hand = Weights::of(
+                &Strategy::InOrder(steering.undrained(&names, now).into()),
+                &regions,
+                now,
+            );
+            regions
+                .iter_mut()
+                .for_each(|region| region.limits.shadow = false);
+            (by_hand, Weights::of(&planned, &regions, now))
+        } else {
+            (Weights::of(&planned, &regions, now), None)
         };
         if weights.is_none() && shadowed.is_none() && leases.is_empty() {
             return None;
@@ -175,10 +174,8 @@ impl Steering {
 /// which weights Envoys and HAProxys get. Returns an empty string if the fleet has no Envoys or
 /// HAProxys.
 pub(crate) fn sentences(plane: &Plane, fleet: &Fleet, name: &BackendName) -> String {
-    let (mut counts, mut pops) = (
-        BTreeMap::<Kind, usize>::new(),
-        BTreeMap::<PopId, Kind>::new(),
-    );
+    let mut counts = BTreeMap::<Kind, usize>::new();
+    let mut pops = BTreeMap::<PopId, Kind>::new();
     for (_, agent) in plane.peers.agents() {
         let kind = Kind::of(&agent.version);
         *counts.entry(kind).or_default() += 1;

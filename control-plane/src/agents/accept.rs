@@ -85,7 +85,8 @@ pub fn accept(
             };
             match accepted {
                 Ok((stream, permit)) => {
-                    let (plane, strangers) = (plane.clone(), strangers.clone());
+                    let plane = plane.clone();
+                    let strangers = strangers.clone();
                     tokio::spawn(admit(plane, stream, permit, strangers, sender.clone()));
                 }
                 Err(error) => {
@@ -150,12 +151,13 @@ async fn admit(
         }
     };
     let peer = Peer { address, proof };
-    let place = match plane.access.expects(&peer) {
-        true => None,
-        false => match strangers.try_acquire_owned() {
+    let place = if plane.access.expects(&peer) {
+        None
+    } else {
+        match strangers.try_acquire_owned() {
             Ok(place) => Some(place),
             Err(_) => return plane.metrics.turned_away.add(1),
-        },
+        }
     };
     let connection = Connection {
         stream,
@@ -200,7 +202,8 @@ enum Speaks {
 
 async fn preface(stream: &TcpStream) -> io::Result<Speaks> {
     let mut seen = [0; PREFACE.len()];
-    let (mut before, mut pause) = (0, FIRST_PREFACE_PAUSE);
+    let mut before = 0;
+    let mut pause = FIRST_PREFACE_PAUSE;
     loop {
         let n = stream.peek(&mut seen).await?;
         let start = &seen[..n];

@@ -170,7 +170,8 @@ mod tests {
         ];
         let agents = agents.map(|(name, pop, came, lost): (_, _, _, Option<u64>)| {
             let mut host = v1::Host::default();
-            (host.agent, host.create_time) = (name.to_owned(), Some(timestamp(at(came))));
+            host.agent = name.to_owned();
+            host.create_time = Some(timestamp(at(came)));
             hosts.put(host);
             AgentPresence {
                 agent: AgentId::new(name).unwrap(),

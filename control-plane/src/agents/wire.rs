@@ -215,14 +215,15 @@ async fn connect(
 }
 
 pub(crate) fn check_encoding(headers: &HeaderMap) -> Result<(), Status> {
-    match headers
+    if headers
         .get("grpc-encoding")
         .is_some_and(|encoding| encoding != "identity")
     {
-        true => Err(Status::unimplemented(
+        Err(Status::unimplemented(
             "compressed messages are not supported",
-        )),
-        false => Ok(()),
+        ))
+    } else {
+        Ok(())
     }
 }
 
@@ -295,12 +296,11 @@ fn framed(message: Bytes) -> (Bytes, Option<Bytes>) {
     // Write the message's length. The fallback value is never used, because no message comes near 4
     // GiB.
     first.put_u32(u32::try_from(size).unwrap_or(u32::MAX));
-    match copied {
-        true => {
-            first.put(message);
-            (first.freeze(), None)
-        }
-        false => (first.freeze(), Some(message)),
+    if copied {
+        first.put(message);
+        (first.freeze(), None)
+    } else {
+        (first.freeze(), Some(message))
     }
 }
 

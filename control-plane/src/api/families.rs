@@ -78,7 +78,9 @@ fn replica(plane: &Plane, all: &mut Families) {
 }
 
 fn backends(plane: &Plane, all: &mut Families) {
-    let (fleet, board, now) = (plane.fleet(), plane.board.all(), plane.clock.now());
+    let fleet = plane.fleet();
+    let board = plane.board.all();
+    let now = plane.clock.now();
     let backends = board.iter().filter_map(|(name, seen)| {
         let policy = fleet.as_ref()?.config.policy(name)?;
         Some((of_region(name.service(), name.region()), name, seen, policy))

@@ -60,7 +60,8 @@ pub async fn serve(plane: Arc<Plane>, listener: TcpListener) {
             tokio::time::sleep(Duration::from_millis(10)).await;
             continue;
         };
-        let (plane, dashboard) = (plane.clone(), dashboard.clone());
+        let plane = plane.clone();
+        let dashboard = dashboard.clone();
         tokio::spawn(async move {
             let _permit = permit;
             let tls = || {
@@ -86,12 +87,16 @@ pub async fn serve(plane: Arc<Plane>, listener: TcpListener) {
                 },
             };
             let lease = Arc::new(Lease::new(CONNECTION_LIMIT));
-            let (plane, dashboard, peer, of) = (&*plane, &*dashboard, &peer, &lease);
+            let plane = &*plane;
+            let dashboard = &*dashboard;
+            let peer = &peer;
+            let of = &lease;
             let service = service_fn(move |request: Request<Incoming>| async move {
                 plane.access.learn_key(request.headers()).await;
-                Ok::<_, Infallible>(match dashboard.takes(&request) {
-                    true => dashboard.answer(request, peer, of).await,
-                    false => answer(plane, peer, &request).map(Body::new),
+                Ok::<_, Infallible>(if dashboard.takes(&request) {
+                    dashboard.answer(request, peer, of).await
+                } else {
+                    answer(plane, peer, &request).map(Body::new)
                 })
             });
             let connection = hyper::server::conn::http1::Builder::new()

@@ -128,10 +128,8 @@ pub(super) fn config_of(backup: &v1::Backup) -> Option<ConfigRecord> {
 /// That list is used to recognise the backup as this fleet's. The rollouts' files are included
 /// because a restarted replica may have loaded one of them from its disk.
 pub(super) fn config_with_staged(backup: &v1::Backup) -> Option<ConfigRecord> {
-    let (mut record, rollouts) = (
-        config_of(backup)?,
-        Kind::Journal(v1::Rollout::KIND).records(backup),
-    );
+    let mut record = config_of(backup)?;
+    let rollouts = Kind::Journal(v1::Rollout::KIND).records(backup);
     record.digests.extend(
         rollouts
             .iter()

@@ -61,7 +61,8 @@ fn set(plane: &Plane, key: &str, text: &str) -> bool {
     let mut loss = losses.get(key).cloned().unwrap_or_default();
     let is_news = loss.text.is_empty() != text.is_empty();
     if is_news {
-        (loss.key, loss.text) = (key.to_owned(), text.to_owned());
+        loss.key = key.to_owned();
+        loss.text = text.to_owned();
         loss.time_ms = plane.clock.now().as_millis().max(loss.time_ms + 1);
         losses.put(loss);
     }

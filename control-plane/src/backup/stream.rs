@@ -63,7 +63,8 @@ impl Exchange {
         if let Some(held) = plane.backups.known(&digest) {
             return at_once(updates(plane, held));
         }
-        let (plane, agent) = (plane.clone(), agent.clone());
+        let plane = plane.clone();
+        let agent = agent.clone();
         let (sender, steps) = mpsc::channel(1);
         // Request and merge the agent's backup in a separate task, because the stream of steps is
         // not polled while the agent is not reading from its connection.
@@ -132,11 +133,14 @@ fn updates(plane: &Plane, mut held: Outline) -> BoxStream<'static, Step> {
 
 fn without_held(backup: &v1::Backup, held: &Outline) -> v1::Backup {
     let mut sent = v1::Backup::default();
-    (sent.digest, sent.fleet) = (backup.digest.clone(), backup.fleet.clone());
-    (sent.signature, sent.certificate) = (backup.signature.clone(), backup.certificate.clone());
+    sent.digest = backup.digest.clone();
+    sent.fleet = backup.fleet.clone();
+    sent.signature = backup.signature.clone();
+    sent.certificate = backup.certificate.clone();
     for whole in &backup.parts {
         let mut part = v1::BackupPart::default();
-        (part.kind, part.digest) = (whole.kind.clone(), whole.digest.clone());
+        part.kind = whole.kind.clone();
+        part.digest = whole.digest.clone();
         if !held.parts.contains(&whole.digest) {
             part.records.clone_from(&whole.records);
         }

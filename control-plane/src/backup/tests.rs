@@ -32,7 +32,8 @@ services:
 
 /// Starts a replica with [`FILE`] and an empty store, whose clock starts at `minute`.
 async fn replica(pki: &TempDir, fleet: &str, minute: u64) -> Arc<Plane> {
-    let (name, start) = (ReplicaId::new("r"), Duration::from_mins(minute));
+    let name = ReplicaId::new("r");
+    let start = Duration::from_mins(minute);
     let store = MemoryStore::starting_at(start, EventsKept::default(), name.clone());
     let access = Access::open(AccessOptions {
         pki: Some(pki.path()),
@@ -64,7 +65,8 @@ async fn replica(pki: &TempDir, fleet: &str, minute: u64) -> Arc<Plane> {
 /// Returns a PKI directory, a replica, and the replica that replaces it after the store is lost.
 async fn before_and_after() -> (TempDir, Arc<Plane>, Arc<Plane>) {
     let pki = TempDir::new().unwrap();
-    let (before, after) = (replica(&pki, "f", 1).await, replica(&pki, "f", 2).await);
+    let before = replica(&pki, "f", 1).await;
+    let after = replica(&pki, "f", 2).await;
     (pki, before, after)
 }
 

@@ -28,7 +28,8 @@ impl SeenService {
     /// `region`. The first is the rate that the failover plan moves to other regions, and the
     /// second is the rate that the plan sheds (rejects).
     pub(crate) fn moved_and_shed(&self, region: &str) -> (f64, f64) {
-        let (mut moved, mut shed) = (0.0, 0.0);
+        let mut moved = 0.0;
+        let mut shed = 0.0;
         for (order, origin) in self.steering.plan.iter().flat_map(|plan| &plan.origins) {
             if order.first().is_some_and(|first| first.as_str() == region) {
                 let demand = self.figures.origins.get(order).map_or(0.0, |d| d.total());

@@ -132,13 +132,13 @@ impl Flags {
         if let Some(dir) = pki.filter(|_| self.newer.wait_for_pki) {
             wait_for(dir).await;
         }
-        let mut access =
-            self.args
-                .access(name)
-                .map_err(|why| match pki.is_some_and(Pki::awaits_renewal) {
-                    true => StartError::Temporary(why),
-                    false => StartError::Usage(why),
-                })?;
+        let mut access = self.args.access(name).map_err(|why| {
+            if pki.is_some_and(Pki::awaits_renewal) {
+                StartError::Temporary(why)
+            } else {
+                StartError::Usage(why)
+            }
+        })?;
         if pki.is_some() && !self.newer.require_tls {
             tracing::info!(
                 "calls in plain text from 127.0.0.1 are trusted: add --require-tls if a proxy or \

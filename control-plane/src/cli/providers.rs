@@ -95,7 +95,8 @@ impl Providers {
             let (of, rest) = self.split(value);
             (of.unwrap_or(&self.issuers[0]) == issuer).then(|| rest.to_owned())
         };
-        let (mut roles, mut of_owners) = (Vec::new(), Vec::new());
+        let mut roles = Vec::new();
+        let mut of_owners = Vec::new();
         for list in &self.roles {
             for (rule, owner) in RoleRule::parse_list(list)? {
                 let rule = own(&rule.claim).map(|claim| RoleRule { claim, ..rule });

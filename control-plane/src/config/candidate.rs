@@ -36,7 +36,8 @@ pub async fn set_candidate(
     expected: u64,
     validate_only: bool,
 ) -> Result<Applied, ApplyError> {
-    let (caller, files): (Caller, _) = (caller.into(), [File::new("the file", yaml)]);
+    let caller: Caller = caller.into();
+    let files: _ = [File::new("the file", yaml)];
     refresh(plane).await?;
     let live = plane.in_force().ok_or(ApplyError::NothingLive)?;
     if expected != 0 && expected != live.revision {
@@ -148,7 +149,8 @@ fn check_backends(live: &model::Fleet, candidate: &model::Fleet) -> Result<(), A
             .map(|backend| backend.name.clone())
             .collect()
     };
-    let (live, candidate) = (names(live), names(candidate));
+    let live = names(live);
+    let candidate = names(candidate);
     let missing: Vec<_> = live.difference(&candidate).collect();
     let added: Vec<_> = candidate.difference(&live).collect();
     let mut wrong = Vec::new();
@@ -162,8 +164,9 @@ fn check_backends(live: &model::Fleet, candidate: &model::Fleet) -> Result<(), A
             wrong.push(format!("{what} {}{more}", some.join(", ")));
         }
     }
-    match wrong.is_empty() {
-        true => Ok(()),
-        false => Err(ApplyError::OtherBackends(wrong.join(" and "))),
+    if wrong.is_empty() {
+        Ok(())
+    } else {
+        Err(ApplyError::OtherBackends(wrong.join(" and ")))
     }
 }

@@ -128,11 +128,11 @@ impl Change {
     ) -> Result<Changed, ChangeError> {
         let refreshed = refresh(plane).await;
         let live = plane.in_force();
-        let (revision, size) = (
-            live.as_ref().map_or(0, |live| live.revision),
-            self.size() + live.as_ref().map_or(0, |live| live.yaml.len()),
-        );
-        let (own, parts, known) = (self.clone(), files.clone(), live.clone());
+        let revision = live.as_ref().map_or(0, |live| live.revision);
+        let size = self.size() + live.as_ref().map_or(0, |live| live.yaml.len());
+        let own = self.clone();
+        let parts = files.clone();
+        let known = live.clone();
         let has_envoys = self.only.is_some() && has_envoys(plane);
         let mut next = off_runtime(size, move || {
             own.assemble(&parts, known.as_ref(), has_envoys)
@@ -177,11 +177,9 @@ impl Change {
                 .collect(),
             Some(live) => {
                 self.guard_services(plane, live, &mut next, applied).await?;
-                let (routes, old, new) = (
-                    traffic::by_route(plane, live),
-                    live.file.clone(),
-                    next.file.clone(),
-                );
+                let routes = traffic::by_route(plane, live);
+                let old = live.file.clone();
+                let new = next.file.clone();
                 let (changes, warnings) = off_runtime(size, move || {
                     (old.changes_to(&new), impact::warnings(&old, &new, &routes))
                 })
@@ -209,10 +207,8 @@ impl Change {
                     Some(owners) => Some(rollouts::exclude_others(plane, owners).await?),
                     None => None,
                 };
-                (applied.revision, applied.applied) = (
-                    next.commit(plane, live.as_ref(), &applied.warnings).await?,
-                    true,
-                );
+                applied.revision = next.commit(plane, live.as_ref(), &applied.warnings).await?;
+                applied.applied = true;
             }
         }
         Ok(changed)
@@ -271,7 +267,8 @@ impl Change {
         }
         if next.is_on_disk() {
             applied.kept = in_use.clone();
-            let (without, live) = (next.clone(), live.clone());
+            let without = next.clone();
+            let live = live.clone();
             *next = off_runtime(live.yaml.len(), move || {
                 in_use
                     .kept_in(without, &live)

@@ -56,10 +56,8 @@ impl Revision {
         warnings: &[String],
     ) -> Result<u64, ApplyError> {
         let current = in_force.map(|live| &**live);
-        let (record, expected) = (
-            self.record(plane, current),
-            current.map_or(0, |live| live.revision),
-        );
+        let record = self.record(plane, current);
+        let expected = current.map_or(0, |live| live.revision);
         let mut summary = self.summary(plane, current, &record);
         // Put the warnings in the log and the event, because someone who edits a file on disk gets
         // no API response that could show them.
@@ -127,7 +125,8 @@ impl Revision {
             file,
             ..
         } = self;
-        let (revision, applied) = (current.map_or(0, |f| f.revision) + 1, plane.clock.now());
+        let revision = current.map_or(0, |f| f.revision) + 1;
+        let applied = plane.clock.now();
         let mut change = history::change(
             revision,
             text,

@@ -104,9 +104,10 @@ fn read(path: &Path) -> Result<Vec<File>, String> {
 /// Validates `files`, and returns the digest that identifies them in the configuration history.
 fn digest_of(files: &[File]) -> Result<String, ConfigErrors> {
     let parsed = Files::parse(files)?;
-    match parsed.are_partial() {
-        true => parsed.check().map(|_| digest_of_parts(files)),
-        false => parsed.assemble(None).map(|(_, text)| digest(&text)),
+    if parsed.are_partial() {
+        parsed.check().map(|_| digest_of_parts(files))
+    } else {
+        parsed.assemble(None).map(|(_, text)| digest(&text))
     }
 }
 
@@ -275,10 +276,8 @@ impl WatchedFile {
                 self.refused.clear();
                 self.file.digest = applied.digest;
                 self.reached = plane.fleet().map(|fleet| fleet.applied);
-                let (revision, kept) = (
-                    rollout.map_or(applied.revision, |rollout| rollout.revision),
-                    applied.kept,
-                );
+                let revision = rollout.map_or(applied.revision, |rollout| rollout.revision);
+                let kept = applied.kept;
                 let is_news = !kept.is_empty() && self.kept.1.names().ne(kept.names());
                 if is_news {
                     let text = format!(
@@ -324,16 +323,15 @@ impl WatchedFile {
         let Some(fleet) = plane.in_force() else {
             return false;
         };
-        let is_old = match self.started {
-            true => self.catches_up(&fleet),
-            false => {
-                let run = fleet
-                    .changes
-                    .iter()
-                    .find(|change| input_digest(change) == self.file.digest);
-                self.reached = run.map(|change| change.applied);
-                fleet.has_run(&self.file.digest)
-            }
+        let is_old = if self.started {
+            self.catches_up(&fleet)
+        } else {
+            let run = fleet
+                .changes
+                .iter()
+                .find(|change| input_digest(change) == self.file.digest);
+            self.reached = run.map(|change| change.applied);
+            fleet.has_run(&self.file.digest)
         };
         if is_old && let Some(problem) = self.problem(plane, &fleet).await {
             let text = format!(
@@ -421,7 +419,8 @@ impl WatchedFile {
         if let Some((.., same)) = known {
             return *same;
         }
-        let (files, live) = (self.file.files.clone(), fleet.clone());
+        let files = self.file.files.clone();
+        let live = fleet.clone();
         let compare = move || {
             Files::parse(&files)
                 .and_then(|files| files.assemble(Some(&live.yaml)))

@@ -71,7 +71,8 @@ pub(super) fn warnings(
         }
     }
     let sentences = found.into_iter().map(|(what, routes)| {
-        let (all, mut routes) = (routes.values().sum::<f64>(), Vec::from_iter(routes));
+        let all = routes.values().sum::<f64>();
+        let mut routes = Vec::from_iter(routes);
         routes.sort_by(|a, b| b.1.total_cmp(&a.1));
         let named = Vec::from_iter(
             routes
@@ -103,7 +104,8 @@ fn route<'f>(
 fn examples(route: &Route) -> impl Iterator<Item = RequestSample> {
     route.path.examples().into_iter().map(|path| {
         let mut sample = RequestSample::default();
-        (sample.host, sample.path) = (HostPattern::example(route.hosts.first()), path);
+        sample.host = HostPattern::example(route.hosts.first());
+        sample.path = path;
         sample.method = route
             .methods
             .first()

@@ -157,15 +157,16 @@ mod tests {
         changes
             .split(' ')
             .fold(ConfigRecord::default(), |before, change| {
-                let (yaml, mut caller) = (change[..1].to_owned(), Caller::default());
+                let yaml = change[..1].to_owned();
+                let mut caller = Caller::default();
                 match &change[1..2] {
                     "s" => caller.reason = AT_START.to_owned(),
                     "p" => caller.reason = PROVISIONAL.to_owned(),
                     "h" => caller.actor = "ana".to_owned(),
                     _ => {}
                 }
-                let (revision, applied) =
-                    (before.revision + 1, minute(change[2..].parse().unwrap()));
+                let revision = before.revision + 1;
+                let applied = minute(change[2..].parse().unwrap());
                 let change = history::change(revision, &yaml, "", &caller, applied, String::new());
                 ConfigRecord {
                     revision,
@@ -236,7 +237,8 @@ mod tests {
             ("the only disk is as it was", "As1 Bh2", "As3", One, "B2"),
             ("the only disk has a file back", "As1 Bd2", "As3", One, "A3"),
         ] {
-            let (one, other) = (record(one), record(other));
+            let one = record(one);
+            let other = record(other);
             let merged = merge(&one, &other, disks);
             assert_eq!(
                 format!("{}{}", merged.yaml, merged.revision),

@@ -43,7 +43,8 @@ pub(crate) fn unmet(plane: &Plane, fleet: &Fleet) -> Vec<String> {
     }
     // Add the agents that are connected to this replica now, because the agent lists that replicas
     // share may be out of date.
-    let (own, all) = (plane.agents.connected(), plane.peers.agents());
+    let own = plane.agents.connected();
+    let all = plane.peers.agents();
     let own = own
         .iter()
         .map(|session| (&session.who.agent, &session.who.version));

@@ -74,7 +74,8 @@ async fn common_file(plane: &Plane, fork: &Fork) -> Result<Option<String>, Store
 /// Merges two diverged copies of the configuration. Changes that cannot be merged are reported
 /// before the result is stored, because afterwards nothing shows that the copies diverged.
 async fn join(plane: &Plane, fork: Fork, base: Option<String>) -> ConfigRecord {
-    let (key, now) = (fork.key(), plane.clock.now());
+    let key = fork.key();
+    let now = plane.clock.now();
     let joined = off_runtime(fork.size(), move || fork.join(base.as_deref(), now)).await;
     if let Some(loss) = joined.loss {
         losses::report(plane, &key, loss).await;
@@ -162,7 +163,8 @@ async fn take(plane: &Plane, before: Option<&Arc<Fleet>>, record: ConfigRecord) 
     if !is_in_force(plane, before) {
         return false;
     }
-    let (revision, size) = (record.revision, record.yaml.len());
+    let revision = record.revision;
+    let size = record.yaml.len();
     // Parse leniently, because another replica, possibly a newer one, has already validated the
     // file.
     let read = move || {

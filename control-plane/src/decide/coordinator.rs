@@ -428,9 +428,10 @@ impl Coordinator {
 /// Waits until `at`. If that time has already passed, no timer is used, because a timer would add
 /// up to a millisecond of delay.
 async fn reach(at: Instant) {
-    match at > Instant::now() {
-        true => tokio::time::sleep_until(at).await,
-        false => tokio::task::coop::consume_budget().await,
+    if at > Instant::now() {
+        tokio::time::sleep_until(at).await
+    } else {
+        tokio::task::coop::consume_budget().await
     }
 }
 

@@ -49,9 +49,10 @@ pub fn observe(
     figures: &ServiceView,
 ) -> DrillObservation {
     let counts = figures.drill.as_ref().filter(|(id, _)| *id == drill.id);
-    let delay = match drill.report.before.is_empty() {
-        true => CALM_DELAY,
-        false => HOT_DELAY + pace::hot_reports(plane.agents.count()),
+    let delay = if drill.report.before.is_empty() {
+        CALM_DELAY
+    } else {
+        HOT_DELAY + pace::hot_reports(plane.agents.count())
     };
     let from = plane.clock.now() - delay - SECOND;
     DrillObservation {
@@ -106,9 +107,10 @@ fn is_open(plane: &Plane, fleet: &Fleet, drill: &Drill) -> bool {
     };
     let now = plane.clock.now();
     let closed = |pop: &PopId| seen.breaker.admission(policy, Some(pop), now) > 0.0;
-    match drill.pops.is_empty() {
-        true => !fleet.config.pops.keys().any(closed),
-        false => !drill.pops.iter().any(closed),
+    if drill.pops.is_empty() {
+        !fleet.config.pops.keys().any(closed)
+    } else {
+        !drill.pops.iter().any(closed)
     }
 }
 
@@ -203,7 +205,8 @@ mod tests {
 
     #[test]
     fn what_a_drill_opened_is_reset_once_and_what_fails_afterwards_is_not() {
-        let (ended, now) = (drill(DrillState::Passed), ENDED + SECOND);
+        let ended = drill(DrillState::Passed);
+        let now = ENDED + SECOND;
         let opened = open(ENDED - SECOND);
         assert!(left_behind(&ended, &opened, now));
         assert!(!left_behind(&drill(DrillState::Running), &opened, now));

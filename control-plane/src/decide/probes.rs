@@ -112,9 +112,10 @@ fn look(plane: &Plane) -> Survey {
         })
     });
     let endpoints: Vec<_> = endpoints.collect();
-    let agents = match endpoints.is_empty() {
-        true => BTreeMap::new(),
-        false => live(plane),
+    let agents = if endpoints.is_empty() {
+        BTreeMap::new()
+    } else {
+        live(plane)
     };
     Survey { endpoints, agents }
 }

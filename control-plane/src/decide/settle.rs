@@ -73,7 +73,8 @@ pub async fn run(plane: &Plane) {
 /// backup, which is accepted only once the fleet identity is known, so this function also
 /// determines the identity.
 async fn until_configured(plane: &Plane) {
-    let (mut fleet, gathering) = (plane.fleet.subscribe(), &plane.held.gathering);
+    let mut fleet = plane.fleet.subscribe();
+    let gathering = &plane.held.gathering;
     while timeout(RETRY, fleet.wait_for(Option::is_some))
         .await
         .is_err()

@@ -302,9 +302,10 @@ impl BackendFigures {
             candidates: self.candidates(now, CANDIDATES_TOLD),
             directed: load::per_second(demand.directed, now),
             accepted: load::accepted(self.pops.iter().flat_map(|pop| &pop.total), now),
-            metered: match sums.is_metered {
-                true => self.metered(),
-                false => Window::default(),
+            metered: if sums.is_metered {
+                self.metered()
+            } else {
+                Window::default()
             },
             ..ReplicaView::default()
         }
@@ -338,7 +339,8 @@ impl BackendFigures {
             .iter()
             .zip(self.by_pop())
             .filter_map(|(pop, agents)| {
-                let (mut agents, total) = (agents?, pop.total.clone()?);
+                let mut agents = agents?;
+                let total = pop.total.clone()?;
                 let count = agents.heard.len();
                 let mut alone;
                 if let (1, Some((id, window)), []) = (count, agents.any, &agents.witnesses[..]) {
@@ -382,9 +384,10 @@ impl BackendFigures {
             pop.any = Some((id, &agent.window));
             let heard = agent.last_report - agent.flight;
             pop.heard.push(heard);
-            match agent.has_trouble {
-                true => pop.witnesses.push((id, &agent.window)),
-                false => pop.heard_well.push(heard),
+            if agent.has_trouble {
+                pop.witnesses.push((id, &agent.window))
+            } else {
+                pop.heard_well.push(heard)
             }
         }
         pops

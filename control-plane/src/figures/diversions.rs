@@ -186,7 +186,8 @@ impl Group {
     fn limit(&mut self, agent: &AgentId, said: [u64; 2], now: Timestamp) -> [u64; 2] {
         let (second, claimed) = self.agents.entry(agent.clone()).or_default();
         if *second != seconds(now) {
-            (*second, *claimed) = (seconds(now), 0);
+            *second = seconds(now);
+            *claimed = 0;
         }
         said.map(|count| {
             let kept = count.min(SECOND_LIMIT - *claimed);

@@ -113,9 +113,10 @@ impl AgentFigures {
                     window.add(at, seen(&wire.backend, slot, u32::MAX, cut));
                 }
             }
-            let share = match sent.share.is_finite() {
-                true => sent.share.clamp(0.0, 1.0),
-                false => 0.0,
+            let share = if sent.share.is_finite() {
+                sent.share.clamp(0.0, 1.0)
+            } else {
+                0.0
             };
             let accused = Accused {
                 kind,

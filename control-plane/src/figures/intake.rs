@@ -137,7 +137,8 @@ impl Figures {
             if was_idle || of_backend.agents.is_empty() {
                 intake.woken.push(name.clone());
             }
-            let (is_timed, wanted) = (waits.is_some(), of_backend.waits.wanted);
+            let is_timed = waits.is_some();
+            let wanted = of_backend.waits.wanted;
             let waits = waits.and_then(|waits| waits.get(nth));
             if of_backend.record(reporter, wire, waits, now, &mut intake.cut) {
                 if of_backend.refuses(wire, now) {
@@ -200,7 +201,8 @@ impl BackendFigures {
             of_agent.pop = pop;
         }
         of_agent.compact(self.compacted);
-        (of_agent.last_report, of_agent.flight) = (now, flight(reporter.round_trip, waits));
+        of_agent.last_report = now;
+        of_agent.flight = flight(reporter.round_trip, waits);
         of_agent.in_flight = u64::from(wire.in_flight);
         if wire.in_flight > 0 {
             of_agent.busy = now;

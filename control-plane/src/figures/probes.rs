@@ -191,9 +191,10 @@ fn views(
             error: String::new(),
             probes: 0.0,
         });
-        match found.healthy {
-            true => view.healthy += 1,
-            false => view.unhealthy += 1,
+        if found.healthy {
+            view.healthy += 1;
+        } else {
+            view.unhealthy += 1;
         }
         view.probers.push(agent.clone());
         view.probes += found.per_second(now);

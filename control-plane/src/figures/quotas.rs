@@ -158,9 +158,10 @@ impl QuotaDemand {
     ) {
         let mut room = KEYS.saturating_sub(self.agents.values().map(|a| a.keys.len()).sum());
         let of_agent = self.agents.entry(agent.clone()).or_default();
-        let covers = match said > REPORTED_WITHIN {
-            true => said,
-            false => now.since(of_agent.reported).clamp(COVERS_LEAST, COVERS),
+        let covers = if said > REPORTED_WITHIN {
+            said
+        } else {
+            now.since(of_agent.reported).clamp(COVERS_LEAST, COVERS)
         };
         of_agent.reported = now;
         for quota in &wire.quotas {

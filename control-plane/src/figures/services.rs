@@ -311,7 +311,8 @@ impl ServiceFigures {
         if before + said.total() <= most {
             return said;
         }
-        let (rate, believed) = ((before + said.total()) / seconds, most / seconds);
+        let rate = (before + said.total()) / seconds;
+        let believed = most / seconds;
         cut.note(|| {
             format!("the reported demand of {rate:.0} requests/s was capped at {believed:.0}")
         });
@@ -434,7 +435,8 @@ fn demand(wire: &v1::ServiceReport, budget: &mut u64, cut: &mut Noted) -> ByPrio
             return ByPriority::default();
         }
     };
-    let (total, left) = (said.total(), *budget as f64);
+    let total = said.total();
+    let left = *budget as f64;
     let kept = if total > left {
         cut.note(|| {
             format!(

@@ -340,7 +340,8 @@ proptest::proptest! {
         steps in proptest::collection::vec((0..4_usize, 100..3000_u64, 0..2500_u32, 0..12_u32), 1..60),
     ) {
         let agents = ["a", "b", "c", "d"].map(|name| AgentId::new(name).expect("a name"));
-        let (figures, policy) = (Figures::default(), BreakerPolicy::default());
+        let figures = Figures::default();
+        let policy = BreakerPolicy::default();
         let mut windows: [Window; 4] = Default::default();
         let mut now = NOW;
         for (agent, pause, age, kind) in steps {
@@ -364,7 +365,8 @@ proptest::proptest! {
                 assert!(windows.iter().all(Window::is_empty));
                 continue;
             };
-            let (all, since) = (agents.iter().zip(&windows), Timestamp::default());
+            let all = agents.iter().zip(&windows);
+            let since = Timestamp::default();
             let anew = PopView::of_agents(pop.pop, all, &policy, Baseline::default(), since);
             assert_eq!((pop.agents, pop.total, pop.worst), (anew.agents, anew.total, anew.worst));
         }

@@ -118,7 +118,8 @@ mod tests {
 
     #[test]
     fn an_older_agent_shows_a_hang_by_the_time_without_an_answer() {
-        let (mut agent, mut sum) = (AgentWaits::default(), Waits::default());
+        let mut agent = AgentWaits::default();
+        let mut sum = Waits::default();
         let mut longest_after = |millis, timed, waiting| {
             let wire = v1::BackendReport {
                 took_us: 50_000 * timed,

@@ -255,7 +255,8 @@ impl<R: Record> AnyTable for Table<R> {
         (self.unconfirmed, self.obsolete, self.removing) = Default::default();
         self.unwritten = self.rows.keys().cloned().collect();
         for row in self.rows.values_mut() {
-            (row.entries, row.is_unwritten) = (Vec::new(), true);
+            row.entries = Vec::new();
+            row.is_unwritten = true;
         }
     }
 
@@ -266,9 +267,10 @@ impl<R: Record> AnyTable for Table<R> {
         };
         let row = self.rows.entry(record.key()).or_default();
         let before = row.record.clone();
-        match before == R::default() {
-            true => row.record = record,
-            false => row.record.merge_copy(record),
+        if before == R::default() {
+            row.record = record;
+        } else {
+            row.record.merge_copy(record)
         }
         self.changes += u64::from(row.record != before);
         // Keep only the newest IDs of this record's store entries, and queue the oldest entry for

@@ -18,7 +18,8 @@ fn plane(store: &MemoryStore, name: &str) -> Plane {
 
 fn host(agent: &str, name: &str, seconds: u64) -> v1::Host {
     let mut host = v1::Host::default();
-    (host.agent, host.name) = (agent.to_owned(), name.to_owned());
+    host.agent = agent.to_owned();
+    host.name = name.to_owned();
     host.update_time = Some(timestamp(Timestamp::from_millis(seconds * 1000)));
     host
 }
@@ -42,7 +43,8 @@ async fn stored(store: &MemoryStore) -> usize {
 #[tokio::test]
 async fn replicas_agree_on_the_latest_copy_and_the_store_keeps_one_entry() {
     let store = MemoryStore::new(ReplicaId::new("store"));
-    let (a, b) = (plane(&store, "a"), plane(&store, "b"));
+    let a = plane(&store, "a");
+    let b = plane(&store, "b");
     a.journal.lock().hosts.put(host("edge", "later", 2));
     b.journal.lock().hosts.put(host("edge", "earlier", 1));
     settle(&[&a, &b]).await;

@@ -108,13 +108,15 @@ pub(super) fn advance(
         not_before = (start(&latest) + Duration::from_secs(1)).max(latest.time());
         match end(&latest) {
             None if is_other => {
-                (latest.end_ms, latest.state) = (latest.update_ms, OutageState::Ended.into());
+                latest.end_ms = latest.update_ms;
+                latest.state = OutageState::Ended.into();
                 changed.push(latest);
             }
             None => current = Some(latest),
             Some(end) if is_trouble && !is_other && now.since(end) < CONTINUES_WITHIN => {
                 latest.end_ms = 0;
-                (latest.failed_counted, latest.refused_counted) = (latest.failed, latest.refused);
+                latest.failed_counted = latest.failed;
+                latest.refused_counted = latest.refused;
                 latest.counted_ms = end.max(now - ONSET).as_millis();
                 latest.update_ms = now.as_millis();
                 current = Some(latest);
@@ -144,7 +146,8 @@ fn begin(
     let start = situation.since.max(not_before);
     let mut outage = OutageRecord::default();
     backend.clone_into(&mut outage.backend);
-    (outage.start_ms, outage.update_ms) = (start.as_millis(), start.as_millis());
+    outage.start_ms = start.as_millis();
+    outage.update_ms = start.as_millis();
     outage.counted_ms = (start - ONSET).max(now - SPAN).as_millis();
     [outage.drill_id, outage.drill_actor, outage.drill_reason] =
         situation.drill.clone().unwrap_or_default();
@@ -164,7 +167,8 @@ fn count(outage: &mut OutageRecord, situation: &Situation, now: Timestamp) {
     if step > LONGEST_STEP {
         let uncounted = step.saturating_sub(SPAN).as_millis() as u64;
         outage.uncounted_ms = outage.uncounted_ms.saturating_add(uncounted);
-        (outage.failed_counted, outage.refused_counted) = (outage.failed, outage.refused);
+        outage.failed_counted = outage.failed;
+        outage.refused_counted = outage.refused;
         open = SPAN;
     }
     outage.moved += situation.moved * if step > LONGEST_STEP { SPAN } else { step }.as_secs_f64();
@@ -178,9 +182,11 @@ fn count(outage: &mut OutageRecord, situation: &Situation, now: Timestamp) {
     .as_secs_f64();
     let failed = outage.failed_counted + situation.failed * seconds;
     let refused = outage.refused_counted + situation.refused * seconds;
-    (outage.failed, outage.refused) = (outage.failed.max(failed), outage.refused.max(refused));
+    outage.failed = outage.failed.max(failed);
+    outage.refused = outage.refused.max(refused);
     if open >= SPAN {
-        (outage.failed_counted, outage.refused_counted) = (failed, refused);
+        outage.failed_counted = failed;
+        outage.refused_counted = refused;
         outage.counted_ms = now.as_millis();
     }
     outage.update_ms = outage.update_ms.max(now.as_millis());
@@ -199,11 +205,13 @@ fn follow(outage: &mut OutageRecord, situation: &Situation, last_look: Timestamp
             // End the outage now, but at most `LONGEST_STEP` after the record's last update,
             // because the real end time is unknown after a long gap between updates.
             let end = now.min(last_look + LONGEST_STEP).max(start(outage));
-            (outage.end_ms, outage.state) = (end.as_millis(), OutageState::Ended.into());
+            outage.end_ms = end.as_millis();
+            outage.state = OutageState::Ended.into();
         }
         return;
     };
-    (outage.state, outage.unrestricted_ms) = (state.into(), 0);
+    outage.state = state.into();
+    outage.unrestricted_ms = 0;
     outage.worst_state = outage.worst_state.max(state.into());
     if !situation.pops.is_empty() {
         outage.pops.clone_from(&situation.pops);

@@ -55,7 +55,8 @@ pub(super) async fn observe(plane: &Plane, fleet: &Fleet) {
     if !*plane.store_up.borrow() || !plane.journal.lock().is_read {
         return;
     }
-    let (backends, now) = (plane.board.all(), plane.clock.now());
+    let backends = plane.board.all();
+    let now = plane.clock.now();
     let troubled = backends
         .iter()
         .filter(|(_, seen)| seen.is_down())
@@ -70,20 +71,18 @@ pub(super) async fn observe(plane: &Plane, fleet: &Fleet) {
                 .map(|(name, seen)| (name, seen.sign(now))),
         );
         let before = latest(plane, &region);
-        let mut outage = match is_down(signs.iter().map(|(_, sign)| *sign)) {
-            true => advance(plane, fleet, before.clone(), &region, &signs).await,
-            false => {
-                let Some(mut ended) = before.clone().filter(|outage| outage.end_time.is_none())
-                else {
-                    continue;
-                };
-                ended
-                    .services
-                    .iter_mut()
-                    .for_each(|service| service.hurt_per_second = 0.0);
-                ended.end_time = Some(timestamp(now));
-                ended
-            }
+        let mut outage = if is_down(signs.iter().map(|(_, sign)| *sign)) {
+            advance(plane, fleet, before.clone(), &region, &signs).await
+        } else {
+            let Some(mut ended) = before.clone().filter(|outage| outage.end_time.is_none()) else {
+                continue;
+            };
+            ended
+                .services
+                .iter_mut()
+                .for_each(|service| service.hurt_per_second = 0.0);
+            ended.end_time = Some(timestamp(now));
+            ended
         };
         outage.services.sort_by_key(|one| {
             std::cmp::Reverse((
@@ -96,9 +95,10 @@ pub(super) async fn observe(plane: &Plane, fleet: &Fleet) {
         let notable =
             |outage: &RegionOutage| (outage.end_time, outage.time().as_millis() / STORED_EVERY_MS);
         let outages = &mut plane.journal.lock().region_outages;
-        match before.is_some_and(|before| notable(&before) == notable(&outage)) {
-            true => outages.put_here(outage),
-            false => outages.put(outage),
+        if before.is_some_and(|before| notable(&before) == notable(&outage)) {
+            outages.put_here(outage)
+        } else {
+            outages.put(outage)
         }
     }
 }
@@ -145,7 +145,8 @@ async fn advance(
             "{region}@{}Z",
             words::date_and_time(began).replace(' ', "T")
         );
-        (outage.region, outage.start_time) = (region.to_owned(), Some(timestamp(began)));
+        outage.region = region.to_owned();
+        outage.start_time = Some(timestamp(began));
         outage
     });
     let mut services = BTreeMap::from_iter(
@@ -157,7 +158,8 @@ async fn advance(
     for (name, sign) in signs {
         if matches!(sign, Sign::Down | Sign::Failing) {
             let service = services.entry(name.service().to_owned()).or_default();
-            (service.service, service.recovered) = (name.service().to_owned(), false);
+            service.service = name.service().to_owned();
+            service.recovered = false;
             service.set_fate(fate(plane, fleet, name, *sign));
         }
         if let Some(service) = services.get_mut(name.service()) {
@@ -171,7 +173,8 @@ async fn advance(
         .iter()
         .filter(|(_, sign)| *sign == Sign::Serving)
         .count() as u32;
-    (outage.end_time, outage.drill) = (None, is_drill);
+    outage.end_time = None;
+    outage.drill = is_drill;
     outage
 }
 
@@ -203,7 +206,8 @@ fn fate(plane: &Plane, fleet: &Fleet, name: &BackendName, sign: Sign) -> Fate {
 
 fn count(plane: &Plane, name: &BackendName, began: Timestamp, service: &mut AffectedService) {
     service.hurt_per_second = hurt_per_second(plane, name);
-    (service.failed_requests, service.refused_requests) = (0, 0);
+    service.failed_requests = 0;
+    service.refused_requests = 0;
     for record in plane
         .journal
         .lock()
@@ -266,35 +270,37 @@ pub(crate) fn around(plane: &Plane, record: &OutageRecord) -> Option<RegionOutag
 fn describe(outage: &mut RegionOutage, now: Timestamp) {
     let (headline, details) = headline_and_details(outage, now);
     outage.summary = format!("{headline}: {details}");
-    (outage.headline, outage.details) = (headline, details);
+    outage.headline = headline;
+    outage.details = details;
 }
 
 /// Returns a headline, such as "us-east is down since 16:54 UTC", and a description of what
 /// happened to the region's services.
 fn headline_and_details(outage: &RegionOutage, now: Timestamp) -> (String, String) {
-    let (region, began, has_ended) = (
-        &outage.region,
-        time(outage.start_time),
-        outage.end_time.is_some(),
-    );
+    let region = &outage.region;
+    let began = time(outage.start_time);
+    let has_ended = outage.end_time.is_some();
     let fates = outage
         .services
         .iter()
         .filter(|one| has_ended || !one.recovered)
         .map(AffectedService::fate);
-    let what = match outage.drill {
-        true => "in a drill",
-        false if outage.serving as usize > fates.clone().count() => "partly down",
-        false => "down",
+    let what = if outage.drill {
+        "in a drill"
+    } else if outage.serving as usize > fates.clone().count() {
+        "partly down"
+    } else {
+        "down"
     };
     let counts = in_words(fates, true);
-    let headline = match has_ended {
-        true => format!(
+    let headline = if has_ended {
+        format!(
             "{region} was {what} for {} from {} UTC",
             words::span(now.since(began)),
             words::date_and_time(began)
-        ),
-        false => format!("{region} is {what} since {}", words::clock(began, now)),
+        )
+    } else {
+        format!("{region} is {what} since {}", words::clock(began, now))
     };
     let details = match (has_ended, outage.serving) {
         (true, _) | (false, 0) => counts,
@@ -347,10 +353,12 @@ mod tests {
         let mut service = AffectedService::default();
         service.set_fate(Fate::Moved);
         let mut outage = RegionOutage::default();
-        (outage.region, outage.services) = ("east".to_owned(), vec![service; 2]);
+        outage.region = "east".to_owned();
+        outage.services = vec![service; 2];
         outage.start_time = Some(timestamp(Timestamp::from_millis(60_000)));
         let mut check = |drill, serving, end: Option<Timestamp>, expected: (&str, &str)| {
-            (outage.drill, outage.serving) = (drill, serving);
+            outage.drill = drill;
+            outage.serving = serving;
             outage.end_time = end.map(timestamp);
             describe(&mut outage, now);
             let parts = (outage.headline.as_str(), outage.details.as_str());

@@ -84,7 +84,8 @@ impl Situation {
             .get(name)
             .filter(|seen| seen.evidence.is_some())?;
         let service = plane.board.services.get(name.service()).unwrap_or_default();
-        let (breaker, steering) = (&seen.breaker, &service.steering);
+        let breaker = &seen.breaker;
+        let steering = &service.steering;
         let drill = steering.drill.as_ref().filter(|drill| {
             drill.backend == *name
                 && (drill.state == DrillState::Running || now.since(drill.ends) < AFTER_DRILL)

@@ -143,11 +143,13 @@ fn copies_of_two_replicas_merge_to_one_outage_with_the_trials_of_both() {
         refused: 10.0,
         ..down(OutageCause::Overload, 0)
     };
-    let (mut a, mut b) = (Watcher::default(), Watcher::default());
+    let mut a = Watcher::default();
+    let mut b = Watcher::default();
     a.look(1, &situation, ("a", 2));
     b.look(2, &situation, ("b", 3));
     let [of_a, of_b] = [&a, &b].map(|watcher| watcher.0.all().next().unwrap().clone());
-    let (mut one, mut other) = (of_a.clone(), of_b.clone());
+    let mut one = of_a.clone();
+    let mut other = of_b.clone();
     one.merge_copy(of_b);
     other.merge_copy(of_a);
     assert_eq!(one, other);

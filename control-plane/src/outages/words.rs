@@ -26,7 +26,8 @@ pub(super) fn sentence(outage: &OutageRecord, now: Timestamp) -> String {
 /// connections fail; 34 trials failed; 12 requests failed, 19,400 moved".
 pub(super) fn summary(outage: &OutageRecord, now: Timestamp) -> String {
     let is_drill = !outage.drill_id.is_empty();
-    let (began, took) = (clock(start(outage), now), lasted(outage, now));
+    let began = clock(start(outage), now);
+    let took = lasted(outage, now);
     let what = |stored| match state(stored) {
         _ if is_drill => format!("in a drill by {}", outage.drill_actor),
         OutageState::Throttled => "throttled".to_owned(),
@@ -43,9 +44,10 @@ pub(super) fn summary(outage: &OutageRecord, now: Timestamp) -> String {
         }
         (None, _) => format!("{} since {began} ({took})", what(outage.state)),
     };
-    let mut parts = vec![match is_drill {
-        true => outage.drill_reason.clone(),
-        false => causes(outage),
+    let mut parts = vec![if is_drill {
+        outage.drill_reason.clone()
+    } else {
+        causes(outage)
     }];
     match failed_trials(outage) {
         0 => {}
@@ -112,9 +114,10 @@ pub(crate) const fn cause_label(of: OutageCause) -> &'static str {
 fn causes(outage: &OutageRecord) -> String {
     let [first, latest] =
         [outage.first_cause, outage.cause].map(|stored| cause(super::cause(stored)));
-    match first == latest {
-        true => latest.to_owned(),
-        false => format!("{latest} (at first: {first})"),
+    if first == latest {
+        latest.to_owned()
+    } else {
+        format!("{latest} (at first: {first})")
     }
 }
 
@@ -161,7 +164,8 @@ pub(super) fn date_and_time(at: Timestamp) -> String {
 
 /// Formats a time as "18:30 UTC", adding the date if it is not today.
 pub(super) fn clock(at: Timestamp, now: Timestamp) -> String {
-    let (at, now) = (date_and_time(at), date_and_time(now));
+    let at = date_and_time(at);
+    let now = date_and_time(now);
     let from = if at.get(..10) == now.get(..10) { 11 } else { 0 };
     format!("{} UTC", at.get(from..16).unwrap_or(&at))
 }
@@ -237,7 +241,8 @@ fn row(folded: &v1::FoldedEvent) -> Option<String> {
         ),
         kind => kind.word().to_owned(),
     };
-    let (first, details) = (clock(folded.first_time), plain(&event.summary));
+    let first = clock(folded.first_time);
+    let details = plain(&event.summary);
     Some(match folded.count {
         1 => format!("| {first} | {what} | {details} |\n"),
         count => format!(

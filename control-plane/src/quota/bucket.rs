@@ -69,7 +69,8 @@ impl Bucket {
         quota: &fleet_config::Quota,
         now: Timestamp,
     ) {
-        let (seconds, fades) = (self.elapsed(now), FADES.as_secs_f64());
+        let seconds = self.elapsed(now);
+        let fades = FADES.as_secs_f64();
         self.at = Some(now);
         let spent = self.spent + counts.admitted - quota.rate * seconds;
         self.spent = spent.clamp(0.0, size(quota) + MOST_OWED * quota.rate);
@@ -81,9 +82,10 @@ impl Bucket {
         };
         self.wanted = self.wanted * left + counts.wanted * weight;
         self.is_split = self.spent > size(quota) || (self.is_split && self.wanted > quota.rate);
-        self.lacks_unused = match self.is_split {
-            true => MOST_UNUSED * quota.rate,
-            false => (self.lacks_unused + spent.min(0.0)).max(0.0),
+        self.lacks_unused = if self.is_split {
+            MOST_UNUSED * quota.rate
+        } else {
+            (self.lacks_unused + spent.min(0.0)).max(0.0)
         };
     }
 
@@ -130,10 +132,12 @@ mod tests {
     /// Returns the requests admitted in each quarter of a second, with agents that apply each lease
     /// 0.75 s late.
     fn admitted(wanted: impl Fn(usize) -> f64) -> Vec<f64> {
-        let (mut bucket, mut factors) = (Bucket::default(), vec![None; 3]);
+        let mut bucket = Bucket::default();
+        let mut factors = vec![None; 3];
         let quarter = |n: usize| {
             let allowed = factors[n].map_or(f64::MAX, |factor: f64| factor * QUOTA.rate / 4.0);
-            let (wanted, admitted) = (wanted(n), wanted(n).min(allowed));
+            let wanted = wanted(n);
+            let admitted = wanted.min(allowed);
             let now = Timestamp::from_millis(250 * n as u64);
             bucket.count(QuotaCounts { wanted, admitted }, &QUOTA, now);
             factors.push(bucket.factor(&QUOTA));

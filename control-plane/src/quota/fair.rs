@@ -55,9 +55,10 @@ pub(super) fn of_replica<'a>(
     let all_fair = others.clone().all(|view| view.fair);
     let claims: Vec<_> = [own].into_iter().chain(others.map(claim)).collect();
     let fair = split(rate, 0.0, &claims)[0];
-    match all_fair {
-        true => fair,
-        false => fair.min(quota::split(rate, 0.0, &claims)[0]),
+    if all_fair {
+        fair
+    } else {
+        fair.min(quota::split(rate, 0.0, &claims)[0])
     }
 }
 
@@ -122,7 +123,8 @@ mod tests {
             fair,
             ..QuotaView::default()
         };
-        let (old, new) = (view(900.0, false), view(300.0, true));
+        let old = view(900.0, false);
+        let new = view(300.0, true);
         let part = |own: &QuotaView, others: &[QuotaView]| {
             let fair = of_replica(500.0, claim(own), others.iter());
             let by_demand = [own].into_iter().chain(others).map(claim);

@@ -223,7 +223,8 @@ impl Granting {
         let asked = others.is_some() || !crew.accompanied;
         let others = others.unwrap_or_default();
         let mut views = BTreeMap::new();
-        let (mut granted, mut reserved) = (0.0, 0.0);
+        let mut granted = 0.0;
+        let mut reserved = 0.0;
         for key in of_service.keys.keys().chain(counts.keys()) {
             demand.entry(*key).or_default();
         }
@@ -370,9 +371,10 @@ impl Pass<'_> {
             .iter()
             .filter(|(replica, _)| is_apart || !shares_counts(replica));
         let last = sum(others.map(|(_, view)| view));
-        let most = match is_apart {
-            true => self.rate - self.crew.equal_parts(self.rate),
-            false => f64::INFINITY,
+        let most = if is_apart {
+            self.rate - self.crew.equal_parts(self.rate)
+        } else {
+            f64::INFINITY
         };
         QuotaCounts {
             wanted: last.wanted.min(most),
@@ -389,7 +391,8 @@ impl OfQuota {
         late: &Late,
         now: Timestamp,
     ) -> QuotaCounts {
-        let (most, seconds) = (bucket::size(quota) + quota.rate, self.bucket.elapsed(now));
+        let most = bucket::size(quota) + quota.rate;
+        let seconds = self.bucket.elapsed(now);
         self.credits.retain(|agent, _| demand.contains_key(agent));
         let mut sum = QuotaCounts::default();
         for (agent, rates) in demand {
@@ -472,7 +475,8 @@ impl OfQuota {
     }
 
     fn offer(&mut self, pass: &Pass<'_>, session: &Session, rate: f64, outbox: &mut Outbox) {
-        let (agent, now) = (&session.who.agent, pass.crew.now);
+        let agent = &session.who.agent;
+        let now = pass.crew.now;
         let lease = Lease {
             rate,
             alone: pass.alone(),
@@ -499,9 +503,10 @@ impl OfQuota {
     /// without a valid lease).
     fn part(&mut self, pass: &Pass<'_>, own: Claim) -> f64 {
         let now = pass.crew.now;
-        let uncontested = match pass.crew.is_apart {
-            true => Some(pass.crew.equal_parts(pass.rate)),
-            false => (pass.others.is_empty() && pass.asked).then_some(pass.rate),
+        let uncontested = if pass.crew.is_apart {
+            Some(pass.crew.equal_parts(pass.rate))
+        } else {
+            (pass.others.is_empty() && pass.asked).then_some(pass.rate)
         };
         if let Some(part) = uncontested {
             self.parts = VecDeque::from([(now, part)]);

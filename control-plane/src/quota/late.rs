@@ -49,7 +49,8 @@ mod tests {
 
     #[test]
     fn reports_are_late_for_a_moment_after_a_silence_or_a_stall_of_the_replica() {
-        let (agent, mut late) = (AgentId::new("a").unwrap(), Late::default());
+        let agent = AgentId::new("a").unwrap();
+        let mut late = Late::default();
         let seconds = [10, 11, 12, 13, 16, 17, 18].into_iter().filter(|second| {
             let now = Timestamp::from_millis(1000 * second);
             late.look([(&agent, *second == 11)].into_iter(), now);

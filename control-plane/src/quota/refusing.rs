@@ -70,7 +70,8 @@ impl QuotaRefusals {
         }
         let Some(since) = self.since else {
             if refusing {
-                (self.since, self.most) = (Some(now), Some(total));
+                self.since = Some(now);
+                self.most = Some(total);
             }
             return None;
         };
@@ -93,7 +94,8 @@ impl QuotaRefusals {
             None if refusing => return None,
             None => {
                 self.since = None;
-                let (lasted, refused) = (now.since(since), std::mem::take(&mut self.refused));
+                let lasted = now.since(since);
+                let refused = std::mem::take(&mut self.refused);
                 (total, News::Recovered { lasted, refused })
             }
         };

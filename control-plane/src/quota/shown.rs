@@ -86,7 +86,8 @@ impl Quotas {
 
     /// Returns the fleet-wide demand of a service's busiest quota key, in requests per second.
     pub(crate) fn busiest(&self, service: &ServiceName) -> Option<f64> {
-        let (quotas, mut keys) = (self.lock(), BTreeMap::<u64, f64>::new());
+        let quotas = self.lock();
+        let mut keys = BTreeMap::<u64, f64>::new();
         let ShownService { own, others, .. } = quotas.get(service)?;
         for (key, view) in others
             .iter()
@@ -104,7 +105,9 @@ impl Quotas {
     pub(super) fn show(&self, service: &ServiceName, own: Views, granted: f64, reserved: f64) {
         let mut quotas = self.lock();
         let of_service = quotas.entry(service.clone()).or_default();
-        (of_service.own, of_service.granted, of_service.reserved) = (own, granted, reserved);
+        of_service.own = own;
+        of_service.granted = granted;
+        of_service.reserved = reserved;
     }
 
     /// Drops the quota data of the services for which `keep` returns `false`, because they no

@@ -51,7 +51,8 @@ struct Driver {
 
 /// Advances or rolls back rollouts until the process exits.
 pub(crate) async fn run(plane: Arc<Plane>) {
-    let (mut decisions, now) = (plane.journal.decisions_changed.subscribe(), Instant::now());
+    let mut decisions = plane.journal.decisions_changed.subscribe();
+    let now = Instant::now();
     let mut driver = Driver {
         plane: plane.clone(),
         started: now,
@@ -107,11 +108,9 @@ impl Driver {
         let plane = &*self.plane.clone();
         self.scope.take_if(|_| self.watched.0 != rollout.id);
         if self.watched != (rollout.id.clone(), rollout.stage) {
-            (self.watched, self.since, self.judge) = (
-                (rollout.id.clone(), rollout.stage),
-                Instant::now(),
-                Judge::default(),
-            );
+            self.watched = (rollout.id.clone(), rollout.stage);
+            self.since = Instant::now();
+            self.judge = Judge::default();
         }
         if self.scope.is_none() && config::digest(&live.yaml) == rollout.base_digest {
             self.scope = revision_of(plane, &rollout)
@@ -132,7 +131,8 @@ impl Driver {
                 .filter(|theirs| theirs.rollout == rollout.id)
         });
         let acts = !is_shared || others.iter().all(|(replica, _)| *replica > plane.name);
-        let (mut evidence, mut candidates) = (Evidence::default(), Vec::new());
+        let mut evidence = Evidence::default();
+        let mut candidates = Vec::new();
         for mut register in others
             .into_iter()
             .map(|(_, theirs)| theirs)
@@ -171,7 +171,8 @@ impl Driver {
     /// Ends a rollout that cannot continue for one of these reasons: its fleet file is already
     /// active, a different file has been applied, or its fleet file has been lost.
     async fn end_if_outdated(&self, rollout: v1::Rollout, live: &InForce, is_shared: bool) {
-        let (plane, digest) = (&*self.plane, config::digest(&live.yaml));
+        let plane = &*self.plane;
+        let digest = config::digest(&live.yaml);
         let (state, why) = match () {
             () if !is_shared => return,
             // The rollout's fleet file has just become active. Wait, so that the replica that
@@ -225,13 +226,15 @@ impl Driver {
                 .for_each(|agent| agent.affected = agent.requests);
         }
         let stages = Stages::choose(&candidates);
-        (rollout.agents, rollout.pop) = (stages.agents, stages.pop.unwrap_or_default());
+        rollout.agents = stages.agents;
+        rollout.pop = stages.pop.unwrap_or_default();
         self.next_stage(rollout).await;
     }
 
     async fn go_on(&self, mut rollout: v1::Rollout, scope: &Scope, evidence: &Evidence) {
-        let (plane, settings, requests) =
-            (&*self.plane, scope.settings(), scope.requests(evidence));
+        let plane = &*self.plane;
+        let settings = scope.settings();
+        let requests = scope.requests(evidence);
         let lasted = plane.clock.now().since(time(rollout.stage_start_time));
         if lasted < settings.stage_time {
             return;

@@ -32,7 +32,8 @@ impl Scope {
         });
         let changed = BTreeSet::from_iter(routes.map(|entry| entry.name.to_string()));
         let is_everywhere = |name: &&String| {
-            let (mut old, new) = (live.service(name).clone(), next.service(name));
+            let mut old = live.service(name).clone();
+            let new = next.service(name);
             std::mem::replace(&mut old.backends, new.backends.clone()) == new.backends
                 || old != *new
         };
@@ -56,7 +57,8 @@ impl Scope {
 
     pub(super) fn candidate(&self, name: &str, witness: &Witness) -> v1::StageCandidate {
         let mut agent = v1::StageCandidate::default();
-        (agent.name, agent.pop) = (name.to_owned(), witness.pop.clone());
+        agent.name = name.to_owned();
+        agent.pop = witness.pop.clone();
         for (service, windows) in &witness.services {
             let [old, new] = [&self.live, &self.next]
                 .map(|fleet| fleet.region_order(&witness.pop, service).next());
@@ -78,10 +80,8 @@ impl Scope {
     /// Returns notes for operators that name the services for which the rollout's last stage could
     /// not verify the new configuration, and say why.
     pub(super) fn unproven(&self, evidence: &Evidence) -> impl Iterator<Item = String> {
-        let (of, least) = (
-            |name: &String| evidence.services.get(name).copied().unwrap_or_default(),
-            self.settings().min_requests.max(1),
-        );
+        let of = |name: &String| evidence.services.get(name).copied().unwrap_or_default();
+        let least = self.settings().min_requests.max(1);
         let quiet = Vec::from_iter(
             self.changed
                 .iter()

@@ -140,7 +140,9 @@ impl Rollouts {
         base: u64,
         told: &mut v1::Stage,
     ) -> Option<v1::Stage> {
-        let (mut stage, mut part, who) = (self.lock(), v1::Stage::default(), &session.who);
+        let mut stage = self.lock();
+        let mut part = v1::Stage::default();
+        let who = &session.who;
         let mut yaml = String::new();
         if let Some(stage) = stage
             .as_mut()
@@ -154,8 +156,9 @@ impl Rollouts {
                     .number
                     .is_multiple_of(plane.agents.count().div_ceil(COMPARED) as u64)
             {
-                (part.rollout, part.stage, part.has_file) =
-                    (rollout.id.clone(), rollout.stage, has_file);
+                part.rollout = rollout.id.clone();
+                part.stage = rollout.stage;
+                part.has_file = has_file;
                 // Isolate an agent that tests the new fleet file: it stops reporting the affected
                 // backends' outcomes, so that a bad file cannot open breakers for other agents. A
                 // fleet's only agent is not isolated, because there are no other agents to protect
@@ -171,7 +174,8 @@ impl Rollouts {
                     .witnesses
                     .entry(session.number)
                     .or_insert_with(|| (Some(session.clone()), Witness::default()));
-                (witness.pop, witness.has_file) = (who.pop.to_string(), has_file);
+                witness.pop = who.pop.to_string();
+                witness.has_file = has_file;
             }
             if has_file && !(told.has_file && told.rollout == rollout.id) {
                 yaml.clone_from(&stage.yaml);
@@ -225,11 +229,13 @@ impl Rollouts {
         rollout: &v1::Rollout,
         scope: &Scope,
     ) -> Option<v1::StageRegister> {
-        let (mut stage, now) = (self.lock(), plane.clock.now());
+        let mut stage = self.lock();
+        let now = plane.clock.now();
         let stage = stage
             .as_mut()
             .filter(|stage| stage.is(&rollout.id, rollout.stage))?;
-        let (mut connected, mut candidates) = (None, Vec::new());
+        let mut connected = None;
+        let mut candidates = Vec::new();
         for (session, witness) in stage.witnesses.values_mut() {
             let Some(session) = session else { continue };
             // Treat a disconnected agent as vanished only while the store is reachable. Without the
@@ -250,8 +256,9 @@ impl Rollouts {
             .own
             .update(stage.witnesses.values().map(|(_, witness)| witness));
         let mut register = v1::StageRegister::from(&stage.own);
-        (register.rollout, register.stage, register.candidates) =
-            (rollout.id.clone(), rollout.stage, candidates);
+        register.rollout = rollout.id.clone();
+        register.stage = rollout.stage;
+        register.candidates = candidates;
         stage.register = register.encode_to_vec();
         Some(register)
     }
@@ -278,10 +285,8 @@ impl Rollouts {
             .as_ref()
             .filter(|stage| stage.is(&rollout.id, rollout.stage))
         {
-            (rollout.staged, rollout.others) = (
-                Some(stage.shown.staged.into()),
-                Some(stage.shown.others.into()),
-            );
+            rollout.staged = Some(stage.shown.staged.into());
+            rollout.others = Some(stage.shown.others.into());
         }
     }
 }

@@ -124,7 +124,8 @@ mod tests {
 
     #[test]
     fn merged_records_have_the_latest_of_both_whatever_their_order() {
-        let (a, b) = (revoked("agent/a", 10), revoked("agent/a", 20));
+        let a = revoked("agent/a", 10);
+        let b = revoked("agent/a", 20);
         let c = revoked("agent/c", 5);
         let merge = |all: [&AccessRecord; 3]| {
             let mut merged = AccessRecord::default();

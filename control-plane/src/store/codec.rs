@@ -82,9 +82,10 @@ fn finite(what: &'static str, value: f64) -> Decoded<f64> {
 
 /// Encodes per-priority rates as four values, or as an empty list if all are zero.
 fn by_priority(rates: &ByPriority) -> Vec<f64> {
-    match *rates == ByPriority::default() {
-        true => Vec::new(),
-        false => rates.0.to_vec(),
+    if *rates == ByPriority::default() {
+        Vec::new()
+    } else {
+        rates.0.to_vec()
     }
 }
 
@@ -103,9 +104,10 @@ fn read_by_priority(what: &'static str, rates: &[f64]) -> Decoded<ByPriority> {
 /// Encodes a priority mix (each priority's share of the traffic). The default mix, which applies
 /// when there is no traffic, is encoded as an empty list.
 fn mix(mix: &Mix) -> Vec<f64> {
-    match *mix == Mix::default() {
-        true => Vec::new(),
-        false => by_priority(&mix.shares()),
+    if *mix == Mix::default() {
+        Vec::new()
+    } else {
+        by_priority(&mix.shares())
     }
 }
 

@@ -64,9 +64,10 @@ impl EventsKept {
         let mut of_others = surplus.min(others.saturating_sub(self.each / 2));
         let mut of_starts = surplus - of_others;
         events.retain(|event| {
-            let left = match event.starts_outage {
-                true => &mut of_starts,
-                false => &mut of_others,
+            let left = if event.starts_outage {
+                &mut of_starts
+            } else {
+                &mut of_others
             };
             let goes = event.about == *about && *left > 0;
             *left -= usize::from(goes);

@@ -38,7 +38,8 @@ impl StoreFiles {
 
     /// Rereads the TLS files and returns their new contents, or `None` if they have not changed.
     pub(super) fn changed(&self) -> Result<Option<StoreTls>, String> {
-        let (next, in_use) = (self.read()?, self.in_use().clone());
+        let next = self.read()?;
+        let in_use = self.in_use().clone();
         if next.authority == in_use.authority && next.client == in_use.client {
             return Ok(None);
         }

@@ -385,7 +385,8 @@ impl Store for MemoryStore {
         Box::pin(async move {
             let mut state = self.state();
             let now = self.now();
-            let (mut backends, mut services) = (request.backends(), request.services);
+            let mut backends = request.backends();
+            let mut services = request.services;
             // Restore all records that agents hold before reading anything, because restoring one
             // may raise the epoch, which is the leading part of every record's version.
             let mut hints = state.adopt_all(request.held, &mut backends);
@@ -520,7 +521,8 @@ impl Store for MemoryStore {
 
     fn share_diversions(&self, own: Vec<DiversionView>) -> Answer<'_, Vec<DiversionView>> {
         Box::pin(async move {
-            let (all, now) = (&mut self.state().diversions, self.now());
+            let all = &mut self.state().diversions;
+            let now = self.now();
             all.retain(|id, (at, _)| *id != self.replica && *at >= now - REPLICA_TTL);
             let others = all.values().flat_map(|(_, views)| views).cloned().collect();
             all.insert(self.replica.clone(), (now, own));
@@ -530,7 +532,8 @@ impl Store for MemoryStore {
 
     fn share_usage(&self, own: UsageRegister) -> Answer<'_, Vec<(ReplicaId, UsageRegister)>> {
         Box::pin(async move {
-            let (all, now) = (&mut self.state().usage, self.now());
+            let all = &mut self.state().usage;
+            let now = self.now();
             all.retain(|id, (at, _)| *id != self.replica && *at >= now - REPLICA_TTL);
             let others = all
                 .iter()

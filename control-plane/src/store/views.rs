@@ -119,7 +119,8 @@ impl ReplicaView {
 
     /// Returns the backend's load, from which the throttle decides how much traffic to admit.
     pub fn load(&self, suspects: &[Suspect], since: Timestamp, now: Timestamp) -> Load {
-        let (view, metered) = (&self.fleet, &self.metered);
+        let view = &self.fleet;
+        let metered = &self.metered;
         Load::of(view, metered, self.directed, suspects, since, now)
     }
 }

@@ -122,7 +122,8 @@ impl Callers {
             register.requests = of_origin.own.all.to_vec();
             for ((priority, key_hash), requests) in &of_origin.own.callers {
                 let mut caller = CallerRegister::default();
-                (caller.priority, caller.key_hash) = (*priority as u32, *key_hash);
+                caller.priority = *priority as u32;
+                caller.key_hash = *key_hash;
                 caller.requests = *requests;
                 register.callers.push(caller);
             }
@@ -182,7 +183,8 @@ impl Counts {
         let heavy = |((priority, key_hash), requests): (&(usize, u64), &f64)| {
             let all = *self.all.get(*priority)?;
             let mut caller = v1::Caller::default();
-            (caller.priority, caller.key_hash) = (*priority as u32, *key_hash);
+            caller.priority = *priority as u32;
+            caller.key_hash = *key_hash;
             caller.share = requests / all;
             heavy::is_heavy(*requests, all).then_some(caller)
         };
@@ -203,9 +205,12 @@ mod tests {
     /// heavy clients with their shares.
     fn report(callers: &mut Callers, requests: u32, key: u64, share: f64) -> Vec<(u64, f64)> {
         let mut caller = v1::Caller::default();
-        (caller.priority, caller.key_hash, caller.share) = (2, key, share);
+        caller.priority = 2;
+        caller.key_hash = key;
+        caller.share = share;
         let mut wire = v1::CallersReport::default();
-        (wire.requests, wire.callers) = (vec![0, 0, requests, 0], vec![caller]);
+        wire.requests = vec![0, 0, requests, 0];
+        wire.callers = vec![caller];
         let origin = (ServiceName::new("pay").unwrap(), Vec::new());
         let heavy = callers.record(origin, &wire, (50.0, 0.0), NOW).callers;
         heavy.iter().map(|c| (c.key_hash, c.share)).collect()
@@ -213,7 +218,8 @@ mod tests {
 
     #[test]
     fn a_heavy_caller_at_one_replica_is_known_at_the_other() {
-        let (mut one, mut other) = (Callers::default(), Callers::default());
+        let mut one = Callers::default();
+        let mut other = Callers::default();
         report(&mut one, 150, 7, 1.0);
         report(&mut other, 50, 8, 0.1);
         let mut register = UsageRegister::default();

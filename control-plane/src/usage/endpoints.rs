@@ -101,7 +101,8 @@ mod tests {
 
     #[test]
     fn one_agent_cannot_move_the_count_and_the_last_count_outlasts_its_reports() {
-        let (name, start) = (BackendName::parse("s/r").unwrap(), Timestamp::default());
+        let name = BackendName::parse("s/r").unwrap();
+        let start = Timestamp::default();
         let mut endpoints = Endpoints::default();
         assert_eq!(endpoints.ready(&name, &[]), None);
         for (agent, ready) in [("a", 20), ("b", 0), ("c", 20), ("d", 9000), ("e", 20)] {

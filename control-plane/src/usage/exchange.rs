@@ -92,7 +92,8 @@ impl Configured {
         self.revision = fleet.revision;
         self.splits = fleet.file.splits().into_keys().collect();
         for backend in fleet.file.backends() {
-            let (name, service) = (&backend.name, fleet.file.service(backend.name.service()));
+            let name = &backend.name;
+            let service = fleet.file.service(backend.name.service());
             if let Some(each) = backend.capacity_rps_per_endpoint {
                 let listed = (!backend.is_discovered()).then_some(backend.endpoints.len() as u32);
                 self.per_endpoint.insert(name.clone(), (each, listed));
@@ -108,9 +109,10 @@ impl Configured {
 /// one.
 async fn pass(plane: &Plane, configured: &Configured) -> Duration {
     let now = plane.clock.now();
-    let sessions = match configured.limits.is_empty() {
-        true => Vec::new(),
-        false => plane.agents.may_send(now),
+    let sessions = if configured.limits.is_empty() {
+        Vec::new()
+    } else {
+        plane.agents.may_send(now)
     };
     let round = slots::Round {
         me: &plane.name,
@@ -150,9 +152,10 @@ async fn pass(plane: &Plane, configured: &Configured) -> Duration {
     own.unrouted = plane.traffic.unrouted(now).encode_to_vec();
     let is_limiting;
     (own.limits, is_limiting) = plane.usage.limits.register();
-    let others = match plane.peers.has_others(&plane.name) {
-        true => plane.look("usage", plane.store.share_usage(own)).await.ok(),
-        false => Some(Vec::new()),
+    let others = if plane.peers.has_others(&plane.name) {
+        plane.look("usage", plane.store.share_usage(own)).await.ok()
+    } else {
+        Some(Vec::new())
     };
     for (_, register) in others.iter().flatten() {
         rollbacks::learn(plane, &register.split_changes);

@@ -160,7 +160,8 @@ impl Limits {
     }
 
     fn pass(&self, plane: &Plane, fleet: &Fleet) {
-        let (state, now) = (&mut *lock(&self.0), plane.clock.now());
+        let state = &mut *lock(&self.0);
+        let now = plane.clock.now();
         state
             .pools
             .retain(|name, _| fleet.config.backend(name).is_some());

@@ -71,7 +71,8 @@ impl Loads {
             load: 0.0,
         });
         of_backend.fade(now);
-        (of_backend.full_at, of_backend.reported) = (full_at, now);
+        of_backend.full_at = full_at;
+        of_backend.reported = now;
         of_backend.answers.0 += wire.answers.min(MOST_ANSWERS) as f64;
         if let Some(load) = wire.load.filter(|load| load.is_finite() && *load >= 0.0) {
             of_backend.loads.insert(agent.clone(), (load, now));
@@ -157,13 +158,16 @@ impl OfBackend {
             .unwrap_or_default();
         register.agents = u32::try_from(loads.len()).unwrap_or(u32::MAX);
         register.answers_rps = self.answers.0 / self.answers.1.max(0.1);
-        (register.fleet_load, register.full_at) = (self.load, self.full_at);
+        register.fleet_load = self.load;
+        register.full_at = self.full_at;
         register.limit_rps = self.limiter.limit();
         register
     }
 
     fn follow<'a>(&mut self, replicas: impl Iterator<Item = &'a LoadRegister>, now: Timestamp) {
-        let (mut sum, mut agents, mut answers) = (0.0, 0.0, 0.0);
+        let mut sum = 0.0;
+        let mut agents = 0.0;
+        let mut answers = 0.0;
         for replica in replicas {
             sum += replica.load * f64::from(replica.agents);
             agents += f64::from(replica.agents);
@@ -192,7 +196,9 @@ mod tests {
         let mut all = Loads::default();
         for (n, load) in loads.iter().enumerate() {
             let mut wire = v1::LoadReport::default();
-            (wire.load, wire.answers, wire.covers_ms) = (Some(*load), 10, 250);
+            wire.load = Some(*load);
+            wire.answers = 10;
+            wire.covers_ms = 250;
             all.record(
                 (east(), 0.9),
                 &AgentId::new(&format!("a{n}")).unwrap(),
@@ -212,7 +218,8 @@ mod tests {
 
     #[test]
     fn a_replica_without_agents_plans_with_the_limit_of_the_other() {
-        let (mut one, mut other) = (reported(&[1.2]), Loads::default());
+        let mut one = reported(&[1.2]);
+        let mut other = Loads::default();
         let mut register = UsageRegister::default();
         register.loads = one.register(NOW);
         let changed = other.learn(

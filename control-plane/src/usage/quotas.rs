@@ -80,8 +80,11 @@ impl Quotas {
         let entries = unsent.into_iter().take(KEYS);
         let entries = entries.map(|((service, key), (counts, _))| {
             let mut entry = QuotaCountsRegister::default();
-            (entry.batch, entry.service, entry.key_hash) = (self.batch, service.to_string(), key);
-            (entry.wanted, entry.admitted) = (counts.wanted, counts.admitted);
+            entry.batch = self.batch;
+            entry.service = service.to_string();
+            entry.key_hash = key;
+            entry.wanted = counts.wanted;
+            entry.admitted = counts.admitted;
             entry
         });
         self.batches.push_front(entries.collect());
@@ -113,7 +116,8 @@ impl Quotas {
             // from 1 again.
             let read = if newest < read { 0 } else { read };
             for entry in register.quotas.iter().filter(|entry| entry.batch > read) {
-                let (wanted, admitted) = (entry.wanted, entry.admitted);
+                let wanted = entry.wanted;
+                let admitted = entry.admitted;
                 let of_service = self.of_others.entry(entry.service.clone()).or_default();
                 of_service.push((entry.key_hash, QuotaCounts { wanted, admitted }));
             }
@@ -131,7 +135,8 @@ mod tests {
     fn each_request_reaches_another_replica_once_despite_missed_or_repeated_registers_and_a_restart()
      {
         let pay = ServiceName::new("pay").unwrap();
-        let (mut writer, mut reader) = (Quotas::default(), Quotas::default());
+        let mut writer = Quotas::default();
+        let mut reader = Quotas::default();
         let mut total = QuotaCounts::default();
         for (step, reads) in [1, 0, 0, 2, 1, 2, 1].into_iter().enumerate() {
             if step == 5 {

@@ -93,10 +93,8 @@ impl Round<'_> {
     /// when a concurrency limit does not divide evenly. The ranks change once per `TURN` interval,
     /// so that the remainder rotates.
     fn rank(&self, name: &str) -> u64 {
-        let (turn, name) = (
-            self.now.as_millis() / TURN.as_millis() as u64,
-            ShedKey::of(name.as_bytes()),
-        );
+        let turn = self.now.as_millis() / TURN.as_millis() as u64;
+        let name = ShedKey::of(name.as_bytes());
         name.place(name, turn).to_bits()
     }
 }
@@ -213,7 +211,8 @@ impl Pool {
         let mut before = std::mem::take(&mut self.holders);
         let holder = |s: &Arc<Session>| (s.number, before.remove(&s.number).unwrap_or_default());
         self.holders = round.live().map(holder).collect();
-        let (lost, alone) = (round.obeying().filter(|s| s.is_gone()), self.alone(round));
+        let lost = round.obeying().filter(|s| s.is_gone());
+        let alone = self.alone(round);
         // Reserve part of the concurrency limit for agents that have lost their connection, because
         // they may still be sending requests. Reserve at most half of the limit, because those
         // agents may instead be dead.
@@ -242,21 +241,22 @@ impl Pool {
     }
 
     fn grant(&mut self, name: &BackendName, round: &Round<'_>) {
-        let (mut free, alone) = (
-            self.usable.saturating_sub(self.occupied()),
-            self.alone(round),
-        );
+        let mut free = self.usable.saturating_sub(self.occupied());
+        let alone = self.alone(round);
         let total = self.part.min(self.usable).saturating_sub(self.reserved);
         let is_short = sum(self.holders.values().map(|holder| holder.wanted)) > total;
         let holders = round
             .live()
             .filter_map(|s| Some((s, self.holders.get(&s.number)?)));
         let mut holders: Vec<_> = holders.collect();
-        holders.sort_by_cached_key(|(session, holder)| match is_short {
-            true => round.rank(session.who.agent.as_str()),
-            // There are enough concurrency slots for all agents. Give the spare slots to agents
-            // that already hold spare ones, so that slots do not move needlessly.
-            false => u64::from(u32::MAX - holder.granted.saturating_sub(holder.wanted)),
+        holders.sort_by_cached_key(|(session, holder)| {
+            if is_short {
+                round.rank(session.who.agent.as_str())
+            } else {
+                // There are enough concurrency slots for all agents. Give the spare slots to agents
+                // that already hold spare ones, so that slots do not move needlessly.
+                u64::from(u32::MAX - holder.granted.saturating_sub(holder.wanted))
+            }
         });
         let (sessions, wanted): (Vec<_>, Vec<_>) =
             holders.iter().map(|(s, h)| (*s, h.wanted)).unzip();
@@ -268,11 +268,14 @@ impl Pool {
             free -= granted.saturating_sub(holder.occupied);
             holder.occupied = holder.occupied.max(granted);
             if holder.sequence == 0 || (granted, alone) != (holder.granted, holder.alone) {
-                (holder.granted, holder.alone) = (granted, alone);
+                holder.granted = granted;
+                holder.alone = alone;
                 holder.sequence += 1;
                 let mut grant = v1::SlotGrant::default();
-                (grant.backend, grant.sequence) = (name.to_string(), holder.sequence);
-                (grant.slots, grant.slots_alone) = (granted, alone);
+                grant.backend = name.to_string();
+                grant.sequence = holder.sequence;
+                grant.slots = granted;
+                grant.slots_alone = alone;
                 session.allowances.put_slots(grant);
             }
         }

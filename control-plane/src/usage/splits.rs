@@ -76,8 +76,10 @@ impl Splits {
             .0
             .iter()
             .filter_map(|((service, target), (resumed, seen))| {
-                let (seen, mut register) = (seen.as_ref()?, SplitRegister::default());
-                (register.service, register.target) = (service.to_string(), target.to_string());
+                let seen = seen.as_ref()?;
+                let mut register = SplitRegister::default();
+                register.service = service.to_string();
+                register.target = target.to_string();
                 register.resumed_ms = resumed.as_millis();
                 register.all = seen.agents.all().figures(now);
                 register.worst = seen.agents.worst().figures(now);

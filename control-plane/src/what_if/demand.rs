@@ -76,16 +76,15 @@ pub(super) fn observe(plane: &Plane, name: &ServiceName) {
     let mean = state.demand.entry(name.clone()).or_default();
     mean.add(&seen.figures.origins);
     let mut peak = Peak::default();
-    (peak.service, peak.time_ms) = (name.to_string(), plane.clock.now().as_millis());
+    peak.service = name.to_string();
+    peak.time_ms = plane.clock.now().as_millis();
     for (order, sum) in &mean.sums {
         let mut origin = PeakOrigin::default();
         // Convert the decaying sum of demand samples to an average, as if the sum already covered a
         // full history of samples. This underestimates demand at first, so that the first few
         // samples alone cannot set a peak.
-        (origin.regions, origin.demand) = (
-            order.iter().map(RegionName::to_string).collect(),
-            sum.0.map(|rate| rate * (1.0 - KEPT)).into(),
-        );
+        origin.regions = order.iter().map(RegionName::to_string).collect();
+        origin.demand = sum.0.map(|rate| rate * (1.0 - KEPT)).into();
         peak.origins.push(origin);
     }
     drop(state);

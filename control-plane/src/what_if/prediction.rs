@@ -54,8 +54,8 @@ pub(super) fn predict(
         }
         Some(fate) => {
             let share = with.regions[region].planned / wanted.total().max(f64::MIN_POSITIVE);
-            (unserved, prediction.destinations) =
-                (ByPriority(wanted.0.map(|rate| rate * share)), Vec::new());
+            unserved = ByPriority(wanted.0.map(|rate| rate * share));
+            prediction.destinations = Vec::new();
             fate
         }
         None if without.sheds() => Fate::Shed,
@@ -63,7 +63,8 @@ pub(super) fn predict(
         None => Fate::Moved,
     };
     prediction.set_fate(fate);
-    (prediction.demand_per_second, prediction.unserved) = (wanted.total(), Some(unserved.into()));
+    prediction.demand_per_second = wanted.total();
+    prediction.unserved = Some(unserved.into());
     prediction.summary = summary(&prediction, wanted, unserved);
     prediction
 }
@@ -88,11 +89,10 @@ fn destinations(with: &Plan, without: &Plan) -> Vec<v1::Destination> {
     });
     let destinations = fuller.map(|(name, figures)| {
         let mut to = v1::Destination::default();
-        (to.region, to.requests_per_second) = (name.to_string(), figures.planned);
-        (to.capacity_per_second, to.capacity_learned) = (
-            figures.capacity,
-            figures.capacity.is_some() && !figures.configured,
-        );
+        to.region = name.to_string();
+        to.requests_per_second = figures.planned;
+        to.capacity_per_second = figures.capacity;
+        to.capacity_learned = figures.capacity.is_some() && !figures.configured;
         to
     });
     destinations.collect()

@@ -74,8 +74,9 @@ impl Estimator {
         );
         // With `capacity_rps` set, the failover plan can shed requests even while all regions are
         // healthy.
-        let (mut saved, mut refused, mut failed_anyway) =
-            (0.0, plan.shed * EVERY.as_secs_f64(), 0.0);
+        let mut saved = 0.0;
+        let mut refused = plan.shed * EVERY.as_secs_f64();
+        let mut failed_anyway = 0.0;
         for (backend, seen) in backends
             .iter()
             .filter(|(_, seen)| seen.breaker.fleet.state() != StateName::Closed)
@@ -100,23 +101,24 @@ impl Estimator {
                 )
             });
             let moves = if all > 0.0 { fits / all } else { 0.0 };
-            (saved, failed_anyway) = (saved + hurt * moves, failed_anyway + hurt * (1.0 - moves));
+            saved = saved + hurt * moves;
+            failed_anyway = failed_anyway + hurt * (1.0 - moves);
         }
         refused *= f64::from(plan.sheds());
 
         let mut hour = ShadowHour::default();
-        (hour.service, hour.start_ms) = (name.to_string(), now.as_millis() / HOUR_MS * HOUR_MS);
-        let (key, hours) = (hour.key(), &mut plane.journal.lock().shadow_hours);
+        hour.service = name.to_string();
+        hour.start_ms = now.as_millis() / HOUR_MS * HOUR_MS;
+        let key = hour.key();
+        let hours = &mut plane.journal.lock().shadow_hours;
         let mut hour = self
             .sums
             .remove(&key)
             .or_else(|| hours.get(&key).cloned())
             .unwrap_or(hour);
-        (hour.saved, hour.refused, hour.failed_anyway) = (
-            hour.saved + saved,
-            hour.refused + refused,
-            hour.failed_anyway + failed_anyway,
-        );
+        hour.saved = hour.saved + saved;
+        hour.refused = hour.refused + refused;
+        hour.failed_anyway = hour.failed_anyway + failed_anyway;
         if saved + refused > 0.0 {
             hours.merge(hour.clone());
         }
@@ -124,10 +126,8 @@ impl Estimator {
     }
 
     pub(super) fn end_look(&mut self) {
-        (self.counted, self.sums) = (
-            std::mem::take(&mut self.counting),
-            std::mem::take(&mut self.summing),
-        );
+        self.counted = std::mem::take(&mut self.counting);
+        self.sums = std::mem::take(&mut self.summing);
     }
 }
 
@@ -135,10 +135,8 @@ impl Estimator {
 /// or giving up. Retries hide some backend failures from clients, so the backend's count is scaled
 /// down to match `failed`, the rate of failures that the service's clients actually saw.
 fn hurt(seen: &Seen, failed: f64, from: Timestamp, now: Timestamp) -> f64 {
-    let (recent, own) = (
-        seen.figures.seen_since(now - SPAN).counts,
-        seen.figures.seen_since(from),
-    );
+    let recent = seen.figures.seen_since(now - SPAN).counts;
+    let own = seen.figures.seen_since(from);
     let felt =
         (failed * SPAN.as_secs_f64() / (recent.failures + recent.overloads).max(1) as f64).min(1.0);
     let given_up = if seen.figures.failures().abandoned > recent.requests {
@@ -180,15 +178,16 @@ pub(crate) fn report(plane: &Plane, fleet: &Fleet, span: Duration) -> v1::GetSha
     }
     report.services.sort_by(|a, b| b.saved.total_cmp(&a.saved));
     let total = |of: fn(&v1::ShadowEstimate) -> f64| whole(report.services.iter().map(of).sum());
-    report.summary = match report.services.is_empty() {
-        true => "no service is in SHADOW mode".to_owned(),
-        false => format!(
+    report.summary = if report.services.is_empty() {
+        "no service is in SHADOW mode".to_owned()
+    } else {
+        format!(
             "ENFORCE mode would have saved {} requests from failing and rejected {}; {} of the \
              rejected requests were in fact served successfully",
             total(|one| one.saved),
             total(|one| one.refused),
             total(|one| one.harmed)
-        ),
+        )
     };
     report
 }

@@ -41,7 +41,8 @@ async fn a_changed_file_reaches_the_agents_and_removes_what_it_drops() {
     agent.state("pay/us-west", BreakerState::Closed).await;
     std::fs::write(replica.file(), without_west()).expect("a file");
     // The new configuration and the backend's removal may arrive in either order.
-    let (mut revision, mut removed) = (0, Vec::new());
+    let mut revision = 0;
+    let mut removed = Vec::new();
     let both = agent.find(|down| {
         match down {
             Down::Config(config) => revision = config.revision,
@@ -261,7 +262,8 @@ async fn a_backend_is_closed_since_it_is_configured_whatever_else_changes() {
     soon("revision 1", async || config(&replica).await).await;
     let since = async |name| replica.backend(name).await.state_time.expect("set");
     let time = |time: prost_types::Timestamp| (time.seconds, time.nanos);
-    let (east, west) = (since(EAST).await, since("pay/us-west").await);
+    let east = since(EAST).await;
+    let west = since("pay/us-west").await;
     let mut operator = replica.operator().await;
     for yaml in [&without_west(), FLEET] {
         operator.apply_config(apply(yaml)).await.expect("valid");
@@ -365,9 +367,10 @@ fn fleet(pay: bool, web_open: &str) -> String {
         "  web:\n    routes: [{{path_prefix: /web}}]\n    breaker: {{open_duration: {web_open}}}\n    \
          backends: {{us-east: {{endpoints: [\"http://127.0.0.1:8082\"]}}}}\n"
     );
-    match pay {
-        true => FLEET.to_owned() + &web,
-        false => FLEET.split("  pay:").next().expect("POPs").to_owned() + &web,
+    if pay {
+        FLEET.to_owned() + &web
+    } else {
+        FLEET.split("  pay:").next().expect("POPs").to_owned() + &web
     }
 }
 

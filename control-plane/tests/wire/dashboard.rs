@@ -312,7 +312,8 @@ async fn the_feed_begins_with_everything_and_goes_on_with_what_changes() {
     let began = std::time::Instant::now();
     for reader in &mut readers {
         // The event can come before the state, with it, or after it.
-        let (mut changed, mut is_told) = (None, false);
+        let mut changed = None;
+        let mut is_told = false;
         while changed.is_none() || !is_told {
             let message = reader.find(|next| Some(next.clone())).await;
             let mut events = message["events"].as_array().into_iter().flatten();

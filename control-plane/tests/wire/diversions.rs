@@ -15,7 +15,8 @@ use crate::{
 /// Connects an agent that reports having moved 100 requests away from us-east because it is slow.
 async fn moving(replica: &Replica, name: &str, pop: &str) -> impl Sized + use<> {
     let mut wire = v1::DiversionReport::default();
-    (wire.backend, wire.moved) = (EAST.to_owned(), 100);
+    wire.backend = EAST.to_owned();
+    wire.moved = 100;
     wire.set_reason(v1::DiversionReason::Slow);
     let mut report = v1::DiversionsReport::default();
     report.diversions.push(wire);

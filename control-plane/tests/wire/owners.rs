@@ -79,10 +79,8 @@ struct Site {
 
 impl Site {
     async fn start(names: &[&str]) -> Self {
-        let (dir, store) = (
-            tempfile::tempdir().expect("a folder"),
-            MemoryStore::new(ReplicaId::new("store")),
-        );
+        let dir = tempfile::tempdir().expect("a folder");
+        let store = MemoryStore::new(ReplicaId::new("store"));
         for (name, text) in [
             ("fleet.yaml", PLATFORM),
             ("shop.yaml", SHOP),
@@ -90,7 +88,8 @@ impl Site {
         ] {
             std::fs::write(dir.path().join(name), text).expect("written");
         }
-        let (pki, mut replicas) = (dir.path().join(".pki"), Vec::new());
+        let pki = dir.path().join(".pki");
+        let mut replicas = Vec::new();
         for name in names {
             let options = AccessOptions {
                 pki: Some(&pki),
@@ -101,10 +100,8 @@ impl Site {
                 requires_login: true,
                 oidc: None,
             };
-            let (store, access) = (
-                Arc::new(store.join(ReplicaId::new(name))),
-                Access::open(options).expect("an authority"),
-            );
+            let store = Arc::new(store.join(ReplicaId::new(name)));
+            let access = Access::open(options).expect("an authority");
             let replica = Replica::start_with(name, store, Some(dir.path()), access).await;
             soon("it is ready", async || {
                 crate::ports::send(replica.http, "GET /readyz HTTP/1.0\r\n\r\n")
@@ -164,7 +161,8 @@ fn methods() -> impl Iterator<Item = (String, String)> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_call_is_open_to_just_these_tokens() {
-    let (site, mut drill) = (Site::start(&["one"]).await, Value::Null);
+    let site = Site::start(&["one"]).await;
+    let mut drill = Value::Null;
     let readers = String::from_iter(
         methods()
             .filter(|(service, _)| READERS.contains(&service.as_str()))

@@ -97,7 +97,8 @@ impl Crowd {
             let pop = format!("pop{}", n % pops);
             let name = format!("{pop}-{n}");
             let mut agent = replica.agent(&name, &pop).await;
-            let (probing, own) = (crowd.probing.clone(), name.clone());
+            let probing = crowd.probing.clone();
+            let own = name.clone();
             let life = async move {
                 while let Ok(Some(message)) = agent.next().await {
                     if let Down::ProbeAssignment(assignment) = message {

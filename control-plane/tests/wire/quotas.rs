@@ -115,40 +115,42 @@ async fn keep_wanting(
     let every = Duration::from_millis(100);
     let mut reports = interval(every);
     reports.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut wanting, mut admitting) = (0.0, 0.0);
+    let mut wanting = 0.0;
+    let mut admitting = 0.0;
     let mut last = Instant::now();
     loop {
         while *mood.borrow_and_update() == Mood::Silent {
             mood.changed().await.expect("the test lives");
         }
         tokio::select! {
-            down = agent.next() => match down.expect("the stream lives") {
-                Some(Down::QuotaGrant(grant)) => {
-                    for quota in grant.quotas {
-                        fleet.lock().insert(name.clone(), held(&quota));
+                    down = agent.next() => match down.expect("the stream lives") {
+                        Some(Down::QuotaGrant(grant)) => {
+                            for quota in grant.quotas {
+                                fleet.lock().insert(name.clone(), held(&quota));
+                            }
+                        }
+                        Some(_) => {}
+                        None => return,
+                    },
+                    now = reports.tick() => {
+                        let passed = now.duration_since(last).as_secs_f64();
+                        last = now;
+                        wanting += wanted * passed;
+                        let rate = fleet.of(&name).map_or(0.0, |held| held.now());
+                        admitting += wanted.min(rate) * passed;
+                        let whole = |sum: &mut f64| {
+                            let count = sum.floor();
+                            *sum -= count;
+                            count as u64
+                        };
+                        let wanted = whole(&mut wanting);
+        let admitted = whole(&mut admitting);
+                        if wanted > 0 {
+                            agent.report_quota("pay", &[(0, wanted, admitted)]).await;
+                        }
                     }
+                    _ = mood.changed() => {}
                 }
-                Some(_) => {}
-                None => return,
-            },
-            now = reports.tick() => {
-                let passed = now.duration_since(last).as_secs_f64();
-                last = now;
-                wanting += wanted * passed;
-                let rate = fleet.of(&name).map_or(0.0, |held| held.now());
-                admitting += wanted.min(rate) * passed;
-                let whole = |sum: &mut f64| {
-                    let count = sum.floor();
-                    *sum -= count;
-                    count as u64
-                };
-                let (wanted, admitted) = (whole(&mut wanting), whole(&mut admitting));
-                if wanted > 0 {
-                    agent.report_quota("pay", &[(0, wanted, admitted)]).await;
-                }
-            }
-            _ = mood.changed() => {}
-        }
     }
 }
 

@@ -73,7 +73,8 @@ async fn failures_split_over_two_replicas_make_one_decision_for_all() {
         let opened = events.iter().filter(|e| e.to_state() == BreakerState::Open);
         opened.map(|e| e.id.clone()).collect::<Vec<_>>()
     };
-    let (one, two) = (opened(&pair.one).await, opened(&pair.two).await);
+    let one = opened(&pair.one).await;
+    let two = opened(&pair.two).await;
     assert_eq!((one.len(), &one), (1, &two), "one history");
 }
 

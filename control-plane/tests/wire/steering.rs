@@ -44,13 +44,11 @@ impl Crew {
     /// Connects one agent to `replica` and two to `other`, and returns once there is a failover
     /// plan.
     pub(crate) async fn over(replica: &Replica, other: &Replica) -> Self {
-        let (east, west) = (
-            [
-                replica.agent("f1", "fra1").await,
-                other.agent("i1", "iad1").await,
-            ],
-            other.agent("s1", "sea1").await,
-        );
+        let east = [
+            replica.agent("f1", "fra1").await,
+            other.agent("i1", "iad1").await,
+        ];
+        let west = other.agent("s1", "sea1").await;
         let wanting = [
             east[0].wants("pay", normal(2000.0)),
             east[1].wants("pay", normal(2000.0)),

@@ -222,7 +222,8 @@ async fn uses(replica: &Replica, agent: &mut Agent) {
 /// Returns the backends that the agent is asked to report on immediately, collected over two
 /// heartbeats.
 async fn asked(agent: &mut Agent) -> Vec<Vec<String>> {
-    let (mut asked, mut beats) = (Vec::new(), 0);
+    let mut asked = Vec::new();
+    let mut beats = 0;
     let two_beats = agent.find(|down| {
         match down {
             Down::ReportNow(ask) => asked.push(ask.backends.clone()),

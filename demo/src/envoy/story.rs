@@ -80,7 +80,8 @@ pub async fn start(
     let channel = tonic::transport::Endpoint::from_shared(format!("http://{control_plane}"))?
         .connect()
         .await?;
-    let (mut fleet, deadline) = (FleetServiceClient::new(channel), Instant::now() + PATIENCE);
+    let mut fleet = FleetServiceClient::new(channel);
+    let deadline = Instant::now() + PATIENCE;
     while fleet
         .list_agents(ListAgentsRequest::default())
         .await?
@@ -118,7 +119,8 @@ pub async fn play(
     backends: &Backends,
     envoys: &[Envoy],
 ) -> anyhow::Result<Vec<Check>> {
-    let (east, traffic) = (backends.east.receipts(), load(envoys).start());
+    let east = backends.east.receipts();
+    let traffic = load(envoys).start();
     view.tell(format!(
         "{} Envoys in {} POPs are sending {RATE} requests/s to {VICTIM}",
         envoys.len(),
@@ -154,7 +156,8 @@ pub async fn play(
         ),
     );
 
-    let (mut since, mut most_trials) = (stopped, 0);
+    let mut since = stopped;
+    let mut most_trials = 0;
     for round in 1..=ROUNDS {
         until("a trial request", || !east.since(since).is_empty()).await?;
         let first = east.since(since).remove(0);
@@ -197,7 +200,9 @@ pub async fn play(
 /// Follows the ramp until the control plane has withdrawn its weights from all Envoys. Returns the
 /// largest difference seen between two Envoys' shares for us-east.
 async fn watch_ramp(view: &mut View, envoys: &[Envoy]) -> anyhow::Result<f64> {
-    let (mut apart, mut told, deadline) = (None, 0.0, Instant::now() + PATIENCE);
+    let mut apart = None;
+    let mut told = 0.0;
+    let deadline = Instant::now() + PATIENCE;
     loop {
         ensure!(Instant::now() < deadline, "the ramp did not finish in time");
         let shares = try_join_all(envoys.iter().map(|envoy| envoy.share(CLUSTERS[0]))).await?;
@@ -209,10 +214,8 @@ async fn watch_ramp(view: &mut View, envoys: &[Envoy]) -> anyhow::Result<f64> {
             return apart.context("traffic returned without a ramp");
         }
         let shares = shares.iter().map(|share| share.unwrap_or(1.0));
-        let (least, most) = (
-            shares.clone().fold(1.0, f64::min),
-            shares.fold(0.0, f64::max),
-        );
+        let least = shares.clone().fold(1.0, f64::min);
+        let most = shares.fold(0.0, f64::max);
         // Compare the Envoys only once the ramp has started. Before that, one Envoy may have a
         // different weight for a trial request.
         if least >= 0.1 {

@@ -113,7 +113,8 @@ impl Addresses {
     /// Records a failed request or connection to `target`. Returns whether the address should be
     /// ejected for consecutive failures.
     pub fn failed(&self, target: &TargetAddress, now: Instant) -> bool {
-        let (settings, now) = (self.ejection(), self.since_start(now));
+        let settings = self.ejection();
+        let now = self.since_start(now);
         let own = &target.ejections;
         if !settings.counts_failure(own.record(), now) {
             return false;
@@ -147,7 +148,8 @@ impl Addresses {
         if self.ejected_for(target, now).is_some() {
             return None;
         }
-        let (settings, targets) = (self.ejection(), self.targets.load());
+        let settings = self.ejection();
+        let targets = self.targets.load();
         let time = self.since_start(now);
         let room = settings.room(targets.as_slice(), |t| t.ejections.record(), time)?;
         if let Some(other) = room.restore {

@@ -92,9 +92,10 @@ impl Addresses {
     /// is skipped, because nothing else could serve requests meanwhile.
     pub(super) fn newcomer(&self, has_siblings: bool, is_checked: bool, now: Instant) -> Newcomer {
         let unchecked = is_checked && self.has_health_check.load(Relaxed);
-        match has_siblings {
-            true => Newcomer::new(unchecked, warm_ms(self.since_start(now))),
-            false => Newcomer::default(),
+        if has_siblings {
+            Newcomer::new(unchecked, warm_ms(self.since_start(now)))
+        } else {
+            Newcomer::default()
         }
     }
 
@@ -105,7 +106,8 @@ impl Addresses {
             let warm_ms = warm_ms(self.since_start(now));
             target.newcomer.warm_ms.store(warm_ms, Relaxed);
             self.changed();
-            let (endpoint, address) = (&target.endpoint, target.address);
+            let endpoint = &target.endpoint;
+            let address = target.address;
             tracing::info!(%endpoint, ?address, "new endpoint begins its slow start");
         }
     }

@@ -68,7 +68,9 @@ fn a_core_may_have_more_than_its_part_of_connections_but_not_all() {
         }
         own.len()
     };
-    let (mut first, mut second, mut third) = (Vec::new(), Vec::new(), Vec::new());
+    let mut first = Vec::new();
+    let mut second = Vec::new();
+    let mut third = Vec::new();
     assert_eq!(fill(&mut first), 126);
     assert_eq!(fill(&mut second), 2);
     assert_eq!(fill(&mut third), 1, "no core is without");
@@ -167,7 +169,9 @@ fn a_refused_connection_is_reported_to_health_checks_once_and_an_ejection_always
 #[test]
 fn failures_in_a_row_beside_a_sibling_that_fails_too_eject_only_if_a_file_says_so() {
     let hosts = ["10.0.0.1", "10.0.0.2"];
-    let (by_default, by_file, now) = (known(&hosts), known_by_file(&hosts), Instant::now());
+    let by_default = known(&hosts);
+    let by_file = known_by_file(&hosts);
+    let now = Instant::now();
     for known in [&by_default, &by_file] {
         fail(known, 1, 1, now);
         fail(known, 0, 9, now);
@@ -182,7 +186,8 @@ fn failures_in_a_row_beside_a_sibling_that_fails_too_eject_only_if_a_file_says_s
 #[test]
 fn an_endpoint_that_served_between_its_errors_is_brought_back_only_by_checks_that_failed() {
     for (served_some, stays_out) in [(true, vec![0]), (false, vec![])] {
-        let (known, now) = (known(&["10.0.0.1", "10.0.0.2"]), Instant::now());
+        let known = known(&["10.0.0.1", "10.0.0.2"]);
+        let now = Instant::now();
         let why = (EjectionReason::FailsMoreOften, served_some);
         known.eject(&known.targets()[0], why, now);
         known.passed("http://10.0.0.1:80", now + SECOND);
@@ -195,7 +200,8 @@ fn an_endpoint_that_served_between_its_errors_is_brought_back_only_by_checks_tha
 
 #[test]
 fn only_an_endpoint_that_joins_others_waits_for_a_check_and_then_starts_slowly() {
-    let (known, now) = (Addresses::default(), Instant::now());
+    let known = Addresses::default();
+    let now = Instant::now();
     known.set_health_check(true);
     let old = (false, false);
     configure(&known, &["10.0.0.1"], Ejection::default());
@@ -215,7 +221,8 @@ fn only_an_endpoint_that_joins_others_waits_for_a_check_and_then_starts_slowly()
 
 #[test]
 fn the_first_addresses_of_a_name_are_as_new_as_it_and_each_waits_for_its_own_check() {
-    let (known, now) = (known(&["old"]), Instant::now());
+    let known = known(&["old"]);
+    let now = Instant::now();
     known.set_health_check(true);
     let resolve = |name: &str, numbers: &[u8]| {
         let address = |n: &u8| SocketAddr::from(([10, 0, 0, *n], 80));
@@ -225,7 +232,9 @@ fn the_first_addresses_of_a_name_are_as_new_as_it_and_each_waits_for_its_own_che
     resolve("old", &[1, 2]);
     configure(&known, &["old", "new"], Ejection::default());
     resolve("new", &[3, 4]);
-    let (old, starting, waiting) = ((false, false), (false, true), (true, true));
+    let old = (false, false);
+    let starting = (false, true);
+    let waiting = (true, true);
     assert_eq!(newness(&known, now), [old, waiting, waiting, waiting]);
     known.passed("http://new:80", now);
     known.address_passed(&known.targets()[2], now);
@@ -234,7 +243,8 @@ fn the_first_addresses_of_a_name_are_as_new_as_it_and_each_waits_for_its_own_che
 
 #[test]
 fn in_a_rolling_restart_each_endpoint_is_ejected_as_soon_as_the_first() {
-    let (known, start) = (known(&["10.0.0.1", "10.0.0.2", "10.0.0.3"]), Instant::now());
+    let known = known(&["10.0.0.1", "10.0.0.2", "10.0.0.3"]);
+    let start = Instant::now();
     for at in 0..3 {
         let now = start + 3 * SECOND * at as u32;
         fail(&known, at, 5, now);
@@ -331,7 +341,8 @@ fn all_of_a_hundred_addresses_are_used_until_their_name_is_gone() {
 
 #[test]
 fn a_connection_falls_back_to_the_next_healthy_addresses() {
-    let (known, pods) = (known(&["pods"]), pods(6));
+    let known = known(&["pods"]);
+    let pods = pods(6);
     known.resolved(&endpoint("pods"), pods.clone(), Instant::now());
     known.set_failing(&known.targets()[4], true);
     let tried = known.candidates(&known.targets()[3]);

@@ -234,7 +234,8 @@ mod tests {
 
     #[test]
     fn it_is_left_alone_once_it_refused_three_in_a_row_over_a_second() {
-        let (now, wait) = (Timestamp::from_millis(0), Some(Duration::from_secs(20)));
+        let now = Timestamp::from_millis(0);
+        let wait = Some(Duration::from_secs(20));
         let avoid = Avoid::default();
         for _ in 0..2 {
             assert!(!avoid.refused(now, wait) && !avoid.refused(now, wait));

@@ -285,9 +285,10 @@ impl Permit {
                         .queue
                         .caller_left(self.admitted + clock::elapsed(self.started));
                 }
-                self.shard.recorder.count(match abandoned {
-                    true => Tally::Abandoned,
-                    false => Tally::ClientGone,
+                self.shard.recorder.count(if abandoned {
+                    Tally::Abandoned
+                } else {
+                    Tally::ClientGone
                 });
                 abandoned
             }
@@ -348,10 +349,10 @@ impl Permit {
         }
         let served = class == OutcomeClass::Success;
         let slow = (!self.untimed && self.time(served)) || overdue;
-        match overdue {
-            true => recorder.count(Tally::Late),
-            false if slow => recorder.count(Tally::Slow),
-            false => {}
+        if overdue {
+            recorder.count(Tally::Late)
+        } else if slow {
+            recorder.count(Tally::Slow)
         }
         let one = |is: bool| u64::from(is);
         let counts = Outcome {
@@ -379,19 +380,16 @@ impl Permit {
         let (typed, factor) = self.shard.shared.slow_calls();
         // Learn the baseline latency only from served requests without an injected fault, so that
         // failure drills do not distort the baseline.
-        let learned = match served && self.fault.is_none() {
-            true => {
-                let judged = self.shard.judge(&self.info.kind, latency, at);
-                if let Some(usual) = judged.and_then(|judged| judged.usual) {
-                    self.shard.recorder.took(latency, usual.mean_us);
-                }
-                judged.is_some_and(|judged| judged.slow)
+        let learned = if served && self.fault.is_none() {
+            let judged = self.shard.judge(&self.info.kind, latency, at);
+            if let Some(usual) = judged.and_then(|judged| judged.usual) {
+                self.shard.recorder.took(latency, usual.mean_us);
             }
-            false => {
-                let usual = self.shard.usual(&self.info.kind);
-                let from = usual.map(|usual| usual.slow_from_us(factor).into());
-                from.is_some_and(|from| latency.as_micros() >= from)
-            }
+            judged.is_some_and(|judged| judged.slow)
+        } else {
+            let usual = self.shard.usual(&self.info.kind);
+            let from = usual.map(|usual| usual.slow_from_us(factor).into());
+            from.is_some_and(|from| latency.as_micros() >= from)
         };
         match typed {
             Some(typed) => latency >= typed,

@@ -202,7 +202,8 @@ impl Quota {
 
     fn take_from(&self, bucket: &Bucket, now: Nanos) -> Result<(), Duration> {
         bucket.wanted.fetch_add(1, Relaxed);
-        let (rate, alone) = (self.granted(bucket, now), self.alone.get());
+        let rate = self.granted(bucket, now);
+        let alone = self.alone.get();
         let taken = bucket.take(rate.unwrap_or(alone), &self.settings, now);
         // Cap the Retry-After. A wait computed from a small share of the quota would be too long,
         // because the control plane raises that share when the client sends this agent more

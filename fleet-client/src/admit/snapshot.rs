@@ -204,9 +204,10 @@ impl Snapshot {
         });
         Self {
             splits: splits.collect(),
-            answers: match Arc::ptr_eq(&fleet, &self.answers.fleet) {
-                true => self.answers.clone(),
-                false => Arc::new(Answers::new(fleet.clone(), cores)),
+            answers: if Arc::ptr_eq(&fleet, &self.answers.fleet) {
+                self.answers.clone()
+            } else {
+                Arc::new(Answers::new(fleet.clone(), cores))
             },
             fleet,
             options,

@@ -70,7 +70,8 @@ pub async fn keep(control: Shared, dir: StateDir, mut stop: watch::Receiver<bool
         };
         let changed = take(&mut control.lock());
         let dir = dir.clone();
-        let (all, has_backup) = (changed.unsaved(), changed.backup.is_some());
+        let all = changed.unsaved();
+        let has_backup = changed.backup.is_some();
         let written = tokio::task::spawn_blocking(move || changed.write(&dir)).await;
         let (failed, error) = match written {
             Ok((failed, error)) => (failed, error),

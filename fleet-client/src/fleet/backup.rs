@@ -23,7 +23,8 @@ impl HeldBackup {
                 part.records = std::mem::take(&mut held.records);
             }
         }
-        (self.whole, self.is_unsaved) = (next, true);
+        self.whole = next;
+        self.is_unsaved = true;
     }
 
     /// Returns a copy of the stored backup that contains only its digest. The agent sends this in

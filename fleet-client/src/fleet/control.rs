@@ -385,7 +385,8 @@ impl Control {
         let by_drain = alone && !self.is_alone(name, None, now);
         let alone = alone || !self.fits_elsewhere(name, now);
         self.note_refusing(name, alone, now);
-        let (valid_for, stay) = (self.valid_for(name.service()), self.stay_elsewhere(name));
+        let valid_for = self.valid_for(name.service());
+        let stay = self.stay_elsewhere(name);
         let obeys_fleet =
             self.usage.grants_limits && !self.is_silent() && !self.stage.isolates(name.service());
         let Some(backend_state) = self.backends.get_mut(name) else {
@@ -443,7 +444,8 @@ impl Control {
             }
             self.results.pop_front();
         }
-        let (backends, services) = (&mut self.backends, &mut self.services);
+        let backends = &mut self.backends;
+        let services = &mut self.services;
         let awake = || self.awake.iter().filter_map(|name| backends.get(name));
         let awake_services = || {
             self.awake_services
@@ -456,9 +458,10 @@ impl Control {
         let hot = link.hot;
         // Backends and services without problems all report at the same moment, so that their
         // reports fit into one message.
-        let calm = match link.calm_round.due_at() <= now {
-            true => Duration::ZERO,
-            false => Duration::MAX,
+        let calm = if link.calm_round.due_at() <= now {
+            Duration::ZERO
+        } else {
+            Duration::MAX
         };
         let calm_of = |backend_state: &BackendState| {
             let service = services.get(backend_state.backend.name.service());
@@ -468,11 +471,12 @@ impl Control {
                 let mut regions = service_state.service.regions.iter();
                 regions.any(|region| region.shared.stance.load().is_shut())
             };
-            match service
+            if service
                 .is_some_and(|service_state| service_state.rehearses() || fails_over(service_state))
             {
-                true => hot,
-                false => calm,
+                hot
+            } else {
+                calm
             }
         };
         let due = awake().filter(|backend_state| {

@@ -178,9 +178,10 @@ impl Credentials {
         let read = Files::read(&self.folder);
         // Skip the validity check if the agent joined with a token. Its certificate then comes from
         // the control plane, and clock skew can make a new certificate appear not yet valid.
-        match self.token.is_some() || Joined::read(&self.folder).is_some() {
-            true => read,
-            false => in_use.replace(read),
+        if self.token.is_some() || Joined::read(&self.folder).is_some() {
+            read
+        } else {
+            in_use.replace(read)
         }
     }
 
@@ -263,7 +264,8 @@ impl Credentials {
         // succeed.
         if why.code() != Code::AlreadyExists {
             self.refused.store(true, Relaxed);
-            let (token, why) = (&token.id, why.message());
+            let token = &token.id;
+            let why = why.message();
             tracing::warn!(
                 token,
                 "--join: {why}; continuing with the existing certificate"
@@ -277,15 +279,16 @@ impl Credentials {
             pop: who.pop.clone(),
             agent: who.agent.clone(),
         };
-        match files.certificate.holder == wanted {
-            true => Ok(files),
-            false => Err(End::Refused(Status::permission_denied(format!(
+        if files.certificate.holder == wanted {
+            Ok(files)
+        } else {
+            Err(End::Refused(Status::permission_denied(format!(
                 "{} is for {}, but this agent runs as {}: remove --id and --pop, or join with a new \
                  join token",
                 self.folder.path(self.folder.names()[1]).display(),
                 files.certificate.holder.in_words(),
                 wanted.in_words()
-            )))),
+            ))))
         }
     }
 

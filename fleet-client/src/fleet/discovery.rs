@@ -145,7 +145,8 @@ impl Control {
     }
 
     pub fn expire_lists(&mut self) {
-        let (now, mut expired) = (self.clock.now(), Vec::new());
+        let now = self.clock.now();
+        let mut expired = Vec::new();
         for (name, discovery) in &mut self.discovery {
             let state = self.backends.get(name);
             let all_fail = || {
@@ -196,8 +197,8 @@ impl Control {
             }
             discovery.reported = Some((count, now));
             let mut report = v1::EndpointsReport::default();
-            (report.backend, report.ready_endpoints) =
-                (name.to_string(), u32::try_from(count).ok()?);
+            report.backend = name.to_string();
+            report.ready_endpoints = u32::try_from(count).ok()?;
             Some(report)
         });
         due.collect()

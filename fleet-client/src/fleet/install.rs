@@ -73,7 +73,8 @@ impl Control {
     ) -> Result<(), String> {
         self.read_traffic(now);
         self.switch_to(file, revision, false, now)?;
-        (self.source, self.stage) = (source, Stage::default());
+        self.source = source;
+        self.stage = Stage::default();
         tracing::info!(
             revision,
             source = source.as_str(),

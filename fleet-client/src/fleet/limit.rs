@@ -72,7 +72,8 @@ impl LocalLimit {
     }
 
     pub(super) fn grant(&mut self, wire: &v1::LimitGrant) {
-        (self.granted, self.granted_replaces_throttle) = (wire.grant(), wire.replaces_throttle);
+        self.granted = wire.grant();
+        self.granted_replaces_throttle = wire.replaces_throttle;
     }
 
     /// Returns the share of requests that can be served under the concurrency limit that the agent
@@ -121,13 +122,16 @@ impl LocalLimit {
         self.meter.add(sample, seconds);
         let granted = self.granted.filter(|_| settings.obeys_fleet);
         let mut terms = Terms::default();
-        (terms.own, terms.patience) = (self.meter.demand(seconds), patience);
+        terms.own = self.meter.demand(seconds);
+        terms.patience = patience;
         terms.target = settings.latency_target.map(|target| target.as_secs_f64());
         terms.is_partial = true;
         terms.unix = clock::unix_ms() as f64 / 1e3;
         terms.leader = granted.map(|grant| {
             let mut memory = Memory::default();
-            (memory.places, memory.base, memory.is_limiting) = (grant.places, grant.base, true);
+            memory.places = grant.places;
+            memory.base = grant.base;
+            memory.is_limiting = true;
             memory
         });
         let own = self
@@ -152,7 +156,8 @@ impl LocalLimit {
     }
 
     fn sample(&mut self, backend: &Backend, is_standby: bool, now: Timestamp) -> (Sample, bool) {
-        let (shared, mut sample) = (&backend.shared, Sample::default());
+        let shared = &backend.shared;
+        let mut sample = Sample::default();
         sample.wanted = std::mem::take(&mut self.wanted).0;
         sample.unserved = shared.queue.unserved.swap(0, Relaxed).into();
         sample.in_flight = shared.places.by_priority().map(f64::from);
@@ -192,13 +197,15 @@ impl LocalLimit {
     /// Converts the granted concurrency limit, which may be fractional, to a whole number of slots
     /// for the next time step. A limit of 2.5, for example, alternates between 2 and 3.
     fn whole_places(&mut self, grant: &Grant, in_flight: u32) -> u32 {
-        let (whole, step) = (grant.places as u32, STEP_MS as f64 / 1e3);
+        let whole = grant.places as u32;
+        let step = STEP_MS as f64 / 1e3;
         let gained = (grant.places.fract() - f64::from(in_flight > whole)) * step;
         self.credit = (self.credit + gained).clamp(-grant.latency, MOST_CREDIT);
         let places = whole + u32::from(whole > 0 && self.credit > 0.0);
-        match dice::uniform() < grant.probes * step {
-            true => places.max(in_flight + 1),
-            false => places,
+        if dice::uniform() < grant.probes * step {
+            places.max(in_flight + 1)
+        } else {
+            places
         }
     }
 
@@ -221,7 +228,8 @@ impl LocalLimit {
         (self.unreported.wanted, self.unreported.unserved) = Default::default();
         // Date the report one time step after the last measurement, because a new step may have
         // begun while that measurement was taken.
-        (report.now, report.is_hot) = (step_of(self.sampled) + 1, is_hot);
+        report.now = step_of(self.sampled) + 1;
+        report.is_hot = is_hot;
         for (at, step) in std::mem::take(&mut self.steps) {
             let mut wire = v1::FlowStep::from(step);
             wire.age = u32::try_from(report.now.saturating_sub(at)).unwrap_or(u32::MAX);

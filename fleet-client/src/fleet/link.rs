@@ -174,7 +174,8 @@ impl Link {
                 sequence: self.sequence,
                 ..v1::Report::default()
             };
-            let (mut waits, mut bytes) = (Vec::new(), 0);
+            let mut waits = Vec::new();
+            let mut bytes = 0;
             while bytes < MAX_REPORT_BYTES - LARGEST_PART
                 && let Some(due) = due.next()
             {
@@ -206,10 +207,8 @@ impl Sources<'_> {
                 let Some(backend_state) = self.backends.get_mut(name) else {
                     return 0;
                 };
-                let (part, its_waits) = (
-                    backend_state.report(now, calm),
-                    backend_state.report_waits(now),
-                );
+                let part = backend_state.report(now, calm);
+                let its_waits = backend_state.report_waits(now);
                 if self.stage.isolates(name.service()) {
                     return 0;
                 }

@@ -175,7 +175,8 @@ impl Local {
         tuning: Tuning,
         queue: QueueState,
     ) -> Vec<Happening> {
-        let (Identity { agent, pop }, now) = (moment.identity, moment.now);
+        let Identity { agent, pop } = moment.identity;
+        let now = moment.now;
         let lease_id = || uuid::Uuid::new_v4().to_string();
         let mut situation = Situation::new(agent, pop, lease_id, uniform());
         situation.retry_after = moment.retry_after;
@@ -189,7 +190,8 @@ impl Local {
         self.withdraw_ended_leases();
         let is_new = |granted: &&TrialLease| self.leases.iter().all(|lease| lease.id != granted.id);
         if let Some(granted) = self.breaker.lease().filter(is_new) {
-            let (id, expires_in) = (granted.id.clone(), now.until(granted.expires));
+            let id = granted.id.clone();
+            let expires_in = now.until(granted.expires);
             let lease = Lease::new(id, now, expires_in, moment.total, moment.idempotent);
             self.leases.push(Arc::new(lease));
         }

@@ -73,7 +73,8 @@ impl LocalQueue {
         // Drop old unreported wait times, because the control plane would mistake them for recent
         // ones.
         if now.since(self.reported) > MAX_AGE {
-            (self.unreported, self.reported) = (Waits::default(), now);
+            self.unreported = Waits::default();
+            self.reported = now;
         }
         self.unreported.answered.merge(&waits.answered);
         self.unreported.left.merge(&waits.left);

@@ -47,7 +47,8 @@ struct Check {
 /// Tests whether this agent's regions accept connections each time the control plane is lost,
 /// because the same outage may have taken a region down. Runs until the future is dropped.
 pub(super) async fn run(control: &Shared) -> std::convert::Infallible {
-    let (mut was_guided, mut checked) = (false, None::<Instant>);
+    let mut was_guided = false;
+    let mut checked = None::<Instant>;
     let mut failing = Vec::new();
     loop {
         sleep(if failing.is_empty() {
@@ -108,7 +109,8 @@ impl Control {
         if crate::simulation::network().is_some() {
             return Vec::new();
         }
-        let (table, now) = (self.table.load(), self.clock.now());
+        let table = self.table.load();
+        let now = self.clock.now();
         let check = |regions: &[Arc<Backend>]| -> Option<(Timestamp, Check)> {
             let (first, others) = regions
                 .split_first()

@@ -112,9 +112,10 @@ impl Control {
     /// confirmation. The time is shorter if those decisions reject requests while the control plane
     /// is not responding.
     pub(super) fn valid_for(&self, service: &str) -> Duration {
-        match self.refusing.contains(service) {
-            true => self.valid_for.min(REFUSED_FOR),
-            false => self.valid_for,
+        if self.refusing.contains(service) {
+            self.valid_for.min(REFUSED_FOR)
+        } else {
+            self.valid_for
         }
     }
 

@@ -175,9 +175,10 @@ impl Pending {
     /// CLOSED and admits all requests. `calm` is the normal report interval, and `hot` is the
     /// shorter one for a backend with problems.
     pub fn is_due(&self, now: Timestamp, closed: bool, calm: Duration, hot: Duration) -> bool {
-        match self.slots.is_empty() {
-            true => self.rhythm.empty_due_at(now) == Some(now),
-            false => self.rhythm.is_due(now, closed, (calm, hot)),
+        if self.slots.is_empty() {
+            self.rhythm.empty_due_at(now) == Some(now)
+        } else {
+            self.rhythm.is_due(now, closed, (calm, hot))
         }
     }
 

@@ -194,7 +194,8 @@ impl ServiceState {
             tracing::debug!(%service, course = ?routing.course, "routing");
         }
         let drill = |routing: &RegionRouting| routing.drill.as_ref().map(|drill| drill.id.clone());
-        let (was, is) = (drill(before), drill(routing));
+        let was = drill(before);
+        let is = drill(routing);
         if was != is {
             tracing::warn!(%service, from = ?was, to = ?is, "a drill started or ended");
         }

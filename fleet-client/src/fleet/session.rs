@@ -206,9 +206,10 @@ impl<'a> Session<'a> {
         let control = self.control.lock();
         let now = control.clock.now();
         let within = reported_within(self.has_quota);
-        let heard_within = match control.is_refusing(now) {
-            true => self.heartbeat_after / SOONER,
-            false => self.heartbeat_after,
+        let heard_within = if control.is_refusing(now) {
+            self.heartbeat_after / SOONER
+        } else {
+            self.heartbeat_after
         };
         self.activity.received.elapsed() < heard_within && control.reported_within(within, now)
     }
@@ -229,7 +230,8 @@ impl<'a> Session<'a> {
     /// Reports this machine's host name and its problems, at the start of the stream and whenever
     /// they change.
     fn report_host(&mut self) {
-        let (mut message, mut report) = (AgentMessage::default(), v1::HostReport::default());
+        let mut message = AgentMessage::default();
+        let mut report = v1::HostReport::default();
         report.name = rustix::system::uname()
             .nodename()
             .to_string_lossy()

@@ -127,7 +127,8 @@ impl WatchedSplit {
     /// or at the original service. If only the target's failures were reported early, the target
     /// would be blamed for a problem that affects both sides.
     fn take(&mut self, least_interval: Duration, now: Timestamp) -> Option<NewOutcomes> {
-        let (own, target) = (self.state.own_counts(), self.state.target_counts());
+        let own = self.state.own_counts();
+        let target = self.state.target_counts();
         if (own, target) == (self.taken_own, self.taken_target) {
             return None;
         }
@@ -149,7 +150,9 @@ impl WatchedSplit {
         if now.since(self.taken_at) < if has_trouble { least_interval } else { CALM } {
             return None;
         }
-        (self.taken_own, self.taken_target, self.taken_at) = (own, target, now);
+        self.taken_own = own;
+        self.taken_target = target;
+        self.taken_at = now;
         Some(new).filter(|_| !self.state.is_rolled_back())
     }
 
@@ -173,15 +176,17 @@ impl WatchedSplit {
         let new = self.take(least_interval, now)?;
         let wire = |outcomes: Outcomes| {
             let mut wire = v1::SplitOutcomes::default();
-            (wire.requests, wire.failed, wire.slow) =
-                (outcomes.requests, outcomes.failed, outcomes.slow);
+            wire.requests = outcomes.requests;
+            wire.failed = outcomes.failed;
+            wire.slow = outcomes.slow;
             wire
         };
         [report.service_outcomes, report.target_outcomes] = new.versions.map(wire).map(Some);
         if new.user_groups != [Outcomes::default(); USER_GROUPS] {
             report.user_groups = new.user_groups.map(wire).into();
         }
-        (report.service, report.target) = (self.service.to_string(), self.target.to_string());
+        report.service = self.service.to_string();
+        report.target = self.target.to_string();
         Some(report)
     }
 }
@@ -191,7 +196,8 @@ impl Control {
     /// control plane is available, the agent decides by itself whether to roll each split back.
     pub(super) fn watch_splits(&mut self, now: Timestamp) {
         let link = self.link.as_ref().filter(|_| self.is_guided());
-        let (mut report, mut has_changed) = (v1::UsageReport::default(), false);
+        let mut report = v1::UsageReport::default();
+        let mut has_changed = false;
         for split in &mut self.splits.all {
             match link {
                 None => has_changed |= split.judge_alone(now),

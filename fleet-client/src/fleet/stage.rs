@@ -166,9 +166,11 @@ impl Control {
     }
 
     fn stage_report(&self) -> v1::StageReport {
-        let (mut report, told) = (v1::StageReport::default(), &self.stage.told);
-        (report.rollout, report.stage, report.refusal) =
-            (told.rollout.clone(), told.stage, self.stage.refusal.clone());
+        let mut report = v1::StageReport::default();
+        let told = &self.stage.told;
+        report.rollout = told.rollout.clone();
+        report.stage = told.stage;
+        report.refusal = self.stage.refusal.clone();
         let mut all = Vec::from_iter(
             self.traffic
                 .meters

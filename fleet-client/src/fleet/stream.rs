@@ -389,7 +389,8 @@ impl Dialer {
     }
 
     fn log(&mut self, to: &ControlPlane, end: &End, wait: Duration) {
-        let (address, again_in) = (&to.address, format!("{wait:.1?}"));
+        let address = &to.address;
+        let again_in = format!("{wait:.1?}");
         match end {
             End::Refused(status) if status.code() == Code::AlreadyExists => tracing::error!(
                 address,

@@ -55,7 +55,9 @@ impl Traffic {
         self.meters
             .retain(|name, _| answers.fleet.services.contains_key(name));
         self.meters.values_mut().for_each(|meter| meter.restart());
-        (self.answers, self.reported, self.reported_at) = (answers.clone(), BTreeMap::new(), now);
+        self.answers = answers.clone();
+        self.reported = BTreeMap::new();
+        self.reported_at = now;
     }
 
     pub(super) fn read(&mut self, is_staged: bool, now: Timestamp) {
@@ -101,15 +103,14 @@ impl Traffic {
                     .map_or(totals, |before| totals.with(before, u64::saturating_sub));
                 (new.started > 0).then_some((route, totals, new))
             });
-        let (mut new, mut report) = (Vec::from_iter(new), v1::TrafficReport::default());
+        let mut new = Vec::from_iter(new);
+        let mut report = v1::TrafficReport::default();
         new.sort_by_key(|(route, _, new)| (route.is_some(), std::cmp::Reverse(new.started)));
         for (route, totals, new) in new.into_iter().take(MOST_ROUTES) {
             self.reported.insert(route, Box::new(totals));
             let mut wire = v1::RouteTraffic::default();
-            (wire.route, wire.requests) = (
-                route.map_or(0, |number| self.routes[number].0),
-                new.started as f64,
-            );
+            wire.route = route.map_or(0, |number| self.routes[number].0);
+            wire.requests = new.started as f64;
             let used = new
                 .latencies
                 .iter()

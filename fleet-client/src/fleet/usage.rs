@@ -96,9 +96,11 @@ impl Usage {
 
     fn loads(&mut self, covers: Duration) -> Vec<v1::LoadReport> {
         let busy = self.loaded.iter_mut().filter_map(|(backend, before)| {
-            let (mut report, all) = (v1::LoadReport::default(), served(backend));
+            let mut report = v1::LoadReport::default();
+            let all = served(backend);
             report.answers = all.wrapping_sub(std::mem::replace(before, all));
-            (report.backend, report.load) = (backend.name.to_string(), backend.shared.load.take());
+            report.backend = backend.name.to_string();
+            report.load = backend.shared.load.take();
             report.covers_ms = u32::try_from(covers.as_millis()).unwrap_or(u32::MAX);
             (report.answers > 0 || report.load.is_some()).then_some(report)
         });
@@ -200,6 +202,7 @@ fn served(backend: &Backend) -> u64 {
 
 fn remaining(backend: &Backend) -> Option<v1::DrainReport> {
     let mut report = v1::DrainReport::default();
-    (report.backend, report.remaining) = (backend.name.to_string(), backend.in_flight());
+    report.backend = backend.name.to_string();
+    report.remaining = backend.in_flight();
     (backend.shared.departure.is_drained() && report.remaining > 0).then_some(report)
 }

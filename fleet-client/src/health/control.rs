@@ -58,13 +58,10 @@ impl Control {
         }
         if self.probing.probed(target, limits, answer, now) {
             let ProbeTarget { backend, endpoint } = target;
-            match why.is_empty() {
-                true => {
-                    tracing::info!(%backend, endpoint, "endpoint passes its health checks again");
-                }
-                false => {
-                    tracing::warn!(%backend, endpoint, why, "endpoint fails its health checks");
-                }
+            if why.is_empty() {
+                tracing::info!(%backend, endpoint, "endpoint passes its health checks again");
+            } else {
+                tracing::warn!(%backend, endpoint, why, "endpoint fails its health checks");
             }
             self.apply_health(backend);
         }
@@ -78,7 +75,8 @@ impl Control {
         if self.probing.look(now) {
             self.apply_all_health();
         }
-        let (mut ejected, mut sooner) = (BTreeSet::new(), Vec::new());
+        let mut ejected = BTreeSet::new();
+        let mut sooner = Vec::new();
         for backend in &*self.probing.checked() {
             let Some(backend_state) = self.backends.get(backend) else {
                 continue;
@@ -140,12 +138,12 @@ impl Control {
         let all = targets.is_empty()
             || (!unhealthy.is_empty() && endpoints.all(|endpoint| unhealthy.contains(&endpoint)));
         if shared.avoid.set_unhealthy(all) {
-            match all {
-                true if targets.is_empty() => {
-                    tracing::warn!(%backend, "backend has no ready endpoint");
-                }
-                true => tracing::warn!(%backend, "every endpoint is unhealthy in this backend"),
-                false => tracing::info!(%backend, "an endpoint is healthy again in this backend"),
+            if !all {
+                tracing::info!(%backend, "an endpoint is healthy again in this backend")
+            } else if targets.is_empty() {
+                tracing::warn!(%backend, "backend has no ready endpoint");
+            } else {
+                tracing::warn!(%backend, "every endpoint is unhealthy in this backend")
             }
         }
         shared.addresses.set_unhealthy(Unhealthy(unhealthy));

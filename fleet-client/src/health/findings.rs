@@ -179,10 +179,7 @@ impl Findings {
                 self.by_fleet.insert(backend.clone(), unhealthy);
             }
         }
-        self.away = match up {
-            true => None,
-            false => self.away.or(Some(now)),
-        };
+        self.away = if up { None } else { self.away.or(Some(now)) };
         self.look(now);
     }
 

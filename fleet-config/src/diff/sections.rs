@@ -60,11 +60,14 @@ pub(super) fn breaker(policy: &BreakerPolicy) -> Shown {
     } = policy;
     // Some breaker settings have a second default, which applies while no other region can take the
     // backend's traffic. Show both values if they differ.
-    let either = |always: String, alone: String| match always == alone {
-        true => leaf(always),
-        false => leaf(format!(
-            "{always} ({alone} while no other region can serve)"
-        )),
+    let either = |always: String, alone: String| {
+        if always == alone {
+            leaf(always)
+        } else {
+            leaf(format!(
+                "{always} ({alone} while no other region can serve)"
+            ))
+        }
     };
     let either_duration = |always, alone| either(show_duration(always), show_duration(alone));
     let mode = match mode {

@@ -73,7 +73,8 @@ fn read(text: &str) -> Option<Value> {
 }
 
 fn reduced(level: usize, whole: &Value) -> Option<String> {
-    let (mut file, mut closed) = (whole.clone(), 0);
+    let mut file = whole.clone();
+    let mut closed = 0;
     for (nth, entry) in file
         .get_mut("services")?
         .entries_mut()
@@ -127,9 +128,10 @@ fn readable_routes(service: &Value, level: usize, nth: usize) -> Option<Value> {
             entries.retain(|entry| CONDITIONS.contains(&entry.key.as_str()));
         }
     }
-    match routes.is_empty() {
-        true => unused_routes(nth),
-        false => Some(Value::List(routes)),
+    if routes.is_empty() {
+        unused_routes(nth)
+    } else {
+        Some(Value::List(routes))
     }
 }
 
@@ -156,7 +158,8 @@ fn make_readable(defaults: &mut Value) -> Option<()> {
 }
 
 fn unserved(routes: Value, regions: BTreeSet<&str>) -> Option<Value> {
-    let (mut service, mut backends) = (Value::Map(Vec::new()), Value::Map(Vec::new()));
+    let mut service = Value::Map(Vec::new());
+    let mut backends = Value::Map(Vec::new());
     for region in regions {
         backends.push(region, rewrite::read(NO_BACKEND)?);
     }

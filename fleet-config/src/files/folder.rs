@@ -20,7 +20,8 @@ const MAX_DEPTH: usize = 8;
 ///
 /// Returns the path that cannot be read, and the reason.
 pub fn read(path: &Path) -> Result<Vec<File>, (PathBuf, String)> {
-    let (mut paths, mut left) = (Vec::new(), MAX_FILE_BYTES);
+    let mut paths = Vec::new();
+    let mut left = MAX_FILE_BYTES;
     list(path, 0, &mut paths).map_err(|error| (path.to_owned(), error.to_string()))?;
     if paths.is_empty() {
         return Err((

@@ -57,7 +57,8 @@ pub(crate) fn check(fleet: &Fleet, places: &BTreeMap<ServiceName, Vec<At<'_>>>) 
         reach: Reach::new(entry, &roots),
     }));
     check_conditions(&routes);
-    let (guards, router) = (by_server(&routes), Router::of(fleet, Some));
+    let guards = by_server(&routes);
+    let router = Router::of(fleet, Some);
     let mut compared = 0;
     for open in routes.iter().filter(|route| route.reach.forwards) {
         let pairs = open.reach.areas().flat_map(|area| {
@@ -135,7 +136,8 @@ fn warning(
     (guarded, behind): Side<'_>,
 ) -> Option<String> {
     let route = open.entry.route;
-    let (host, method) = (host(open, guarded)?, method(route, guarded.entry.route)?);
+    let host = host(open, guarded)?;
+    let method = method(route, guarded.entry.route)?;
     let redirects_to = open
         .entry
         .route
@@ -164,9 +166,10 @@ fn warning(
         guarded.guard.as_ref()?.key(),
         guarded.at.place()
     );
-    let advice = match is_inside {
-        true => "give this route its own access, or access: none if this is intended",
-        false => "narrow this route, or add one for such requests with their own access",
+    let advice = if is_inside {
+        "give this route its own access, or access: none if this is intended"
+    } else {
+        "narrow this route, or add one for such requests with their own access"
     };
     let sent = area.root.join(&open.reach.rewritten(&path)).into_owned();
     let shown = match (&route.hosts[..], &guarded.entry.route.hosts[..]) {
@@ -175,16 +178,17 @@ fn warning(
         _ => &host,
     };
     Some(
-        match route.with_request(&host, method, |request| {
+        if route.with_request(&host, method, |request| {
             router.evades_guard(request, &path, &path)
         }) {
-            true => format!(
+            format!(
                 "{method} {shown}{path} would reach the backend as {sent} without {guard}, so \
                  agents respond with 400: {advice}"
-            ),
-            false => format!(
+            )
+        } else {
+            format!(
                 "{method} {shown}{path} reaches the backend as {sent} without {guard}: {advice}"
-            ),
+            )
         },
     )
 }
@@ -193,10 +197,8 @@ fn warning(
 /// route `open` reaches one of the protected paths in `guarded`. The candidates are the example
 /// paths of the two routes, alone and combined.
 fn candidates(open: Area<'_>, guarded: Area<'_>) -> Vec<String> {
-    let (own, start) = (
-        &open.reach.examples,
-        open.reach.fixed_start().unwrap_or_default(),
-    );
+    let own = &open.reach.examples;
+    let start = open.reach.fixed_start().unwrap_or_default();
     let mut paths = Vec::new();
     for example in &guarded.reach.examples {
         let sent = guarded

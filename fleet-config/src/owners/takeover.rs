@@ -103,7 +103,8 @@ impl Claim<'_> {
 
     /// Returns whether this route is certain to match every request that `other` matches.
     fn covers(&self, other: &Self) -> bool {
-        let (own, theirs) = (self.route, other.route);
+        let own = self.route;
+        let theirs = other.route;
         let has_path = match (&own.path, &theirs.path) {
             (PathMatch::Prefix(prefix), PathMatch::Regex(regex)) => {
                 paths::has_prefix(&(pattern::literals(regex).start + "?"), prefix)
@@ -128,7 +129,8 @@ impl Claim<'_> {
     }
 
     fn overlaps_without_headers(&self, other: &Self) -> bool {
-        let (own, theirs) = (self.route, other.route);
+        let own = self.route;
+        let theirs = other.route;
         let shares_method = own.methods.is_empty()
             || theirs.methods.is_empty()
             || own.methods.iter().any(|one| theirs.methods.contains(one));

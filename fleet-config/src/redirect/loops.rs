@@ -81,7 +81,8 @@ fn follow(
     let mut method = route.methods.first().map_or("GET", String::as_str);
     let mut urls = vec![start];
     while urls.len() <= MAX_HOPS {
-        let (start, url) = (urls.first()?, urls.last()?);
+        let start = urls.first()?;
+        let url = urls.last()?;
         let (entry, matcher) = route.with_request(&url.host, method, |request| {
             router.route(request, &url.path)
         })?;

@@ -94,7 +94,8 @@ impl Service {
     }
 
     fn over(&self, mut rest: model::Service) -> model::Service {
-        let (view, mut routes) = (self.clone(), rest.routes.into_iter());
+        let view = self.clone();
+        let mut routes = rest.routes.into_iter();
         let backends = view
             .backends
             .into_iter()
@@ -162,9 +163,8 @@ impl Route {
     }
 
     pub(super) fn over(&self, rest: model::Route) -> model::Route {
-        let (view, owned) = (self.clone(), |(name, value): (&str, &str)| {
-            (name.to_owned(), value.to_owned())
-        });
+        let view = self.clone();
+        let owned = |(name, value): (&str, &str)| (name.to_owned(), value.to_owned());
         model::Route {
             path: self.path.to_model(),
             headers: self.header_fields().map(owned).collect(),
@@ -216,10 +216,8 @@ impl Backend {
 
 impl ServiceOptions {
     pub(super) fn of(service: &model::Service) -> Self {
-        let (affinity_cookie, service) = (
-            service.affinity_cookie().map(str::to_owned),
-            service.clone(),
-        );
+        let affinity_cookie = service.affinity_cookie().map(str::to_owned);
+        let service = service.clone();
         let mut routes = Vec::from_iter(service.routes.into_iter().map(RouteOptions::of));
         if routes.iter().all(|route| *route == RouteOptions::default()) {
             routes.clear();

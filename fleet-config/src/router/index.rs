@@ -19,7 +19,8 @@ struct Start {
 
 impl Index {
     pub(super) fn new<'a>(routes: impl Iterator<Item = (usize, &'a str)>) -> Self {
-        let (mut sorted, mut index) = (BTreeMap::<_, Vec<_>>::new(), Self::default());
+        let mut sorted = BTreeMap::<_, Vec<_>>::new();
+        let mut index = Self::default();
         routes.for_each(|(number, text)| sorted.entry(text).or_default().push(number));
         for (text, routes) in sorted {
             let parent = index.starts_of(text).next();

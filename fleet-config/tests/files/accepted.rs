@@ -156,7 +156,8 @@ services:
     retry: {budget_percent: 5}
 "#,
     );
-    let (one, two) = (service(&config, "one"), service(&config, "two"));
+    let one = service(&config, "one");
+    let two = service(&config, "two");
     assert_eq!(one.breaker.mode, Mode::Shadow);
     assert_eq!(two.breaker.mode, Mode::Enforce);
     assert_eq!(two.breaker.open_duration, Duration::from_secs(2));

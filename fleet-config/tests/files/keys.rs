@@ -150,7 +150,8 @@ fn tables(page: &mut String, root: &Schema, schema: &Schema, path: &str, shown: 
             } else {
                 ""
             };
-            let (values, text) = (of.values(root), with_links(text).replace('|', "\\|"));
+            let values = of.values(root);
+            let text = with_links(text).replace('|', "\\|");
             writeln!(page, "| {bold}`{key}`{bold} | {values} | {text} |").expect("a String");
         }
     }

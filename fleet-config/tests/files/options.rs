@@ -19,7 +19,8 @@ fn file(defaults: &str, own: &str) -> FleetFile {
 }
 
 fn changes(old: &str, new: &str) -> Vec<String> {
-    let (old, new) = (file("", old), file("", new));
+    let old = file("", old);
+    let new = file("", new);
     diff_with_options((&old.config, &old.options), (&new.config, &new.options))
 }
 
@@ -29,7 +30,8 @@ fn options_merge_with_the_defaults_key_by_key() {
         "breaker: {latency_target: 2s, half_open_successes: 3}",
         "breaker: {latency_target: 300ms, max_open_duration: 5m, min_request_volume: 5}",
     );
-    let (a, b) = (file.options.of("a").tuning, file.options.of("b").tuning);
+    let a = file.options.of("a").tuning;
+    let b = file.options.of("b").tuning;
     assert_eq!(a.latency_target, Some(Duration::from_millis(300)));
     assert_eq!(b.latency_target, Some(Duration::from_secs(2)));
     assert!(a.fixed_successes && a.fixed_open_duration && !a.fixed_trials);

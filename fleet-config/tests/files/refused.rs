@@ -333,7 +333,8 @@ fn routes_that_multiply_without_end_are_refused() {
         let items: Vec<_> = (0..100).map(|n| format!("{prefix}{n}")).collect();
         items.join(", ")
     };
-    let (hosts, methods) = (list("h"), list("M"));
+    let hosts = list("h");
+    let methods = list("M");
     let routes: Vec<_> = (0..100)
         .map(|n| format!("{{path: /{n}, hosts: [{hosts}], methods: [{methods}]}}"))
         .collect();

@@ -25,7 +25,8 @@ const A: (&str, &str, &str) = ("a", "headers: {x-tenant: blue}", "");
 
 #[test]
 fn routes_that_tie_get_a_warning_and_their_order_is_a_change() {
-    let (one, other) = (parse(&file(&[Z, A])), parse(&file(&[A, Z])));
+    let one = parse(&file(&[Z, A]));
+    let other = parse(&file(&[A, Z]));
     let warning = one.config.warnings.concat();
     assert!(
         warning.starts_with("services.a.routes[0]: ties with services.z.routes[0]"),
@@ -66,10 +67,8 @@ fn an_agent_that_lacks_a_feature_gets_the_services_routes_and_no_region_for_them
     );
     let text = file(&[needy, other]);
     assert_eq!(features::file_for(features::LEVEL, &text), None);
-    let (whole, old) = (
-        parse(&text).config,
-        parse(&features::file_for(0, &text).unwrap()).config,
-    );
+    let whole = parse(&text).config;
+    let old = parse(&features::file_for(0, &text).unwrap()).config;
     assert_eq!(old.services["z"], whole.services["z"]);
     assert!(!old.services.contains_key("a"));
     let closed = &old.services["a-needs-newer-agent-1"];

@@ -131,7 +131,8 @@ fn a_share_of_1_warns_as_it_may_mean_one_percent() {
 fn a_file_is_text_however_it_was_saved() {
     let text = "a: é\n";
     let units = |to: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(to).collect::<Vec<_>>();
-    let (little, big) = (units(u16::to_le_bytes), units(u16::to_be_bytes));
+    let little = units(u16::to_le_bytes);
+    let big = units(u16::to_be_bytes);
     for bytes in [
         text.as_bytes().to_vec(),
         [&[0xFF, 0xFE][..], &little].concat(),

@@ -43,12 +43,13 @@ pub(super) fn add_metrics(control: &Control, all: &mut Families) {
          agent cannot read.";
     all.gauge("rampmeter_agent_problems", help)
         .set(control.problems().len());
-    let (now, each) = (control.clock.now(), || {
+    let now = control.clock.now();
+    let each = || {
         control
             .discovery
             .iter()
             .map(|(name, one)| (of_backend(name), one))
-    });
+    };
     let listed = each().filter_map(|(labels, one)| Some((labels, one.list.as_ref()?.len())));
     let help = "Number of endpoints discovered from Kubernetes or SRV records. The metric is absent \
          while the agent uses the endpoints listed in the fleet file.";

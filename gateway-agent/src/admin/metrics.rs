@@ -64,7 +64,8 @@ pub(super) fn of_backend(name: &BackendName) -> Labels {
 }
 
 fn agent(control: &Control, all: &mut Families) {
-    let (identity, status) = (&control.identity, &control.status);
+    let identity = &control.identity;
+    let status = &control.status;
     let who = Labels::of([
         identity.agent.as_str(),
         identity.pop.as_str(),

@@ -120,8 +120,10 @@ pub(crate) async fn serve_with(
         let Ok(place) = places.clone().try_acquire_owned() else {
             continue;
         };
-        let (control, stopping) = (control.clone(), stopping.clone());
-        let (host, credentials) = (host.clone(), credentials.clone());
+        let control = control.clone();
+        let stopping = stopping.clone();
+        let host = host.clone();
+        let credentials = credentials.clone();
         connections.spawn(async move {
             let _place = place;
             let tls = || {

@@ -142,7 +142,8 @@ fn service(control: &Control, service_state: &ServiceState, now: Timestamp) -> V
 
 fn quota(service_state: &ServiceState, now: Timestamp) -> Option<Value> {
     let quota = service_state.service.quota.as_ref()?;
-    let (settings, standing) = (quota.settings(), quota.standing(nanos(now)));
+    let settings = quota.settings();
+    let standing = quota.standing(nanos(now));
     let key = settings.key.as_ref().map(|RequestKey::Header(name)| name);
     Some(json!({
         "configured_rate": settings.rate,
@@ -242,7 +243,8 @@ fn backend(control: &Control, backend_state: &BackendState, now: Timestamp) -> V
 /// Describes each endpoint address of the backend: its ejection, drain, health check and slow start
 /// status.
 fn endpoints(backend_state: &BackendState) -> Vec<Value> {
-    let (addresses, now) = (&backend_state.backend.shared.addresses, clock::instant());
+    let addresses = &backend_state.backend.shared.addresses;
+    let now = clock::instant();
     let targets = addresses.targets();
     let endpoint = |target: &Arc<TargetAddress>| {
         let left = addresses.ejected_for(target, now);

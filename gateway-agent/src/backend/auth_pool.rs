@@ -84,7 +84,8 @@ impl AuthPools {
         url: &Url,
         authorities: Option<Arc<FileValue<Authorities>>>,
     ) -> Option<Rc<AuthPool>> {
-        let (host, port) = (url.host_str()?, url.port_or_known_default()?);
+        let host = url.host_str()?;
+        let port = url.port_or_known_default()?;
         let authority = HeaderValue::from_str(url.authority()).ok()?;
         let known = self
             .pools
@@ -140,7 +141,8 @@ impl AuthPool {
             .entry(header::ACCEPT)
             .or_insert(HeaderValue::from_static("*/*"));
         let mut request = Request::new(Empty::new());
-        (*request.uri_mut(), *request.headers_mut()) = (target.clone(), fields);
+        *request.uri_mut() = target.clone();
+        *request.headers_mut() = fields;
         let tls = self.tls()?;
         // Try an idle connection first. If sending on it fails, fall back to a new connection,
         // because the auth service may have just closed the idle one.
@@ -156,7 +158,8 @@ impl AuthPool {
     }
 
     async fn read(&self, response: Response<Incoming>, sender: Sender) -> Result<Reply, AskError> {
-        let ((parts, mut rest), mut body) = (response.into_parts(), BytesMut::new());
+        let (parts, mut rest) = response.into_parts();
+        let mut body = BytesMut::new();
         while body.len() <= MAX_BODY_BYTES
             && let Some(frame) = rest.frame().await
         {
@@ -249,7 +252,8 @@ impl AuthPool {
     fn addresses(&self) -> Lookup {
         let mut lookup = self.lookup.borrow_mut();
         lookup.take_if(|last| last.peek().is_some());
-        let (host, port) = (self.host.clone(), self.port);
+        let host = self.host.clone();
+        let port = self.port;
         let next = async move { network::lookup(&host, port).await.map_err(failed) };
         lookup
             .get_or_insert_with(|| next.boxed_local().shared())

@@ -286,7 +286,8 @@ mod tests {
     #[test]
     fn a_backend_that_takes_all_it_can_leaves_some_to_others() {
         let connections = connections(0, 1, Some(100));
-        let (greedy, other) = (Rc::default(), Rc::default());
+        let greedy = Rc::default();
+        let other = Rc::default();
         let mut taken = fill(&connections, &greedy);
         assert_eq!(taken.len(), 80);
         let others = fill(&connections, &other);

@@ -45,7 +45,8 @@ pub(crate) fn deliver(
     exchange.shared().load.read(&mut parts.headers);
     let mut again = None;
     if let Some(verdict) = classify::at_header(grpc, parts.status, &parts.headers) {
-        let (status, fields) = (parts.status, &parts.headers);
+        let status = parts.status;
+        let fields = &parts.headers;
         if matches!(verdict.class, OutcomeClass::Failure(_)) && call.runs_out() {
             exchange.met_deadline(waited);
         }
@@ -171,9 +172,10 @@ fn patience(headers: &HeaderMap, sized: bool, left: Option<Duration>, call: Call
     let streams = call.grpc || is_event_stream(headers);
     let limits = call.trip.limits();
     let may_pause = streams || !(sized || limits.body_idle_ends_streams);
-    let (idle, pause) = match may_pause {
-        true => (limits.stream_idle_timeout, "limits.stream_idle_timeout"),
-        false => (limits.body_idle_timeout, "limits.body_idle_timeout"),
+    let (idle, pause) = if may_pause {
+        (limits.stream_idle_timeout, "limits.stream_idle_timeout")
+    } else {
+        (limits.body_idle_timeout, "limits.body_idle_timeout")
     };
     Patience {
         watchdog: Watchdog::new(idle, left.filter(|_| !streams)),

@@ -51,13 +51,12 @@ impl fmt::Display for Source {
 /// Runs one endpoint discovery task for each backend that uses Kubernetes or SRV records, until
 /// `stop` is set. Tasks are started and stopped as the configuration changes.
 pub(crate) async fn run(control: Shared, host: SharedHost, mut stop: watch::Receiver<bool>) {
-    let (mut tasks, mut running) = (
-        JoinSet::new(),
-        BTreeMap::<BackendName, (Source, AbortHandle)>::new(),
-    );
+    let mut tasks = JoinSet::new();
+    let mut running = BTreeMap::<BackendName, (Source, AbortHandle)>::new();
     let mut seen = None;
     loop {
-        let (table, host) = (control.lock().table.load_full(), host.load_full());
+        let table = control.lock().table.load_full();
+        let host = host.load_full();
         let is_known = |(known_table, known_host): &(_, _)| {
             Arc::ptr_eq(known_table, &table) && Arc::ptr_eq(known_host, &host)
         };
@@ -103,7 +102,8 @@ pub(crate) fn count(table: &Snapshot, host: &HostOptions) -> usize {
 /// in the agent's own cluster, because pod addresses are not reachable from outside it.
 fn sources(table: &Snapshot, host: &HostOptions) -> BTreeMap<BackendName, Source> {
     let sources = table.backends().filter_map(|backend| {
-        let (name, settings) = (&backend.name, table.fleet().backend(&backend.name)?);
+        let name = &backend.name;
+        let settings = table.fleet().backend(&backend.name)?;
         let source = match (&settings.kubernetes, &settings.srv) {
             (Some(service), _) => {
                 let cluster = host

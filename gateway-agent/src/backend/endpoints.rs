@@ -200,9 +200,10 @@ impl Endpoints {
         self.refresh();
         let view = self.view.borrow();
         let untried = |pool: &Rc<Pool>| !is_among(pool, tried);
-        match usable {
-            true => view.usable.iter().any(|at| untried(&view.pools[*at])),
-            false => view.pools.iter().any(untried),
+        if usable {
+            view.usable.iter().any(|at| untried(&view.pools[*at]))
+        } else {
+            view.pools.iter().any(untried)
         }
     }
 
@@ -300,9 +301,10 @@ impl Endpoints {
         let kept = |old: &&Rc<Pool>| view.pools.iter().any(|pool| Rc::ptr_eq(old, pool));
         let now = clock::instant();
         for old in known.iter().filter(|old| !kept(old)) {
-            match old.target().may_return() {
-                true => view.resting.push((old.clone(), now)),
-                false => old.retire(),
+            if old.target().may_return() {
+                view.resting.push((old.clone(), now))
+            } else {
+                old.retire()
             }
         }
     }
@@ -315,7 +317,8 @@ impl Endpoints {
 
     /// Recomputes which endpoints are usable, based on health checks and ejections.
     fn sort_out(&self, view: &mut View) {
-        let (addresses, now) = (&self.shared.addresses, clock::instant());
+        let addresses = &self.shared.addresses;
+        let now = clock::instant();
         let unhealthy = addresses.unhealthy();
         let usable = Usable::of(
             &view.pools,
@@ -381,7 +384,8 @@ mod tests {
             let connections = Connections::new(share, SharedHost::default(), None);
             Endpoints::new(shared.clone(), connections)
         };
-        let (crowded, other) = (core(0), core(1));
+        let crowded = core(0);
+        let other = core(1);
         let pool = crowded.pick(0).expect("a pool");
         let clients = [0, 1, 2].map(|_| Rc::new(StalledRequest(Instant::now(), Cell::new(false))));
         for client in &clients {

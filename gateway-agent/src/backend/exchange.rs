@@ -135,9 +135,10 @@ impl Exchange {
     /// connection is not reused if the backend responded before it had received the whole request.
     pub(crate) fn complete(mut self, verdict: Verdict) {
         self.settle(verdict);
-        match self.upload.ended() {
-            true => self.connection.give_back(),
-            false => self.connection.answered_early(),
+        if self.upload.ended() {
+            self.connection.give_back()
+        } else {
+            self.connection.answered_early()
         }
     }
 }

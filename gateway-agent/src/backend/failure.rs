@@ -32,9 +32,10 @@ pub(crate) enum Failure {
 impl Failure {
     /// Classifies a hyper error that occurred before a response arrived.
     pub(crate) fn of(error: hyper::Error, limits: HeaderLimits) -> Self {
-        match error.is_parse_too_large() {
-            true => Self::Oversized(limits.exceeded_unread()),
-            false => Self::Reset(error),
+        if error.is_parse_too_large() {
+            Self::Oversized(limits.exceeded_unread())
+        } else {
+            Self::Reset(error)
         }
     }
 

@@ -107,12 +107,11 @@ pub(crate) fn forward(
         // Allow the request to be aborted if its upload stalls, unless the upload is already
         // complete or the request is a gRPC call. gRPC streams are exempt because they pause by
         // design.
-        let sending = match progress.ended() || call.grpc {
-            true => SendingPermit::whole(permit),
-            false => {
-                let own = request.version() != http::Version::HTTP_2;
-                SendingPermit::part(permit, progress.clone(), own, &load)
-            }
+        let sending = if progress.ended() || call.grpc {
+            SendingPermit::whole(permit)
+        } else {
+            let own = request.version() != http::Version::HTTP_2;
+            SendingPermit::part(permit, progress.clone(), own, &load)
         };
         let started = Instant::now();
         let cancelled = call.trip.deadline.map(|deadline| Cancelled {
@@ -144,7 +143,8 @@ pub(crate) fn forward(
         };
         match attempted {
             Ok(answered) => {
-                let (status, fields) = (answered.response.status(), answered.response.headers());
+                let status = answered.response.status();
+                let fields = answered.response.headers();
                 if classify::is_error(call.grpc, status, fields) {
                     permit.answered_error(waited);
                 }
@@ -366,9 +366,10 @@ async fn connect(
     let left = header_limit(timeouts, Duration::ZERO).time;
     let by_deadline = call.trip.deadline.is_some_and(|d| d.left() <= left);
     let others_wait = pool.recovery.is_awaited();
-    let connected = match by_deadline {
-        true => timeout(left, pool.connect(protocol, timeouts.connect)).await,
-        false => Ok(pool.connect(protocol, timeouts.connect.min(left)).await),
+    let connected = if by_deadline {
+        timeout(left, pool.connect(protocol, timeouts.connect)).await
+    } else {
+        Ok(pool.connect(protocol, timeouts.connect.min(left)).await)
     };
     let connected = connected.map_err(|_| Failure::Timeout { per_try: false })?;
     if others_wait && connected.is_ok() {
@@ -453,9 +454,10 @@ fn judge(
 ) -> Result<Box<Response<Incoming>>, FailedSend> {
     match answered {
         None => Err(FailedSend {
-            why: match !call.trip.has_moved() && connection.ran_out_of_time(time, call.runs_out()) {
-                true => Failure::Connect(ConnectError::Limit),
-                false => Failure::Timeout { per_try },
+            why: if !call.trip.has_moved() && connection.ran_out_of_time(time, call.runs_out()) {
+                Failure::Connect(ConnectError::Limit)
+            } else {
+                Failure::Timeout { per_try }
             },
             unsent: None,
         }),

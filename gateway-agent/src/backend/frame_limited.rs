@@ -87,7 +87,8 @@ impl AsyncRead for FrameLimited {
         let read = Pin::new(&mut self.inner).poll_read(cx, into);
         let came = &mut into.filled_mut()[before..];
         if !came.is_empty() {
-            let (owed, now) = (std::mem::take(&mut self.owed), Instant::now());
+            let owed = std::mem::take(&mut self.owed);
+            let now = Instant::now();
             self.received.at(now);
             self.came.read_all(came, now, owed)?;
         }

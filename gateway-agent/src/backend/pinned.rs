@@ -35,9 +35,10 @@ impl Ties {
     /// Negotiate credentials, and so needs no reserved connection.
     pub(crate) fn of(&self, headers: &HeaderMap) -> Option<Tie<'_>> {
         let ties = names_a_connection(headers);
-        let to = match ties {
-            true => self.0.get_or_init(Rc::default),
-            false => self.0.get()?,
+        let to = if ties {
+            self.0.get_or_init(Rc::default)
+        } else {
+            self.0.get()?
         };
         Some(Tie { to, ties })
     }

@@ -254,9 +254,10 @@ impl Relay {
         } else if let Some(exchange) = self.exchange.take() {
             exchange.give_up();
         }
-        Broken::Stalled(match too_long {
-            true => "timeouts.total",
-            false => self.patience.pause,
+        Broken::Stalled(if too_long {
+            "timeouts.total"
+        } else {
+            self.patience.pause
         })
     }
 
@@ -319,9 +320,10 @@ impl Relay {
             exchange.give_up();
         }
         let trailers = self.expiry.take().is_some_and(|expiry| expiry.trailers);
-        Poll::Ready(Some(match trailers {
-            true => Ok(Frame::trailers(deadline::trailers())),
-            false => Err(Broken::Deadline),
+        Poll::Ready(Some(if trailers {
+            Ok(Frame::trailers(deadline::trailers()))
+        } else {
+            Err(Broken::Deadline)
         }))
     }
 

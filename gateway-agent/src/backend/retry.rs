@@ -127,7 +127,8 @@ impl Budget {
     /// instead this core's share of a fixed minimum that is divided among all `cores`.
     pub(crate) fn take(&mut self, now: u64, percent: f64, cores: usize) -> bool {
         self.second(now);
-        let (mut requests, mut retries) = (0, 0);
+        let mut requests = 0;
+        let mut retries = 0;
         for second in &self.seconds {
             if now.saturating_sub(second.at) < WINDOW_SECONDS as u64 {
                 requests += second.requests;
@@ -260,30 +261,32 @@ mod tests {
     }
 
     proptest! {
-        /// Compares the budget with a model that stores every event.
-        #[test]
-        fn retries_never_exceed_their_share_of_any_window(
-            events in prop::collection::vec((0..3u64, any::<bool>()), 1..2000),
-            percent in 1.0..100.0f64, cores in 1..9usize,
-        ) {
-            let (mut budget, mut now) = (Budget::default(), 5u64);
-            let (mut requests, mut retries) = (Vec::new(), Vec::new());
-            for (step, retry) in events {
-                now += step / 2;
-                let recent = |all: &[u64]| all.iter().filter(|at| now - **at < 10).count() as u64;
-                if retry {
-                    let allowed = (recent(&requests) as f64 * percent / 100.0) as u64;
-                    let allowed = allowed.max((30 / cores as u64).max(1));
-                    let taken = budget.take(now, percent, cores);
-                    prop_assert_eq!(taken, recent(&retries) < allowed);
-                    if taken {
-                        retries.push(now);
+            /// Compares the budget with a model that stores every event.
+            #[test]
+            fn retries_never_exceed_their_share_of_any_window(
+                events in prop::collection::vec((0..3u64, any::<bool>()), 1..2000),
+                percent in 1.0..100.0f64, cores in 1..9usize,
+            ) {
+                let mut budget = Budget::default();
+    let mut now = 5u64;
+                let mut requests = Vec::new();
+    let mut retries = Vec::new();
+                for (step, retry) in events {
+                    now += step / 2;
+                    let recent = |all: &[u64]| all.iter().filter(|at| now - **at < 10).count() as u64;
+                    if retry {
+                        let allowed = (recent(&requests) as f64 * percent / 100.0) as u64;
+                        let allowed = allowed.max((30 / cores as u64).max(1));
+                        let taken = budget.take(now, percent, cores);
+                        prop_assert_eq!(taken, recent(&retries) < allowed);
+                        if taken {
+                            retries.push(now);
+                        }
+                    } else {
+                        budget.request(now);
+                        requests.push(now);
                     }
-                } else {
-                    budget.request(now);
-                    requests.push(now);
                 }
             }
         }
-    }
 }

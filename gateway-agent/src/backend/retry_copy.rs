@@ -62,7 +62,8 @@ impl Packed {
     fn new(headers: &HeaderMap) -> Self {
         let mut bytes = Vec::with_capacity(MOSTLY);
         for (name, value) in headers {
-            let (name, text) = (name.as_str().as_bytes(), value.as_bytes());
+            let name = name.as_str().as_bytes();
+            let text = value.as_bytes();
             let mut lengths = [0; LENGTHS];
             // The casts cannot truncate, because no header is 4 GiB long.
             lengths[..4].copy_from_slice(&(name.len() as u32).to_le_bytes());

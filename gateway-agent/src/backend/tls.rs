@@ -195,10 +195,7 @@ impl Tls {
     ) -> Result<TlsStream<TcpStream>, TlsError> {
         let loaded = self.loaded.as_ref();
         let loaded = loaded.map_err(|why| TlsError::Files(why.clone()))?;
-        let config = match http2 {
-            true => &loaded.http2,
-            false => &loaded.http1,
-        };
+        let config = if http2 { &loaded.http2 } else { &loaded.http1 };
         let name = self.settings.server_name.as_deref();
         let name = ServerName::try_from(name.unwrap_or(endpoint.name()).to_owned());
         let name = name.map_err(|error| TlsError::Handshake(error.to_string()))?;
@@ -206,9 +203,10 @@ impl Tls {
         let stream = connector.connect(name, stream).await;
         let stream = stream.map_err(|error| TlsError::Handshake(error.to_string()))?;
         let chosen = stream.get_ref().1.alpn_protocol();
-        match http2 && chosen != Some(b"h2") {
-            true => Err(TlsError::Alpn),
-            false => Ok(stream),
+        if http2 && chosen != Some(b"h2") {
+            Err(TlsError::Alpn)
+        } else {
+            Ok(stream)
         }
     }
 }
@@ -272,12 +270,13 @@ fn read_pem(path: &Path) -> Result<Vec<u8>, String> {
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     let read: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&read_pem(path)?).collect();
     let found = read.map_err(|error| format!("{}: {error}", path.display()))?;
-    match found.is_empty() {
-        true => Err(format!(
+    if found.is_empty() {
+        Err(format!(
             "{}: the file contains no certificate",
             path.display()
-        )),
-        false => Ok(found),
+        ))
+    } else {
+        Ok(found)
     }
 }
 

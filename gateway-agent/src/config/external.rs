@@ -116,9 +116,12 @@ fn new_keys(jwt: &Jwt) -> Arc<Keys> {
     let (source, ca_file) = key_source(jwt);
     let mut keys = Keys::new(source);
     keys.ca_file = ca_file;
-    keys.hint = |error| match error.contains("UnknownIssuer") {
-        true => "; set access.jwt.ca_file to the CA that signed its certificate",
-        false => "",
+    keys.hint = |error| {
+        if error.contains("UnknownIssuer") {
+            "; set access.jwt.ca_file to the CA that signed its certificate"
+        } else {
+            ""
+        }
     };
     Arc::new(keys)
 }
@@ -176,16 +179,13 @@ impl<T: PartialEq> FileValue<T> {
                 self.value.store(Some(Arc::new(new)));
             }
         });
-        let (problem, mut known) = (
-            problem.err(),
-            self.problem.lock().unwrap_or_else(PoisonError::into_inner),
-        );
+        let problem = problem.err();
+        let mut known = self.problem.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(why) = problem.as_ref().filter(|_| *known != problem) {
-            match self.is_read() {
-                true => tracing::error!("{why}; keeping the previous content"),
-                false => {
-                    tracing::error!("{why}; requests that need this file are rejected with 503");
-                }
+            if self.is_read() {
+                tracing::error!("{why}; keeping the previous content")
+            } else {
+                tracing::error!("{why}; requests that need this file are rejected with 503");
             }
         }
         *known = problem;

@@ -195,9 +195,10 @@ impl HostFile {
             Ok(next) => {
                 self.host.store(Arc::new(next));
                 self.in_use = files;
-                match refused.is_empty() {
-                    true => Ok(true),
-                    false => Err(refused.join("; ")),
+                if refused.is_empty() {
+                    Ok(true)
+                } else {
+                    Err(refused.join("; "))
                 }
             }
             Err(error) => {
@@ -220,12 +221,13 @@ impl HostFile {
 /// changing the addresses requires a restart.
 fn fits(path: &Path, running: &Host, config: HostConfig) -> Result<HostConfig, String> {
     let addresses = config.listeners.iter().map(|listener| listener.address);
-    match addresses.eq(running.addresses()) {
-        true => Ok(config),
-        false => Err(format!(
+    if addresses.eq(running.addresses()) {
+        Ok(config)
+    } else {
+        Err(format!(
             "{}: the listener addresses have changed; restart the agent to apply this change",
             path.display()
-        )),
+        ))
     }
 }
 

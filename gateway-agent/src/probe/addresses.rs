@@ -59,13 +59,10 @@ impl AddressHealth {
                 .unwrap_or_default();
             let why = answer.as_ref().err().map_or("recovers", String::as_str);
             if addresses.set_failing(target, !health.is_healthy()) {
-                match health.is_healthy() {
-                    true => {
-                        tracing::info!(%endpoint, address, "an endpoint address is passing health checks again");
-                    }
-                    false => {
-                        tracing::warn!(%endpoint, address, why, "an endpoint address is failing health checks");
-                    }
+                if health.is_healthy() {
+                    tracing::info!(%endpoint, address, "an endpoint address is passing health checks again");
+                } else {
+                    tracing::warn!(%endpoint, address, why, "an endpoint address is failing health checks");
                 }
             }
             if !health.is_healthy() && reaches_family_of(target, round) {

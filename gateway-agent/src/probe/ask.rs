@@ -174,13 +174,14 @@ async fn http1(
 
 fn expected(check: &HealthCheck, status: StatusCode) -> Result<(), String> {
     let status = status.as_u16();
-    match check
+    if check
         .expected_status
         .iter()
         .any(|range| range.contains(&status))
     {
-        true => Ok(()),
-        false => Err(format!("status {status}")),
+        Ok(())
+    } else {
+        Err(format!("status {status}"))
     }
 }
 

@@ -86,7 +86,8 @@ pub async fn run(control: Shared, host: SharedHost, mut stop: watch::Receiver<bo
         });
         for (target, job) in jobs {
             if let Entry::Vacant(place) = running.entry(target) {
-                let (target, places) = (place.key().clone(), places.clone());
+                let target = place.key().clone();
+                let places = places.clone();
                 let sooner = Rc::new(Notify::new());
                 let how = (job.clone(), sooner.clone(), places);
                 let task = tasks.spawn_local(watch((control.clone(), host.clone()), target, how));
@@ -103,9 +104,10 @@ async fn watch(
     (job, sooner, places): (Job, Rc<Notify>, Rc<Semaphore>),
 ) {
     let interval = job.check.interval;
-    let first_within = match control.lock().probing.is_unchecked(&target) {
-        true => interval / SOONER,
-        false => interval,
+    let first_within = if control.lock().probing.is_unchecked(&target) {
+        interval / SOONER
+    } else {
+        interval
     };
     sleep(first_within.mul_f64(uniform())).await;
     let shared = control
@@ -120,13 +122,12 @@ async fn watch(
         // because the semaphore is never closed.
         let _place = places.acquire().await;
         // Health checks use the same TLS settings as requests.
-        let (tls, limits) = (
-            Dialing::of(&shared).tls.load_full(),
-            host.load().config.upstream,
-        );
+        let tls = Dialing::of(&shared).tls.load_full();
+        let limits = host.load().config.upstream;
         ask(&job, address, tls.as_deref(), &limits).await
     };
-    let (mut health, limits) = (AddressHealth::new(shared.clone()), job.check.rise_fall());
+    let mut health = AddressHealth::new(shared.clone());
+    let limits = job.check.rise_fall();
     loop {
         let now = Instant::now();
         let next = now + interval.mul_f64(1.0 - JITTER + 2.0 * JITTER * uniform());

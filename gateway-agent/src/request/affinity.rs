@@ -61,7 +61,8 @@ impl Affinity {
         headers: &HeaderMap,
         upstream: &Upstream,
     ) -> Option<(Rc<Pool>, Option<Box<NewPins>>)> {
-        let (key, endpoints) = (self.key(client, headers)?, &upstream.endpoints);
+        let key = self.key(client, headers)?;
+        let endpoints = &upstream.endpoints;
         let Some((name, same_site, pins)) = self.pins(headers) else {
             return Some((endpoints.pick_for(key, |_| true)?, None));
         };

@@ -156,9 +156,10 @@ fn answer(
     grpc: bool,
 ) -> Response<Body> {
     let (text, ours) = words(face, subject, version);
-    let mut response = match grpc {
-        true => status_only(face, wait),
-        false => problem(face, text, wait),
+    let mut response = if grpc {
+        status_only(face, wait)
+    } else {
+        problem(face, text, wait)
     };
     let headers = response.headers_mut();
     headers.insert(OURS, ours);

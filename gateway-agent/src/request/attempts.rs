@@ -83,13 +83,12 @@ pub(crate) async fn forward(
     if let (Some(pins), Ok(answer)) = (pins, &mut attempt.answer) {
         answer.extensions_mut().insert(*pins);
     }
-    let mut answer = match attempt.again.is_some() {
+    let mut answer = if attempt.again.is_some() {
         // Retries are rare, so their future is boxed to keep the common path's future small.
-        true => {
-            let attempts = Attempts::new(trip, upstream, pool);
-            Box::pin(attempts.go_on(attempt, decision, renamed.as_deref(), record)).await?
-        }
-        false => conclude(trip, attempt.answer, upstream, decision)?,
+        let attempts = Attempts::new(trip, upstream, pool);
+        Box::pin(attempts.go_on(attempt, decision, renamed.as_deref(), record)).await?
+    } else {
+        conclude(trip, attempt.answer, upstream, decision)?
     };
     if answer.status().is_redirection() {
         origin.correct(answer.headers_mut(), trip.service());
@@ -127,7 +126,8 @@ fn begin<'a>(
         record.moved(&from.name, moved.reason);
     }
     let upstream = trip.table.upstream(permit.backend());
-    let (upstream, decision) = (upstream.ok_or(AgentError::Internal)?, permit.version());
+    let upstream = upstream.ok_or(AgentError::Internal)?;
+    let decision = permit.version();
     let Some((pool, pins)) = pick_endpoint(trip, upstream, &asked.parts) else {
         permit.withdraw(RefusalReason::Limit);
         return Err(Rejection::ErrorAt(
@@ -147,7 +147,8 @@ fn begin<'a>(
     let http2 = http2.then(|| pool.endpoint().scheme);
     let (mut request, origin) = build_request(call, upstream, &pool, http2, asked)?;
     record.uploads(request.body().progress());
-    let (destination, mut renamed) = (&trip.destination, None);
+    let destination = &trip.destination;
+    let mut renamed = None;
     if let Some(filters) = &destination.filters {
         filters.on_attempt(&mut request)?;
     }
@@ -216,14 +217,13 @@ fn build_request(
     let scheme = trip.client.scheme_of(&parts.headers);
     let is_cleaned = headers::prepare_request(&mut parts.headers, &trip.client, &host);
     trip.core.via.add_to(&mut parts.headers, parts.version);
-    match upstream.keeps_case {
+    if upstream.keeps_case {
         // hyper stores the original case of header names in a private extension, so the extensions
         // cannot all be cleared.
-        true => {
-            parts.extensions.remove::<OnUpgrade>();
-            parts.extensions.remove::<Protocol>();
-        }
-        false => parts.extensions.clear(),
+        parts.extensions.remove::<OnUpgrade>();
+        parts.extensions.remove::<Protocol>();
+    } else {
+        parts.extensions.clear()
     }
     if path.is_some() || http2.is_some() || parts.uri.authority().is_some() {
         let uri = upstream_uri(
@@ -251,18 +251,20 @@ fn build_request(
 /// for a retry.
 #[inline]
 fn upload(trip: &Trip<'_>, body: ClientBody, retention: Option<Retention>) -> Upload {
-    let (limits, most) = (trip.limits(), trip.destination.max_request_bytes);
+    let limits = trip.limits();
+    let most = trip.destination.max_request_bytes;
     // A gRPC stream may pause in either direction, so its request body gets the stream idle
     // timeout.
-    let pace = match trip.grpc {
-        true => BodyPace {
+    let pace = if trip.grpc {
+        BodyPace {
             idle: limits.stream_idle_timeout,
             trickle: None,
-        },
-        false => BodyPace {
+        }
+    } else {
+        BodyPace {
             idle: limits.body_idle_timeout,
             trickle: Some(limits.body_idle_timeout),
-        },
+        }
     };
     match retention {
         Some(retention) => Upload::kept(body, most, pace, retention),
@@ -287,9 +289,10 @@ fn timeouts(trip: &Trip<'_>, permit: &Permit, request: &mut Request<Upload>) -> 
 /// they may be streams. The exception is a trial request that tests a half-open breaker: it must
 /// finish before the control plane's permission to send it expires.
 pub(crate) fn patience(timeouts: Timeouts, grpc: bool, permit: &Permit) -> Timeouts {
-    match grpc && !permit.is_trial() {
-        true => timeouts.of_call(),
-        false => timeouts,
+    if grpc && !permit.is_trial() {
+        timeouts.of_call()
+    } else {
+        timeouts
     }
 }
 

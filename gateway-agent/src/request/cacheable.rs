@@ -223,7 +223,8 @@ impl Question {
             Scheme::Https => "https",
             Scheme::Http => "http",
         };
-        let (parts, authority) = (&asked.parts, asked.authority());
+        let parts = &asked.parts;
+        let authority = asked.authority();
         let get = parts.method == Method::GET || parts.method == Method::HEAD;
         if authority.is_empty() || asked.grpc {
             return Self::Other;
@@ -247,7 +248,8 @@ impl Question {
         let Ok(host) = HeaderValue::from_str(authority) else {
             return Self::Other;
         };
-        let (destination, mut headers) = (&context.destination, parts.headers.clone());
+        let destination = &context.destination;
+        let mut headers = parts.headers.clone();
         headers::prepare_request(&mut headers, &context.client, &host);
         if let Some(filters) = &destination.filters {
             filters.change_request_headers(&mut headers);

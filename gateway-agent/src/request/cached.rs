@@ -262,9 +262,10 @@ impl Cache {
             }
             return None;
         };
-        match is_stale(&stored) {
-            true => self.kept.counts.stale(),
-            false => self.kept.counts.hit(),
+        if is_stale(&stored) {
+            self.kept.counts.stale()
+        } else {
+            self.kept.counts.hit()
         }
         let response = answer::reply(&stored, get, Why::Emergency(asked));
         Some((response, stored))
@@ -384,9 +385,10 @@ impl Cache {
         // If the 304 response sets a cookie, only its own cache directives can allow sharing it
         // with other clients. The cached response's directives do not count, because that response
         // did not set this cookie.
-        let marks = match unchanged.contains_key(header::SET_COOKIE) {
-            true => freshness::directives(unchanged),
-            false => said,
+        let marks = if unchanged.contains_key(header::SET_COOKIE) {
+            freshness::directives(unchanged)
+        } else {
+            said
         };
         let is_shared = get.credentials.may_share(unchanged, &marks);
         let Some(charge) = Charge::of(&kept.store, head.weight()) else {

@@ -52,9 +52,10 @@ impl Client {
             .split(|byte| *byte == b',')
             .next()
             .unwrap_or_default();
-        match first.trim_ascii().eq_ignore_ascii_case(b"https") {
-            true => Scheme::Https,
-            false => Scheme::Http,
+        if first.trim_ascii().eq_ignore_ascii_case(b"https") {
+            Scheme::Https
+        } else {
+            Scheme::Http
         }
     }
 
@@ -87,9 +88,10 @@ impl ClientRequest {
     /// with that of similar requests.
     pub(crate) fn class(&self) -> RequestClass {
         // Classify gRPC requests as having no body, because they declare no length and are small.
-        let body = match self.grpc {
-            true => Some(0),
-            false => http_body::Body::size_hint(&self.body).exact(),
+        let body = if self.grpc {
+            Some(0)
+        } else {
+            http_body::Body::size_hint(&self.body).exact()
         };
         RequestClass::of(self.parts.method.as_str(), self.path(), body)
     }

@@ -53,7 +53,8 @@ impl Counting {
             let has_header = |name: &str, value: &str| {
                 parts.headers.get_all(name).iter().any(|sent| sent == value)
             };
-            let (target, query) = (target()?, parts.uri.query().unwrap_or_default());
+            let target = target()?;
+            let query = parts.uri.query().unwrap_or_default();
             let request =
                 RouteRequest::new(&target.host, parts.method.as_str(), query, &has_header)
                     .detect_preflight(|name| parts.headers.get(name)?.to_str().ok());
@@ -77,15 +78,17 @@ impl Counting {
 /// responses with which the agent itself rejects a request.
 #[inline]
 pub(super) fn answer_of(response: &BoxedResponse, grpc: bool) -> Answer {
-    let (status, fields) = (response.status(), response.headers());
+    let status = response.status();
+    let fields = response.headers();
     if status.as_u16() < 400 && !(grpc && fields.get(GRPC_STATUS).is_some_and(|code| code != "0")) {
         return Answer::Served;
     }
-    match status.is_server_error()
+    if status.is_server_error()
         || classify::at_header(grpc, status, fields)
             .is_some_and(|verdict| verdict.class != OutcomeClass::Success)
     {
-        true => Answer::Failed,
-        false => Answer::ClientError,
+        Answer::Failed
+    } else {
+        Answer::ClientError
     }
 }

@@ -98,10 +98,8 @@ impl Builder<'_> {
             };
             Vec::from_iter(shares.iter().filter_map(target))
         };
-        let (splits, mirrors) = (
-            targets(&entry.route.split, true),
-            targets(&entry.route.mirror, false),
-        );
+        let splits = targets(&entry.route.split, true);
+        let mirrors = targets(&entry.route.mirror, false);
         let split = Split::new(entry, splits, &self.snapshot.splits);
         let is_split = split.is_some();
         let filters = self.parts.of_route(entry, split, Mirror::new(mirrors));
@@ -118,7 +116,8 @@ impl Builder<'_> {
         filters: Option<Filters>,
         is_split: bool,
     ) -> Option<Destination> {
-        let (route, settings) = (entry.route, self.snapshot.fleet().services.get(name)?);
+        let route = entry.route;
+        let settings = self.snapshot.fleet().services.get(name)?;
         let timeouts = entry.route.timeouts.unwrap_or(settings.timeouts);
         let named = |backend| settings.host_header_of(backend) != HostHeader::Client;
         let mut backends = settings.backends.values();

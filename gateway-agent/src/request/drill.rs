@@ -52,15 +52,12 @@ pub(crate) async fn rehearse(
         }
     };
     let class = OutcomeClass::Failure(kind);
-    let again = match is_worth_it(kind, call) {
-        true => {
-            let owed = permit.finish_attempt(class, None);
-            Some(Box::new(Again { request, owed }))
-        }
-        false => {
-            permit.finish(class, None);
-            None
-        }
+    let again = if is_worth_it(kind, call) {
+        let owed = permit.finish_attempt(class, None);
+        Some(Box::new(Again { request, owed }))
+    } else {
+        permit.finish(class, None);
+        None
     };
     Attempt {
         answer: Err(AgentError::Drill(kind)),

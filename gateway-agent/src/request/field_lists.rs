@@ -113,9 +113,10 @@ impl HopByHop {
     /// Removes from `headers` the hop-by-hop headers that this mask records, and any headers listed
     /// in `Connection`.
     pub(crate) fn strip(self, headers: &mut HeaderMap) {
-        let named = match self.has(OfConnection::Connection) {
-            true => connection_options(headers),
-            false => Vec::new(),
+        let named = if self.has(OfConnection::Connection) {
+            connection_options(headers)
+        } else {
+            Vec::new()
         };
         let present = HOP_BY_HOP.iter().filter(|(field, _)| self.has(*field));
         for name in named.iter().chain(present.map(|(_, name)| name)) {

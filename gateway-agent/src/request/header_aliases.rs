@@ -32,7 +32,8 @@ static LENGTHS: u32 = lengths(&OWNED);
 /// Returns a mask in which bit n is set if one of `names` has n characters. The mask rules out most
 /// headers without comparing strings.
 pub(super) const fn lengths(names: &[&str]) -> u32 {
-    let (mut lengths, mut at) = (0, 0);
+    let mut lengths = 0;
+    let mut at = 0;
     while at < names.len() {
         lengths |= 1 << names[at].len();
         at += 1;

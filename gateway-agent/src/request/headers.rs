@@ -126,9 +126,10 @@ pub(crate) fn prepare_request(
     if cleaned {
         clean(headers, client.trusted);
     }
-    match client.trusted {
-        true => extend_claims(headers, client, host),
-        false => replace_claims(headers, client, host),
+    if client.trusted {
+        extend_claims(headers, client, host)
+    } else {
+        replace_claims(headers, client, host)
     }
     cleaned
 }
@@ -231,11 +232,13 @@ fn forwarded(headers: &HeaderMap, client: &Client, host: &HeaderValue) -> Option
     // Format the client's address for the `Forwarded` header, in which an IPv6 address must be in
     // brackets and any value with a colon must be quoted.
     let address = client.address.to_str().ok()?;
-    let address = match address.contains(':') {
-        true => format!("\"[{address}]\""),
-        false => address.to_owned(),
+    let address = if address.contains(':') {
+        format!("\"[{address}]\"")
+    } else {
+        address.to_owned()
     };
-    let (host, scheme) = (host.to_str().ok()?, client.scheme.to_str().ok()?);
+    let host = host.to_str().ok()?;
+    let scheme = client.scheme.to_str().ok()?;
     let hop = format!("for={address};host=\"{host}\";proto={scheme}");
     let before = headers.get_all(header::FORWARDED).iter();
     let hops = before.map(HeaderValue::as_bytes).chain([hop.as_bytes()]);

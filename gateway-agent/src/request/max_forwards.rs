@@ -44,16 +44,13 @@ pub(crate) fn count_down(parts: &mut Parts) -> Option<BoxedResponse> {
 
 fn last_hop(parts: &Parts) -> Response<Body> {
     let mut response = Response::new(Body::Empty);
-    match parts.method == Method::TRACE {
-        true => {
-            *response.body_mut() = Body::Full(reflected(parts));
-            let headers = response.headers_mut();
-            headers.insert(header::CONTENT_TYPE, MESSAGE);
-        }
-        false => {
-            *response.status_mut() = StatusCode::NO_CONTENT;
-            response.headers_mut().insert(header::ALLOW, METHODS);
-        }
+    if parts.method == Method::TRACE {
+        *response.body_mut() = Body::Full(reflected(parts));
+        let headers = response.headers_mut();
+        headers.insert(header::CONTENT_TYPE, MESSAGE);
+    } else {
+        *response.status_mut() = StatusCode::NO_CONTENT;
+        response.headers_mut().insert(header::ALLOW, METHODS);
     }
     response.headers_mut().insert(OURS, REASON);
     response

@@ -36,7 +36,8 @@ pub(crate) async fn serve(
     client: Rc<Client>,
     asked: Box<ClientRequest>,
 ) -> BoxedResponse {
-    let (version, grpc) = (asked.parts.version, asked.grpc);
+    let version = asked.parts.version;
+    let grpc = asked.grpc;
     let head = asked.parts.method == Method::HEAD;
     let mut record = RequestRecord::begin(core.telemetry.view(), &client, &asked.parts);
     let mut response = match guarded(handle(&core, client, asked, &mut record)).await {
@@ -117,7 +118,8 @@ async fn handle(
     mut asked: Box<ClientRequest>,
     record: &mut RequestRecord,
 ) -> Result<BoxedResponse, AgentError> {
-    let (table, grpc) = (core.table(), asked.grpc);
+    let table = core.table();
+    let grpc = asked.grpc;
     let routed = routing::route(core, &table, &client, &mut asked);
     let count = |route| {
         table
@@ -139,7 +141,8 @@ async fn handle(
         destination,
         split_from: None,
     };
-    let (mut notes, mut passed) = (Notes::default(), Ok(()));
+    let mut notes = Notes::default();
+    let mut passed = Ok(());
     if context.destination.identity.may_change_route() {
         passed = Box::pin(routing::route_by_identity(
             &mut context,
@@ -218,9 +221,10 @@ async fn handle(
             answer_of(&response, grpc)
         });
     }
-    match is_ours {
-        true => record.ours(),
-        false => mark_as_passed_on(core, &mut response),
+    if is_ours {
+        record.ours()
+    } else {
+        mark_as_passed_on(core, &mut response)
     }
     if context.destination.affinity.is_some()
         && let Some(NewPins(cookie)) = response.extensions_mut().remove()

@@ -39,8 +39,10 @@ impl ClientOrigin {
     }
 
     fn corrected(&self, location: &str, is_endpoint: impl Fn(&str, u16) -> bool) -> Option<String> {
-        let (uri, asked) = (location.parse::<Uri>().ok()?, self.host.to_str().ok()?);
-        let (scheme, authority) = (uri.scheme_str()?, uri.authority()?);
+        let uri = location.parse::<Uri>().ok()?;
+        let asked = self.host.to_str().ok()?;
+        let scheme = uri.scheme_str()?;
+        let authority = uri.authority()?;
         let is_same_name = asked
             .parse::<Authority>()
             .ok()?

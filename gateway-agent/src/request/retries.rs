@@ -167,9 +167,10 @@ impl<'a> Attempts<'a> {
                 deadline.pass_on(request.headers_mut());
             }
             let retries = upstream.retries.as_deref();
-            let used = match self.has_only_waited {
-                true => 0,
-                false => self.retries,
+            let used = if self.has_only_waited {
+                0
+            } else {
+                self.retries
             };
             let call = trip.call(upstream, &pool, retries, used, &self.refused);
             let at = (upstream, pool.clone());
@@ -288,7 +289,8 @@ impl<'a> Attempts<'a> {
     /// are faulty.
     fn count_from_last_attempt(&mut self) {
         self.tried.drain(..self.tried.len() - 1);
-        (self.here, self.retries) = (1, 0);
+        self.here = 1;
+        self.retries = 0;
     }
 
     /// Returns whether the request should be treated as waiting for packet loss to end. That is the
@@ -311,7 +313,8 @@ impl<'a> Attempts<'a> {
     /// the request was never sent, or its connection broke and the retry goes to a different
     /// endpoint.
     async fn retry(&mut self, cause: Cause, owed: &mut PendingOutcome) -> Option<NextTry> {
-        let (retries, upstream) = (self.retries_left()?, self.upstream);
+        let retries = self.retries_left()?;
+        let upstream = self.upstream;
         if !retries.regions && self.endpoint(cause).is_none() {
             return None;
         }
@@ -348,9 +351,10 @@ impl<'a> Attempts<'a> {
     /// attempt. Returns `None` if waiting would exceed the total timeout or the client's deadline.
     fn backoff(&self, retries: &Retries, cause: Cause) -> Option<Duration> {
         let roll = unit(self.trip.core.dice.roll());
-        let wait = match cause.is_refusal() {
-            true => Duration::ZERO,
-            false => retry::backoff(&retries.settings, self.retries + 1, roll),
+        let wait = if cause.is_refusal() {
+            Duration::ZERO
+        } else {
+            retry::backoff(&retries.settings, self.retries + 1, roll)
         };
         let given_up = self.trip.deadline.is_some_and(|d| d.left() <= wait);
         (!given_up && self.spent + wait < self.trip.destination.timeouts.total).then_some(wait)
@@ -373,10 +377,8 @@ impl<'a> Attempts<'a> {
     /// - Another endpoint of the same backend may still serve the request.
     /// - The request is waiting for a connection and has no other region to go to.
     fn counts_at_once(&self, cause: Cause) -> bool {
-        let (endpoints, only) = (
-            &self.upstream.endpoints,
-            self.trip.service().regions.len() < 2,
-        );
+        let endpoints = &self.upstream.endpoints;
+        let only = self.trip.service().regions.len() < 2;
         let stays = endpoints.has_other(&self.tried, !only);
         match cause {
             Cause::Unsent(_) => !stays && self.another_region_serves(),
@@ -425,7 +427,9 @@ impl<'a> Attempts<'a> {
     /// Chooses the target of a retry. The order of preference is a second endpoint of the same
     /// backend, another region, and then any other [endpoint](Self::endpoint).
     fn place(&self, cause: Cause, owed: &PendingOutcome) -> Option<NextTry> {
-        let (core, service, info) = (&self.trip.core, self.trip.service(), &self.trip.info);
+        let core = &self.trip.core;
+        let service = self.trip.service();
+        let info = &self.trip.info;
         let here = || {
             let pool = self.endpoint(cause)?;
             let goes_on = core.gate.may_go_on(service, owed.permit()?);
@@ -436,9 +440,10 @@ impl<'a> Attempts<'a> {
             let permit = core.gate.readmit(service, info, from, &self.shunned(cause));
             permit.map(NextTry::Elsewhere)
         };
-        match self.here < ENDPOINTS_FIRST && self.upstream.endpoints.has_other(&self.tried, true) {
-            true => here().or_else(elsewhere),
-            false => elsewhere().or_else(here),
+        if self.here < ENDPOINTS_FIRST && self.upstream.endpoints.has_other(&self.tried, true) {
+            here().or_else(elsewhere)
+        } else {
+            elsewhere().or_else(here)
         }
     }
 
@@ -473,17 +478,20 @@ impl<'a> Attempts<'a> {
             NextTry::Here(pool) => return Some((owed.go_on()?, pool)),
             NextTry::Elsewhere(permit) => permit,
         };
-        let (core, from) = (&*self.trip.core, self.upstream);
+        let core = &*self.trip.core;
+        let from = self.upstream;
         let to = self.trip.table.upstream(permit.backend())?;
-        let shunned = match to.endpoints.has_other(&self.tried, false) {
-            true => &self.tried,
-            false => &self.busy,
+        let shunned = if to.endpoints.has_other(&self.tried, false) {
+            &self.tried
+        } else {
+            &self.busy
         };
         let pool = to.endpoints.pick_other(core.dice.roll(), shunned)?;
         owed.forget();
-        let reason = match cause.is_refusal() {
-            true => DiversionReason::AfterRefusal,
-            false => DiversionReason::AfterFailure,
+        let reason = if cause.is_refusal() {
+            DiversionReason::AfterRefusal
+        } else {
+            DiversionReason::AfterFailure
         };
         from.count_moved(core, reason, &mut permit);
         record.moved(&from.name, reason);
@@ -491,7 +499,8 @@ impl<'a> Attempts<'a> {
         if cause.is_refusal() || !self.is_configured() {
             self.refused.push(from.index());
         }
-        (self.upstream, self.here) = (to, 0);
+        self.upstream = to;
+        self.here = 0;
         Some((permit, pool))
     }
 }

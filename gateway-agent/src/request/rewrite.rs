@@ -244,14 +244,14 @@ impl Renamed {
     /// client used. If the backend redirects from `http` to `https`, the new scheme is kept and the
     /// port is dropped.
     fn origin(&self, redirected: &str, spoken: Scheme) -> Option<String> {
-        let (host, scheme) = (self.host.to_str().ok()?, self.scheme.to_string());
+        let host = self.host.to_str().ok()?;
+        let scheme = self.scheme.to_string();
         let same = |other: &str| redirected.eq_ignore_ascii_case(other);
-        Some(match same(&scheme) || same(&spoken.to_string()) {
-            true => format!("{scheme}://{host}"),
-            false => {
-                let authority: Authority = host.parse().ok()?;
-                format!("{}://{}", redirected.to_ascii_lowercase(), authority.host())
-            }
+        Some(if same(&scheme) || same(&spoken.to_string()) {
+            format!("{scheme}://{host}")
+        } else {
+            let authority: Authority = host.parse().ok()?;
+            format!("{}://{}", redirected.to_ascii_lowercase(), authority.host())
         })
     }
 }

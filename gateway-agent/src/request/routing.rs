@@ -102,7 +102,8 @@ impl Routed {
     fn apply(self, asked: &mut ClientRequest) -> (Rc<Destination>, Checked) {
         let is_last = self.fit.map(|(path, offer)| {
             let is_last = offer.is_last_on_its_connection();
-            (asked.path, asked.upgrade) = (path, offer.accepted());
+            asked.path = path;
+            asked.upgrade = offer.accepted();
             is_last
         });
         (self.destination, is_last)
@@ -211,14 +212,15 @@ fn find(
     let query = parts.uri.query().unwrap_or_default();
     let request = RouteRequest::new(&target.host, parts.method.as_str(), query, &has_header)
         .detect_preflight(|name| parts.headers.get(name)?.to_str().ok());
-    let (router, merged) = (&table.router, paths::merged(&target.path));
-    let destination =
-        router
-            .route(&request, &merged)
-            .ok_or_else(|| match table.is_configured() {
-                true => AgentError::NoRoute,
-                false => AgentError::Unconfigured,
-            })?;
+    let router = &table.router;
+    let merged = paths::merged(&target.path);
+    let destination = router.route(&request, &merged).ok_or_else(|| {
+        if table.is_configured() {
+            AgentError::NoRoute
+        } else {
+            AgentError::Unconfigured
+        }
+    })?;
     let mut checked = Ok(());
     let sent = if destination.as_it_came {
         parts.uri.path()
@@ -266,12 +268,11 @@ fn check_as_it_came(path: &str, leads_here: impl Fn(&str) -> bool) -> Result<(),
     let stays = |path: String| {
         leads_here(&path) && paths::normalise(&path).is_ok_and(|resolved| leads_here(&resolved))
     };
-    match paths::unresolved(path).is_ok_and(stays) {
-        true => Ok(()),
-        false => {
-            let why = "the path may lead out of its route, which passes it as it came";
-            Err(AgentError::Invalid(Invalid::Ambiguous(why)))
-        }
+    if paths::unresolved(path).is_ok_and(stays) {
+        Ok(())
+    } else {
+        let why = "the path may lead out of its route, which passes it as it came";
+        Err(AgentError::Invalid(Invalid::Ambiguous(why)))
     }
 }
 

@@ -71,7 +71,8 @@ impl<'a> Trip<'a> {
         asked: &ClientRequest,
         deadline: Option<&'a Deadline>,
     ) -> Self {
-        let (client, grpc) = (&*context.client, asked.is_call());
+        let client = &*context.client;
+        let grpc = asked.is_call();
         let headers = &asked.parts.headers;
         let idempotent = asked.parts.method.is_idempotent() && !grpc;
         Self {
@@ -122,10 +123,11 @@ impl Trip<'_> {
     }
 
     async fn wait(&self, denied: Denied, asked: &ClientRequest) -> Result<Permit, Rejection> {
-        let (gate, service, info) = (&self.core.gate, self.service(), &self.info);
-        let (until, make_room) = (self.deadline.map(|deadline| deadline.at), |backend| {
-            self.make_room(backend)
-        });
+        let gate = &self.core.gate;
+        let service = self.service();
+        let info = &self.info;
+        let until = self.deadline.map(|deadline| deadline.at);
+        let make_room = |backend| self.make_room(backend);
         let body = if asked.grpc {
             Some(0)
         } else {

@@ -89,9 +89,10 @@ impl Offer {
             return Ok(Self::None);
         };
         let extended = is_websocket_stream(parts);
-        let mut wanted = match extended {
-            true => vec!["websocket".to_owned()],
-            false => tokens(&parts.headers, header::UPGRADE).collect(),
+        let mut wanted = if extended {
+            vec!["websocket".to_owned()]
+        } else {
+            tokens(&parts.headers, header::UPGRADE).collect()
         };
         let means_it =
             || tokens(&parts.headers, header::CONNECTION).any(|token| token == "upgrade");
@@ -146,9 +147,10 @@ pub(crate) fn close_after(response: &mut BoxedResponse) {
     if response.status() != StatusCode::SWITCHING_PROTOCOLS {
         // If the response has an `Upgrade` header, as a 426 does, `Connection` must list `upgrade`
         // as well as `close`.
-        let close = match response.headers().contains_key(header::UPGRADE) {
-            true => HeaderValue::from_static("close, upgrade"),
-            false => HeaderValue::from_static("close"),
+        let close = if response.headers().contains_key(header::UPGRADE) {
+            HeaderValue::from_static("close, upgrade")
+        } else {
+            HeaderValue::from_static("close")
         };
         response.headers_mut().insert(header::CONNECTION, close);
     }

@@ -104,11 +104,12 @@ fn check_connection_fields(headers: &HeaderMap) -> Result<(), Invalid> {
     let other_te = |te: &HeaderValue| !te.as_bytes().eq_ignore_ascii_case(b"trailers");
     let wrong = NONE.iter().any(|name| headers.contains_key(name))
         || headers.get_all(header::TE).iter().any(other_te);
-    match wrong {
-        true => Err(Invalid::Ambiguous(
+    if wrong {
+        Err(Invalid::Ambiguous(
             "HTTP/2 has no fields about a connection, and no te but trailers",
-        )),
-        false => Ok(()),
+        ))
+    } else {
+        Ok(())
     }
 }
 
@@ -117,11 +118,12 @@ fn check_connection_fields(headers: &HeaderMap) -> Result<(), Invalid> {
 fn check_values(headers: &HeaderMap) -> Result<(), Invalid> {
     let blank = |byte: Option<&u8>| matches!(byte, Some(b' ' | b'\t'));
     let mut values = headers.values().map(HeaderValue::as_bytes);
-    match values.any(|value| blank(value.first()) || blank(value.last())) {
-        true => Err(Invalid::Ambiguous(
+    if values.any(|value| blank(value.first()) || blank(value.last())) {
+        Err(Invalid::Ambiguous(
             "a field's value begins or ends with a space",
-        )),
-        false => Ok(()),
+        ))
+    } else {
+        Ok(())
     }
 }
 
@@ -149,9 +151,10 @@ fn check_framing(headers: &HeaderMap) -> Result<(), Invalid> {
 /// Returns whether two `host:port` values are equal, treating an omitted port as the scheme's
 /// default port (RFC 9110 §4.2.3).
 pub(crate) fn is_same_host(one: &str, other: &str, scheme: &str) -> bool {
-    let port = match scheme.eq_ignore_ascii_case("https") {
-        true => ":443",
-        false => ":80",
+    let port = if scheme.eq_ignore_ascii_case("https") {
+        ":443"
+    } else {
+        ":80"
     };
     let short = |authority| str::strip_suffix(authority, port).unwrap_or(authority);
     short(one).eq_ignore_ascii_case(short(other))

@@ -93,10 +93,13 @@ impl Trip<'_> {
         (mut error, spent): (AgentError, Duration),
         refused: Option<&[BackendIndex]>,
     ) -> Waited {
-        let (started, endpoints) = (Instant::now(), &upstream.endpoints);
-        let (mut tried, mut shut) = (Vec::new(), ShutWatch::default());
+        let started = Instant::now();
+        let endpoints = &upstream.endpoints;
+        let mut tried = Vec::new();
+        let mut shut = ShutWatch::default();
         let first_try = self.destination.timeouts.connect;
-        let (mut limit, mut timed_out) = (first_try, error == AgentError::ConnectTimeout);
+        let mut limit = first_try;
+        let mut timed_out = error == AgentError::ConnectTimeout;
         while let Some(longest) = self.may_wait(error) {
             let end = started + longest.saturating_sub(spent);
             let end = self.deadline.map_or(end, |deadline| deadline.at.min(end));
@@ -106,9 +109,10 @@ impl Trip<'_> {
             {
                 break;
             }
-            match timed_out && !self.destination.fixed_connect {
-                true => limit = LONGEST_TRY.min(limit * 2),
-                false => sleep(pause).await,
+            if timed_out && !self.destination.fixed_connect {
+                limit = LONGEST_TRY.min(limit * 2);
+            } else {
+                sleep(pause).await
             }
             if let Some(refused) = refused
                 && shut.has_lasted(permit, self.core.gate.now())

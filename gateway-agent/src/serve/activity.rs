@@ -222,10 +222,13 @@ impl Activity {
         }
         let idles = !self.http2 && over == Health::Idle && unread.is_none();
         let due = match (due, self.since.get() + self.rest_after) {
-            (Some(due), rests_at) if idles => match rests_at <= now {
-                true => return Health::Resting(due),
-                false => Some(due.min(rests_at)),
-            },
+            (Some(due), rests_at) if idles => {
+                if rests_at <= now {
+                    return Health::Resting(due);
+                } else {
+                    Some(due.min(rests_at))
+                }
+            }
             (due, _) => due,
         };
         // A timeout that starts after this check cannot expire sooner than the shortest configured

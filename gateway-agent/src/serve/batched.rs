@@ -142,7 +142,8 @@ mod tests {
     async fn flushed_frames_wait_for_the_end_of_the_poll() {
         let (ours, mut theirs) = duplex(1024);
         let socket = Batched::new(TokioIo::new(ours));
-        let (mut writer, mut bytes) = (TokioIo::new(socket.clone()), [0; 8]);
+        let mut writer = TokioIo::new(socket.clone());
+        let mut bytes = [0; 8];
         for frame in [b"one", b"two"] {
             writer.write_all(frame).await.unwrap();
             writer.flush().await.unwrap();

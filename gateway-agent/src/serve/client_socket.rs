@@ -98,9 +98,10 @@ impl ClientSocket {
             inner: Some(TokioIo::new(inner)),
             passed: BytesMut::new(),
             waiting: first,
-            guard: match activity.is_http2() {
-                true => Guard::Http2(FrameLimit::new(Instant::now(), activity.interim.clone())),
-                false => Guard::Http1(Box::new(Framing::new())),
+            guard: if activity.is_http2() {
+                Guard::Http2(FrameLimit::new(Instant::now(), activity.interim.clone()))
+            } else {
+                Guard::Http1(Box::new(Framing::new()))
             },
             thrown_away: 0,
             reported_malformed: false,
@@ -152,9 +153,10 @@ impl ClientSocket {
 
     /// Copies bytes into hyper's buffer, and keeps any that do not fit for the next read.
     fn give(&mut self, bytes: &[u8], buffer: &mut ReadBufCursor<'_>) {
-        let now = match self.passed.is_empty() {
-            true => bytes.len().min(buffer.remaining()),
-            false => 0,
+        let now = if self.passed.is_empty() {
+            bytes.len().min(buffer.remaining())
+        } else {
+            0
         };
         buffer.put_slice(&bytes[..now]);
         if now < bytes.len() {
@@ -284,12 +286,13 @@ impl ClientSocket {
     #[inline]
     fn check_caller(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         let has_closed = |inner: &TokioIo<Stream>| caller::has_closed(inner.inner().socket());
-        match self.activity.wants_close_check.get()
+        if self.activity.wants_close_check.get()
             && self.inner.as_ref().is_some_and(has_closed)
             && self.poll_left(cx).is_ready()
         {
-            true => Err(io::ErrorKind::ConnectionAborted.into()),
-            false => Ok(()),
+            Err(io::ErrorKind::ConnectionAborted.into())
+        } else {
+            Ok(())
         }
     }
 
@@ -386,12 +389,11 @@ impl Read for ClientSocket {
             if this.activity.has_ended() {
                 // The request body is malformed. Report an error to hyper once, and end-of-file
                 // after that, so that a malformed body can be told apart from a truncated one.
-                return Poll::Ready(
-                    match std::mem::replace(&mut this.reported_malformed, true) {
-                        false => Err(io::ErrorKind::InvalidData.into()),
-                        true => Ok(()),
-                    },
-                );
+                return Poll::Ready(if std::mem::replace(&mut this.reported_malformed, true) {
+                    Ok(())
+                } else {
+                    Err(io::ErrorKind::InvalidData.into())
+                });
             }
             if this.waiting.is_empty()
                 && matches!(&this.guard, Guard::Http1(framing) if framing.is_open())

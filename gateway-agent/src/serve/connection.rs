@@ -149,7 +149,8 @@ impl ConnectionState {
         let runs = RunningRequest::new(activity);
         let mut asked = ClientRequest::new(request);
         asked.caller = Caller::on(activity);
-        let (grpc, version) = (asked.grpc, asked.parts.version);
+        let grpc = asked.grpc;
+        let version = asked.parts.version;
         let interim = activity.interim.as_ref();
         let unanswered = interim.and_then(|interim| before_answer(interim, &mut asked));
         let refused = activity.refusal(&asked.parts.method);
@@ -164,7 +165,8 @@ impl ConnectionState {
                 Either::Left(ready(answer))
             }
             None => {
-                let (core, client) = (self.core.clone(), self.client.clone());
+                let core = self.core.clone();
+                let client = self.client.clone();
                 Either::Right(proxy::serve(core, client, asked))
             }
         };
@@ -260,9 +262,10 @@ async fn serve_http1(
             let mut stream = connection.into_parts().io.into_stream()?;
             // Tell the client that its headers or body took too long to arrive. A failure to send
             // this response is ignored, because the client may already be gone.
-            let (reason, response) = match activity.is_in_small_body() {
-                true => ("body_stalled", answer::BODY_TIMEOUT),
-                false => ("header_timeout", answer::HEADER_TIMEOUT),
+            let (reason, response) = if activity.is_in_small_body() {
+                ("body_stalled", answer::BODY_TIMEOUT)
+            } else {
+                ("header_timeout", answer::HEADER_TIMEOUT)
             };
             session.core.telemetry.count_error(reason, "");
             let _ = timeout(GOODBYE, say_late(&mut stream, response)).await;

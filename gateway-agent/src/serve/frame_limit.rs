@@ -201,10 +201,7 @@ impl FrameLimit {
     /// payload received so far.
     fn frame(&mut self, frame: Frame, payload: &mut [u8]) -> io::Result<()> {
         let measures = frame.kind == PING && self.measuring > 0;
-        let cost = match measures {
-            true => 1,
-            false => cost(frame),
-        };
+        let cost = if measures { 1 } else { cost(frame) };
         self.measuring -= u32::from(measures);
         self.unfinished.note(frame, payload);
         if let Some(interim) = &self.interim {
@@ -238,9 +235,10 @@ impl FrameLimit {
     }
 
     fn pay(&mut self, cost: u32, is_reply: bool) -> io::Result<()> {
-        let purse = match is_reply && self.saved >= cost {
-            true => &mut self.saved,
-            false => &mut self.points,
+        let purse = if is_reply && self.saved >= cost {
+            &mut self.saved
+        } else {
+            &mut self.points
         };
         let left = purse.checked_sub(cost);
         *purse = left.ok_or_else(|| io::Error::other("too many HTTP/2 control frames"))?;

@@ -88,19 +88,18 @@ pub async fn take(path: &Path) -> io::Result<Option<Taken>> {
 /// Checks that the process at the other end of the handover socket runs as the same user as this
 /// agent, so that listening sockets are never exchanged with another user's process.
 fn check_user(stream: &UnixStream) -> io::Result<()> {
-    let (ours, theirs) = (
-        rustix::process::geteuid().as_raw(),
-        stream.peer_cred()?.uid(),
-    );
-    match theirs == ours {
-        true => Ok(()),
-        false => Err(io::Error::new(
+    let ours = rustix::process::geteuid().as_raw();
+    let theirs = stream.peer_cred()?.uid();
+    if theirs == ours {
+        Ok(())
+    } else {
+        Err(io::Error::new(
             io::ErrorKind::PermissionDenied,
             format!(
                 "the other agent runs as user {theirs}, but this one runs as user {ours}; both \
                  must use the same user"
             ),
-        )),
+        ))
     }
 }
 

@@ -50,9 +50,10 @@ impl Listeners {
             })
         };
         let ports: Vec<_> = addresses.iter().map(port).collect::<io::Result<_>>()?;
-        match ports.is_empty() {
-            true => Err(io::Error::other("no listen address is configured")),
-            false => Ok(Self { ports }),
+        if ports.is_empty() {
+            Err(io::Error::other("no listen address is configured"))
+        } else {
+            Ok(Self { ports })
         }
     }
 

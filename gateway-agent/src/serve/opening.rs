@@ -158,8 +158,9 @@ async fn first_bytes(stream: &mut Stream) -> io::Result<BytesMut> {
 /// Returns the maximum number of connections allowed from `peer`. A trusted proxy has no limit,
 /// because it carries many clients.
 pub(super) fn most_connections(host: &Host, peer: IpAddr) -> u32 {
-    match host.trusts(peer.to_canonical()) {
-        true => u32::MAX,
-        false => host.limits.max_connections_per_address,
+    if host.trusts(peer.to_canonical()) {
+        u32::MAX
+    } else {
+        host.limits.max_connections_per_address
     }
 }

@@ -71,9 +71,10 @@ pub fn rest(fixed: &[u8]) -> Result<usize, Malformed> {
         return Err(Malformed::NoHeader);
     }
     let length = usize::from(u16::from_be_bytes([fixed[14], fixed[15]]));
-    match FIXED_BYTES + length > MAX_BYTES {
-        true => Err(Malformed::TooLong),
-        false => Ok(length),
+    if FIXED_BYTES + length > MAX_BYTES {
+        Err(Malformed::TooLong)
+    } else {
+        Ok(length)
     }
 }
 

@@ -238,18 +238,17 @@ impl Door {
         };
         // With the PROXY protocol, the client's address is not known yet, so the per-address limit
         // is checked later.
-        let seat = match host.listener(self.listener).proxy_protocol {
-            true => None,
-            false => {
-                let most = super::opening::most_connections(&host, peer.ip());
-                let Some(seat) = self.places.seat(peer.ip(), most) else {
-                    return log_refusal(format_args!(
-                        "reached the limit of {most} connections from {}",
-                        peer.ip()
-                    ));
-                };
-                Some(seat)
-            }
+        let seat = if host.listener(self.listener).proxy_protocol {
+            None
+        } else {
+            let most = super::opening::most_connections(&host, peer.ip());
+            let Some(seat) = self.places.seat(peer.ip(), most) else {
+                return log_refusal(format_args!(
+                    "reached the limit of {most} connections from {}",
+                    peer.ip()
+                ));
+            };
+            Some(seat)
         };
         self.start(stream, peer, host, (place, seat));
     }

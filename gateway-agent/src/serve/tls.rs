@@ -111,7 +111,8 @@ fn certified<'f>(
     provider: &CryptoProvider,
     bytes: &impl Fn(&Path) -> Result<&'f [u8], String>,
 ) -> Result<CertifiedKey, String> {
-    let (cert, key) = (pair.cert_file.display(), pair.key_file.display());
+    let cert = pair.cert_file.display();
+    let key = pair.key_file.display();
     let chain = chain(&pair.cert_file, bytes)?;
     let private = PrivateKeyDer::from_pem_slice(bytes(&pair.key_file)?);
     let private = private.map_err(|error| format!("{key} contains no PEM private key: {error}"))?;
@@ -127,9 +128,10 @@ fn chain<'f>(
     let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(bytes(file)?).collect();
     let file = file.display();
     let chain = chain.map_err(|error| format!("{file} is not a valid PEM file: {error}"))?;
-    match chain.is_empty() {
-        true => Err(format!("{file} contains no PEM certificate")),
-        false => Ok(chain),
+    if chain.is_empty() {
+        Err(format!("{file} contains no PEM certificate"))
+    } else {
+        Ok(chain)
     }
 }
 

@@ -114,40 +114,42 @@ impl<C: Io, B: Io> Joined<C, B> {
     /// Runs the tunnel until it closes. `departure` resolves when traffic must move away from the
     /// backend's region. The tunnel is then closed even if both sides are still active.
     async fn run(&mut self, drain: &Drain, departure: impl Future<Output = ()>) {
-        let (mut departure, mut close) = (pin!(departure), pin!(None));
+        let mut departure = pin!(departure);
+        let mut close = pin!(None);
         let limits = self.limits();
         let mut look = pin!(sleep_until(Instant::now() + limits.body_idle_timeout));
         let mut leave = pin!(goodbye_is_due(drain, limits.drain_timeout));
         let mut insist = pin!(None);
         loop {
             tokio::select! {
-                biased;
-                // Copy data until the tunnel ends. An I/O error is not reported, because the
-                // outcome of the upgrade request was already recorded.
-                _ = std::future::poll_fn(|cx| self.poll(cx)) => return,
-                () = look.as_mut() => {
-                    let now = Instant::now();
-                    match self.overdue(now) {
-                        true => return self.give_up(now),
-                        false => look.as_mut().reset(self.look_again(now)),
-                    }
-                }
-                () = leave.as_mut(), if !self.leaving => {
-                    self.leave();
-                    insist.set(Some(sleep(MANNERS)));
-                }
-                () = departure.as_mut(), if close.is_none() => {
-                    let has_frames = self.down.frames.is_some();
-                    close.set(Some(sleep(if has_frames { 2 * MANNERS } else { Duration::ZERO })));
-                    self.leave();
-                    insist.set(Some(sleep(MANNERS)));
-                }
-                Some(()) = late(close.as_mut()) => return,
-                Some(()) = late(insist.as_mut()) => {
-                    self.insist();
-                    insist.set(None);
-                }
+                            biased;
+                            // Copy data until the tunnel ends. An I/O error is not reported, because the
+                            // outcome of the upgrade request was already recorded.
+                            _ = std::future::poll_fn(|cx| self.poll(cx)) => return,
+                            () = look.as_mut() => {
+                                let now = Instant::now();
+                                if self.overdue(now) {
+            return self.give_up(now);
+            } else {
+            look.as_mut().reset(self.look_again(now))
             }
+                            }
+                            () = leave.as_mut(), if !self.leaving => {
+                                self.leave();
+                                insist.set(Some(sleep(MANNERS)));
+                            }
+                            () = departure.as_mut(), if close.is_none() => {
+                                let has_frames = self.down.frames.is_some();
+                                close.set(Some(sleep(if has_frames { 2 * MANNERS } else { Duration::ZERO })));
+                                self.leave();
+                                insist.set(Some(sleep(MANNERS)));
+                            }
+                            Some(()) = late(close.as_mut()) => return,
+                            Some(()) = late(insist.as_mut()) => {
+                                self.insist();
+                                insist.set(None);
+                            }
+                        }
         }
     }
 
@@ -381,9 +383,10 @@ impl Flow {
         let (Farewell::Due(close), Some(frames)) = (&self.farewell, &self.frames) else {
             return;
         };
-        let whole = match self.between_fragments {
-            true => frames.between_frames(),
-            false => frames.between_messages(),
+        let whole = if self.between_fragments {
+            frames.between_frames()
+        } else {
+            frames.between_messages()
         };
         if frames.closing() {
             // The peer on the sending side has sent its own WebSocket close frame, so cancel the

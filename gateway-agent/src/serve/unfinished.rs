@@ -91,8 +91,10 @@ mod tests {
     #[test]
     fn only_a_reset_before_the_end_of_a_body_gets_another_reason() {
         let reset = |stream| frame(3, 0, stream, &[0; 4]);
-        let (begin, whole) = (frame(1, 4, 1, &[0x88]), frame(1, 5, 1, &[0x88]));
-        let (data, last) = (frame(0, 0, 1, b"x"), frame(0, 1, 1, b"x"));
+        let begin = frame(1, 4, 1, &[0x88]);
+        let whole = frame(1, 5, 1, &[0x88]);
+        let data = frame(0, 0, 1, b"x");
+        let last = frame(0, 1, 1, b"x");
         for (why, before, reason) in [
             ("half a body", vec![&begin, &data], INTERNAL_ERROR),
             ("a whole body", vec![&begin, &data, &last], NO_ERROR),

@@ -35,7 +35,8 @@ pub(crate) async fn run(core: Rc<Core>) {
 /// Refreshes DNS records and files periodically, and immediately when `renew` is notified.
 async fn refresh(core: &Core) {
     let mut seen: Option<Arc<Snapshot>> = None;
-    let (mut due, mut names) = (Instant::now(), Names::default());
+    let mut due = Instant::now();
+    let mut names = Names::default();
     loop {
         let snapshot = core.gate.snapshot();
         names.use_servers(&core.edge.host.load().options.dns_servers);
@@ -59,7 +60,8 @@ async fn refresh(core: &Core) {
 
 /// Keeps one refresh task running for each configured source of token keys.
 async fn keep_keys(core: &Core) {
-    let (mut tasks, mut running) = (JoinSet::new(), Vec::<(Arc<Keys>, AbortHandle)>::new());
+    let mut tasks = JoinSet::new();
+    let mut running = Vec::<(Arc<Keys>, AbortHandle)>::new();
     loop {
         let wanted = Vec::from_iter(External::of(&core.gate.snapshot()).all_keys().cloned());
         let is_gone =

@@ -151,7 +151,8 @@ pub(crate) fn is_valid_state(headers: &HeaderMap) -> bool {
         let Some(at) = member.iter().position(|byte| *byte == b'=') else {
             return false;
         };
-        let (key, value) = (&member[..at], &member[at + 1..]);
+        let key = &member[..at];
+        let value = &member[at + 1..];
         let fresh = keys.len() < MAX_MEMBERS && !keys.contains(&key);
         if !(fresh && is_key(key) && is_value(value)) {
             return false;

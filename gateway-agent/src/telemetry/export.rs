@@ -90,7 +90,8 @@ impl Exporter {
         let mut tick = interval(self.pace.look);
         let mut spans: Vec<Span> = Vec::new();
         let mut oldest = None;
-        let (mut lost, mut in_part) = (false, false);
+        let mut lost = false;
+        let mut in_part = false;
         loop {
             let mut full = false;
             let more = queues.drain(|record| {
@@ -104,7 +105,8 @@ impl Exporter {
                 oldest = None;
                 let exported = self.export(&mut client, std::mem::take(&mut spans)).await;
                 if let (Err(status), false) = (&exported, lost) {
-                    let (code, why) = (status.code(), status.message());
+                    let code = status.code();
+                    let why = status.message();
                     tracing::warn!("cannot export spans to the collector: {code:?}: {why}");
                 }
                 if exported.is_ok() && lost {

@@ -26,7 +26,8 @@ impl Ids {
     fn next(&self) -> u64 {
         let [a, b, c, d] = self.0.get();
         let next = a.wrapping_add(d).rotate_left(23).wrapping_add(a);
-        let (c, d) = (c ^ a, d ^ b);
+        let c = c ^ a;
+        let d = d ^ b;
         self.0.set([a ^ d, b ^ c, c ^ b << 17, d.rotate_left(45)]);
         next
     }

@@ -258,7 +258,8 @@ fn grpc_status(headers: &HeaderMap) -> Option<u16> {
 /// request may be logged or is sampled for tracing. The host, path and user agent are copied only
 /// if `recorded` is true.
 fn record(client: &Client, request: &Parts, trace: Option<Trace>, recorded: bool) -> Record {
-    let (uri, headers) = (&request.uri, &request.headers);
+    let uri = &request.uri;
+    let headers = &request.headers;
     let host = || match uri.authority() {
         Some(authority) => cut(authority.as_str(), MAX_HOST).into(),
         None => {
@@ -336,9 +337,10 @@ fn state(flags: Flags, headers: &HeaderMap) -> Option<Box<str>> {
     let values = headers.get_all(TRACESTATE).iter();
     let values: Vec<&str> = values.filter_map(|value| value.to_str().ok()).collect();
     let state = values.join(",");
-    Some(match state.len() <= MAX_STATE {
-        true => state.into(),
-        false => Box::default(),
+    Some(if state.len() <= MAX_STATE {
+        state.into()
+    } else {
+        Box::default()
     })
 }
 

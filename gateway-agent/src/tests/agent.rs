@@ -107,7 +107,8 @@ pub(super) async fn eventually(what: &str, agent: &Agent, holds: impl Fn(&Value)
 #[tokio::test]
 async fn an_agent_serves_on_all_its_listeners_and_shows_a_host_file_that_it_refused() {
     let dir = tempfile::tempdir().expect("a directory");
-    let (fleet_path, host_path) = (dir.path().join("fleet.yaml"), dir.path().join("host.yaml"));
+    let fleet_path = dir.path().join("fleet.yaml");
+    let host_path = dir.path().join("host.yaml");
     fs::write(&fleet_path, fleet("")).expect("written");
     let host = "listeners: [{address: \"127.0.0.1:0\"}, {address: \"127.0.0.1:0\"}]\n";
     fs::write(&host_path, host).expect("written");
@@ -339,7 +340,8 @@ async fn readiness_fails_before_an_agent_stops_to_serve() {
         ControlPlane::new("http://127.0.0.1:1").expect("a URL"),
     ]);
     let agent = start_on(&[local()], host, "p", source, None).expect("it starts");
-    let (admin, address) = (agent.admin, agent.listeners[0]);
+    let admin = agent.admin;
+    let address = agent.listeners[0];
     let started = tokio::time::Instant::now();
     let ended = tokio::spawn(async move { agent.stop().await });
     while get(admin, "GET", "/readyz").await.1 != "draining\n" {

@@ -79,7 +79,8 @@ async fn a_successor_serves_on_the_same_sockets_with_more_cores_or_fewer() {
     let dir = tempfile::tempdir().expect("a directory");
     let any = [local(), local()];
     let mut old = agent(dir.path(), &any, 2).await;
-    let (listeners, admin) = (old.listeners.clone(), old.admin);
+    let listeners = old.listeners.clone();
+    let admin = old.admin;
     for cores in [1, 3, 2] {
         let new = agent(dir.path(), &listeners, cores).await;
         assert_eq!((&new.listeners, new.admin), (&listeners, admin));

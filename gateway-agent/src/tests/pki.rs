@@ -62,7 +62,8 @@ impl Authority {
     /// Returns the host file entry that refers to the certificate and key named `file`.
     pub(crate) fn pair(&self, file: &str) -> String {
         let path = |end| self.path(&format!("{file}.{end}")).display().to_string();
-        let (cert, key) = (path("pem"), path("key"));
+        let cert = path("pem");
+        let key = path("key");
         format!("{{cert_file: {cert}, key_file: {key}}}")
     }
 

@@ -101,9 +101,10 @@ pub(super) fn from_file(bytes: &[u8]) -> Result<Vec<Key>, String> {
             blocks.filter_map(|der| from_der(&der)).collect()
         }
     };
-    match keys.is_empty() {
-        true => Err("the file has no public key in JWKS or PEM format".to_owned()),
-        false => Ok(keys),
+    if keys.is_empty() {
+        Err("the file has no public key in JWKS or PEM format".to_owned())
+    } else {
+        Ok(keys)
     }
 }
 
@@ -132,7 +133,8 @@ pub(super) fn verify(keys: &[Key], token: &str, expected: &Expected) -> Result<V
     } else {
         &["exp", "iss"]
     });
-    (validation.validate_nbf, validation.leeway) = (true, expected.leeway.as_secs());
+    validation.validate_nbf = true;
+    validation.leeway = expected.leeway.as_secs();
     let may_have_signed =
         |key: &&Key| header.kid.is_none() || key.id.is_none() || key.id == header.kid;
     let mut verdict = Err(TokenFault::UnknownKey);

@@ -15,7 +15,8 @@ pub(super) fn metrics(families: &Families, times: (u64, u64)) -> Vec<Metric> {
 }
 
 fn metric(family: &Family, (start, now): (u64, u64)) -> Metric {
-    let (mut numbers, mut histograms) = (Vec::new(), Vec::new());
+    let mut numbers = Vec::new();
+    let mut histograms = Vec::new();
     for (labels, value) in &family.samples {
         let pairs = family.pairs(labels);
         let attributes = pairs

@@ -53,7 +53,8 @@ const HELP_SUMMARY: &str = "Print this message, or the help of the given command
 /// Makes the help of `command` list its subcommands in the groups of `GROUPS`.
 pub(super) fn with_grouped_help(command: Command) -> Command {
     let styles = command.get_styles();
-    let (header, literal) = (*styles.get_header(), *styles.get_literal());
+    let header = *styles.get_header();
+    let literal = *styles.get_literal();
     let width = grouped_names().map(str::len).max().unwrap_or_default();
     let mut template = String::from("{about-with-newline}\n{usage-heading} {usage}\n");
     for (heading, names) in GROUPS {

@@ -37,9 +37,10 @@ fn parse(text: &str, now: SystemTime) -> Option<SystemTime> {
     let day = date.or_else(|| today.get(..10))?;
     let at: Timestamp = format!("{day}T{time}{seconds}Z").parse().ok()?;
     let at = SystemTime::try_from(at).ok()?;
-    match date.is_none() && at > now {
-        true => at.checked_sub(DAY),
-        false => Some(at),
+    if date.is_none() && at > now {
+        at.checked_sub(DAY)
+    } else {
+        Some(at)
     }
 }
 

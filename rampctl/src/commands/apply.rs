@@ -43,14 +43,16 @@ pub(super) async fn run(
     files: Vec<File>,
 ) -> Result<(), Failure> {
     let mut request = signed(client, apply.break_glass, apply.by);
-    (request.expected_revision, request.staged) = (apply.expected_revision, flags.staged);
+    request.expected_revision = apply.expected_revision;
+    request.staged = flags.staged;
     request.revision = match apply.revision {
         Some(0) => read_config(client, 0).await?.revision,
         revision => revision.unwrap_or_default(),
     };
     request.files.extend(files.iter().map(|file| {
         let mut wire = ConfigFile::default();
-        (wire.name, wire.text) = (file.name.clone(), file.text.clone());
+        wire.name = file.name.clone();
+        wire.text = file.text.clone();
         wire
     }));
     let job = Job {
@@ -94,11 +96,9 @@ pub(super) async fn revert(
 
 fn signed(client: &Client, break_glass: bool, by: By) -> ChangeConfigRequest {
     let mut request = ChangeConfigRequest::default();
-    (request.break_glass, request.reason, request.actor) = (
-        break_glass,
-        by.reason.unwrap_or_default(),
-        client.actor(by.actor),
-    );
+    request.break_glass = break_glass;
+    request.reason = by.reason.unwrap_or_default();
+    request.actor = client.actor(by.actor);
     request
 }
 
@@ -119,7 +119,8 @@ impl Job<'_> {
                 continue;
             }
             if ended.state() == RolloutState::Done {
-                (answer.applied, answer.revision) = (true, ended.revision);
+                answer.applied = true;
+                answer.revision = ended.revision;
             }
             answer.rollout = Some(ended);
         }
@@ -145,9 +146,11 @@ impl Job<'_> {
         io: &mut Io<'_>,
         is_dry_run: bool,
     ) -> Result<ChangeConfigResponse, Failure> {
-        let (client, until) = (&self.client, tokio::time::Instant::now() + PATIENCE);
+        let client = &self.client;
+        let until = tokio::time::Instant::now() + PATIENCE;
         loop {
-            let (request, mut configs) = (client.request(self.request.clone()), client.configs());
+            let request = client.request(self.request.clone());
+            let mut configs = client.configs();
             let answer = match (is_dry_run, self.files.is_empty()) {
                 (true, _) => configs.check_config(request).await,
                 (false, true) => configs.revert_config(request).await,
@@ -174,7 +177,8 @@ impl Job<'_> {
     /// Sends the configuration change through the API of older control planes, which accept only a
     /// single file and do not support staged rollouts.
     async fn ask_older(&self, validate_only: bool) -> Result<ChangeConfigResponse, Failure> {
-        let (client, asked) = (&self.client, self.request.clone());
+        let client = &self.client;
+        let asked = self.request.clone();
         let yaml = match (asked.revision, asked.staged) {
             (0, None | Some(false)) if !self.files.is_empty() => as_one(&self.files)?,
             (revision @ 1.., None | Some(false)) => read_config(client, revision).await?.yaml,

@@ -36,7 +36,8 @@ pub(super) fn read_files(path: &Path) -> Result<Vec<File>, Failure> {
     }
     // Read one byte more than the size limit for a fleet file, so that oversized input can be
     // detected.
-    let (mut bytes, most) = (Vec::new(), fleet_config::MAX_FILE_BYTES);
+    let mut bytes = Vec::new();
+    let most = fleet_config::MAX_FILE_BYTES;
     let text = match io::stdin().take(most as u64 + 1).read_to_end(&mut bytes) {
         Err(error) => Err(error.to_string()),
         Ok(size) if size > most => {
@@ -133,12 +134,13 @@ pub(super) async fn set_candidate(
 
 fn beside(answer: &ApplyConfigResponse) -> String {
     let revision = answer.revision;
-    let end = match answer.applied {
-        true => format!(
+    let end = if answer.applied {
+        format!(
             "evaluating the candidate alongside revision {revision}, without affecting traffic: \
              run `rampctl candidate show` for the results\n"
-        ),
-        false => format!("candidate not set (dry run): revision {revision} remains active\n"),
+        )
+    } else {
+        format!("candidate not set (dry run): revision {revision} remains active\n")
     };
     lines(&answer.changes) + &end
 }
@@ -222,14 +224,16 @@ pub(super) async fn show_config(
         return io.answer(output, &answer, history::render);
     }
     io.answer(output, &answer, |answer, _| {
-        match io::stdout().is_terminal() {
-            true => escape_lines(&answer.yaml.replace("\r\n", "\n")).into_owned(),
-            false => answer.yaml.clone(),
+        if io::stdout().is_terminal() {
+            escape_lines(&answer.yaml.replace("\r\n", "\n")).into_owned()
+        } else {
+            answer.yaml.clone()
         }
     })?;
     if output == Output::Table {
         let applied = words::clock(answer.apply_time);
-        let (revision, source) = (answer.revision, escape(&answer.source));
+        let revision = answer.revision;
+        let source = escape(&answer.source);
         writeln!(
             io.notes,
             "revision {revision}, applied {applied} UTC from {source}"

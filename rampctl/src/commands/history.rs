@@ -21,7 +21,8 @@ pub(super) async fn list(
     limit: u32,
 ) -> Result<(), Failure> {
     let mut request = ListOutagesRequest::default();
-    (request.name, request.page_size) = (name.unwrap_or_default(), limit);
+    request.name = name.unwrap_or_default();
+    request.page_size = limit;
     let answer = client.newer(client.history().list_outages(client.request(request)).await)?;
     io.answer(output, &answer, |answer, eye| {
         outages::list(&answer.outages, eye)
@@ -50,7 +51,9 @@ pub(super) async fn show(
 /// empty.
 pub(crate) async fn ongoing(client: &Client, name: &str) -> outages::Ongoing {
     let mut request = ListOutagesRequest::default();
-    (request.name, request.ongoing, request.page_size) = (name.to_owned(), true, PAGE_SIZE);
+    request.name = name.to_owned();
+    request.ongoing = true;
+    request.page_size = PAGE_SIZE;
     let mut all: Vec<Outage> = Vec::new();
     for _ in 0..MAX_PAGES {
         let page = client
@@ -72,7 +75,8 @@ pub(crate) async fn ongoing(client: &Client, name: &str) -> outages::Ongoing {
 /// Fetches the traffic graph of `backend`, or of every backend if `backend` is empty.
 pub(crate) async fn graphs(client: &Client, backend: &str, span: Duration) -> Vec<Graph> {
     let mut request = ListGraphsRequest::default();
-    (request.backend, request.span) = (backend.to_owned(), span.try_into().ok());
+    request.backend = backend.to_owned();
+    request.span = span.try_into().ok();
     let mut all = Vec::new();
     for _ in 0..MAX_PAGES {
         let page = client

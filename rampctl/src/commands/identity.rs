@@ -110,7 +110,8 @@ pub(super) async fn token(
     } else {
         let request = request.map(|token| {
             let mut limited = CreateOwnerTokenRequest::default();
-            (limited.token, limited.owners) = (Some(token), owners);
+            limited.token = Some(token);
+            limited.owners = owners;
             limited
         });
         client.newer(client.owner_tokens().create_owner_token(request).await)?
@@ -213,7 +214,8 @@ pub(super) async fn revoke(
         Revoke::Lift { subject, why } => {
             let mut request = LiftRevocationRequest::default();
             request.subject.clone_from(&subject);
-            (request.reason, request.actor) = (why.reason, client.actor(why.actor));
+            request.reason = why.reason;
+            request.actor = client.actor(why.actor);
             let answer = client
                 .revocations()
                 .lift_revocation(client.request(request))
@@ -285,7 +287,8 @@ pub(super) async fn whoami(
     output: Output,
     io: &mut Io<'_>,
 ) -> Result<(), Failure> {
-    let (who, roles) = (caller(client).await?, owner_roles(client).await);
+    let who = caller(client).await?;
+    let roles = owner_roles(client).await;
     io.answer(output, &who, |who, eye| access::caller(who, eye) + &roles)
 }
 

@@ -265,7 +265,8 @@ pub(super) async fn show_agents(
 /// Fetches details about the machine that each agent runs on, keyed by agent name. The result is
 /// empty if the control plane is too old to provide these details.
 pub(crate) async fn list_hosts(client: &Client) -> agents::Hosts {
-    let (mut all, mut request) = (agents::Hosts::new(), ListHostsRequest::default());
+    let mut all = agents::Hosts::new();
+    let mut request = ListHostsRequest::default();
     request.page_size = PAGE_SIZE;
     for _ in 0..MAX_PAGES {
         let page = client

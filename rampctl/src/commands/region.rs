@@ -35,11 +35,10 @@ pub(super) async fn predict(
     drain: Option<&AddedFlags>,
 ) -> Result<PredictLossResponse, Failure> {
     let mut request = PredictLossRequest::default();
-    (request.region, request.service) = (region.to_owned(), service.unwrap_or_default());
-    (request.drain, request.only_movable) = (
-        drain.is_some(),
-        drain.is_some_and(|flags| flags.only_movable),
-    );
+    request.region = region.to_owned();
+    request.service = service.unwrap_or_default();
+    request.drain = drain.is_some();
+    request.only_movable = drain.is_some_and(|flags| flags.only_movable);
     client.newer(client.regions().predict_loss(client.request(request)).await)
 }
 

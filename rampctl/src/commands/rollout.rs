@@ -27,7 +27,8 @@ pub(super) async fn run(
 ) -> Result<(), Failure> {
     let asked = |why: Why| {
         let mut request = ControlRolloutRequest::default();
-        (request.reason, request.actor) = (why.reason, client.actor(why.actor));
+        request.reason = why.reason;
+        request.actor = client.actor(why.actor);
         client.request(request)
     };
     let latest = async || {
@@ -75,7 +76,8 @@ pub(super) async fn follow(
     io: &mut Io<'_>,
     mut rollout: Rollout,
 ) -> Result<Rollout, Failure> {
-    let (mut said, mut heard) = (String::new(), Instant::now());
+    let mut said = String::new();
+    let mut heard = Instant::now();
     while rollout.is_open() {
         if said != rollout.summary {
             writeln!(io.notes, "{}", escape(&rollout.summary))?;
@@ -84,7 +86,8 @@ pub(super) async fn follow(
         tokio::time::sleep(EVERY / 2).await;
         let listed = list(client).await.unwrap_or_default().rollouts;
         if let Some(now) = listed.into_iter().find(|one| one.id == rollout.id) {
-            (rollout, heard) = (now, Instant::now());
+            rollout = now;
+            heard = Instant::now();
         } else if heard.elapsed() > PATIENCE {
             return Err(Failure::Unreachable {
                 address: client.hosts().join(","),
@@ -122,8 +125,9 @@ pub(super) async fn wait_for_others(client: &Client, io: &mut Io<'_>) -> Result<
 /// finished without activating its configuration. If it succeeded or is still in progress, prints
 /// its notes as warnings.
 pub(super) fn outcome(io: &mut Io<'_>, rollout: &Rollout) -> Result<(), Failure> {
-    match rollout.is_open() || rollout.state() == RolloutState::Done {
-        true => rollout.notes.iter().try_for_each(|note| io.warn(note)),
-        false => Err(Failure::NotPassed(rollout.summary.clone())),
+    if rollout.is_open() || rollout.state() == RolloutState::Done {
+        rollout.notes.iter().try_for_each(|note| io.warn(note))
+    } else {
+        Err(Failure::NotPassed(rollout.summary.clone()))
     }
 }

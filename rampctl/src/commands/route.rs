@@ -159,7 +159,8 @@ fn find(file: &Fleet, request: &Request, asked: &Route) -> Result<Found, Failure
         let header = request.headers.iter().find(|own| own.0 == name)?;
         Some(header.1.as_str())
     });
-    let (router, merged) = (Router::of(file, Some), paths::merged(&path));
+    let router = Router::of(file, Some);
+    let merged = paths::merged(&path);
     let entry = router.route(&routed, &merged);
     let entry = entry.ok_or_else(|| {
         Failure::NotFound(
@@ -237,7 +238,8 @@ fn own_answer(
     path: &str,
     asked: &Route,
 ) -> Option<String> {
-    let (route, uri) = (entry.route, &request.uri);
+    let route = entry.route;
+    let uri = &request.uri;
     let from = Location::new(request.scheme, uri.authority()?.as_str(), path);
     let redirect = |redirect: &fleet_config::Redirect| {
         let to = redirect.target(&from, &PathMatcher::of(&entry.route.path))?;
@@ -278,13 +280,13 @@ impl Found {
                 table.row([Word::plain(if nth == 0 { title } else { "" }), text.into()]);
             }
         };
-        let regions = self
-            .regions
-            .iter()
-            .map(|(pop, regions)| match regions.is_empty() {
-                true => format!("{pop}: no regions, so requests get a 503"),
-                false => format!("{pop}: {}", regions.join(", then ")),
-            });
+        let regions = self.regions.iter().map(|(pop, regions)| {
+            if regions.is_empty() {
+                format!("{pop}: no regions, so requests get a 503")
+            } else {
+                format!("{pop}: {}", regions.join(", then "))
+            }
+        });
         rows("service", vec![self.service.clone()]);
         rows("route", vec![self.route.clone()]);
         rows(

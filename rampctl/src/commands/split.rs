@@ -26,8 +26,9 @@ pub(super) async fn run(
         }
         Split::Rollback { name, why } => {
             let mut request = RollBackSplitRequest::default();
-            (request.name, request.reason, request.actor) =
-                (name, why.reason, client.actor(why.actor));
+            request.name = name;
+            request.reason = why.reason;
+            request.actor = client.actor(why.actor);
             let answer = client.newer(
                 client
                     .splits()
@@ -40,8 +41,9 @@ pub(super) async fn run(
         }
         Split::Resume { name, why } => {
             let mut request = ResumeSplitRequest::default();
-            (request.name, request.reason, request.actor) =
-                (name, why.reason, client.actor(why.actor));
+            request.name = name;
+            request.reason = why.reason;
+            request.actor = client.actor(why.actor);
             let answer =
                 client.newer(client.splits().resume_split(client.request(request)).await)?;
             io.answer(output, &answer, |answer, eye| {

@@ -88,9 +88,10 @@ pub(crate) async fn drain(
         actor: client.actor(drain.why.actor),
         break_glass: drain.break_glass,
     });
-    let answer = match only_movable {
-        true => client.newer(client.regions().drain_movable_services(request).await)?,
-        false => client.answer(client.operator().drain_region(request).await)?,
+    let answer = if only_movable {
+        client.newer(client.regions().drain_movable_services(request).await)?
+    } else {
+        client.answer(client.operator().drain_region(request).await)?
     };
     io.answer(output, &answer, |answer, _| {
         let set = answer.drain.clone().unwrap_or_default();

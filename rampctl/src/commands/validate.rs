@@ -32,9 +32,12 @@ pub(super) fn run(
     paths: &[PathBuf],
     strict: bool,
 ) -> Result<(), Failure> {
-    let (mut wrong, mut warned, mut results) = (Vec::new(), 0, Vec::new());
+    let mut wrong = Vec::new();
+    let mut warned = 0;
+    let mut results = Vec::new();
     for path in paths {
-        let (name, checked) = (path.to_string_lossy(), check(&read_files(path)?));
+        let name = path.to_string_lossy();
+        let checked = check(&read_files(path)?);
         results.push(as_json(&name, &checked));
         match checked {
             Err(errors) => wrong.push(errors.to_string()),
@@ -60,22 +63,24 @@ pub(super) fn run(
             json!({"valid": wrong.is_empty(), "files": results})
         )))?;
     }
-    match wrong.is_empty() {
-        true => check_warnings(strict, warned),
-        false => Err(Failure::Refused(format!(
+    if wrong.is_empty() {
+        check_warnings(strict, warned)
+    } else {
+        Err(Failure::Refused(format!(
             "the file is invalid\n{}",
             wrong.join("\n")
-        ))),
+        )))
     }
 }
 
 pub(super) fn check_warnings(strict: bool, warnings: usize) -> Result<(), Failure> {
-    match strict && warnings > 0 {
-        true => Err(Failure::NotPassed(format!(
+    if strict && warnings > 0 {
+        Err(Failure::NotPassed(format!(
             "--strict: {}",
             crate::words::count(warnings as u32, "warning")
-        ))),
-        false => Ok(()),
+        )))
+    } else {
+        Ok(())
     }
 }
 
@@ -113,10 +118,13 @@ fn check(files: &[File]) -> Checked {
         // The file is neither a valid fleet file nor a valid host file, so guess which kind was
         // intended. If the file has a key that only fleet files have, report the errors from
         // parsing it as a fleet file. If not, report the errors from parsing it as a host file.
-        Err(of_host) => match of_host.errors().iter().any(|e| is_of_fleet(&e.key)) {
-            true => Err(of_fleet),
-            false => Err(of_host),
-        },
+        Err(of_host) => {
+            if of_host.errors().iter().any(|e| is_of_fleet(&e.key)) {
+                Err(of_fleet)
+            } else {
+                Err(of_host)
+            }
+        }
     }
 }
 

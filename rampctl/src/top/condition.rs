@@ -88,7 +88,8 @@ impl Condition {
     };
 
     pub(super) fn of(backend: &Backend) -> Self {
-        let (state, mode) = (backend.state(), backend.mode());
+        let state = backend.state();
+        let mode = backend.mode();
         let is = |rank, shape, word| Self { rank, shape, word };
         let traffic = backend.traffic.unwrap_or_default();
         let is_part = backend.admission() < 1.0 || !backend.pops.is_empty();

@@ -87,15 +87,16 @@ fn silence(fleet: &Fleet, width: u16, eye: Eye) -> Vec<Line<'static>> {
     };
     let since = words::clock(fleet.heard.map(Into::into));
     let since = since.get(11..19).unwrap_or("startup");
-    let text = match fleet.refused {
-        true => format!(
+    let text = if fleet.refused {
+        format!(
             "▲ The control plane has rejected requests since {since} UTC: {why}. Showing the \
              last known state."
-        ),
-        false => format!(
+        )
+    } else {
+        format!(
             "▲ No control plane has responded since {since} UTC: {why}. Gateways keep applying \
              the last decisions. Showing the last known state while reconnecting."
-        ),
+        )
     };
     let lines = wrap(&[Word::new(text, Tone::Bad)], width.into());
     lines.iter().map(|words| line(words, eye.colour)).collect()

@@ -168,9 +168,10 @@ impl Feed {
                 // If no breaker has ever changed state, there are no outages to fetch.
                 let is_calm = all.iter().all(|one| one.last_change.is_empty());
                 self.tell(News::Backends(all));
-                self.tell(News::Outages(match is_calm {
-                    true => Ongoing::new(),
-                    false => history::ongoing(client, "").await,
+                self.tell(News::Outages(if is_calm {
+                    Ongoing::new()
+                } else {
+                    history::ongoing(client, "").await
                 }));
                 requests
             }

@@ -128,15 +128,13 @@ impl Fleet {
         for backend in &all {
             let traffic = backend.traffic.unwrap_or_default();
             let figures = self.past.entry(backend.name.clone()).or_default();
-            let (requests, failing) = (
-                traffic.requests_per_second,
-                traffic.failure_rate.unwrap_or_default(),
-            );
+            let requests = traffic.requests_per_second;
+            let failing = traffic.failure_rate.unwrap_or_default();
             let age = |figures: &Figures| now.duration_since(figures.at).unwrap_or_default();
             match figures.back_mut().filter(|last| age(last) < STEP) {
                 Some(last) => {
-                    (last.requests, last.failing) =
-                        (last.requests.max(requests), last.failing.max(failing));
+                    last.requests = last.requests.max(requests);
+                    last.failing = last.failing.max(failing);
                 }
                 None => figures.push_back(Figures {
                     at: now,
@@ -266,7 +264,8 @@ impl Fleet {
 
 /// Returns whether `text` contains every word of `search`, ignoring case.
 pub(super) fn matches(search: &str, text: &str) -> bool {
-    let (search, text) = (search.to_lowercase(), text.to_lowercase());
+    let search = search.to_lowercase();
+    let text = text.to_lowercase();
     search.split_whitespace().all(|word| text.contains(word))
 }
 

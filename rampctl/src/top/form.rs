@@ -309,18 +309,17 @@ impl Form {
     pub(super) fn refuse(&mut self, why: String) {
         self.step = Step::Asking;
         let (problem, hint) = why.rsplit_once(". ").unwrap_or((&why, ""));
-        self.error = match hint.contains("break_glass") {
-            false => why,
-            true => {
-                if self.choice(LAST) == 0 {
-                    self.fields.retain(|field| field.name != LAST);
-                    let answers = ["keep it in service", "break glass: proceed anyway"];
-                    let input = Input::Choice(answers.map(str::to_owned).into(), 0);
-                    self.fields.push(Field { name: LAST, input });
-                }
-                self.at = self.fields.len() - 1;
-                format!("{problem}.")
+        self.error = if hint.contains("break_glass") {
+            if self.choice(LAST) == 0 {
+                self.fields.retain(|field| field.name != LAST);
+                let answers = ["keep it in service", "break glass: proceed anyway"];
+                let input = Input::Choice(answers.map(str::to_owned).into(), 0);
+                self.fields.push(Field { name: LAST, input });
             }
+            self.at = self.fields.len() - 1;
+            format!("{problem}.")
+        } else {
+            why
         };
     }
 

@@ -105,9 +105,10 @@ fn list_agents(fleet: &Fleet, search: &str, eye: Eye) -> String {
     let more = found.len().saturating_sub(AGENTS);
     found.truncate(AGENTS);
     let mut text = access::refused(&fleet.agents.refused, eye) + "\n";
-    text += &match found.is_empty() {
-        true => "No agents.".to_owned(),
-        false => agents::brief(&found, &fleet.hosts, eye),
+    text += &if found.is_empty() {
+        "No agents.".to_owned()
+    } else {
+        agents::brief(&found, &fleet.hosts, eye)
     };
     if more > 0 {
         text += &format!("{more} more agents: press / to search.");
@@ -124,9 +125,10 @@ fn list_events(fleet: &Fleet, search: &str, eye: Eye) -> String {
     let is_wanted = |one: &&Event| matches(search, &events::line(one, plain));
     let folded = fleet.folded_events();
     let found: Vec<_> = folded.iter().filter(is_wanted).collect();
-    let mut text = match found.is_empty() {
-        true => "No events.\n".to_owned(),
-        false => events::table(found.into_iter(), "", eye),
+    let mut text = if found.is_empty() {
+        "No events.\n".to_owned()
+    } else {
+        events::table(found.into_iter(), "", eye)
     };
     if fleet.events.len() == EVENTS {
         text +=

@@ -53,11 +53,12 @@ pub(crate) fn tokens(all: &ListTokensResponse, eye: Eye) -> String {
                 [] => token.role.clone(),
                 owners => format!("{}:{}", token.role, owners.join(",")),
             }),
-            match token.revoked {
-                true => Word::new("revoked", Tone::Bad),
-                false => words::until(token.expire_time, eye.now)
+            if token.revoked {
+                Word::new("revoked", Tone::Bad)
+            } else {
+                words::until(token.expire_time, eye.now)
                     .unwrap_or_default()
-                    .into(),
+                    .into()
             },
             words::clock(token.create_time).into(),
             Word::plain(&token.actor),

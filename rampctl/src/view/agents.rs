@@ -114,9 +114,10 @@ fn first(error: &str) -> String {
     const SHOWN: usize = 120;
     let line = error.lines().next().unwrap_or_default();
     let short: String = line.chars().take(SHOWN).collect();
-    match short.len() < error.len() {
-        true => format!("{short}…"),
-        false => short,
+    if short.len() < error.len() {
+        format!("{short}…")
+    } else {
+        short
     }
 }
 

@@ -157,9 +157,10 @@ fn traffic(report: &DrillReport) -> Table {
 fn what(drill: &Drill) -> String {
     let Drill { backend, .. } = drill;
     let whole = drill.share >= 1.0;
-    let subject = match whole {
-        true => backend.clone(),
-        false => format!("{} of {backend}", words::percent(drill.share)),
+    let subject = if whole {
+        backend.clone()
+    } else {
+        format!("{} of {backend}", words::percent(drill.share))
     };
     let fault = match drill.fault() {
         DrillFault::Dead => "is unreachable".to_owned(),

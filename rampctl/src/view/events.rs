@@ -111,7 +111,8 @@ fn about(event: &Event) -> &str {
 pub(crate) fn what(event: &Event) -> Word {
     match event.kind() {
         EventKind::Transition => {
-            let (from, to) = (event.from_state().word(), event.to_state().word());
+            let from = event.from_state().word();
+            let to = event.to_state().word();
             let tone = match to {
                 "OPEN" => Tone::Bad,
                 "CLOSED" => Tone::Good,

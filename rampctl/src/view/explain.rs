@@ -225,9 +225,10 @@ fn rules(p: &Policy) -> String {
         ),
         None => String::new(),
     };
-    let alone = match p.alone {
-        true => "no other region can serve, so the breaker ",
-        false => "",
+    let alone = if p.alone {
+        "no other region can serve, so the breaker "
+    } else {
+        ""
     };
     format!(
         "{alone}opens at {} failures, {} failures and overloads{slow}, over {} with at least {} \

@@ -84,9 +84,10 @@ fn goes_to(origin: &OriginPlan) -> String {
 fn regions(regions: &[RegionFigures]) -> Table {
     let mut table = Table::new(&["REGION", "PLANNED/S", "CAPACITY/S", "ADMISSION", "NOTE"]);
     for region in regions {
-        let (admission, note) = match region.drained {
-            true => (0.0, Word::new("drained", Tone::Warn)),
-            false => (region.admission, Word::default()),
+        let (admission, note) = if region.drained {
+            (0.0, Word::new("drained", Tone::Warn))
+        } else {
+            (region.admission, Word::default())
         };
         table.row([
             Word::plain(&region.region),

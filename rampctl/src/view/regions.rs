@@ -217,12 +217,13 @@ pub(crate) fn shadow(report: &GetShadowReportResponse, eye: Eye) -> String {
         ]);
     }
     let summary = escape(&report.summary);
-    match report.services.is_empty() {
-        true => format!("{summary}\n"),
-        false => format!(
+    if report.services.is_empty() {
+        format!("{summary}\n")
+    } else {
+        format!(
             "{summary}.\nThese estimates assume that the other regions were healthy.\n\n{}",
             table.render(eye.colour)
-        ),
+        )
     }
 }
 
@@ -240,7 +241,8 @@ mod tests {
     #[test]
     fn an_outage_comes_from_its_fields_and_is_not_repeated_as_a_problem() {
         let reworded = format!("{} (in other words)", EAST.headline);
-        let (problems, outages) = ([reworded, OTHER.to_owned()], [east_down()]);
+        let problems = [reworded, OTHER.to_owned()];
+        let outages = [east_down()];
         let (down, others) = separate(&problems, &outages);
         assert_eq!(down, [EAST]);
         assert_eq!(others, [&problems[1]]);
@@ -265,7 +267,8 @@ mod tests {
     fn an_outage_that_has_ended_is_ignored() {
         let mut ended = east_down();
         ended.end_time = at(0);
-        let (problems, outages) = ([OTHER.to_owned()], [ended]);
+        let problems = [OTHER.to_owned()];
+        let outages = [ended];
         let (down, others) = separate(&problems, &outages);
         assert!(down.is_empty(), "{down:?}");
         assert_eq!(others, [&problems[0]]);

@@ -27,9 +27,10 @@ pub(crate) fn list(services: &[Service], backends: &[Backend], eye: Eye) -> Stri
         table.row([
             Word::plain(&service.name),
             words::rate(served).into(),
-            match refused > 0.0 {
-                true => Word::new(words::rate(refused), Tone::Warn),
-                false => words::rate(refused).into(),
+            if refused > 0.0 {
+                Word::new(words::rate(refused), Tone::Warn)
+            } else {
+                words::rate(refused).into()
             },
             regions(&own),
             Word::plain(service.routes.join(" | ")),
@@ -215,9 +216,10 @@ fn states(answer: &GetServiceResponse, eye: Eye) -> Table {
 fn drains(drains: &[Drain], eye: Eye) -> Table {
     let mut table = Table::new(&["REGION", "BY", "EXPIRES", "REASON"]);
     for drain in drains {
-        let reason = match drain.break_glass {
-            true => format!("{} (break glass)", drain.reason),
-            false => drain.reason.clone(),
+        let reason = if drain.break_glass {
+            format!("{} (break glass)", drain.reason)
+        } else {
+            drain.reason.clone()
         };
         let ends = words::until(drain.expire_time, eye.now);
         table.row([

@@ -21,9 +21,10 @@ pub(crate) fn list(splits: &[Split], eye: Eye) -> String {
                 format!("{target} (service {})", own.as_deref().unwrap_or("idle"))
             })
         };
-        let (state, change) = match split.rolled_back {
-            true => ("ROLLED_BACK", "rolled back"),
-            false => ("RUNNING", "resumed"),
+        let (state, change) = if split.rolled_back {
+            ("ROLLED_BACK", "rolled back")
+        } else {
+            ("RUNNING", "resumed")
         };
         let note = split.update_time.map(|at| {
             format!(
@@ -50,9 +51,10 @@ pub(crate) fn list(splits: &[Split], eye: Eye) -> String {
 pub(crate) fn changed(splits: &[Split], eye: Eye) -> String {
     let mut table = Table::plain();
     for split in splits {
-        let share = match split.rolled_back {
-            true => "none".to_owned(),
-            false => words::percent(split.share),
+        let share = if split.rolled_back {
+            "none".to_owned()
+        } else {
+            words::percent(split.share)
         };
         table.row([format!(
             "{} receives {share} of the split traffic of {}",

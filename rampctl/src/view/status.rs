@@ -61,33 +61,33 @@ pub(crate) fn render(
 }
 
 fn store(fleet: &GetFleetResponse) -> Word {
-    match fleet.store_available {
-        true => Word::plain(format_args!("{}, available", fleet.store)),
-        false => Word::new(
+    if fleet.store_available {
+        Word::plain(format_args!("{}, available", fleet.store))
+    } else {
+        Word::new(
             format_args!(
                 "{}, NOT available: fleet-wide decisions cannot change",
                 fleet.store
             ),
             Tone::Bad,
-        ),
+        )
     }
 }
 
 /// Returns the colour for a healthy line of the status output: green if the whole fleet has no
 /// problems, and plain if there is a problem elsewhere.
 fn well(fleet: &GetFleetResponse) -> Tone {
-    match fleet.problems.is_empty() {
-        true => Tone::Good,
-        false => Tone::Plain,
+    if fleet.problems.is_empty() {
+        Tone::Good
+    } else {
+        Tone::Plain
     }
 }
 
 fn backends(fleet: &GetFleetResponse) -> Word {
-    let (open, half_open, ramping) = (
-        fleet.backends_open,
-        fleet.backends_half_open,
-        fleet.backends_ramping,
-    );
+    let open = fleet.backends_open;
+    let half_open = fleet.backends_half_open;
+    let ramping = fleet.backends_ramping;
     let tone = match (open, half_open + ramping) {
         (0, 0) => well(fleet),
         (0, _) => Tone::Warn,

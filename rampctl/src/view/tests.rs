@@ -453,7 +453,8 @@ fn agents_show_their_errors() {
         ..agent("fra1-agent-with-a-long-name")
     };
     let mut host = rampmeter_api::v1::Host::default();
-    (host.name, host.peer_address) = ("edge-7".into(), "10.0.0.5".into());
+    host.name = "edge-7".into();
+    host.peer_address = "10.0.0.5".into();
     host.file_error = "line 3: unknown key".into();
     let hosts = [("fra1-a".to_owned(), host)].into();
     insta::assert_snapshot!(agents::render(&[agent("fra1-a"), behind], &hosts, eye()), @r"

@@ -53,7 +53,8 @@ async fn at(control_planes: &str, args: &[&str], interrupt: Interrupt) -> Outcom
     let matches = rampctl::command_line().try_get_matches_from(all);
     let invocation = matches.and_then(|matches| Invocation::read(&matches));
     let invocation = invocation.unwrap_or_else(|error| panic!("{error}"));
-    let (mut out, mut notes) = (Vec::new(), Vec::new());
+    let mut out = Vec::new();
+    let mut notes = Vec::new();
     let mut io = Io {
         out: &mut out,
         notes: &mut notes,
@@ -461,7 +462,8 @@ async fn a_script_reads_warnings_and_errors_as_json_and_strict_fails_on_a_warnin
 #[tokio::test]
 async fn files_are_checked_without_a_control_plane_in_the_words_of_their_readers() {
     let nowhere: SocketAddr = ([127, 0, 0, 1], 1).into();
-    let (fleet, host) = (file_with(RIGHT), file_with("limits: {drain_delay: 5s}\n"));
+    let fleet = file_with(RIGHT);
+    let host = file_with("limits: {drain_delay: 5s}\n");
     let outcome = rampctl(nowhere, &["validate", path(&fleet), path(&host)]).await;
     assert_eq!(outcome.exit_code(), 0, "{}", outcome.message());
     let text = outcome

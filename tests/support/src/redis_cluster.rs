@@ -92,7 +92,8 @@ impl RedisCluster {
 
     /// Moves the hash slot of `key`, with all keys in that slot, from the first node to `to`.
     pub fn move_slot(&self, key: &str, to: &RedisServer) {
-        let (from, to_id) = (id(&self.first), id(to));
+        let from = id(&self.first);
+        let to_id = id(to);
         let slot: u16 = self.first.run(&["CLUSTER", "KEYSLOT", key]);
         let slot = slot.to_string();
         let port = to.port().to_string();

@@ -41,7 +41,8 @@ impl Sentinels {
             let port = free_port();
             let file = sentinels.dir.path().join(format!("{port}.conf"));
             let mut text = format!("port {port}\nbind 127.0.0.1\n");
-            let (at, quorum) = (master.port(), number / 2 + 1);
+            let at = master.port();
+            let quorum = number / 2 + 1;
             let settings = [
                 format!("monitor {MASTER} 127.0.0.1 {at} {quorum}"),
                 format!("down-after-milliseconds {MASTER} 500"),

@@ -69,7 +69,8 @@ async fn a_black_hole_is_nobody_else_s_trouble(mode: &str) {
     })
     .await;
     let baseline = p99(&watched(&healthy, Instant::now()).await);
-    let (before, from) = (memory(&agent), Instant::now());
+    let before = memory(&agent);
+    let from = Instant::now();
     hole.behave(Behaviour::all(Answer::Hang));
     let swallowed = load("/hole/").start();
     let beside = watched(&healthy, from).await;

@@ -34,7 +34,8 @@ struct Scene {
 /// prefer us-east.
 async fn scene(capacity_west: f64) -> Scene {
     let local = async |name| ScriptedBackend::local(name).await.expect("a free port");
-    let (east, west) = (local("us-east").await, local("us-west").await);
+    let east = local("us-east").await;
+    let west = local("us-west").await;
     let regions = [("us-east", east.address()), ("us-west", west.address())];
     let file = FleetFile::new(2, &["us-east", "us-west"])
         .service("payments", &regions)

@@ -48,7 +48,8 @@ impl Scene {
     /// shares are exact.
     async fn set(eastern_share: f64, callers: &[Caller]) -> Self {
         let local = async |name| ScriptedBackend::local(name).await.expect("a free port");
-        let (east, west) = (local("us-east").await, local("us-west").await);
+        let east = local("us-east").await;
+        let west = local("us-west").await;
         let regions = [("us-east", east.address()), ("us-west", west.address())];
         let file = FleetFile::default()
             .pop("iad1", &["us-east", "us-west"])
@@ -72,7 +73,8 @@ impl Scene {
             }
             .start()
         };
-        let (eastern, western) = (from("iad1", eastern_share, 1), from("sfo1", 0.4, 2));
+        let eastern = from("iad1", eastern_share, 1);
+        let western = from("sfo1", 0.4, 2);
         let api = fleet.control_planes[0].api().await.expect("a replica");
         Self {
             east,
@@ -250,7 +252,8 @@ async fn traffic_comes_home_slowly_and_nothing_is_lost_on_the_way() {
     };
     let mut at = closed;
     while at + 2 * SECOND < home {
-        let (before, after) = (share(at), share(at + SECOND));
+        let before = share(at);
+        let after = share(at + SECOND);
         assert!(
             after - before <= 0.15,
             "from {before:.2} to {after:.2} within a second"

@@ -19,9 +19,10 @@ fn rampctl(at: &ControlPlane, args: &[&str]) -> Result<String, String> {
         .args(args)
         .output();
     let output = output.expect("it runs");
-    match output.status.success() {
-        true => Ok(String::from_utf8(output.stdout).expect("text")),
-        false => Err(String::from_utf8(output.stderr).expect("text")),
+    if output.status.success() {
+        Ok(String::from_utf8(output.stdout).expect("text"))
+    } else {
+        Err(String::from_utf8(output.stderr).expect("text"))
     }
 }
 
@@ -45,11 +46,9 @@ async fn backend(name: &str) -> ScriptedBackend {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_outage_keeps_its_start_cause_and_counts_over_replicas_and_restarts() {
-    let (redis, east, west) = (
-        RedisServer::start(&[]),
-        backend("east").await,
-        backend("west").await,
-    );
+    let redis = RedisServer::start(&[]);
+    let east = backend("east").await;
+    let west = backend("west").await;
     let file = FleetFile::new(2, &["east", "west"])
         .service("pay", &[("east", east.address()), ("west", west.address())])
         .breaker("open_duration", "500ms")
@@ -128,11 +127,9 @@ async fn an_outage_keeps_its_start_cause_and_counts_over_replicas_and_restarts()
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_drained_endpoint_gets_nothing_from_any_replicas_agents_until_its_drain_ends() {
-    let (redis, one, two) = (
-        RedisServer::start(&[]),
-        backend("one").await,
-        backend("two").await,
-    );
+    let redis = RedisServer::start(&[]);
+    let one = backend("one").await;
+    let two = backend("two").await;
     let url = |address: SocketAddr| format!("http://{address}");
     let endpoints = [("east", one.address()), ("east", two.address())];
     let file = FleetFile::new(1, &["east"]).service("pay", &endpoints);
@@ -215,10 +212,8 @@ async fn an_agent_is_listed_with_its_machine_and_its_refused_file_until_it_is_re
     let east = backend("east").await;
     let file = FleetFile::new(1, &["east"]).service("pay", &[("east", east.address())]);
     let fleet = Fleet::start(&file, 1).await.expect("a fleet");
-    let (plane, folder) = (
-        &fleet.control_planes[0],
-        tempfile::tempdir().expect("a folder"),
-    );
+    let plane = &fleet.control_planes[0];
+    let folder = tempfile::tempdir().expect("a folder");
     let start = |id| AgentStart::new(id, &fleet.agents[0].start.pop, &plane.url(), folder.path());
     let host_file = folder.path().join("host.yaml");
     std::fs::write(&host_file, "listeners: [{address: '127.0.0.1:0'}]\n").expect("it is written");

@@ -194,7 +194,8 @@ async fn four_probes_an_interval() {
     let mut agents: Vec<_> = (0..AGENTS).map(|n| Prober::start(n, &url)).collect();
     shared_out(&agents, START).await;
 
-    let (before, since) = (endpoints.counts(), Instant::now());
+    let before = endpoints.counts();
+    let since = Instant::now();
     eventually(
         "some intervals pass",
         INTERVAL * (INTERVALS + 1),

@@ -25,7 +25,8 @@ impl Scene {
     /// `tight`. `ledger` runs only in east, and `shadow` is in SHADOW mode.
     async fn set() -> Self {
         let local = async |name| ScriptedBackend::local(name).await.expect("a free port");
-        let (east, west) = (local("east").await, local("west").await);
+        let east = local("east").await;
+        let west = local("west").await;
         let both = [("east", east.address()), ("west", west.address())];
         let services = ["roomy", "plain", "tight", "shadow", "ledger"];
         let file = services

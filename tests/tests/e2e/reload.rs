@@ -40,11 +40,10 @@ const ENOUGH: u64 = 20;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_request_fails_while_files_and_certificates_change() {
-    let (a, b) = (
-        ScriptedBackend::local("a").await,
-        ScriptedBackend::local("b").await,
-    );
-    let (a, b) = (a.expect("a free port"), b.expect("a free port"));
+    let a = ScriptedBackend::local("a").await;
+    let b = ScriptedBackend::local("b").await;
+    let a = a.expect("a free port");
+    let b = b.expect("a free port");
     let mute = TcpListener::bind(("127.0.0.1", 0)).await.expect("a port");
     let files = Files::new(Behind {
         pay: [a.address(), b.address()],
@@ -57,7 +56,8 @@ async fn no_request_fails_while_files_and_certificates_change() {
         ..AgentStart::alone("solo", "pop0", &files.fleet(), files.dir())
     };
     let mut agent = start.launch().await.expect("an agent");
-    let (plain, tls) = (agent.listeners[0], agent.listeners[1]);
+    let plain = agent.listeners[0];
+    let tls = agent.listeners[1];
     let kept_alive = Load {
         rate: 100.0,
         path: "/pay/".to_owned(),
@@ -72,7 +72,8 @@ async fn no_request_fails_while_files_and_certificates_change() {
     let until = Instant::now() + duration();
     let mut tick = interval(EVERY);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut round, mut slowest) = (0, Duration::ZERO);
+    let mut round = 0;
+    let mut slowest = Duration::ZERO;
     while round == 0 || Instant::now() < until {
         tick.tick().await;
         round += 1;

@@ -29,7 +29,8 @@ struct Behind {
 impl Behind {
     async fn start() -> Self {
         let pay = ScriptedBackend::local("pay").await.expect("a free port");
-        let (chat, grpc) = (websocket::echo().await, grpc_backend().await);
+        let chat = websocket::echo().await;
+        let grpc = grpc_backend().await;
         let dir = TempDir::with_prefix("rampmeter-restart-").expect("a directory");
         let service = |name: &str, prefix: &str, more: &str, address| {
             format!(

@@ -31,10 +31,8 @@ struct Backend {
 impl Backend {
     async fn start() -> (Arc<Self>, SocketAddr) {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-        let (backend, address) = (
-            Arc::<Self>::default(),
-            listener.local_addr().expect("an address"),
-        );
+        let backend = Arc::<Self>::default();
+        let address = listener.local_addr().expect("an address");
         let serving = backend.clone();
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
@@ -141,7 +139,8 @@ async fn a_heavy_caller_at_one_agent_is_shed_before_the_light_ones_at_all() {
         callers: (0..200).map(|n| user(format!("u{n}"))).collect(),
         ..fleet.load("pay", 44.0)
     };
-    let (_heavy, light) = (heavy.start(), light.start());
+    let _heavy = heavy.start();
+    let light = light.start();
     until(
         "light callers are served, and the region gets what it takes",
         &light,
@@ -155,7 +154,8 @@ async fn a_heavy_caller_at_one_agent_is_shed_before_the_light_ones_at_all() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_region_that_reports_a_full_load_passes_requests_on_and_stays_closed() {
-    let ((east, first), (_west, second)) = (Backend::start().await, Backend::start().await);
+    let (east, first) = Backend::start().await;
+    let (_west, second) = Backend::start().await;
     let file = FleetFile::new(1, &["east", "west"])
         .service("llm", &[("east", first), ("west", second)])
         .setting("load_report", "full_at", 0.8);
@@ -194,7 +194,8 @@ async fn a_caller_below_its_quota_has_the_whole_burst_at_every_agent() {
             count: Some(15),
             ..fleet.load("pay", 1000.0)
         };
-        let (start, traffic) = (Instant::now(), page.start());
+        let start = Instant::now();
+        let traffic = page.start();
         eventually("a second has passed", SOON, || async {
             settled(start.elapsed() >= SECOND)
         })
@@ -233,10 +234,8 @@ async fn four_agents_serve_a_caller_below_its_quota_and_limit_one_above_it() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_idle_agent_avoids_a_region_that_has_died_with_its_control_plane() {
     let east = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-    let (first, (_west, second)) = (
-        east.local_addr().expect("an address"),
-        Backend::start().await,
-    );
+    let first = east.local_addr().expect("an address");
+    let (_west, second) = Backend::start().await;
     let file =
         FleetFile::new(1, &["east", "west"]).service("pay", &[("east", first), ("west", second)]);
     let mut fleet = Fleet::start(&file, 1).await.expect("a fleet");

@@ -59,14 +59,16 @@ async fn a_user_gets_one_answer_at_every_gateway() {
     })
     .await;
     // Skip the first second, in which the plan is still reaching the gateways.
-    let (start, end) = (since.get().0 + SECOND, Instant::now());
+    let start = since.get().0 + SECOND;
+    let end = Instant::now();
     let mut answers: BTreeMap<String, (u64, u64)> = BTreeMap::new();
     let records = traffic.stop().await;
     for record in records.iter().filter(|r| (start..end).contains(&r.at)) {
         let (passed, refused) = answers.entry(record.caller.to_string()).or_default();
-        match record.is_served() {
-            true => *passed += 1,
-            false => *refused += 1,
+        if record.is_served() {
+            *passed += 1;
+        } else {
+            *refused += 1;
         }
     }
     let torn = answers.values().filter(|(p, r)| *p > 0 && *r > 0).count();

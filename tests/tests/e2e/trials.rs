@@ -46,7 +46,8 @@ async fn each_round_sends_a_dead_backend_one_request() {
         settled(api.breaker(PAY).await.ok()? == BreakerState::Open)
     })
     .await;
-    let (rounds, trials) = (rounds().await - before, dead.trials());
+    let rounds = rounds().await - before;
+    let trials = dead.trials();
     println!("{} requests in {rounds} rounds", trials.len());
     assert_eq!(trials.len(), rounds, "one request in each round");
     for pair in trials.windows(2) {

@@ -22,7 +22,8 @@ fn steps(from: &str, to: &str) -> Vec<Step> {
     let (_, text) = TUTORIAL.split_once(from).expect("the first heading");
     let (text, _) = text.split_once(to).expect("the second");
     let text = text.replace("\\\n", "");
-    let (mut steps, mut fence) = (Vec::new(), None);
+    let mut steps = Vec::new();
+    let mut fence = None;
     for line in text.lines() {
         match (line.strip_prefix("```"), fence) {
             (Some(_), Some(_)) => fence = None,

@@ -133,7 +133,8 @@ impl Envoy {
     /// Picks a region according to its health, and then the less busy of two random hosts in that
     /// region.
     pub(super) fn pick(&self, gateway: usize, order: &[usize]) -> Place {
-        let (backends, sweep) = (&self.upstream.backends, &self.sweeps[gateway]);
+        let backends = &self.upstream.backends;
+        let sweep = &self.sweeps[gateway];
         while sweep.get() <= backends.now() {
             self.sweep(gateway, sweep.replace(sweep.get() + INTERVAL));
         }
@@ -155,9 +156,10 @@ impl Envoy {
         });
         let by_health = by_health.filter(|_| !order.iter().all(|region| panics(*region)));
         let region = by_health.unwrap_or_else(|| order[fastrand::usize(..order.len())]);
-        let usable: Vec<_> = match panics(region) || share(region) == 0.0 {
-            true => world.places(region).collect(),
-            false => healthy(region).collect(),
+        let usable: Vec<_> = if panics(region) || share(region) == 0.0 {
+            world.places(region).collect()
+        } else {
+            healthy(region).collect()
         };
         let [one, other] = [(); 2].map(|()| usable[fastrand::usize(..usable.len())]);
         std::cmp::min_by_key(one, other, |place| host(place).in_flight.get())

@@ -72,7 +72,8 @@ impl Links {
         agent: usize,
         up: BoxStream<'static, AgentMessage>,
     ) -> BoxStream<'static, Result<PlaneMessage, Status>> {
-        let (replica, mut next) = (self.replica(), self.replica.subscribe());
+        let replica = self.replica();
+        let mut next = self.replica.subscribe();
         self.stream(agent, up, |up| async move {
             match replica.connect(up).await {
                 Ok(down) => down.take_until(async move { next.changed().await }).boxed(),
@@ -139,7 +140,8 @@ impl Links {
     /// Schedules `deliver` to run after the network delay between `agent` and the control plane, in
     /// either direction.
     pub(super) fn post(&self, agent: usize, deliver: impl FnOnce() + Send + 'static) {
-        let (Stage { world, map, .. }, now) = (&*self.stage, self.clock.now());
+        let Stage { world, map, .. } = &*self.stage;
+        let now = self.clock.now();
         let arrival = map.arrival_at_plane(world, world.pop_of(agent), now);
         if let Some(due) = self.clock.instant(arrival.max(now + LEAST)) {
             let deliver = Box::new(deliver);

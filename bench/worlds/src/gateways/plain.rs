@@ -38,7 +38,8 @@ impl Plain {
     }
 
     fn next(&self, gateway: usize, order: &[usize], tried: &[Place]) -> Option<Place> {
-        let (stage, now) = (&self.upstream.backends.stage, self.upstream.backends.now());
+        let stage = &self.upstream.backends.stage;
+        let now = self.upstream.backends.now();
         let (first, backups) = order.split_at(1);
         let endpoints = stage.world.endpoints;
         // nginx never skips an endpoint if it is the only one.

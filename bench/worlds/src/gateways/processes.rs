@@ -55,7 +55,8 @@ const PIECES: usize = 1024;
 /// Runs a scenario through Rampmeter and nginx at the same time.
 pub(crate) fn run(stage: &Arc<Stage>) -> anyhow::Result<[Run; 2]> {
     let world = &stage.world;
-    let (agents, rate) = (world.agents, stage.calls.len() as f64 / world.end);
+    let agents = world.agents;
+    let rate = stage.calls.len() as f64 / world.end;
     ensure!(
         agents <= MOST_AGENTS,
         "agents={agents}: at most {MOST_AGENTS} run as processes"
@@ -165,18 +166,19 @@ async fn start_rampmeter(backends: &Rc<Backends>, folder: &Path) -> anyhow::Resu
     let text = world.fleet_file(map, |place| endpoints[world.index(place)].to_string());
     std::fs::write(&file, text)?;
     let plane = ControlPlane::start(&file, "memory").await?;
-    let (mut addresses, mut processes) = (Vec::new(), Vec::new());
+    let mut addresses = Vec::new();
+    let mut processes = Vec::new();
     for number in 0..world.agents {
         let pop = world.pop_of(number);
-        let (id, pop_name) = (format!("agent{number}"), format!("pop{pop}"));
-        let start = match world.plane {
-            false => AgentStart::alone(&id, &pop_name, &file, folder),
-            true => {
-                let (backends, plane) = (backends.clone(), plane.address);
-                let link =
-                    listen(move |stream| relay(backends.clone(), pop, stream, plane)).await?;
-                AgentStart::new(&id, &pop_name, &format!("http://{link}"), folder)
-            }
+        let id = format!("agent{number}");
+        let pop_name = format!("pop{pop}");
+        let start = if world.plane {
+            let backends = backends.clone();
+            let plane = plane.address;
+            let link = listen(move |stream| relay(backends.clone(), pop, stream, plane)).await?;
+            AgentStart::new(&id, &pop_name, &format!("http://{link}"), folder)
+        } else {
+            AgentStart::alone(&id, &pop_name, &file, folder)
         };
         let agent = start.launch().await?;
         let ready = timeout(CONNECTED_WITHIN, async {
@@ -204,7 +206,8 @@ async fn relay(
     backends.clock.get().reach(back).await;
     let plane = TcpStream::connect(plane).await?;
     plane.set_nodelay(true)?;
-    let ((from_agent, to_agent), (from_plane, to_plane)) = (agent.into_split(), plane.into_split());
+    let (from_agent, to_agent) = agent.into_split();
+    let (from_plane, to_plane) = plane.into_split();
     tokio::try_join!(
         delay(&backends, pop, from_agent, to_plane),
         delay(&backends, pop, from_plane, to_agent),

@@ -54,7 +54,8 @@ pub(super) struct Fleet {
 
 /// Starts a control plane with the scenario's fleet file.
 pub(super) async fn start_replica(backends: &Backends) -> anyhow::Result<(Arc<Replica>, Links)> {
-    let (stage, clock) = (&backends.stage, backends.clock.get());
+    let stage = &backends.stage;
+    let clock = backends.clock.get();
     let address = |place| format!("127.0.0.1:{}", FIRST_PORT + stage.world.index(place));
     let file = stage.world.fleet_file(&stage.map, address);
     let replica =
@@ -72,7 +73,8 @@ impl Fleet {
 
     /// Restarts the control plane or replaces the agents at the times that the scenario specifies.
     pub(super) async fn restart(&self, backends: &Rc<Backends>) -> anyhow::Result<()> {
-        let (world, clock) = (&backends.stage.world, backends.clock.get());
+        let world = &backends.stage.world;
+        let clock = backends.clock.get();
         for (nth, trouble) in world.troubles.iter().enumerate() {
             let at = world.start_of(trouble);
             if trouble.fault == Fault::PlaneRestart {
@@ -94,7 +96,8 @@ impl Fleet {
         links: &Links,
         name: &str,
     ) -> anyhow::Result<Vec<Rc<Agent>>> {
-        let (world, clock) = (&backends.stage.world, backends.clock.get());
+        let world = &backends.stage.world;
+        let clock = backends.clock.get();
         let start = clock.now();
         let config = links
             .replica()
@@ -127,7 +130,8 @@ impl Fleet {
 
     /// Periodically logs the summary that `rampctl explain` would print for each region.
     pub(super) fn explain_at_times(&self, backends: &Backends) {
-        let (stage, clock) = (backends.stage.clone(), backends.clock.get());
+        let stage = backends.stage.clone();
+        let clock = backends.clock.get();
         let links = self.links.clone();
         spawn_local(async move {
             let world = &stage.world;

@@ -67,7 +67,8 @@ impl Told {
     /// Acquires a concurrency slot at the least busy endpoint, if that endpoint has one free.
     fn free_slot(&self, call: &Call) -> Option<Slot<'_>> {
         let backends = &self.upstream.backends;
-        let (world, region) = (&backends.stage.world, backends.stage.order(call.agent)[0]);
+        let world = &backends.stage.world;
+        let region = backends.stage.order(call.agent)[0];
         let load = |place: &Place| {
             (
                 self.in_flight.get(call.agent, *place).get(),

@@ -143,7 +143,8 @@ impl Backends {
         let came = self.arrival(call, place, now);
         let is_dead = self.is_dead(place, now) || self.is_dead(place, came);
         self.reached_dead.update(|count| count + u32::from(is_dead));
-        let (this, call) = (self.clone(), call.number);
+        let this = self.clone();
+        let call = call.number;
         spawn_local(async move {
             this.clock.get().reach(came).await;
             this.receive(place, Job { call, came, reply });
@@ -165,7 +166,8 @@ impl Backends {
 
     /// Returns the share of a region's workers that are busy.
     pub(crate) fn busy(&self, region: usize) -> f64 {
-        let (world, state) = (&self.stage.world, self.state.borrow());
+        let world = &self.stage.world;
+        let state = self.state.borrow();
         let share =
             |place| state.endpoints[world.index(place)].busy / self.workers(place, self.now()).0;
         mean(world.places(region).map(share))
@@ -190,9 +192,10 @@ impl Backends {
                 spawn_local(async move { this.reply(place, job, reply, now + ERROR_TAKES).await });
             }
             None => {
-                match self.stage.world.event_loop {
-                    true => self.endpoint(place).event_loop.receive(job, now),
-                    false => self.endpoint(place).waiting.push_back(job),
+                if self.stage.world.event_loop {
+                    self.endpoint(place).event_loop.receive(job, now)
+                } else {
+                    self.endpoint(place).waiting.push_back(job)
                 }
                 self.start_workers(place, now);
             }
@@ -208,7 +211,8 @@ impl Backends {
 
     /// Returns the error response for a request, if an active fault makes the request fail.
     fn failure(&self, call: &Call, place: Place, now: f64) -> Option<Reply> {
-        let (world, state) = (&self.stage.world, &mut *self.state.borrow_mut());
+        let world = &self.stage.world;
+        let state = &mut *self.state.borrow_mut();
         let nth = &mut state.arrivals[call.number];
         *nth = nth.wrapping_add(1);
         // Seed by request and attempt, so that the same attempt has the same random outcome behind
@@ -245,7 +249,8 @@ impl Backends {
     }
 
     fn start_workers(self: &Rc<Self>, place: Place, now: f64) {
-        let (world, state) = (&self.stage.world, &mut *self.state.borrow_mut());
+        let world = &self.stage.world;
+        let state = &mut *self.state.borrow_mut();
         let endpoint = &mut state.endpoints[world.index(place)];
         let (workers, pace) = self.workers(place, now);
         while endpoint.busy < workers

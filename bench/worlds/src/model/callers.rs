@@ -67,7 +67,8 @@ pub(crate) async fn run(
     backends: &Rc<Backends>,
     gateways: Rc<impl Gateways>,
 ) -> anyhow::Result<Run> {
-    let (stage, clock) = (&backends.stage, backends.clock.get());
+    let stage = &backends.stage;
+    let clock = backends.clock.get();
     let mut calls = Vec::with_capacity(stage.calls.len());
     let mut lag = 0.0_f64;
     let idle = Rc::new(Cell::new(match stage.world.loops {
@@ -77,10 +78,14 @@ pub(crate) async fn run(
     for call in &stage.calls {
         clock.reach(call.at).await;
         lag = lag.max(clock.now() - call.at);
-        let (gateways, call, retries) = (gateways.clone(), call.clone(), stage.world.retries);
-        let (backends, idle) = (backends.clone(), idle.clone());
+        let gateways = gateways.clone();
+        let call = call.clone();
+        let retries = stage.world.retries;
+        let backends = backends.clone();
+        let idle = idle.clone();
         calls.push(spawn_local(async move {
-            let (began, mut answer) = (clock.now(), Answer::Unsent);
+            let began = clock.now();
+            let mut answer = Answer::Unsent;
             if idle.get() > 0 {
                 idle.update(|callers| callers - 1);
                 answer = attempts(&*gateways, &call, retries).await;

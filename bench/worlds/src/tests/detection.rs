@@ -47,8 +47,10 @@ fn a_backend_that_hangs_opens_within_an_eighth_of_a_second_of_its_first_time_out
                  warm=2.5 end=3.5 deadline=1";
     for seed in 1..=5 {
         let mut world = parse(world).unwrap();
-        (world.seed, world.yaml) = (seed, "timeouts: {response_headers: 500ms}".into());
-        let (stage, log) = (Arc::new(Stage::new(world)), Log::default());
+        world.seed = seed;
+        world.yaml = "timeouts: {response_headers: 500ms}".into();
+        let stage = Arc::new(Stage::new(world));
+        let log = Log::default();
         Rampmeter.simulate(&stage, Some(&log)).unwrap();
         let mut lines = log.lines().into_iter();
         let opened = lines.find(|line| line.message.contains("opened for the fleet"));

@@ -30,7 +30,8 @@ fn a_far_region_that_answers_503_gets_fewer_requests_than_behind_local_breakers(
         reached.sort_unstable();
         reached[2]
     };
-    let (fleet, alone) = (median("plane=1"), median("plane=0"));
+    let fleet = median("plane=1");
+    let alone = median("plane=0");
     assert!(fleet <= 50 && fleet < alone, "{fleet} against {alone}");
 }
 
@@ -53,7 +54,8 @@ fn every_agent_returns_to_its_first_region_after_any_sequence_of_faults() {
         let mut world = parse(&format!("healthy {CONTINENTS} rate=40 warm=10")).unwrap();
         world.yaml =
             "breaker: {open_duration: 5s, max_open_duration: 10s, ramp_duration: 5s}".to_owned();
-        (world.seed, world.active) = (seed, rng.bool());
+        world.seed = seed;
+        world.active = rng.bool();
         for _ in 0..rng.usize(2..6) {
             let status = [0, 500, 503][rng.usize(..3)];
             let faults = [

@@ -15,7 +15,8 @@ fn mean_lead(world: &str, seeds: u32) -> f64 {
 fn callers_that_leave_an_older_queue_end_no_ejection() {
     let world = "flash+pod endpoints=2 cap=40 rate=10 agents=1 pops=1 scale=1 far=0.3 end=35 \
                  lasts=20 retries=2 deadline=3 peak=70";
-    let (stage, log) = (stage(world), Log::default());
+    let stage = stage(world);
+    let log = Log::default();
     Rampmeter.simulate(&stage, Some(&log)).unwrap();
     let lines = log.lines().into_iter();
     let ended = lines.filter(|line| line.message.contains("other endpoints do no better"));
@@ -116,7 +117,8 @@ fn explain_says_when_no_agent_is_connected() {
 
 #[test]
 fn agents_go_on_while_the_control_plane_is_away_and_connect_again() {
-    let (stage, log) = (stage("away lasts=10 warm=2 end=20"), Log::default());
+    let stage = stage("away lasts=10 warm=2 end=20");
+    let log = Log::default();
     let run = Rampmeter.simulate(&stage, Some(&log)).unwrap();
     assert_eq!(Score::of(&stage, &run).good, 100.0);
     let lines = log.lines();

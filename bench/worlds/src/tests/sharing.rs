@@ -23,7 +23,8 @@ fn a_hundred_agents_serve_a_caller_below_its_quota_and_limit_one_above_it() {
     let [modest, greedy] = fleet.run([(40.0, 0..100), (150.0, 0..100)]);
     assert_eq!(modest.refused(), 0);
     // The first ten seconds include the quota's burst allowance.
-    let (first, last) = (greedy.served(0.0..10.0), greedy.served(10.0..20.0));
+    let first = greedy.served(0.0..10.0);
+    let last = greedy.served(10.0..20.0);
     println!("above its quota: {first}, then {last}");
     assert!(first <= 605 && (350..=550).contains(&last));
 }
@@ -112,7 +113,8 @@ fn critical_at_one_replica_goes_before_low_at_another() {
     };
     for (of_critical, of_low) in [(0..2, 2..4), (2..4, 0..2)] {
         let [critical, low] = fleet.run([(25.0, of_critical), (60.0, of_low)]);
-        let (critical, low) = (critical.served(15.0..25.0), low.served(15.0..25.0));
+        let critical = critical.served(15.0..25.0);
+        let low = low.served(15.0..25.0);
         assert!(
             critical >= 245 && (100..=200).contains(&low),
             "{critical}, {low}"

@@ -231,7 +231,8 @@ pub(crate) fn of(world: &World) -> Vec<Call> {
 
 fn user(world: &World, at: f64, rng: &mut Rng) -> Call {
     let (kind, work) = world.profile.draw(rng);
-    let (is_heavy, any) = (rng.f64() < world.heavy, rng.u32(..USERS));
+    let is_heavy = rng.f64() < world.heavy;
+    let any = rng.u32(..USERS);
     let user = if is_heavy { 0 } else { any };
     let is_impatient = f64::from(USERS - user) <= world.impatient * f64::from(USERS);
     Call {
@@ -283,7 +284,8 @@ fn arrivals(end: f64, rate: impl Fn(f64) -> f64, rng: &mut Rng) -> Vec<f64> {
     let mut times = Vec::new();
     for tenth in 0..(end * 10.0).ceil() as u32 {
         let mut now = f64::from(tenth) / 10.0;
-        let (until, rate) = ((now + 0.1).min(end), rate(now + 0.05));
+        let until = (now + 0.1).min(end);
+        let rate = rate(now + 0.05);
         loop {
             now -= (1.0 - rng.f64()).ln() / rate;
             if rate <= 0.0 || now >= until {

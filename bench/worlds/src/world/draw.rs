@@ -46,9 +46,10 @@ impl Dice {
 
     /// Returns a random value from `range` with probability `share`, and 0 otherwise.
     fn sometimes(&mut self, share: f64, range: Range<f64>) -> f64 {
-        match self.chance(share) {
-            true => self.between(range),
-            false => 0.0,
+        if self.chance(share) {
+            self.between(range)
+        } else {
+            0.0
         }
     }
 
@@ -98,10 +99,11 @@ impl World {
     fn draw_callers(&mut self, is_large: bool, dice: &mut Dice) {
         use Profile::*;
         let [least, usual, most] = RATES;
-        self.rate = match is_large {
-            true => dice.magnitude(usual..most),
+        self.rate = if is_large {
+            dice.magnitude(usual..most)
+        } else {
             // The geometric mean of two draws makes extreme rates rarer than middle ones.
-            false => (dice.magnitude(least..usual) * dice.magnitude(least..usual)).sqrt(),
+            (dice.magnitude(least..usual) * dice.magnitude(least..usual)).sqrt()
         };
         self.profile = dice.one_of(&[
             Web,
@@ -127,9 +129,10 @@ impl World {
 
     fn draw_fleet(&mut self, is_large: bool, dice: &mut Dice) {
         let [least, usual, most] = AGENTS;
-        let drawn = match is_large {
-            true => dice.magnitude(usual..most),
-            false => dice.magnitude(least..usual),
+        let drawn = if is_large {
+            dice.magnitude(usual..most)
+        } else {
+            dice.magnitude(least..usual)
         };
         let in_flight = self.rate * self.mean_work();
         let needed = (in_flight / IN_FLIGHT_PER_AGENT).max(self.rate / RATE_PER_AGENT);
@@ -170,9 +173,10 @@ impl World {
         let workers = self.capacity * smallest.fold(1.0, f64::min) * self.mean_work();
         self.endpoints = self.endpoints.min(workers.max(1.0) as usize);
         let each = self.capacity / self.endpoints as f64;
-        self.queue = match dice.chance(0.3) {
-            true => (each * dice.between(0.3..2.0)).max(5.0) as usize,
-            false => (each * 100.0) as usize,
+        self.queue = if dice.chance(0.3) {
+            (each * dice.between(0.3..2.0)).max(5.0) as usize
+        } else {
+            (each * 100.0) as usize
         };
         self.refusal_cost = dice.sometimes(0.3, 0.05..0.5);
         self.tell = dice.chance(0.2);
@@ -233,7 +237,8 @@ impl World {
                 .lasting(FOR_GOOD)
             }
             9 => {
-                let (callers, retry_after) = (dice.0.u32(1..=3), dice.0.u32(0..=1));
+                let callers = dice.0.u32(1..=3);
+                let retry_after = dice.0.u32(0..=1);
                 let rate = (self.rate * dice.between(0.3..1.5)).max(10.0);
                 Fault::Abuse {
                     callers,
@@ -282,7 +287,9 @@ impl World {
     /// scenarios may also get additional services on the same endpoints.
     fn draw_quiet(&mut self, dice: &mut Dice) {
         self.rate = dice.magnitude(1.0 / 60.0..5.0);
-        (self.capacity, self.tell, self.agents) = (0.0, false, self.agents.min(6));
+        self.capacity = 0.0;
+        self.tell = false;
+        self.agents = self.agents.min(6);
         self.pops = self.pops.min(self.agents);
         self.warm = (10.0 / self.rate).max(self.warm).round();
         self.end = self.warm + (45.0 / self.rate).max(60.0).round();
@@ -299,10 +306,8 @@ impl World {
     /// Adds a traffic spike or a slowdown that overloads backends with limited workers for minutes.
     fn draw_lasting_overload(&mut self, dice: &mut Dice) {
         self.limit_capacity(dice);
-        let (lasts, peak) = (
-            dice.between(60.0..150.0),
-            self.capacity / self.busiest() * dice.between(1.3..3.0),
-        );
+        let lasts = dice.between(60.0..150.0);
+        let peak = self.capacity / self.busiest() * dice.between(1.3..3.0);
         self.end = (self.warm + lasts + 10.0).round();
         self.deadline = dice.one_of(&[3.0, 10.0, 30.0, 60.0]);
         self.priorities = dice.chance(0.6);
@@ -310,15 +315,16 @@ impl World {
         // If clients run in a closed loop, use enough of them to build a queue of several seconds.
         self.loops = (peak * (1.0 + self.mean_work()) * dice.sometimes(0.2, 1.0..5.0)) as usize;
         let everywhere = dice.chance(0.5);
-        self.troubles.push(match dice.chance(0.5) {
-            true => Fault::Crowd { peak }.lasting(lasts),
-            false => Trouble {
+        self.troubles.push(if dice.chance(0.5) {
+            Fault::Crowd { peak }.lasting(lasts)
+        } else {
+            Trouble {
                 everywhere,
                 ..Fault::Slow {
                     times: peak / self.rate,
                 }
                 .lasting(lasts)
-            },
+            }
         });
         if dice.chance(0.3) {
             let restart = if dice.chance(0.5) {

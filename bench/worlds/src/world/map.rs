@@ -81,7 +81,8 @@ impl Map {
     /// Returns when a packet sent between a POP and a region arrives. A lost packet is
     /// retransmitted until it arrives, so the result may be infinite.
     pub(crate) fn arrival(&self, world: &World, pop: usize, region: usize, sent: f64) -> f64 {
-        let (mut leaves, mut round_trip) = (sent, self.0[pop].to_regions[region]);
+        let mut leaves = sent;
+        let mut round_trip = self.0[pop].to_regions[region];
         for (trouble, age) in world.troubles_in(region, sent) {
             match trouble.fault {
                 Fault::Route { extra } if pop == 0 => round_trip += extra,

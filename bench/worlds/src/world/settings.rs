@@ -180,7 +180,8 @@ where
     T: FromStr + PartialOrd + fmt::Display,
 {
     let number = value.parse().ok().filter(|number| range.contains(number));
-    let (least, most) = (range.start(), range.end());
+    let least = range.start();
+    let most = range.end();
     number.with_context(|| format!("{value:?} is no number from {least} to {most}"))
 }
 
@@ -212,7 +213,9 @@ impl fmt::Display for World {
             control,
             ..
         } = self;
-        let (plane, tell, active) = (on(self.plane), on(self.tell), on(self.active));
+        let plane = on(self.plane);
+        let tell = on(self.tell);
+        let active = on(self.active);
         let layout = name(&self.layout);
         writeln!(
             f,
@@ -232,7 +235,8 @@ impl fmt::Display for World {
             thrash,
             ..
         } = self;
-        let ([_, west, south], cancel) = (self.sizes, on(self.cancel));
+        let [_, west, south] = self.sizes;
+        let cancel = on(self.cancel);
         writeln!(
             f,
             "backends  endpoints={endpoints} cap={capacity:.1} west={west:.2} south={south:.2} \
@@ -251,7 +255,8 @@ impl fmt::Display for World {
             impatient,
             ..
         } = self;
-        let (requests, priorities) = (name(&self.profile), on(self.priorities));
+        let requests = name(&self.profile);
+        let priorities = on(self.priorities);
         writeln!(
             f,
             "callers   rate={rate:.2} requests={requests} scale={scale:.2} deadline={deadline:.1} \

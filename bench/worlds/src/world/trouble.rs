@@ -132,9 +132,10 @@ impl Trouble {
 
 impl fmt::Display for Trouble {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let at = match self.everywhere {
-            true => "every region",
-            false => super::REGIONS[0],
+        let at = if self.everywhere {
+            "every region"
+        } else {
+            super::REGIONS[0]
         };
         let with = |status: &u16| match status {
             0 => "a reset".to_owned(),
@@ -184,9 +185,10 @@ impl fmt::Display for Trouble {
             Fault::PlaneRestart => return f.write_str("the control plane restarts"),
             Fault::NewAgents => return f.write_str("new agents take over"),
         };
-        match self.lasts.is_finite() {
-            true => write!(f, "for {:.1} s: {text}", self.lasts),
-            false => write!(f, "for good: {text}"),
+        if self.lasts.is_finite() {
+            write!(f, "for {:.1} s: {text}", self.lasts)
+        } else {
+            write!(f, "for good: {text}")
         }
     }
 }

@@ -210,7 +210,8 @@ mod tests {
 
     #[test]
     fn nothing_is_limited_before_a_usual_latency_is_known() {
-        let (mut limit, mut waits) = (FailoverLimit::default(), Waits::default());
+        let mut limit = FailoverLimit::default();
+        let mut waits = Waits::default();
         waits.answered.add(Duration::from_secs(1), 1);
         waits.answered.add(Duration::from_secs(10), 20);
         let monitor = QueueMonitor::new(Timestamp::default());

@@ -135,7 +135,8 @@ impl Loaded {
     }
 
     fn work(&mut self) {
-        let (now, patience) = (self.now, self.patience);
+        let now = self.now;
+        let patience = self.patience;
         let leaving = self.came().filter(|came| now - came == patience).count();
         self.got.late += leaving as u64;
         self.waits
@@ -167,10 +168,8 @@ impl Loaded {
     }
 
     fn look(&mut self) {
-        let (now, policy) = (
-            Timestamp::from_millis(self.now),
-            BreakerPolicy::default().alone(),
-        );
+        let now = Timestamp::from_millis(self.now);
+        let policy = BreakerPolicy::default().alone();
         let mut waits = std::mem::take(&mut self.waits);
         for age in self
             .came()
@@ -185,7 +184,8 @@ impl Loaded {
         self.metered.compact(now, policy.window);
         let agent = AgentId::new("a").expect("a valid id");
         let pop = PopId::new("p").expect("a valid id");
-        let (only, since) = ([(&agent, &self.outcomes)], self.breaker.evidence_since());
+        let only = [(&agent, &self.outcomes)];
+        let since = self.breaker.evidence_since();
         let pop = PopView::of_agents(pop, only.into_iter(), &policy, Default::default(), since);
         let view = FleetView {
             pops: vec![pop],

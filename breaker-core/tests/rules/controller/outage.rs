@@ -71,8 +71,10 @@ fn a_trial_that_hangs_holds_up_no_other_unless_the_file_limits_them() {
     let mut scene = opened();
     until_leases(&mut scene, 1, true, Tuning::default());
     assert!(until_leases(&mut scene, 2, true, Tuning::default()) <= secs(1));
-    let (mut scene, mut tuning) = (opened(), Tuning::default());
-    (tuning.fixed_trials, tuning.fixed_open_duration) = (true, true);
+    let mut scene = opened();
+    let mut tuning = Tuning::default();
+    tuning.fixed_trials = true;
+    tuning.fixed_open_duration = true;
     assert!(until_leases(&mut scene, 1, true, tuning) >= secs(4));
     for _ in 0..100 {
         tick(&mut scene, true, tuning);

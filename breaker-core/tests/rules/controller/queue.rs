@@ -39,14 +39,16 @@ fn a_second_crowd_makes_hardly_anybody_late_as_callers_patience_is_known() {
 #[test]
 fn a_queue_that_callers_wait_out_refuses_nobody() {
     let mut backend = Loaded::new();
-    (backend.rate, backend.patience) = (200.0, 60_000);
+    backend.rate = 200.0;
+    backend.patience = 60_000;
     assert_eq!(backend.run(20).refused, 0);
 }
 
 #[test]
 fn callers_that_never_leave_wait_about_a_minute() {
     let mut backend = Loaded::new();
-    (backend.rate, backend.patience) = (200.0, u64::MAX);
+    backend.rate = 200.0;
+    backend.patience = u64::MAX;
     backend.run(180);
     let got = backend.run(10);
     assert!(
@@ -58,7 +60,8 @@ fn callers_that_never_leave_wait_about_a_minute() {
 #[test]
 fn a_latency_target_keeps_the_queue_short_and_the_backend_busy() {
     let mut backend = Loaded::new();
-    (backend.rate, backend.latency_target) = (200.0, Some(Duration::from_millis(500)));
+    backend.rate = 200.0;
+    backend.latency_target = Some(Duration::from_millis(500));
     backend.run(5);
     let got = backend.run(20);
     assert!(got.served >= 1950 && got.longest_ms <= 650, "{got:?}");
@@ -67,7 +70,8 @@ fn a_latency_target_keeps_the_queue_short_and_the_backend_busy() {
 #[test]
 fn a_latency_target_that_less_load_cannot_meet_is_given_up() {
     let mut backend = Loaded::new();
-    (backend.workers, backend.takes) = (usize::MAX, 1000);
+    backend.workers = usize::MAX;
+    backend.takes = 1000;
     backend.latency_target = Some(Duration::from_millis(300));
     backend.run(10);
     assert_eq!(backend.run(30).refused, 0);
@@ -77,7 +81,9 @@ fn a_latency_target_that_less_load_cannot_meet_is_given_up() {
 fn idle_workers_are_never_metered_however_slow_or_bursty() {
     for (takes, rate) in [(2500, 50.0), (100, 2000.0), (2000, 500.0)] {
         let mut backend = Loaded::new();
-        (backend.workers, backend.takes, backend.rate) = (usize::MAX, takes, rate);
+        backend.workers = usize::MAX;
+        backend.takes = takes;
+        backend.rate = rate;
         assert_eq!(backend.run(20).refused, 0, "{takes} ms, {rate} a second");
     }
 }
@@ -85,7 +91,8 @@ fn idle_workers_are_never_metered_however_slow_or_bursty() {
 #[test]
 fn requests_that_hang_beside_quick_ones_are_no_queue() {
     let mut backend = Loaded::new();
-    (backend.hanging, backend.rate) = (100_000, 90.0);
+    backend.hanging = 100_000;
+    backend.rate = 90.0;
     assert_eq!(backend.run(20).refused, 0);
 }
 
@@ -106,14 +113,13 @@ fn a_stall_that_callers_outlast_refuses_nobody_and_a_long_one_leaves_no_backlog(
 fn low_priority_is_refused_at_a_shorter_queue() {
     let longest = |directed| {
         let mut backend = Loaded::new();
-        (backend.rate, backend.directed) = (150.0, ByPriority(directed));
+        backend.rate = 150.0;
+        backend.directed = ByPriority(directed);
         backend.run(30);
         backend.run(10).longest_ms
     };
-    let (alike, with_low) = (
-        longest([0.0, 0.0, 150.0, 0.0]),
-        longest([0.0, 0.0, 50.0, 100.0]),
-    );
+    let alike = longest([0.0, 0.0, 150.0, 0.0]);
+    let with_low = longest([0.0, 0.0, 50.0, 100.0]);
     assert!(with_low + 300 < alike, "{with_low} ms against {alike} ms");
 }
 
@@ -121,7 +127,8 @@ fn low_priority_is_refused_at_a_shorter_queue() {
 fn another_region_gets_what_would_wait_and_no_more_than_its_room() {
     for (room, moved) in [(f64::INFINITY, 950..1050), (30.0, 250..320)] {
         let mut backend = Loaded::new();
-        (backend.rate, backend.patience) = (200.0, 60_000);
+        backend.rate = 200.0;
+        backend.patience = 60_000;
         backend.elsewhere.room = room;
         backend.run(5);
         let got = backend.run(10);

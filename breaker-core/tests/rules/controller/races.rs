@@ -20,7 +20,8 @@ fn a_look_that_loses_every_race_ends_and_the_next_one_follows_at_once() {
     let view = scene.view();
     let observed = Observations::new(&view, 0.5);
     let mut look = scene.controller.look(&observed, &scene.policy);
-    let (mut trials, mut ticks) = (0, 0);
+    let mut trials = 0;
+    let mut ticks = 0;
     while let Some(decision) = look.next(&scene.breaker, &scene.around, scene.now) {
         match decision.input {
             Input::Trial { .. } => trials += 1,
@@ -50,7 +51,8 @@ fn a_trials_result_outlasts_a_look_that_is_given_up() {
 
 #[test]
 fn a_lease_is_not_granted_again_after_another_replica_granted_one() {
-    let (mut other, mut scene) = (Scene::about_to_be_tried(), Scene::about_to_be_tried());
+    let mut other = Scene::about_to_be_tried();
+    let mut scene = Scene::about_to_be_tried();
     other.tick(NOTHING);
     let view = scene.view();
     let observed = Observations::new(&view, 0.5);

@@ -5,7 +5,8 @@ use super::loaded::Loaded;
 #[test]
 fn a_backend_that_sheds_because_of_load_is_metered_and_let_go_within_two_seconds() {
     let mut backend = Loaded::new();
-    (backend.queue, backend.rate) = (5, 300.0);
+    backend.queue = 5;
+    backend.rate = 300.0;
     backend.run(3);
     let got = backend.run(20);
     assert!(got.served >= 1950 && got.shed <= 300, "{got:?}");
@@ -29,9 +30,11 @@ fn refusals_that_do_not_fall_with_load_cost_others_a_moment_at_most() {
 #[test]
 fn a_crowd_is_metered_also_after_refusals_that_load_did_not_cause() {
     let mut backend = Loaded::new();
-    (backend.queue, backend.sheds_every) = (5, 3);
+    backend.queue = 5;
+    backend.sheds_every = 3;
     backend.run(10);
-    (backend.sheds_every, backend.rate) = (u64::MAX, 300.0);
+    backend.sheds_every = u64::MAX;
+    backend.rate = 300.0;
     backend.run(4);
     assert!(backend.breaker.throttle.is_some());
 }

@@ -162,7 +162,8 @@ impl Scene {
         self.now = self.now + HOT;
         self.window.record(self.now, counts);
         self.window.compact(self.now, self.policy.window);
-        let (view, metered) = (self.view(), Window::default());
+        let view = self.view();
+        let metered = Window::default();
         let mut observed = Observations::new(&view, 0.5);
         observed.own_view = Some(&view);
         observed.metered = Some(&metered);
@@ -179,7 +180,8 @@ impl Scene {
     }
 
     pub(crate) fn view(&self) -> FleetView {
-        let (baseline, since) = (self.controller.baseline(), self.breaker.evidence_since());
+        let baseline = self.controller.baseline();
+        let since = self.breaker.evidence_since();
         let windows = self.agents.iter().map(|agent| (agent, &self.window));
         let view = PopView::of_agents(pop(), windows, &self.policy, baseline, since);
         FleetView {

@@ -94,7 +94,8 @@ fn a_backend_that_nobody_wants_for_ten_seconds_closes_without_a_ramp() {
 
 #[test]
 fn it_stays_half_open_while_agents_do_not_report_or_health_checks_decide() {
-    let (mut silent, mut checked) = (unwanted(), unwanted());
+    let mut silent = unwanted();
+    let mut checked = unwanted();
     silent.agents_reporting = 0;
     checked.check_interval = Some(secs(5));
     for mut scene in [silent, checked] {

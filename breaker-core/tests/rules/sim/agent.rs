@@ -112,7 +112,8 @@ impl Agent {
 
 impl World {
     pub(super) fn request(&mut self, index: usize) {
-        let (now, policy) = (self.time(), &self.setup.policy);
+        let now = self.time();
+        let policy = &self.setup.policy;
         let agent = &mut self.agents[index];
         if !agent.up {
             return;
@@ -120,7 +121,8 @@ impl World {
         agent.demand += 1;
         let admission = agent.admission(policy, now);
         let lease = agent.take_lease(policy, now);
-        let (life, trial) = (agent.life, lease.map(|lease| lease.id));
+        let life = agent.life;
+        let trial = lease.map(|lease| lease.id);
         if trial.is_none() && !self.rng.chance(admission) {
             agent.refused += u64::from(admission > 0.0);
             return;
@@ -146,7 +148,8 @@ impl World {
     pub(super) fn outcome(&mut self, index: usize, life: u64, failed: bool, trial: Option<String>) {
         self.trials_in_flight
             .retain(|id| Some(id) != trial.as_ref());
-        let (now, overloads) = (self.time(), self.setup.overloads);
+        let now = self.time();
+        let overloads = self.setup.overloads;
         let agent = &mut self.agents[index];
         if agent.life != life || !agent.up {
             return;
@@ -184,7 +187,8 @@ impl World {
     }
 
     pub(super) fn report_if_due(&mut self, index: usize) {
-        let (now, policy) = (self.time(), &self.setup.policy);
+        let now = self.time();
+        let policy = &self.setup.policy;
         let hot = pace::hot_reports(self.agents.len() / self.replicas.len());
         let agent = &mut self.agents[index];
         if !agent.up || !agent.is_report_due(policy, hot, now) {
@@ -225,7 +229,8 @@ impl World {
         let Some(lease) = agent.lease.take_if(late) else {
             return;
         };
-        let (replica, up) = (agent.replica, agent.up);
+        let replica = agent.replica;
+        let up = agent.up;
         if up {
             self.send(|| Event::AtReplica {
                 replica,

@@ -183,7 +183,8 @@ impl World {
         self.replicas[replica].adopted = Some(breaker.clone());
         self.publish(replica, false);
 
-        let (it, policy) = (&mut self.replicas[replica], &self.setup.policy);
+        let it = &mut self.replicas[replica];
+        let policy = &self.setup.policy;
         let since = breaker.evidence_since().max(now - policy.window);
         let own = it
             .figures
@@ -210,12 +211,14 @@ impl World {
         let look = it.controller.look(&observed, policy);
         let (conclusion, happenings) = look.run(&mut breaker, &around, now);
 
-        it.spaced_until = match conclusion.is_about_to_open {
-            true => self.now,
-            false => self.now + micros(SPACING),
+        it.spaced_until = if conclusion.is_about_to_open {
+            self.now
+        } else {
+            self.now + micros(SPACING)
         };
         it.committing = breaker.version != expected;
-        let (life, commits) = (it.life, it.committing);
+        let life = it.life;
+        let commits = it.committing;
         if conclusion.wanted_reports {
             let turns = it.asking.for_verdict(|| it.figures.users(), now);
             self.ask_in_turns(replica, turns);

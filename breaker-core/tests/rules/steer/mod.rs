@@ -78,9 +78,10 @@ pub(crate) fn shares(plan: &Plan) -> Vec<String> {
     let line = |(order, origin): (&RegionOrder, &breaker_core::plan::OriginPlan)| {
         let names: Vec<&str> = order.iter().map(|name| name.as_str()).collect();
         let shed = 1.0 - origin.shares.iter().sum::<f64>();
-        let shed = match shed > 1e-6 {
-            true => format!(", shed {shed:.3}"),
-            false => String::new(),
+        let shed = if shed > 1e-6 {
+            format!(", shed {shed:.3}")
+        } else {
+            String::new()
         };
         format!("{}: {}{shed}", names.join(" "), figures(&origin.shares))
     };

@@ -57,7 +57,8 @@ impl ClusterIndex {
                 .or_insert_with(|| Some(name.clone()))
                 .take_if(|known| known != name);
         }
-        let (mut index, mut by_file) = (Self::default(), HashMap::new());
+        let mut index = Self::default();
+        let mut by_file = HashMap::new();
         for backend in fleet.backends() {
             let name = &backend.name;
             for cluster in backend.usual_clusters() {
@@ -174,7 +175,8 @@ impl Clusters {
         let stats = stats
             .iter()
             .filter(|one| one.cluster_name.len() <= NAME_LIMIT && one.cluster_name != OWN_CLUSTER);
-        let (mut outcomes, mut has_changed) = (BTreeMap::<BackendName, Outcomes>::new(), false);
+        let mut outcomes = BTreeMap::<BackendName, Outcomes>::new();
+        let mut has_changed = false;
         for one in stats.clone() {
             let name = &one.cluster_name;
             if !self.0.contains_key(name) {
@@ -201,7 +203,8 @@ impl Clusters {
     }
 
     pub(super) fn steered(&self, index: &ClusterIndex) -> Steered {
-        let (mut steered, mut by_backend) = (Steered::default(), BTreeMap::<_, Vec<_>>::new());
+        let mut steered = Steered::default();
+        let mut by_backend = BTreeMap::<_, Vec<_>>::new();
         for (cluster, backend) in self.mapped() {
             by_backend
                 .entry(backend.clone())

@@ -172,7 +172,8 @@ impl Envoy {
         let proof = Vec::from_iter(node::proof(caller, &self.proxy.session.who));
         let revoked = access::until_ended(&plane, &proof);
         tokio::pin!(revoked);
-        let (mut decided, mut heard) = (plane.table.watch(), Instant::now());
+        let mut decided = plane.table.watch();
+        let mut heard = Instant::now();
         loop {
             let look = (!self.proxy.steered.is_empty()).then(|| Instant::now() + LOOK_EVERY);
             let report = tokio::select! {
@@ -215,7 +216,8 @@ impl Envoy {
         let lengths = stats
             .iter()
             .filter_map(|one| Duration::try_from(one.load_report_interval?).ok());
-        let (length, now) = (lengths.max().unwrap_or(self.interval), Instant::now());
+        let length = lengths.max().unwrap_or(self.interval);
+        let now = Instant::now();
         for (name, outcomes) in &mut counts {
             outcomes.waited =
                 length.saturating_mul(u32::try_from(outcomes.in_flight).unwrap_or(u32::MAX));
@@ -333,9 +335,10 @@ impl Envoy {
         // restarts Envoy's report timer.
         let is_near = self.interval >= shortest.mul_f64(0.8)
             && (0.5..2.0).contains(&self.interval.div_duration_f64(wanted));
-        match is_near && (wanted > shortest || self.interval <= shortest.mul_f64(1.2)) {
-            true => self.interval,
-            false => wanted,
+        if is_near && (wanted > shortest || self.interval <= shortest.mul_f64(1.2)) {
+            self.interval
+        } else {
+            wanted
         }
     }
 

@@ -106,21 +106,18 @@ fn response(name: &str, layer: &Layer, version: u64) -> DiscoveryResponse {
         .iter()
         .map(|(key, value)| (key.clone(), (*value as f64).into()));
     let mut runtime = Runtime::default();
-    (runtime.name, runtime.layer) = (
-        name.to_owned(),
-        Some(Struct {
-            fields: fields.collect(),
-        }),
-    );
+    runtime.name = name.to_owned();
+    runtime.layer = Some(Struct {
+        fields: fields.collect(),
+    });
     let mut resource = Resource::default();
-    (resource.name, resource.version, resource.ttl) = (
-        name.to_owned(),
-        version.to_string(),
-        layer.ttl().map(duration),
-    );
+    resource.name = name.to_owned();
+    resource.version = version.to_string();
+    resource.ttl = layer.ttl().map(duration);
     resource.resource = Some(any(RUNTIME_TYPE, runtime.encode_to_vec()));
     let mut response = DiscoveryResponse::default();
-    (response.version_info, response.nonce) = (version.to_string(), version.to_string());
+    response.version_info = version.to_string();
+    response.nonce = version.to_string();
     response.type_url = RUNTIME_TYPE.to_owned();
     response.resources = vec![any(RESOURCE_TYPE, resource.encode_to_vec())];
     response

@@ -45,7 +45,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_weight_is_sent_only_to_set_or_undo_our_own() {
-        let (mut changed, backend) = (Changed::default(), BackendName::parse("pay/east").unwrap());
+        let mut changed = Changed::default();
+        let backend = BackendName::parse("pay/east").unwrap();
         let mut sends = |share| {
             let mut weight = Weight::default();
             weight.share = share;

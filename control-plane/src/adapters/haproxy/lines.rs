@@ -98,7 +98,9 @@ impl<'a> LogLine<'a> {
                 .ok()
                 .map(|number| u64::try_from(number).ok())
         };
-        let (status, latency, took) = (number()?, number()?, number()?);
+        let status = number()?;
+        let latency = number()?;
+        let took = number()?;
         let state: [u8; 2] = words.next()?.as_bytes().try_into().ok()?;
         let retries = words
             .next()
@@ -317,7 +319,8 @@ mod tests {
 
     #[test]
     fn a_timeout_beside_normal_responses_counts_only_if_its_request_was_complete() {
-        let (mut paces, start) = (Paces::default(), Instant::now());
+        let mut paces = Paces::default();
+        let start = Instant::now();
         let mut class_at = |second, end: &str| {
             let text = format!("pay/east {end}");
             let mut line = LogLine::parse(text.as_bytes()).unwrap();
@@ -399,7 +402,8 @@ mod tests {
         let answers = |weight: Option<(f64, bool)>| {
             let weight = weight.map(|(share, is_out)| {
                 let mut weight = Weight::default();
-                (weight.share, weight.is_out) = (share, is_out);
+                weight.share = share;
+                weight.is_out = is_out;
                 weight
             });
             ["pay/east", "pay/east.ramp.2"].map(|server| {

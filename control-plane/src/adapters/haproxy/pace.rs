@@ -105,7 +105,8 @@ mod tests {
     /// Returns whether a server counts as healthy after it serves 10 requests per second for two
     /// minutes, and then `per_second` for the length of the timeout.
     fn is_kept(per_second: u32, took: Duration) -> bool {
-        let (mut paces, start) = (Paces::default(), Instant::now());
+        let mut paces = Paces::default();
+        let start = Instant::now();
         let onset = start + Duration::from_mins(2);
         for n in 0..1200 {
             paces.count_response(

@@ -60,7 +60,8 @@ async fn accept(all: &Arc<HaProxys>, listener: Option<TcpListener>) {
             sleep(PAUSE).await;
             continue;
         };
-        let (all, from) = (all.clone(), from.ip().to_canonical());
+        let all = all.clone();
+        let from = from.ip().to_canonical();
         // Reject a connection immediately if its address is not in `--haproxy-from`, so that it
         // cannot occupy one of the limited slots for agent checks.
         if let Err(refused) = all.pop_of(from) {

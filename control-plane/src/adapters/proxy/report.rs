@@ -67,7 +67,8 @@ impl Proxy {
             *demand += (1.0 - kept) * wanted as f64 / span.length.as_secs_f64().max(1e-3);
         }
         let covers_ms = (span.length + span.age).as_millis() as u32;
-        (reports.outcomes.covers_ms, reports.diversions.covers_ms) = (covers_ms, covers_ms);
+        reports.outcomes.covers_ms = covers_ms;
+        reports.diversions.covers_ms = covers_ms;
         if !reports.outcomes.backends.is_empty() {
             self.ingest
                 .report(&self.plane, &self.session, &reports.outcomes, None);
@@ -113,10 +114,8 @@ impl Proxy {
         );
         let total: u64 = routed.iter().sum();
 
-        let (steering, is_busy) = (
-            self.steered.get(service),
-            self.demand(Some(service.as_str())) >= BUSY,
-        );
+        let steering = self.steered.get(service);
+        let is_busy = self.demand(Some(service.as_str())) >= BUSY;
         let mut of_service = v1::ServiceReport {
             service: service.to_string(),
             demand: Some(normal(total)),
@@ -141,7 +140,8 @@ impl Proxy {
             }
             let used = self.backends.entry(name.clone()).or_default();
             if demand > 0 {
-                (used.wanted, used.was_busy) = (now, is_busy);
+                used.wanted = now;
+                used.was_busy = is_busy;
             }
             let mut recent = self.plane.adapters.recent();
             recent
@@ -167,8 +167,9 @@ impl Proxy {
             if moved > 0 || (weight.limit.is_some() && outcomes.refused > 0) {
                 let mut diverted = v1::DiversionReport::default();
                 diverted.set_reason(v1::DiversionReason::Decision);
-                (diverted.backend, diverted.moved, diverted.refused) =
-                    (name.to_string(), moved, outcomes.refused);
+                diverted.backend = name.to_string();
+                diverted.moved = moved;
+                diverted.refused = outcomes.refused;
                 reports.diversions.diversions.push(diverted);
             }
             let slots = outcomes.slots(span);

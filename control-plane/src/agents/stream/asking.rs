@@ -44,7 +44,8 @@ pub(crate) fn for_verdict(plane: &Arc<Plane>, name: &BackendName) {
 fn ask_in_turns(plane: &Arc<Plane>, name: &BackendName, turns: Turns<AgentId>) {
     ask(plane, name, &turns.first);
     let Some(second) = turns.second else { return };
-    let (plane, name) = (plane.clone(), name.clone());
+    let plane = plane.clone();
+    let name = name.clone();
     tokio::spawn(async move {
         tokio::time::sleep(OTHERS_AFTER).await;
         let seen = plane.board.get(&name);

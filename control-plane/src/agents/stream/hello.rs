@@ -163,13 +163,14 @@ fn check_holder(identity: &Identity, holder: &Holder) -> Result<(), Status> {
         pop: identity.pop.clone(),
         agent: identity.agent.clone(),
     };
-    match claimed == *holder {
-        true => Ok(()),
-        false => Err(Status::permission_denied(format!(
+    if claimed == *holder {
+        Ok(())
+    } else {
+        Err(Status::permission_denied(format!(
             "the agent claims to be {}, but its certificate was issued to {}",
             claimed.in_words(),
             holder.in_words()
-        ))),
+        )))
     }
 }
 
@@ -285,14 +286,16 @@ fn news<Wire: prost::Message + Default, Decision>(
     // restore.
     let compares = plane.identity.borrow().is_none();
     let revision = plane.fleet().map_or(0, |fleet| fleet.revision);
-    let held = match compares {
-        true => held,
-        false => plane.held.known.without(revision, held),
+    let held = if compares {
+        held
+    } else {
+        plane.held.known.without(revision, held)
     };
     let unread = |error: &dyn fmt::Display| {
         tracing::warn!(agent = %identity.agent, %error, "cannot decode a saved decision that an agent sent when it connected");
     };
-    let (mut news, mut known) = (Vec::new(), Vec::new());
+    let mut news = Vec::new();
+    let mut known = Vec::new();
     for bytes in held {
         match Wire::decode(bytes.clone()).map(&read) {
             Ok((true, _)) if !compares => known.push(bytes),

@@ -149,9 +149,10 @@ impl Places {
             Some(_) | None => {}
         }
         let burst = now.checked_sub(each * BURST).unwrap_or(now);
-        let place = match overloaded {
-            true => self.next.max(now + self.late),
-            false => self.next.max(burst),
+        let place = if overloaded {
+            self.next.max(now + self.late)
+        } else {
+            self.next.max(burst)
         };
         let last = LAST.div_f64(self.slower).max(LAST_WHILE_LATE);
         if place > now + last {

@@ -140,9 +140,10 @@ fn timer(plane: Arc<Plane>, session: Arc<Session>) -> Source {
         let silent = plane.clock.now().since(session.heard());
         let is_measured = due.is_some_and(|at| Instant::now() < at);
         let again = due.map_or(CONFIRMED, |_| MEASURED);
-        let (trigger, wait, due) = match silent < QUIET && is_measured {
-            true => (Trigger::Tick, QUIET - silent, due),
-            false => (Trigger::Ping, HEARTBEAT, Some(Instant::now() + again)),
+        let (trigger, wait, due) = if silent < QUIET && is_measured {
+            (Trigger::Tick, QUIET - silent, due)
+        } else {
+            (Trigger::Ping, HEARTBEAT, Some(Instant::now() + again))
         };
         Some((trigger, (plane, session, wait, due)))
     });

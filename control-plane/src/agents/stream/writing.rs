@@ -279,9 +279,10 @@ impl Writer {
         let unchanged = held != 0 && held == current.yaml_hash && reduced.is_none();
         let config = v1::Config {
             revision: current.revision,
-            yaml: match unchanged {
-                true => String::new(),
-                false => reduced.unwrap_or(&current.yaml).to_owned(),
+            yaml: if unchanged {
+                String::new()
+            } else {
+                reduced.unwrap_or(&current.yaml).to_owned()
             },
             unchanged,
         };
@@ -300,7 +301,8 @@ impl Writer {
     }
 
     fn send_stage(&mut self) {
-        let (mut message, (_, base)) = (PlaneMessage::default(), self.config_sent);
+        let mut message = PlaneMessage::default();
+        let (_, base) = self.config_sent;
         message.stage = self
             .plane
             .rollouts

@@ -128,7 +128,8 @@ fn streams_that_ask_for_the_same_share_one_encoding_while_it_is_fresh() {
     let table = Table::new();
     publish(&table, "pay/east", &open(1));
     let frame = |at| table.news(None, Changes::All, at).expect("a snapshot").0;
-    let (first, second) = (frame(NOW), frame(NOW + Duration::from_millis(20)));
+    let first = frame(NOW);
+    let second = frame(NOW + Duration::from_millis(20));
     assert_eq!(first.as_ptr(), second.as_ptr(), "one allocation");
     let later = frame(NOW + Duration::from_secs(10));
     let left = decisions(later).decisions[0].fleet.and_then(|c| c.retry_in);

@@ -22,9 +22,12 @@ const MESSAGE_LIMIT: usize = 4 << 20;
 /// error.
 pub(super) fn of_agent(body: Body) -> impl Stream<Item = Result<Inbound, Status>> + Unpin {
     let mut is_first = true;
-    Messages::new(body, MESSAGE_LIMIT).map(move |bytes| match std::mem::take(&mut is_first) {
-        true => Inbound::first(bytes?),
-        false => Inbound::later(&bytes?),
+    Messages::new(body, MESSAGE_LIMIT).map(move |bytes| {
+        if std::mem::take(&mut is_first) {
+            Inbound::first(bytes?)
+        } else {
+            Inbound::later(&bytes?)
+        }
     })
 }
 
@@ -73,11 +76,12 @@ impl Messages {
     /// yet.
     fn read(&mut self, count: usize) -> Option<Bytes> {
         let missing = count - self.partial.len();
-        let part = match missing < self.unread.len() {
-            true => self.unread.split_to(missing),
+        let part = if missing < self.unread.len() {
+            self.unread.split_to(missing)
+        } else {
             // Take all of the frame's unread bytes instead of splitting them off, so that `unread`
             // no longer keeps the connection's buffer alive.
-            false => std::mem::take(&mut self.unread),
+            std::mem::take(&mut self.unread)
         };
         if part.len() == count {
             return Some(part);

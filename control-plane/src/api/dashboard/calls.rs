@@ -135,9 +135,12 @@ fn internal(error: impl std::fmt::Display) -> Status {
 /// Reads a JSON body, and converts it to a framed gRPC message.
 async fn message(body: Incoming, limit: usize, kind: MessageDescriptor) -> Result<Bytes, Status> {
     let body = Limited::new(body, limit).collect().await;
-    let body = body.map_err(|error| match error.is::<LengthLimitError>() {
-        true => Status::resource_exhausted(format!("the body is longer than {limit} bytes")),
-        false => Status::cancelled("the request body is incomplete"),
+    let body = body.map_err(|error| {
+        if error.is::<LengthLimitError>() {
+            Status::resource_exhausted(format!("the body is longer than {limit} bytes"))
+        } else {
+            Status::cancelled("the request body is incomplete")
+        }
     })?;
     let body = match body.to_bytes() {
         none if none.is_empty() => Bytes::from_static(b"{}"),

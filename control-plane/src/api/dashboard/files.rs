@@ -132,9 +132,10 @@ impl Files {
             return calls::refused(&Status::not_found("there is no such file"));
         };
         let is_known = headers.get(header::IF_NONE_MATCH) == Some(tag);
-        let mut answer = match is_known {
-            true => Response::new(Body::empty()),
-            false => Response::new(Body::new(Full::new(Bytes::from_static(content)))),
+        let mut answer = if is_known {
+            Response::new(Body::empty())
+        } else {
+            Response::new(Body::new(Full::new(Bytes::from_static(content))))
         };
         if is_known {
             *answer.status_mut() = StatusCode::NOT_MODIFIED;

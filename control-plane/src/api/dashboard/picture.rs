@@ -231,7 +231,8 @@ fn hosts_of(plane: &Plane, agents: &[v1::Agent]) -> Vec<v1::Host> {
     let hosts = &plane.journal.lock().hosts;
     let host = |agent: &v1::Agent| {
         let mut host = hosts.get(&agent.name)?.clone();
-        (host.create_time, host.update_time) = (None, None);
+        host.create_time = None;
+        host.update_time = None;
         Some(host)
     };
     agents.iter().filter_map(host).collect()
@@ -388,9 +389,10 @@ fn shorten_backend(backend: &mut v1::Backend) {
 /// Rounds a share (0 to 1) to two digits. A share below 1 is never rounded up to 1, because that
 /// would hide that some requests are being restricted.
 fn share(share: f64) -> f64 {
-    match share < 1.0 {
-        true => two_digits(share).min(0.999),
-        false => share,
+    if share < 1.0 {
+        two_digits(share).min(0.999)
+    } else {
+        share
     }
 }
 

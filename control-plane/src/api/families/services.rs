@@ -57,7 +57,8 @@ pub(super) fn add(plane: &Plane, all: &mut Families) {
     all.gauge("rampmeter_control_plan_backend_per_second", help)
         .by(&BACKEND, planned);
     let drained = services.iter().flat_map(|(service, seen)| {
-        let (plan, drains) = (&seen.steering.plan, &seen.steering.drains);
+        let plan = &seen.steering.plan;
+        let drains = &seen.steering.drains;
         // Include the drained regions as well as those in the failover plan, because the plan may
         // not list them. A service without requests has no plan, and a plan that was restored from
         // agents lists no regions.

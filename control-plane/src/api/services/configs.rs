@@ -50,11 +50,10 @@ impl ConfigService for Configs {
         config::refresh(plane)
             .await
             .map_err(|error| status::of_store(&error))?;
-        let (current, is_admin) = (
-            plane.fleet().ok_or_else(status::no_config)?.revision,
-            is_admin(plane, &request),
-        );
-        let (asked, previous) = (request.get_mut(), current - 1);
+        let current = plane.fleet().ok_or_else(status::no_config)?.revision;
+        let is_admin = is_admin(plane, &request);
+        let asked = request.get_mut();
+        let previous = current - 1;
         if !is_admin && ![0, previous].contains(&asked.revision) {
             return Err(Status::permission_denied(format!(
                 "an operator may only revert to the previous revision, {previous}: other \
@@ -98,7 +97,9 @@ impl ConfigService for Configs {
 
 impl Configs {
     async fn change(&self, request: Request<v1::ChangeConfigRequest>, is_dry_run: bool) -> Answer {
-        let (plane, from, mut asked) = (&self.0, fields::origin(&request), request.into_inner());
+        let plane = &self.0;
+        let from = fields::origin(&request);
+        let mut asked = request.into_inner();
         let only = from.only.clone();
         let mut caller = fields::caller_with_any_reason(&asked.actor, &asked.reason, from)?;
         caller.broke_glass = asked.break_glass;
@@ -122,7 +123,8 @@ impl Configs {
                 }
                 (error, _) => status::precondition("ROLLOUT_RUNNING", error.to_string()),
             })?;
-        let (mut response, applied) = (v1::ChangeConfigResponse::default(), changed.applied);
+        let mut response = v1::ChangeConfigResponse::default();
+        let applied = changed.applied;
         match &changed.rollout {
             Some(rollout) => {
                 fields::audit("ApplyConfig", &format!("rollout {}", rollout.id), &caller);
@@ -134,22 +136,22 @@ impl Configs {
             ),
             None => {}
         }
-        (response.revision, response.changes, response.applied) =
-            (applied.revision, applied.changes, applied.applied);
-        (response.warnings, response.file_warnings, response.rollout) =
-            (applied.warnings, changed.file_warnings, changed.rollout);
+        response.revision = applied.revision;
+        response.changes = applied.changes;
+        response.applied = applied.applied;
+        response.warnings = applied.warnings;
+        response.file_warnings = changed.file_warnings;
+        response.rollout = changed.rollout;
         Ok(Response::new(response))
     }
 
     async fn files(&self, asked: &mut v1::ChangeConfigRequest) -> Result<Vec<File>, Status> {
-        let (size, revision) = (
-            asked
-                .files
-                .iter()
-                .map(|file| file.text.len())
-                .sum::<usize>(),
-            asked.revision,
-        );
+        let size = asked
+            .files
+            .iter()
+            .map(|file| file.text.len())
+            .sum::<usize>();
+        let revision = asked.revision;
         if asked.files.is_empty() == (revision == 0) || size > MAX_FILE_BYTES {
             return Err(status::invalid(
                 "files",
@@ -174,10 +176,8 @@ impl Configs {
 /// Returns the service owners (teams) that the fleet file names, and any other owners for which the
 /// client has a role in `roles`.
 pub(in crate::api) fn owners(plane: &Plane, roles: &OwnerRoles) -> Vec<v1::Owner> {
-    let (file, mut all) = (
-        plane.in_force().map(|live| live.file).unwrap_or_default(),
-        BTreeMap::<_, v1::Owner>::new(),
-    );
+    let file = plane.in_force().map(|live| live.file).unwrap_or_default();
+    let mut all = BTreeMap::<_, v1::Owner>::new();
     for (name, owner) in file
         .services
         .iter()

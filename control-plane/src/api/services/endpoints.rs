@@ -29,7 +29,8 @@ impl EndpointService for Endpoints {
         &self,
         request: Request<v1::DrainEndpointRequest>,
     ) -> Result<Response<v1::DrainEndpointResponse>, Status> {
-        let (plane, from) = (&self.0, fields::origin(&request));
+        let plane = &self.0;
+        let from = fields::origin(&request);
         let request = request.into_inner();
         let fleet = plane.fleet().ok_or_else(status::no_config)?;
         let mut drains = targets(&fleet, &request.endpoint, &request.backend)?;
@@ -157,7 +158,8 @@ fn targets(fleet: &Fleet, endpoint: &str, backend: &str) -> Result<Vec<v1::Endpo
     if !backend.is_empty() {
         status::backend(fleet, backend)?;
     }
-    let (mut drains, mut known) = (Vec::new(), BTreeSet::new());
+    let mut drains = Vec::new();
+    let mut known = BTreeSet::new();
     let backends = fleet.config.backends();
     for (name, _, of) in
         backends.filter(|(name, ..)| backend.is_empty() || name.as_str() == backend)
@@ -165,19 +167,21 @@ fn targets(fleet: &Fleet, endpoint: &str, backend: &str) -> Result<Vec<v1::Endpo
         for configured in of.endpoints.iter().map(ToString::to_string) {
             if is_meant(&configured, endpoint) {
                 let mut drain = v1::EndpointDrain::default();
-                (drain.backend, drain.endpoint) = (name.to_string(), configured.clone());
+                drain.backend = name.to_string();
+                drain.endpoint = configured.clone();
                 drains.push(drain);
             }
             known.insert(configured);
         }
     }
-    match drains.is_empty() {
-        true => Err(status::not_among(
+    if drains.is_empty() {
+        Err(status::not_among(
             "endpoint",
             endpoint,
             known.iter().map(String::as_str),
-        )),
-        false => Ok(drains),
+        ))
+    } else {
+        Ok(drains)
     }
 }
 

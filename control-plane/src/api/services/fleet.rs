@@ -205,9 +205,10 @@ impl FleetService for Reader {
         let agents = agents.filter(|a| request.pop.is_empty() || a.pop == request.pop);
         let (agents, next_page_token) =
             paging::page(agents, |a| &a.name, request.page_size, &request.page_token)?;
-        let refused = match request.page_token.is_empty() {
-            true => render::refused(&self.plane),
-            false => Vec::new(),
+        let refused = if request.page_token.is_empty() {
+            render::refused(&self.plane)
+        } else {
+            Vec::new()
         };
         Ok(Response::new(v1::ListAgentsResponse {
             agents,

@@ -40,7 +40,8 @@ impl HistoryService for History {
         request: Request<v1::ListOutagesRequest>,
     ) -> Result<Response<v1::ListOutagesResponse>, Status> {
         let request = request.into_inner();
-        let (size, name) = (paging::size(request.page_size)?, request.name.as_str());
+        let size = paging::size(request.page_size)?;
+        let name = request.name.as_str();
         let now = self.0.clock.now();
         let mut response = v1::ListOutagesResponse::default();
         {
@@ -73,7 +74,8 @@ impl HistoryService for History {
         &self,
         request: Request<v1::GetOutageRequest>,
     ) -> Result<Response<v1::GetOutageResponse>, Status> {
-        let (plane, id) = (&self.0, request.into_inner().id);
+        let plane = &self.0;
+        let id = request.into_inner().id;
         let mut response = v1::GetOutageResponse::default();
         let of_region = plane.journal.lock().region_outages.get(&id).cloned();
         if let Some(outage) = of_region.or_else(|| region::latest(plane, &id)) {
@@ -113,7 +115,8 @@ impl HistoryService for History {
         &self,
         request: Request<v1::ListGraphsRequest>,
     ) -> Result<Response<v1::ListGraphsResponse>, Status> {
-        let (plane, request) = (&self.0, request.into_inner());
+        let plane = &self.0;
+        let request = request.into_inner();
         let fleet = plane.fleet().ok_or_else(status::no_config)?;
         let span = request.span.map_or(Ok(graphs::KEPT), |span| {
             let span = duration_up_to("span", Some(&span), graphs::KEPT);
@@ -124,7 +127,8 @@ impl HistoryService for History {
             name => vec![status::backend(&fleet, name)?],
         };
         let since = plane.clock.now() - span;
-        let (mut response, mut points) = (v1::ListGraphsResponse::default(), 0);
+        let mut response = v1::ListGraphsResponse::default();
+        let mut points = 0;
         for name in names
             .iter()
             .filter(|name| *name.as_str() > *request.page_token)

@@ -26,7 +26,8 @@ impl HostService for Hosts {
             &request.page_token,
         )?;
         let mut response = v1::ListHostsResponse::default();
-        (response.hosts, response.next_page_token) = (page.into_iter().cloned().collect(), next);
+        response.hosts = page.into_iter().cloned().collect();
+        response.next_page_token = next;
         Ok(Response::new(response))
     }
 }

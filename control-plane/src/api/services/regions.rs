@@ -26,14 +26,13 @@ impl RegionService for Regions {
         &self,
         _: Request<v1::ListRegionsRequest>,
     ) -> Result<Response<v1::ListRegionsResponse>, Status> {
-        let (fleet, mut losses) = (
-            self.0.fleet().ok_or_else(status::no_config)?,
-            self.0.what_if.losses(),
-        );
+        let fleet = self.0.fleet().ok_or_else(status::no_config)?;
+        let mut losses = self.0.what_if.losses();
         let mut response = v1::ListRegionsResponse::default();
         for name in what_if::regions(&fleet) {
             let mut one = v1::Region::default();
-            (one.name, one.outage) = (name.to_string(), region::latest(&self.0, name.as_str()));
+            one.name = name.to_string();
+            one.outage = region::latest(&self.0, name.as_str());
             one.loss = losses.remove(name).and_then(|loss| loss.now);
             response.regions.push(one);
         }
@@ -49,10 +48,8 @@ impl RegionService for Regions {
         &self,
         request: Request<v1::PredictLossRequest>,
     ) -> Result<Response<v1::PredictLossResponse>, Status> {
-        let (fleet, request) = (
-            self.0.fleet().ok_or_else(status::no_config)?,
-            request.into_inner(),
-        );
+        let fleet = self.0.fleet().ok_or_else(status::no_config)?;
+        let request = request.into_inner();
         let (region, mut services) = drains::targets(&fleet, &request.region, &request.service)?;
         services.retain(|name| {
             !request.only_movable || fleet.config.services[*name].backends.len() > 1

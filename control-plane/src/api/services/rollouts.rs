@@ -48,11 +48,11 @@ impl RolloutService for Rollouts {
 
 impl Rollouts {
     async fn control(&self, call: &str, request: Asked, state: RolloutState) -> Answer {
-        let (plane, from, asked) = (&self.0, fields::origin(&request), request.into_inner());
-        let (only, caller) = (
-            from.only.clone(),
-            fields::caller(&asked.actor, &asked.reason, from)?,
-        );
+        let plane = &self.0;
+        let from = fields::origin(&request);
+        let asked = request.into_inner();
+        let only = from.only.clone();
+        let caller = fields::caller(&asked.actor, &asked.reason, from)?;
         let _turn = plane.rollouts.turn.lock().await;
         // Fetch the latest rollout state from the store. Continue even if the store is unreachable,
         // because this replica's own agents can still apply the operator's change.

@@ -27,7 +27,8 @@ impl SplitService for Splits {
         &self,
         request: Request<v1::RollBackSplitRequest>,
     ) -> Result<Response<v1::RollBackSplitResponse>, Status> {
-        let (from, asked) = (fields::origin(&request), request.into_inner());
+        let from = fields::origin(&request);
+        let asked = request.into_inner();
         self.check_owns(&from, &asked.name)?;
         let caller = fields::caller(&asked.actor, &asked.reason, from)?;
         let mut response = v1::RollBackSplitResponse::default();
@@ -39,7 +40,8 @@ impl SplitService for Splits {
         &self,
         request: Request<v1::ResumeSplitRequest>,
     ) -> Result<Response<v1::ResumeSplitResponse>, Status> {
-        let (from, asked) = (fields::origin(&request), request.into_inner());
+        let from = fields::origin(&request);
+        let asked = request.into_inner();
         self.check_owns(&from, &asked.name)?;
         let caller = fields::caller(&asked.actor, &asked.reason, from)?;
         let mut response = v1::ResumeSplitResponse::default();
@@ -75,9 +77,10 @@ impl Splits {
             .partition(|(_, split)| split.service == name || split.target == name);
         if meant.is_empty() {
             let known = BTreeSet::from_iter(others.iter().map(|(_, split)| split.target.as_str()));
-            return Err(match known.is_empty() {
-                true => status::precondition("NO_SPLIT", "the fleet file has no split".to_owned()),
-                false => status::not_among("split", name, known.iter().copied()),
+            return Err(if known.is_empty() {
+                status::precondition("NO_SPLIT", "the fleet file has no split".to_owned())
+            } else {
+                status::not_among("split", name, known.iter().copied())
             });
         }
         for (name, _) in meant

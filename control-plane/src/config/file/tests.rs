@@ -40,7 +40,8 @@ async fn a_late_copy_changes_nothing_but_a_file_that_is_put_back_is_applied() {
     let store = MemoryStore::new(ReplicaId::new("store"));
     let dir = tempfile::tempdir().expect("a directory");
     let mut replicas = ["a", "b"].map(|name| {
-        let (path, name) = (dir.path().join(name), ReplicaId::new(name));
+        let path = dir.path().join(name);
+        let name = ReplicaId::new(name);
         std::fs::write(&path, file(1)).expect("a file");
         let plane = Plane::new(name.clone(), Arc::new(store.join(name)), String::new());
         plane.clock.set(Timestamp::default(), Duration::ZERO);

@@ -73,7 +73,8 @@ async fn changes_of_different_services_both_survive_whichever_side_merges() {
         change(&sides[1], 2, 1).await;
         change(&sides[1], 3, 1).await;
         let copies = sides.each_ref().map(record);
-        let (plane, other) = (&sides[merging], &sides[1 - merging]);
+        let plane = &sides[merging];
+        let other = &sides[1 - merging];
         assert!(lacks(plane, &copies[1 - merging]));
         restore(plane, &copies[1 - merging]).await;
         assert_runs(plane, 3, 2);

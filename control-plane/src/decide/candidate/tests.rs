@@ -187,7 +187,8 @@ fn a_backend_that_is_slow_because_of_its_load_would_be_metered_and_not_opened() 
     let reasons = |is_crowded: bool| {
         let mut scene = Scene::new(policy());
         scene.run(Duration::from_secs(5), false);
-        (scene.slow, scene.beside.queue.is_crowded) = (true, is_crowded);
+        scene.slow = true;
+        scene.beside.queue.is_crowded = is_crowded;
         scene.run(Duration::from_secs(3), false);
         let episodes = scene.beside.episodes();
         episodes.map(|episode| episode.reason).collect::<Vec<_>>()

@@ -237,7 +237,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn what_comes_along_is_not_looked_at_too_often_nor_again_when_it_was_due() {
         let mut due = Due::default();
-        let (start, spacing) = (Instant::now(), Duration::from_millis(50));
+        let start = Instant::now();
+        let spacing = Duration::from_millis(50);
         due.at(name("a/x"), start + Duration::from_secs(1));
         assert!(due.take_along(&name("a/x"), spacing, start));
         assert_eq!(due.next(), None);

@@ -117,9 +117,10 @@ fn in_words<'a>(
             .flat_map(|v| &v.probers)
             .map(AgentId::as_str)
             .collect();
-        match probers.is_empty() {
-            true => "nobody".to_owned(),
-            false => probers.join(", "),
+        if probers.is_empty() {
+            "nobody".to_owned()
+        } else {
+            probers.join(", ")
         }
     };
     match health {

@@ -36,7 +36,8 @@ impl Coordinator {
         let mut record = BackendRecord::of(state);
         let others = self.others(fleet, name, &record.breaker);
         let memory = self.memory.entry(name.clone()).or_default();
-        let (tuning, mut now) = (plane.tuning(name), plane.clock.now());
+        let tuning = plane.tuning(name);
+        let mut now = plane.clock.now();
         let configured = (policy(fleet, name), tuning);
         let policy = memory
             .controller
@@ -115,9 +116,10 @@ impl Coordinator {
         plane.board.show(name, seen);
         // Evaluate more often while traffic fails over to this region, because it may become
         // overloaded at any moment.
-        Ok(match others.elsewhere.sends_callers {
-            true => conclusion.next_look.min(HOT),
-            false => conclusion.next_look,
+        Ok(if others.elsewhere.sends_callers {
+            conclusion.next_look.min(HOT)
+        } else {
+            conclusion.next_look
         })
     }
 

@@ -27,15 +27,18 @@ impl Coordinator {
         let service = fleet.config.backend(name).map(|(service, _)| service);
         let regions = service.iter().flat_map(|service| service.backends.values());
         let others = regions.filter(|other| other.name != *name);
-        let (board, own) = (&self.plane.board, self.queue(name));
+        let board = &self.plane.board;
+        let own = self.queue(name);
         let evidence = board
             .get(name)
             .and_then(|seen| seen.evidence.as_ref().map(|e| e.rule));
         let mut leaving = Leaving::default();
-        (leaving.queue, leaving.has_moved) = (own, !breaker.is_steady());
-        leaving.is_slow = match breaker.is_steady() {
-            true => evidence == Some(TripReason::SlowCallRate),
-            false => breaker.slow,
+        leaving.queue = own;
+        leaving.has_moved = !breaker.is_steady();
+        leaving.is_slow = if breaker.is_steady() {
+            evidence == Some(TripReason::SlowCallRate)
+        } else {
+            breaker.slow
         };
         let seen = board.services.get(name.service());
         let is_manual = service
@@ -54,18 +57,19 @@ impl Coordinator {
             standby.is_metered = board
                 .get(&other.name)
                 .is_some_and(|seen| seen.breaker.throttle.is_some());
-            let (from, to) = (name.region(), other.name.region());
-            standby.is_allowed = match is_manual {
-                true => seen
-                    .as_ref()
-                    .is_some_and(|seen| seen.steering.has_approved(from, to)),
-                false => fleet.config.pops.values().any(|pop| {
+            let from = name.region();
+            let to = other.name.region();
+            standby.is_allowed = if is_manual {
+                seen.as_ref()
+                    .is_some_and(|seen| seen.steering.has_approved(from, to))
+            } else {
+                fleet.config.pops.values().any(|pop| {
                     [from, to].iter().all(|wanted| {
                         pop.region_order
                             .iter()
                             .any(|region| region.as_str() == *wanted)
                     })
-                }),
+                })
             };
             standby.capacity = self.room(service, other);
             standby.room(&leaving)
@@ -133,7 +137,8 @@ impl Coordinator {
     /// it is drained or unhealthy. The result is based on the backend's last evaluation. A backend
     /// that has not been evaluated yet counts as healthy.
     fn availability(&self, fleet: &Fleet, name: &BackendName) -> Availability {
-        let (board, now) = (&self.plane.board, self.plane.clock.now());
+        let board = &self.plane.board;
+        let now = self.plane.clock.now();
         let judged = board.get(name).map(|seen| {
             let evidence = seen.evidence.as_ref();
             Availability::of(&seen.breaker, evidence, policy(fleet, name), now)

@@ -172,9 +172,10 @@ impl Coordinator {
             // Only the replica whose name sorts first commits the region capacities that it has
             // learned from traffic. Each replica has observed a different period, so several
             // replicas would keep overwriting each other's values.
-            learned: match plane.peers.is_first(&plane.name) {
-                true => held.learned(),
-                false => BTreeMap::new(),
+            learned: if plane.peers.is_first(&plane.name) {
+                held.learned()
+            } else {
+                BTreeMap::new()
             },
             cut_off,
             drill: held
@@ -205,10 +206,12 @@ impl Coordinator {
             }
         }
         let hot = jumps || rehearsed || !regions.all_closed() || held.away_from_home();
-        let regular = match hot {
-            true => HOT,
-            false if figures.is_idle() => self.idle,
-            false => CALM,
+        let regular = if hot {
+            HOT
+        } else if figures.is_idle() {
+            self.idle
+        } else {
+            CALM
         };
         let wake_at = step.and_then(|step| step.wake_at);
         let wake = wake_at.map(|at| self.until(at) + Duration::from_millis(1));
@@ -362,7 +365,8 @@ fn cut_off(
 /// Returns this replica's statistics for a service, or `None` if it has had no activity.
 fn own_view(plane: &Plane, name: &ServiceName, fleet: &Fleet) -> Option<ServiceView> {
     let order = |pop: &PopId| fleet.order(pop, name);
-    let (figures, now) = (&plane.figures, plane.clock.now());
+    let figures = &plane.figures;
+    let now = plane.clock.now();
     let seen = plane.board.services.get(name.as_str());
     let drill = seen.as_ref().and_then(|seen| seen.steering.running_drill());
     let id = drill.map(|drill| drill.id.as_str());

@@ -13,8 +13,10 @@ fn east() -> BackendName {
 
 fn report(region: &str, reason: i32, moved: u64, refused: u64) -> v1::DiversionsReport {
     let mut wire = v1::DiversionReport::default();
-    (wire.backend, wire.reason) = (format!("pay/{region}"), reason);
-    (wire.moved, wire.refused) = (moved, refused);
+    wire.backend = format!("pay/{region}");
+    wire.reason = reason;
+    wire.moved = moved;
+    wire.refused = refused;
     let mut report = v1::DiversionsReport::default();
     report.diversions.push(wire);
     report
@@ -35,7 +37,8 @@ fn record(figures: &Figures, agent: &str, report: &v1::DiversionsReport) -> Inta
 fn shown(figures: &Figures, now: Timestamp) -> Vec<(v1::DiversionReason, String, u32, u64, u64)> {
     let views = figures.diversions.of(&east(), now);
     let row = |v: DiversionView| {
-        let (moved, refused) = (v.moved_milli / 1000, v.refused_milli / 1000);
+        let moved = v.moved_milli / 1000;
+        let refused = v.refused_milli / 1000;
         (v.reason, v.pop.to_string(), v.agents, moved, refused)
     };
     views.into_iter().map(row).collect()
@@ -59,7 +62,8 @@ fn agents_add_up_by_reason_and_pop_for_ten_seconds() {
 
 #[test]
 fn those_of_other_replicas_count_until_they_are_old() {
-    let (figures, other) = (Figures::default(), Figures::default());
+    let figures = Figures::default();
+    let other = Figures::default();
     record(&figures, "fra1-a", &report("east", Slow.into(), 10, 0));
     record(&other, "iad1-a", &report("east", Slow.into(), 20, 0));
     figures

@@ -218,8 +218,10 @@ fn backlog(covers_ms: u32, oldest_slot_ms: u32) -> v1::Report {
 }
 
 fn take(services: &Services, report: &v1::Report, now: Timestamp) {
-    let (agent, pop) = (AgentId::new("a1"), PopId::new("a"));
-    let (agent, pop) = (agent.expect("a valid name"), pop.expect("a valid name"));
+    let agent = AgentId::new("a1");
+    let pop = PopId::new("a");
+    let agent = agent.expect("a valid name");
+    let pop = pop.expect("a valid name");
     services.record(&agent, &pop, report, |_| true, now);
 }
 
@@ -281,8 +283,10 @@ fn an_agent_that_reports_without_end_costs_a_dozen_entries() {
 #[test]
 fn one_agents_demand_is_accepted_as_far_as_it_takes_nothing_from_others() {
     let services = Services::default();
-    let (liar, pop) = (AgentId::new("liar"), PopId::new("l"));
-    let (liar, pop) = (liar.expect("a valid name"), pop.expect("a valid name"));
+    let liar = AgentId::new("liar");
+    let pop = PopId::new("l");
+    let liar = liar.expect("a valid name");
+    let pop = pop.expect("a valid name");
     // The demand that the planner last saw. The planner reads it twice each second, before and
     // after syncing with the store.
     let mut wanted = 0.0;
@@ -316,13 +320,16 @@ fn one_agents_demand_is_accepted_as_far_as_it_takes_nothing_from_others() {
 /// Returns the ratio of accepted to real demand, for agents with Poisson arrivals and capacity for
 /// half of the demand.
 fn believed_share(agents: u32, rate: f64) -> f64 {
-    let (services, mut rng) = (Services::default(), fastrand::Rng::with_seed(31));
+    let services = Services::default();
+    let mut rng = fastrand::Rng::with_seed(31);
     let pop = PopId::new("a").unwrap();
     // The state of each agent: the number of unreported requests, the time of the first of them,
     // and the time of the next steady-state report.
     let mut states = vec![(0.0, NOW, NOW); agents as usize];
     let all = rate * f64::from(agents);
-    let (mut real, mut believed, mut shown) = (0.0, 0.0, all);
+    let mut real = 0.0;
+    let mut believed = 0.0;
+    let mut shown = all;
     for slot in 0..30_000 {
         let now = NOW + ms(20 * slot);
         for (n, (count, first, round)) in states.iter_mut().enumerate() {
@@ -369,7 +376,8 @@ fn demand_is_counted_within_five_percent_also_at_one_request_a_second_for_each_a
 #[test]
 fn hot_reports_about_other_things_do_not_lower_a_calm_demand() {
     let services = Services::default();
-    let (agent, pop) = (AgentId::new("a1").unwrap(), PopId::new("a").unwrap());
+    let agent = AgentId::new("a1").unwrap();
+    let pop = PopId::new("a").unwrap();
     let calm = v1::Report {
         services: vec![report(100.0, 0.0)],
         covers_ms: 1000,

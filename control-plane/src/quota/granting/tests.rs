@@ -55,7 +55,8 @@ fn parts_of_two_replicas_never_exceed_the_rate_while_demand_moves() {
         let now = start + Duration::from_millis(millis);
         // Every ten seconds the clients move to the other replica.
         let here = usize::from(millis / 10_000 % 2 == 1);
-        (pair[here].wanted, pair[1 - here].wanted) = (900.0, 100.0);
+        pair[here].wanted = 900.0;
+        pair[1 - here].wanted = 100.0;
         for replica in &mut pair {
             if now.since(replica.reported.0) >= Duration::from_secs(1) {
                 replica.reported = (now, replica.wanted);

@@ -47,7 +47,9 @@ mod tests {
     #[test]
     fn a_diversion_for_a_later_versions_reason_is_read() {
         let mut later = stored::DiversionRegister::default();
-        (later.backend, later.reason, later.pop) = ("pay/east".into(), 99, "fra1".into());
+        later.backend = "pay/east".into();
+        later.reason = 99;
+        later.pop = "fra1".into();
         let mut all = stored::DiversionsRegister::default();
         all.diversions.push(later);
         let views = decode_diversions(&all.encode_to_vec()).unwrap();

@@ -25,7 +25,8 @@ pub(in crate::store) fn encode_service_view(view: &ServiceView) -> Vec<u8> {
         fair: quota.fair,
     };
     let (drill_id, drill) = view.drill.clone().unwrap_or_default();
-    let (rates, recent) = (view.rates, view.recent);
+    let rates = view.rates;
+    let recent = view.recent;
     let (latency_index_deltas, latency_counts) = latency(&view.latency);
     stored::ServiceRegister {
         origins: view.origins.iter().map(origin).collect(),

@@ -91,9 +91,12 @@ fn read_plan(plan: stored::Plan) -> Decoded<Plan> {
 
 fn read_origin(origin: stored::OriginPlan) -> Decoded<(RegionOrder, OriginPlan)> {
     let order = super::read_order(&origin.order)?;
-    let shares = |what, shares: Vec<f64>| match shares.len() == order.len() {
-        true => shares.into_iter().map(|s| share(what, s)).collect(),
-        false => Err(range("the number of a POP group's shares", shares.len())),
+    let shares = |what, shares: Vec<f64>| {
+        if shares.len() == order.len() {
+            shares.into_iter().map(|s| share(what, s)).collect()
+        } else {
+            Err(range("the number of a POP group's shares", shares.len()))
+        }
     };
     let to = OriginPlan {
         demand: finite("a POP group's demand", origin.demand_rps)?,

@@ -173,9 +173,10 @@ fn accused(accused: &Accused) -> stored::Accused {
 
 fn read_accused(accused: stored::Accused) -> Decoded<Accused> {
     Ok(Accused {
-        kind: match accused.caller {
-            true => AccusedKind::Caller,
-            false => AccusedKind::Url,
+        kind: if accused.caller {
+            AccusedKind::Caller
+        } else {
+            AccusedKind::Url
         },
         hash: accused.hash,
         window: read_slots(&accused.slots)?,

@@ -260,9 +260,10 @@ impl Builder {
                 tracing::warn!(store = %self.shown, %why, "lost the connection to the store; reconnecting");
                 let error = StoreError::Unavailable(why);
                 state.send_replace(State::Down(named(&self.shown, error)));
-                match since.elapsed() < STABLE {
-                    true => wait(&mut pause).await,
-                    false => pause = FIRST_PAUSE,
+                if since.elapsed() < STABLE {
+                    wait(&mut pause).await
+                } else {
+                    pause = FIRST_PAUSE;
                 }
             }
             let built = self.rebuild(&state, &mut pause).await;
@@ -459,7 +460,8 @@ impl Builder {
     /// Returns the handler for push messages from the server. The handler must not block, because
     /// it runs on the connection's task.
     fn pushes(&self) -> impl Fn(PushInfo) -> Result<(), ()> + Send + Sync + 'static {
-        let (listener, broken) = (self.listener.clone(), self.broken.clone());
+        let listener = self.listener.clone();
+        let broken = self.broken.clone();
         let generation = self.generation;
         let is_cluster = matches!(self.target.servers, Servers::Cluster(_));
         move |push| {

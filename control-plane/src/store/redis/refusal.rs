@@ -26,13 +26,14 @@ pub(super) async fn find(server: &ConnectionAddr, within: Duration) -> Option<St
     };
     let said = timeout(within, read).await.ok()??;
     let said = said.strip_prefix('-')?.lines().next()?;
-    Some(match said.starts_with("DENIED") {
-        true => StoreError::Wrong(
+    Some(if said.starts_with("DENIED") {
+        StoreError::Wrong(
             "Redis is in protected mode and rejects connections from other machines: set a \
              password on the server (requirepass) and give it in the URL, as \
              redis://:PASSWORD@HOST"
                 .to_owned(),
-        ),
-        false => StoreError::Unavailable(said.to_owned()),
+        )
+    } else {
+        StoreError::Unavailable(said.to_owned())
     })
 }

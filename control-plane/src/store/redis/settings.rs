@@ -56,10 +56,12 @@ impl Timeouts {
     /// timeout (`limit`), duration (`took`) and outcome. Unless a fixed timeout is configured, the
     /// timeout doubles after an attempt times out, and shrinks after a fast success.
     pub(super) fn next_connect(self, limit: Duration, took: Duration, failed: bool) -> Duration {
-        self.connect.unwrap_or(match failed {
-            true if took >= limit => (2 * limit).min(MAX_CONNECT_TIMEOUT),
-            true => limit,
-            false => (2 * took).max(FIRST_CONNECT_TIMEOUT).min(limit),
+        self.connect.unwrap_or(if !failed {
+            (2 * took).max(FIRST_CONNECT_TIMEOUT).min(limit)
+        } else if took >= limit {
+            (2 * limit).min(MAX_CONNECT_TIMEOUT)
+        } else {
+            limit
         })
     }
 
@@ -75,7 +77,8 @@ mod tests {
 
     #[test]
     fn time_outs_follow_the_distance_unless_they_are_set() {
-        let (free, ms) = (Timeouts::default(), Duration::from_millis);
+        let free = Timeouts::default();
+        let ms = Duration::from_millis;
         assert_eq!(
             [1, 250, 900].map(|trip| free.call(ms(trip))),
             [300, 1000, 2000].map(ms)

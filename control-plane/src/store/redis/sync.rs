@@ -201,13 +201,14 @@ impl RedisStore {
                 Ok(_) => self.seen().learn(&about, reply.version, body),
                 Err(reason) => {
                     let is_later = reason.is_of_later_version();
-                    let reason = match is_later {
-                        true => format!(
+                    let reason = if is_later {
+                        format!(
                             "{reason}; the record may come from a later version of the control \
                              plane, so this replica leaves decisions about the record to \
                              replicas of that version"
-                        ),
-                        false => reason.to_string(),
+                        )
+                    } else {
+                        reason.to_string()
                     };
                     let corrupt = unreadable(Group::of(&about), "records", &about, &reason);
                     found.corrupt.push(corrupt);

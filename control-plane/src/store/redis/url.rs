@@ -81,14 +81,15 @@ pub(super) fn client(info: ConnectionInfo, tls: Option<&TlsCertificates>) -> Red
 }
 
 fn address(host: String, port: u16, tls: bool) -> ConnectionAddr {
-    match tls {
-        false => ConnectionAddr::Tcp(host, port),
-        true => ConnectionAddr::TcpTls {
+    if tls {
+        ConnectionAddr::TcpTls {
             host,
             port,
             insecure: false,
             tls_params: None,
-        },
+        }
+    } else {
+        ConnectionAddr::Tcp(host, port)
     }
 }
 
@@ -233,9 +234,10 @@ fn hosts(url: &str, security: &str, sentinel: bool) -> Hosts {
         Some((user, hosts)) => (format!("{user}@"), hosts),
         None => (String::new(), place),
     };
-    let (master, db) = match sentinel {
-        true => path.split_once('/').unwrap_or((path, "")),
-        false => ("", path),
+    let (master, db) = if sentinel {
+        path.split_once('/').unwrap_or((path, ""))
+    } else {
+        ("", path)
     };
     let hosts: Vec<_> = hosts.split(',').map(str::to_owned).collect();
     Hosts {

@@ -153,7 +153,8 @@ pub(in crate::store) async fn versions_that_are_not_to_be_taken_over_are_outdone
 pub(in crate::store) async fn replicas_read_the_latest_diversions_of_the_others(
     place: &impl Place,
 ) {
-    let (a, b) = (place.join("a").await, place.join("b").await);
+    let a = place.join("a").await;
+    let b = place.join("b").await;
     let of = |moved_milli| {
         vec![DiversionView {
             backend: backend("pay/east"),
@@ -172,9 +173,11 @@ pub(in crate::store) async fn replicas_read_the_latest_diversions_of_the_others(
 
 pub(in crate::store) async fn replicas_read_the_latest_usage_of_the_others(place: &impl Place) {
     use rampmeter_api::store::{SlotsRegister, UsageRegister};
-    let (a, b) = (place.join("a").await, place.join("b").await);
+    let a = place.join("a").await;
+    let b = place.join("b").await;
     let of = |claimed| {
-        let (mut usage, mut slots) = (UsageRegister::default(), SlotsRegister::default());
+        let mut usage = UsageRegister::default();
+        let mut slots = SlotsRegister::default();
         slots.claimed = claimed;
         usage.slots.push(slots);
         usage
@@ -187,7 +190,8 @@ pub(in crate::store) async fn replicas_read_the_latest_usage_of_the_others(place
 }
 
 pub(in crate::store) async fn replicas_see_each_other_until_they_fall_silent(place: &impl Place) {
-    let (a, b) = (place.join("a").await, place.join("b").await);
+    let a = place.join("a").await;
+    let b = place.join("b").await;
     let presence = |version: &str| Presence {
         authority: "5ed3".to_owned(),
         version: version.to_owned(),
@@ -209,7 +213,8 @@ pub(in crate::store) async fn replicas_see_each_other_until_they_fall_silent(pla
             problem: "it is refused".to_owned(),
         },
     };
-    let (of_a, of_b) = (ReplicaId::new("a"), ReplicaId::new("b"));
+    let of_a = ReplicaId::new("a");
+    let of_b = ReplicaId::new("b");
     b.heartbeat(presence("2")).await.expect("a heartbeat");
     a.heartbeat(presence("0")).await.expect("a heartbeat");
     let live = a.heartbeat(presence("1")).await.expect("a heartbeat");
@@ -224,7 +229,8 @@ pub(in crate::store) async fn replicas_see_each_other_until_they_fall_silent(pla
 }
 
 pub(in crate::store) async fn the_clock_never_goes_back(place: &impl Place) {
-    let (a, b) = (place.join("a").await, place.join("b").await);
+    let a = place.join("a").await;
+    let b = place.join("b").await;
     let mut last = Timestamp::default();
     for n in 0..200 {
         let store = if n % 2 == 0 { &a } else { &b };
@@ -249,8 +255,10 @@ pub(in crate::store) async fn a_sync_of_nothing_is_fine(place: &impl Place) {
 }
 
 pub(in crate::store) async fn backends_and_services_share_a_sync(place: &impl Place) {
-    let (a, b) = (place.join("a").await, place.join("b").await);
-    let (of_backend, of_service) = (backend("pay/us"), ServiceName::called("pay"));
+    let a = place.join("a").await;
+    let b = place.join("b").await;
+    let of_backend = backend("pay/us");
+    let of_service = ServiceName::called("pay");
     let done = of_backend.commit(&*a, None, marked::<BackendName>(1), vec![]);
     assert!(matches!(done.await, Ok(Commit::Done(_))));
     let done = of_service.commit(&*a, None, marked::<ServiceName>(2), vec![]);

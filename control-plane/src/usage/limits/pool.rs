@@ -124,7 +124,8 @@ impl Pool {
             );
         }
         user.meter.add((&flow).into(), seconds(now));
-        (user.reported, user.is_hot) = (now, flow.is_hot);
+        user.reported = now;
+        user.is_hot = flow.is_hot;
         user.waits_since = now - Ages::from_counts(waits.waiting.iter().copied()).longest();
         let ended = flow
             .steps
@@ -136,7 +137,8 @@ impl Pool {
         if let Some(longest) = longest.filter(|longest| {
             *longest >= user.longest || now.since(user.longest_at) > WITNESSED_FOR
         }) {
-            (user.longest, user.longest_at) = (longest, now);
+            user.longest = longest;
+            user.longest_at = now;
         }
         if flow.is_hot {
             self.hot_at = now;
@@ -159,8 +161,8 @@ impl Pool {
     pub(super) fn register(&self, name: &BackendName) -> Option<v1::LimitRegister> {
         (self.limit.is_some() || self.demand.mean_in_flight >= SHARED_FROM).then(|| {
             let mut register = v1::LimitRegister::from(self.demand);
-            (register.backend, register.memory) =
-                (name.to_string(), Some(self.law.memory().into()));
+            register.backend = name.to_string();
+            register.memory = Some(self.law.memory().into());
             register
         })
     }
@@ -199,11 +201,13 @@ impl Pool {
     }
 
     fn sum_users(&mut self, hot: Duration, now: Timestamp) -> Terms {
-        let (mut terms, mut longest) = (Terms::default(), [None; 2]);
+        let mut terms = Terms::default();
+        let mut longest = [None; 2];
         self.users
             .retain(|_, user| now.since(user.reported) < USES_FOR);
         for user in self.users.values_mut() {
-            let (demand, mut waited) = (user.meter.demand(seconds(now)), user.longest);
+            let demand = user.meter.demand(seconds(now));
+            let mut waited = user.longest;
             terms.own += demand;
             if demand.in_flight > 0.0 {
                 let lag = now
@@ -260,7 +264,8 @@ impl Pool {
             .get(name)
             .is_some_and(|seen| seen.breaker.is_metered_for_slowness());
         let replaces_throttle = is_metered || self.limit.is_some_and(|limit| limit.share < 1.0);
-        let (mut before, idle) = (std::mem::take(&mut self.granted), Meter::default());
+        let mut before = std::mem::take(&mut self.granted);
+        let idle = Meter::default();
         for session in sessions {
             let user = self.users.get(&session.number);
             let grant = self
@@ -275,7 +280,8 @@ impl Pool {
             let last = before.remove(&session.number).filter(stands);
             if last.is_none() {
                 let mut wire = grant.map(v1::LimitGrant::from).unwrap_or_default();
-                (wire.backend, wire.replaces_throttle) = (name.to_string(), replaces_throttle);
+                wire.backend = name.to_string();
+                wire.replaces_throttle = replaces_throttle;
                 session.allowances.put_limit(Some(wire));
             }
             let held = last.or(grant.map(|grant| (grant, replaces_throttle, now)));

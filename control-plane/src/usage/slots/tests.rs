@@ -84,8 +84,10 @@ fn step(
         let staying = agent.in_flight.saturating_sub(rng.u32(..2));
         agent.in_flight = staying.max(wanted(at, n).min(agent.grant.slots));
         let mut report = v1::SlotsReport::default();
-        (report.backend, report.sequence) = ("db/east".to_owned(), agent.grant.sequence);
-        (report.wanted, report.in_flight) = (wanted(at, n).max(agent.in_flight), agent.in_flight);
+        report.backend = "db/east".to_owned();
+        report.sequence = agent.grant.sequence;
+        report.wanted = wanted(at, n).max(agent.in_flight);
+        report.in_flight = agent.in_flight;
         if rng.bool() {
             this.slots.record(&agent.session, &report);
         }
@@ -97,10 +99,8 @@ fn step(
 #[test]
 fn the_limit_holds_and_all_slots_follow_the_demand() {
     for agents in [1, 2, 50] {
-        let (mut pair, mut rng) = (
-            [replica("a", agents), replica("b", agents)],
-            fastrand::Rng::with_seed(8),
-        );
+        let mut pair = [replica("a", agents), replica("b", agents)];
+        let mut rng = fastrand::Rng::with_seed(8);
         for phase in 0..30 {
             let busy = (rng.usize(..2), rng.usize(..agents));
             for n in 0..100 {
@@ -117,10 +117,8 @@ fn the_limit_holds_and_all_slots_follow_the_demand() {
 
 #[test]
 fn more_agents_than_slots_take_turns() {
-    let (mut pair, mut rng) = (
-        [replica("a", 5), replica("b", 5)],
-        fastrand::Rng::with_seed(8),
-    );
+    let mut pair = [replica("a", 5), replica("b", 5)];
+    let mut rng = fastrand::Rng::with_seed(8);
     let mut served = [0; 10];
     for n in 0..3000 {
         step(&mut pair, n, &mut rng, |_, _| 3);

@@ -37,9 +37,10 @@ impl Switched {
     }
 
     fn when_on<'a, T: Send + 'a>(&'a self, answer: Answer<'a, T>) -> Answer<'a, T> {
-        match self.on.load(Ordering::SeqCst) {
-            true => answer,
-            false => Box::pin(async { Err(StoreError::Unavailable("switched off".to_owned())) }),
+        if self.on.load(Ordering::SeqCst) {
+            answer
+        } else {
+            Box::pin(async { Err(StoreError::Unavailable("switched off".to_owned())) })
         }
     }
 }
@@ -81,9 +82,10 @@ impl Store for Switched {
     }
 
     fn config(&self) -> Answer<'_, Option<ConfigRecord>> {
-        match self.reads.load(Ordering::SeqCst) {
-            true => self.inner.config(),
-            false => self.when_on(self.inner.config()),
+        if self.reads.load(Ordering::SeqCst) {
+            self.inner.config()
+        } else {
+            self.when_on(self.inner.config())
         }
     }
 
@@ -105,16 +107,18 @@ impl Store for Switched {
     }
 
     fn identify(&self, ask: Identify) -> Answer<'_, Option<Identity>> {
-        match self.reads.load(Ordering::SeqCst) {
-            true => self.inner.identify(ask),
-            false => self.when_on(self.inner.identify(ask)),
+        if self.reads.load(Ordering::SeqCst) {
+            self.inner.identify(ask)
+        } else {
+            self.when_on(self.inner.identify(ask))
         }
     }
 
     fn hints(&self) -> Hints {
-        match self.silent.load(Ordering::SeqCst) {
-            true => MemoryStore::new(ReplicaId::new("nobody")).hints(),
-            false => self.inner.hints(),
+        if self.silent.load(Ordering::SeqCst) {
+            MemoryStore::new(ReplicaId::new("nobody")).hints()
+        } else {
+            self.inner.hints()
         }
     }
 }

@@ -141,16 +141,18 @@ impl Lines {
         let may_go = |(_, entry): &(&Key, &Arc<Entry>)| !by_lot || self.is_drawn(entry);
         let (&oldest @ (line, _), _) = self.asleep.iter().find(may_go)?;
         let (&newest, entry) = self.asleep.range(oldest..=(line, u64::MAX)).rfind(may_go)?;
-        match self.fits(line) {
-            true if !self.callers_leave => Some(oldest),
+        let fits = self.fits(line);
+        if fits && !self.callers_leave {
+            Some(oldest)
+        } else if !fits && entry.has_shed_key {
             // Not all queued requests can be served. Choose by the hash of the shed key (typically
             // a user ID), so that all agents serve the same users.
-            false if entry.has_shed_key => self
-                .by_luck
+            self.by_luck
                 .range((line, 0, 0)..)
                 .next()
-                .map(|(.., number)| (line, *number)),
-            _ => Some(newest),
+                .map(|(.., number)| (line, *number))
+        } else {
+            Some(newest)
         }
     }
 
@@ -161,14 +163,14 @@ impl Lines {
         let Some((&newest @ (line, _), _)) = self.asleep.last_key_value() else {
             return false;
         };
-        let last = match self.fits(line) && !self.callers_leave {
-            true => Some(newest).filter(|_| new < line),
-            false => self
-                .asleep
+        let last = if self.fits(line) && !self.callers_leave {
+            Some(newest).filter(|_| new < line)
+        } else {
+            self.asleep
                 .range((line, 0)..)
                 .next()
                 .map(|(key, _)| *key)
-                .filter(|_| new <= line),
+                .filter(|_| new <= line)
         };
         last.map(|key| self.refuse(key)).is_some()
     }
@@ -208,7 +210,8 @@ mod tests {
     /// Returns a queue in a sustained overload that serves CRITICAL, HIGH and half of NORMAL.
     fn overloaded() -> Lines {
         let mut grant = Grant::default();
-        (grant.served, grant.reserve) = ([1.0, 1.0, 0.5, 0.0], 0.5);
+        grant.served = [1.0, 1.0, 0.5, 0.0];
+        grant.reserve = 0.5;
         Lines {
             grant: Some(grant),
             ..Lines::default()

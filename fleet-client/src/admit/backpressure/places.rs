@@ -173,8 +173,8 @@ impl Places {
                 // Read the counter before resetting it, because most counters are zero and a write
                 // would slow down the core that owns them.
                 if core.word(at).load(Relaxed) > 0 {
-                    let (word, step) =
-                        (core.word(at).swap(0, Relaxed), steps.entry(at).or_default());
+                    let word = core.word(at).swap(0, Relaxed);
+                    let step = steps.entry(at).or_default();
                     step.sent += (word / SENT) as f64;
                     step.answered += (word % SENT / ANSWERED) as f64;
                     step.speed += (word % ANSWERED) as f64 / 1e3;
@@ -342,7 +342,8 @@ mod tests {
 
     #[test]
     fn refusals_add_up_and_fade() {
-        let (places, now) = (Places::new(1), Timestamp::from_millis(5000));
+        let places = Places::new(1);
+        let now = Timestamp::from_millis(5000);
         let after = |seconds| (100.0 * places.refusals(now + Duration::from_secs(seconds))).round();
         assert_eq!(after(0), 0.0);
         places.count_refusal(now);

@@ -218,7 +218,8 @@ impl SharedState {
         let room = || self.free_slots().min(self.places.free());
         if !self.queue.is_idle() {
             let mut lines = self.queue.lock();
-            let (room, limit) = (room(), self.places.limit());
+            let room = room();
+            let limit = self.places.limit();
             let reserved = |lines: &Lines| (lines.reserve() * f64::from(limit.unwrap_or(0))) as u32;
             while lines.woken() + reserved(&lines) < room && lines.wake_next(limit == Some(0)) {}
         } else if room() > 0 {

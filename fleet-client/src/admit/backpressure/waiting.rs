@@ -114,7 +114,8 @@ impl CoreGate {
         let Denied::Full(mut full) = denied else {
             return Err(denied);
         };
-        let (service, arrived) = (waiter.service, self.now());
+        let service = waiter.service;
+        let arrived = self.now();
         while let Some(mut queued) = Queued::join(self, waiter, &full, arrived) {
             let waited = queued.wait(&full, make_room).await;
             queued.has_ended = true;
@@ -195,23 +196,26 @@ impl<'a> Queued<'a> {
             bytes,
             ..
         } = waiter;
-        let (routing, mut backend) = (service.way.load(), service.region(&full.backend)?);
+        let routing = service.way.load();
+        let mut backend = service.region(&full.backend)?;
         let request = gate.asking(service, &routing, info, clock::instant());
         if backend.is_shut() {
             backend = request
                 .awaited_instead(backend, full.reason)
                 .map_or(backend, |at| &service.regions[at]);
         }
-        let (shared, for_slot) = (&backend.shared, full.reason == RefusalReason::Limit);
+        let shared = &backend.shared;
+        let for_slot = full.reason == RefusalReason::Limit;
         let usual = backend.shards[gate.core()]
             .usual_so_far(&info.kind)
             .map(|usual| Duration::from_micros(usual.mean_us.into()));
         let settings = shared.queue.settings.load();
-        let most = match for_slot {
-            true => settings.limits.max_queue,
-            false => settings
+        let most = if for_slot {
+            settings.limits.max_queue
+        } else {
+            settings
                 .max_queue
-                .unwrap_or(settings.limits.max_concurrency),
+                .unwrap_or(settings.limits.max_concurrency)
         };
         let mut lines = shared.queue.lock();
         let base = lines.grant.map(|grant| grant.base);
@@ -243,12 +247,13 @@ impl<'a> Queued<'a> {
         // The backend's latency is subtracted, to leave time for the response. At least a tenth of
         // `time` is always allowed, because priorities take effect only in the queue.
         let spare = |time: Duration| time.saturating_sub(latency).max(time / 10);
-        let longest = match for_slot {
-            true => settings.limits.queue_timeout,
-            false => settings
+        let longest = if for_slot {
+            settings.limits.queue_timeout
+        } else {
+            settings
                 .timeout
                 .unwrap_or(settings.total.min(LONGEST_WAIT + usual.unwrap_or_default()))
-                .min(settings.latency_target.map_or(Duration::MAX, spare)),
+                .min(settings.latency_target.map_or(Duration::MAX, spare))
         };
         let now = Instant::now();
         let left = waiter
@@ -321,15 +326,13 @@ impl<'a> Queued<'a> {
     /// Tries again to admit a queued request, first to the region that it is queued for and then to
     /// the other regions. Returns `None` if the request should keep waiting.
     fn ask(&self, make_room: MakeRoom<'_>) -> Option<Result<Permit, Denied>> {
-        let (
-            Waiter {
-                service,
-                info,
-                deadline,
-                ..
-            },
-            backend,
-        ) = (self.waiter, self.backend);
+        let Waiter {
+            service,
+            info,
+            deadline,
+            ..
+        } = self.waiter;
+        let backend = self.backend;
         let routing = service.way.load();
         let request = Admission {
             waited_for: Some(backend.index),
@@ -380,7 +383,8 @@ impl<'a> Queued<'a> {
 
 impl Drop for Queued<'_> {
     fn drop(&mut self) {
-        let (shared, now) = (&self.backend.shared, self.gate.now());
+        let shared = &self.backend.shared;
+        let now = self.gate.now();
         let mut lines = shared.queue.lock();
         if !self.entry.is_refused.load(Relaxed) {
             lines.remove(&self.entry);

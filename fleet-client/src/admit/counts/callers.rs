@@ -86,7 +86,8 @@ mod tests {
 
     #[test]
     fn a_heavy_key_is_found_among_thousands() {
-        let (callers, heavy) = (Callers::default(), ShedKey::of(b"heavy"));
+        let callers = Callers::default();
+        let heavy = ShedKey::of(b"heavy");
         callers.count(Priority::Low, Some(heavy));
         callers.set_counting(true);
         for n in 0..10_000_u32 {

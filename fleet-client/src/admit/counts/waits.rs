@@ -132,7 +132,8 @@ mod tests {
 
     #[test]
     fn ended_requests_are_taken_once_and_waiting_ones_each_time() {
-        let (counts, at) = (WaitCounts::default(), Timestamp::from_millis);
+        let counts = WaitCounts::default();
+        let at = Timestamp::from_millis;
         for start in [1000, 1000, 4000] {
             counts.start(at(start));
         }

@@ -136,9 +136,10 @@ impl Admission<'_> {
         rule: &AdmissionRule,
         planned: bool,
     ) -> Result<Option<Arc<Lease>>, (RefusalReason, Option<f64>)> {
-        let answer = match shard.shared.places.replaces_throttle.load(Relaxed) {
-            true => rule.answer_without_throttle(self.now, planned),
-            false => rule.answer(self.now, planned),
+        let answer = if shard.shared.places.replaces_throttle.load(Relaxed) {
+            rule.answer_without_throttle(self.now, planned)
+        } else {
+            rule.answer(self.now, planned)
         };
         match answer {
             Answer::Refuse(reason) => Err((reason, None)),
@@ -151,9 +152,10 @@ impl Admission<'_> {
             Answer::Share(..) if self.has_waited(shard) => self.pass(shard),
             Answer::Share(share, reason) => {
                 let rank = self.rank(shard, rule);
-                match rank < share {
-                    true => self.pass(shard),
-                    false => Err((reason, Some((rank - share) / (1.0 - share)))),
+                if rank < share {
+                    self.pass(shard)
+                } else {
+                    Err((reason, Some((rank - share) / (1.0 - share))))
                 }
             }
             Answer::Pass => self.pass(shard),
@@ -161,17 +163,19 @@ impl Admission<'_> {
     }
 
     fn pass(&self, shard: &Shard) -> Result<Option<Arc<Lease>>, (RefusalReason, Option<f64>)> {
-        let is_full = match self.has_waited(shard) {
-            true => !self.is_drawn || shard.shared.places.free() == 0,
-            false => shard.shared.is_at_limit(),
+        let is_full = if self.has_waited(shard) {
+            !self.is_drawn || shard.shared.places.free() == 0
+        } else {
+            shard.shared.is_at_limit()
         };
         if is_full {
             shard.shared.queue.note_wanted();
             return Err((RefusalReason::Throttle, None));
         }
-        match self.enter(shard) {
-            true => Ok(None),
-            false => Err((RefusalReason::Limit, None)),
+        if self.enter(shard) {
+            Ok(None)
+        } else {
+            Err((RefusalReason::Limit, None))
         }
     }
 
@@ -198,7 +202,8 @@ impl Admission<'_> {
         leases: &[Arc<Lease>],
         reason: RefusalReason,
     ) -> Result<Arc<Lease>, RefusalReason> {
-        let (now, idempotent) = (self.now, self.info.idempotent);
+        let now = self.now;
+        let idempotent = self.info.idempotent;
         // Before taking a concurrency slot, check that a lease (permission to send a trial request)
         // is available, so that no stalled client is disconnected for a request that cannot be
         // sent.
@@ -241,8 +246,10 @@ impl Admission<'_> {
     /// Returns the request's hash position, from 0 to 1, among the requests of the same priority.
     /// Requests with a higher position are rejected first when load is shed.
     fn place(&self, salt: ShedKey, places: &ByPriority) -> f64 {
-        let (priority, next) = (self.info.priority, || places.next(self.info.priority));
-        let (key, hour) = (self.info.key, self.gate.hour());
+        let priority = self.info.priority;
+        let next = || places.next(self.info.priority);
+        let key = self.info.key;
+        let hour = self.gate.hour();
         let place = key.map_or_else(next, |key| key.place(salt, hour));
         let heavy = self.served.callers.heavy();
         heavy.map_or(place, |heavy| heavy.place((priority, key), place, next))
@@ -314,11 +321,12 @@ impl Admission<'_> {
     /// Converts a backend's rejection into `Denied::Full` if the request may queue, and otherwise
     /// into `Denied::Refused`.
     pub(in crate::admit) fn denied(&self, backend: &Backend, refused: Refused) -> Denied {
-        match refused.may_wait(backend)
+        if refused.may_wait(backend)
             || (backend.is_shut() && self.awaited_instead(backend, refused.reason).is_some())
         {
-            true => Denied::Full(refusal(backend, refused)),
-            false => Denied::Refused(refusal(backend, refused)),
+            Denied::Full(refusal(backend, refused))
+        } else {
+            Denied::Refused(refusal(backend, refused))
         }
     }
 }

@@ -54,7 +54,8 @@ impl CoreGate {
     /// admitted. If so, returns the rejection for the request, which is still waiting for the
     /// backend.
     pub fn forced_open(&self, service: &Service, permit: &Permit) -> Option<Refusal> {
-        let (rule, now) = (permit.shard.shared.stance.load(), self.now());
+        let rule = permit.shard.shared.stance.load();
+        let now = self.now();
         let Answer::Refuse(reason @ RefusalReason::Override) = rule.answer(now, false) else {
             return None;
         };
@@ -109,9 +110,12 @@ impl Admission<'_> {
             region: failed,
             within: position,
         };
-        let refused_by = |at: usize| match is_out(at) {
-            true => 1.0,
-            false => self.refused_share(at, planned),
+        let refused_by = |at: usize| {
+            if is_out(at) {
+                1.0
+            } else {
+                self.refused_share(at, planned)
+            }
         };
         let other = self.alternate(bands, placed, refused_by)?;
         self.ask(&self.regions[other], planned).ok()

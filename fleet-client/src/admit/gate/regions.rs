@@ -29,9 +29,10 @@ impl Admission<'_> {
         // each region to a pass up front, stored in two bits per region, because a region's state
         // may change during the loop.
         let turns = order.iter().enumerate().fold(0_u128, |bits, (nth, at)| {
-            let turn = match self.avoids(*at) {
-                true => 2,
-                false => u128::from(self.is_busier(*at)),
+            let turn = if self.avoids(*at) {
+                2
+            } else {
+                u128::from(self.is_busier(*at))
             };
             bits | turn << (nth % 64 * 2)
         });
@@ -97,7 +98,8 @@ impl Admission<'_> {
     /// * It is under high load, and another standby has both spare capacity and fewer requests in
     ///   flight.
     pub(in crate::admit) fn is_busier(&self, at: usize) -> bool {
-        let (region, mut standbys) = (&self.regions[at], self.regions.iter().skip(1));
+        let region = &self.regions[at];
+        let mut standbys = self.regions.iter().skip(1);
         let taken = |of: &Backend| {
             f64::from(of.shared.places.in_flight()) + of.shared.places.refusals(self.now)
         };
@@ -125,9 +127,12 @@ impl Admission<'_> {
         if !self.is_busier(first) {
             return Some(first);
         }
-        let refused = |at| match at != placed.region && self.is_busier(at) {
-            true => 1.0,
-            false => refused(at),
+        let refused = |at| {
+            if at != placed.region && self.is_busier(at) {
+                1.0
+            } else {
+                refused(at)
+            }
         };
         bands.alternate(placed, refused).or(Some(first))
     }
@@ -184,9 +189,12 @@ impl Admission<'_> {
             within: refused.among.unwrap_or(placed.within),
             ..placed
         };
-        let refused_by = |at: usize| match at == placed.region && refused.among.is_none() {
-            true => 1.0,
-            false => self.refused_share(at, planned),
+        let refused_by = |at: usize| {
+            if at == placed.region && refused.among.is_none() {
+                1.0
+            } else {
+                self.refused_share(at, planned)
+            }
         };
         let other = self.alternate(bands, placed, refused_by);
         match other.map(|at| self.ask(&self.regions[at], planned)) {
@@ -212,9 +220,12 @@ impl Admission<'_> {
     /// Tries to admit the request to an alternative region that has no known problems, and that has
     /// spare capacity according to the failover plan.
     fn ask_instead(&self, bands: &Bands, placed: Placed, planned: bool) -> Option<Permit> {
-        let refused_by = |at: usize| match at == placed.region || self.avoids(at) {
-            true => 1.0,
-            false => self.refused_share(at, planned),
+        let refused_by = |at: usize| {
+            if at == placed.region || self.avoids(at) {
+                1.0
+            } else {
+                self.refused_share(at, planned)
+            }
         };
         let other = self.alternate(bands, placed, refused_by)?;
         let is_better = self.avoids(placed.region) || !self.is_busier(other);

@@ -308,7 +308,8 @@ impl Learned {
                 self.usual = self.known.usual();
             }
         }
-        (self.answers, self.slow) = (0.0, 0.0);
+        self.answers = 0.0;
+        self.slow = 0.0;
     }
 }
 
@@ -348,7 +349,9 @@ impl Times {
             });
             found.unwrap_or(BUCKETS - 1)
         };
-        let (few, half, most) = (below(0.05), below(0.5), below(0.95));
+        let few = below(0.05);
+        let half = below(0.5);
+        let most = below(0.95);
         let far_apart = start(most) > start(few).max(QUICK_US).saturating_mul(FAR_APART);
         let counts = self.0.iter().enumerate();
         let sum: f32 = counts.map(|(at, count)| middle(at) as f32 * count).sum();
@@ -377,7 +380,8 @@ fn start(bucket: usize) -> u32 {
     let Some(nth) = (bucket as u32).checked_sub(1) else {
         return 0;
     };
-    let (octave, part) = (FIRST_OCTAVE + nth / PER_OCTAVE, nth % PER_OCTAVE);
+    let octave = FIRST_OCTAVE + nth / PER_OCTAVE;
+    let part = nth % PER_OCTAVE;
     (PER_OCTAVE + part) << (octave - 2)
 }
 

@@ -46,7 +46,8 @@ impl RequestClass {
     pub fn of(method: &str, path: &str, body: Option<u64>) -> Self {
         let mut url = ShedKey::of(method.as_bytes()).bits();
         let mut folder = url;
-        let (mut segment, mut ended) = (Segment::default(), 0);
+        let mut segment = Segment::default();
+        let mut ended = 0;
         for byte in path.bytes().skip(1) {
             if byte != b'/' {
                 segment.push(byte);
@@ -54,7 +55,8 @@ impl RequestClass {
             }
             folder = url;
             url = joined(url, segment.hash());
-            (segment, ended) = (Segment::default(), ended + 1);
+            segment = Segment::default();
+            ended = ended + 1;
             if ended == MAX_SEGMENTS {
                 break;
             }
@@ -121,10 +123,11 @@ impl Segment {
 
     fn hash(&self) -> u64 {
         let Self { length, digits, .. } = *self;
-        match digits >= DIGITS_OF_IDENTIFIER || (digits > 0 && digits == length) {
-            true => SPREAD,
+        if digits >= DIGITS_OF_IDENTIFIER || (digits > 0 && digits == length) {
+            SPREAD
+        } else {
             // Add one to the hash, so that an empty path segment also has a non-zero hash.
-            false => self.hash.wrapping_add(1),
+            self.hash.wrapping_add(1)
         }
     }
 }
@@ -192,7 +195,8 @@ mod tests {
 
     #[test]
     fn neighbours_have_one_folder_that_is_no_url() {
-        let (paris, rome) = (kind("/wiki/Paris"), kind("/wiki/Rome"));
+        let paris = kind("/wiki/Paris");
+        let rome = kind("/wiki/Rome");
         assert_ne!(paris.url, rome.url);
         assert_eq!(paris.folder, rome.folder);
         assert_ne!(paris.folder, kind("/wiki").url);

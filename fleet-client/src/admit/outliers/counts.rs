@@ -238,7 +238,8 @@ impl Accused {
 
     fn fails_alone(&self, policy: &BreakerPolicy) -> bool {
         let own = self.own.counts;
-        let (others, others_bad) = (self.others.as_slow(), bad(self.others));
+        let others = self.others.as_slow();
+        let others_bad = bad(self.others);
         let often = own.failures >= u64::from(policy.min_request_volume);
         let mostly = own.failures as f64 >= policy.failure_rate_threshold * own.requests as f64;
         let others_are_well =

@@ -57,9 +57,10 @@ impl Permit {
                 clock::instant(),
             )
         };
-        self.failed_at = match [FailedAt::Nowhere, own].contains(&self.failed_at) && has_sibling() {
-            true => own,
-            false => FailedAt::Backend,
+        self.failed_at = if [FailedAt::Nowhere, own].contains(&self.failed_at) && has_sibling() {
+            own
+        } else {
+            FailedAt::Backend
         };
     }
 }

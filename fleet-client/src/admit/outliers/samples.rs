@@ -210,7 +210,8 @@ impl Moved {
     /// still diverted. Only the background task calls this.
     pub(crate) fn sweep(&self, now: Timestamp) -> usize {
         for moved in self.urls() {
-            let (until, pause) = (moved.until_ms.load(Relaxed), moved.pause_ms.load(Relaxed));
+            let until = moved.until_ms.load(Relaxed);
+            let pause = moved.pause_ms.load(Relaxed);
             if now.as_millis() >= until + pause {
                 moved.url.store(0, Relaxed);
             }

@@ -67,9 +67,10 @@ impl Drop for PendingOutcome {
     fn drop(&mut self) {
         if let Some((mut permit, class)) = self.attempt.take() {
             permit.tentative = false;
-            match self.is_waiting {
-                true => permit.latency = None,
-                false => permit.finish(class, None),
+            if self.is_waiting {
+                permit.latency = None;
+            } else {
+                permit.finish(class, None)
             }
         }
     }

@@ -61,7 +61,8 @@ impl BackendState {
         let wanted = wanted.unwrap_or_default();
         let counts_still = now.since(self.retry_after_at) < self.local.configured.window;
         if !wanted.is_zero() || !counts_still {
-            (self.retry_after, self.retry_after_at) = (wanted, now);
+            self.retry_after = wanted;
+            self.retry_after_at = now;
         }
         if delta.get(Tally::IdempotentDemand) > 0 {
             self.idempotent_at = Some(now);

@@ -37,7 +37,8 @@ impl BackendState {
         let over = context.held.and_then(|held| held.decision.over.as_ref());
         self.overridden = over.is_some_and(|over| now < over.expires);
         self.move_local(context, fresh);
-        let (avoid, policy) = (&self.backend.shared.avoid, &self.local.configured);
+        let avoid = &self.backend.shared.avoid;
+        let policy = &self.local.configured;
         self.is_avoided = avoid.holds(DiversionReason::Slow, now);
         let is_enforced = self.mode(context) == Mode::Enforce;
         avoid.set_resets_count(is_enforced && !policy.has_fixed_failure_rate());

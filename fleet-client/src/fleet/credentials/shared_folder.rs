@@ -61,10 +61,8 @@ mod tests {
 
         // A control plane with an external CA has no key of the CA, and its own certificate must not be overwritten.
         folder.remove(AUTHORITY_KEY).unwrap();
-        let (request, holder) = (
-            SigningRequest::new().unwrap(),
-            Holder::Replica("a".to_owned()),
-        );
+        let request = SigningRequest::new().unwrap();
+        let holder = Holder::Replica("a".to_owned());
         let certificate = authority.certify(&request.pem, &holder, &[], Validity::of_machine(now));
         folder.write(CERTIFICATE, certificate.unwrap()).unwrap();
         assert!(check(&folder).is_err());

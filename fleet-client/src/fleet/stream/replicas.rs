@@ -111,7 +111,8 @@ fn choose(agent: &str, times: &[(&str, Option<Duration>)]) -> Option<usize> {
 /// the replica does not respond or cannot reach its store.
 async fn check(plane: &ControlPlane, who: &Identity) -> Option<Duration> {
     let mut client = HealthClient::new(plane.channel(who).await.ok()?);
-    let (service, asked) = (NEEDS_STORE.to_owned(), Instant::now());
+    let service = NEEDS_STORE.to_owned();
+    let asked = Instant::now();
     let answer = timeout(PATIENCE, client.check(HealthCheckRequest { service })).await;
     let status = answer.ok()?.ok()?.get_ref().status();
     (status == ServingStatus::Serving).then(|| asked.elapsed())

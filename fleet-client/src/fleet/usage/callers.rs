@@ -24,7 +24,8 @@ pub(super) fn callers(service: &Service, now: Timestamp) -> Option<v1::CallersRe
             let admission = region.shared.stance.load().admission(now);
             admission > 0.0 && admission < 1.0
         });
-    let (mut all, mut keys) = ([0_u32; Priority::ALL.len()], BTreeMap::<_, u64>::new());
+    let mut all = [0_u32; Priority::ALL.len()];
+    let mut keys = BTreeMap::<_, u64>::new();
     for shard in &*service.shards {
         shard.callers.set_counting(is_cut);
         if !is_cut {
@@ -44,10 +45,12 @@ pub(super) fn callers(service: &Service, now: Timestamp) -> Option<v1::CallersRe
     let mut keys = Vec::from_iter(keys);
     keys.sort_by_key(|(_, count)| std::cmp::Reverse(*count));
     let mut report = v1::CallersReport::default();
-    (report.service, report.requests) = (service.name.to_string(), all.to_vec());
+    report.service = service.name.to_string();
+    report.requests = all.to_vec();
     for ((priority, key_hash), count) in keys.into_iter().take(CALLERS_NAMED) {
         let mut caller = v1::Caller::default();
-        (caller.priority, caller.key_hash) = (priority as u32, key_hash);
+        caller.priority = priority as u32;
+        caller.key_hash = key_hash;
         caller.share = count as f64 / f64::from(all[priority as usize]);
         report.callers.push(caller);
     }

@@ -12,7 +12,8 @@ impl Usage {
     pub(in crate::fleet) fn disconnected(&mut self) {
         self.grants_limits = false;
         for grant in self.grants.values_mut() {
-            (grant.slots, grant.sequence) = (grant.slots_alone, 0);
+            grant.slots = grant.slots_alone;
+            grant.sequence = 0;
         }
         for limited in &mut self.limited {
             limited.reported = v1::SlotsReport::default();
@@ -37,10 +38,12 @@ impl Usage {
     /// changed.
     pub(super) fn slots(&mut self) -> Vec<v1::SlotsReport> {
         let changed = self.limited.iter_mut().filter_map(|limited| {
-            let (name, shared) = (limited.backend.name.as_str(), &limited.backend.shared);
+            let name = limited.backend.name.as_str();
+            let shared = &limited.backend.shared;
             let mut report = v1::SlotsReport::default();
             report.sequence = self.grants.get(name)?.sequence;
-            (report.backend, report.in_flight) = (name.to_owned(), limited.backend.in_flight());
+            report.backend = name.to_owned();
+            report.in_flight = limited.backend.in_flight();
             report.wanted = std::mem::take(&mut limited.wanted);
             // The agent ran out of concurrency slots, so ask the control plane for 50 % more than
             // it has now. The real demand is unknown, because rejected or diverted requests do not

@@ -144,7 +144,8 @@ fn a_large_fleet_is_reported_in_messages_of_bounded_size() {
         }
     }
     rig.pass(secs(1));
-    let (mut backends, mut services) = (0, 0);
+    let mut backends = 0;
+    let mut services = 0;
     let sent = rig.sent();
     for message in &sent {
         let Up::Report(report) = message else {

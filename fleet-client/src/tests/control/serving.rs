@@ -259,7 +259,8 @@ fn a_caller_is_lent_its_own_part_and_named_by_a_hash() {
         caller: Some(ShedKey::of(name.as_bytes())),
         ..RequestInfo::default()
     };
-    let (ann, bob) = (caller("ann"), caller("bob"));
+    let ann = caller("ann");
+    let bob = caller("bob");
     assert_eq!(within_quota(&mut rig, 1, &ann), 100);
     assert_eq!(within_quota(&mut rig, 1, &bob), 100);
     let hash = ShedKey::of(b"ann").bits();

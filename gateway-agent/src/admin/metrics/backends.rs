@@ -228,7 +228,8 @@ fn endpoints(control: &Control, listed: &Listed<'_>, all: &mut Families) {
     let help = "Endpoint addresses that are ejected from load balancing because they fail or reject \
          requests.";
     listed.each(all.gauge("rampmeter_agent_ejected_endpoints", help), |w| {
-        let (addresses, now) = (&w.backend.shared.addresses, clock::instant());
+        let addresses = &w.backend.shared.addresses;
+        let now = clock::instant();
         let targets = addresses.targets();
         targets
             .iter()

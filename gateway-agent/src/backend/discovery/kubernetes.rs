@@ -68,7 +68,8 @@ async fn follow(
     let mut slices = listed.map_err(|_| hangs())??;
     found(slices.finding(service));
     loop {
-        let (started, lasts) = (Instant::now(), WATCH_FOR.mul_f64(1.0 + uniform() / 2.0));
+        let started = Instant::now();
+        let lasts = WATCH_FOR.mul_f64(1.0 + uniform() / 2.0);
         let query = format!(
             "&watch=true&allowWatchBookmarks=true&timeoutSeconds={}&resourceVersion={}",
             lasts.as_secs(),
@@ -147,10 +148,8 @@ impl<'a> Api<'a> {
     /// Requests the Service's EndpointSlices from the API server, with `query` appended to the URL.
     /// Returns `None` if the resource version in `query` has expired (410 Gone).
     async fn get(&self, query: &str) -> Result<Option<Response>, Finding> {
-        let (mut request, file) = (
-            self.client.get(format!("{}{query}", self.url)),
-            &self.cluster.token_file,
-        );
+        let mut request = self.client.get(format!("{}{query}", self.url));
+        let file = &self.cluster.token_file;
         let path = file.clone();
         let token = tokio::task::spawn_blocking(move || {
             small_file::read_to_string(&path, small_file::MAX_TOKEN_BYTES)
@@ -192,9 +191,10 @@ impl<'a> Api<'a> {
 async fn read(response: &mut Response, buffer: &mut Vec<u8>) -> Result<bool, Finding> {
     let part = response.chunk().await.map_err(fails)?;
     buffer.extend_from_slice(part.as_deref().unwrap_or_default());
-    match buffer.len() <= MAX_BYTES {
-        true => Ok(part.is_some()),
-        false => Err(malformed("its body is larger than 16 MiB")),
+    if buffer.len() <= MAX_BYTES {
+        Ok(part.is_some())
+    } else {
+        Err(malformed("its body is larger than 16 MiB"))
     }
 }
 
@@ -202,9 +202,10 @@ async fn read(response: &mut Response, buffer: &mut Vec<u8>) -> Result<bool, Fin
 fn api_server_from_env() -> Option<String> {
     let host = env::var("KUBERNETES_SERVICE_HOST").ok()?;
     let port = env::var("KUBERNETES_SERVICE_PORT").unwrap_or_else(|_| "443".to_owned());
-    Some(match host.contains(':') {
-        true => format!("https://[{host}]:{port}"),
-        false => format!("https://{host}:{port}"),
+    Some(if host.contains(':') {
+        format!("https://[{host}]:{port}")
+    } else {
+        format!("https://{host}:{port}")
     })
 }
 

@@ -76,7 +76,8 @@ pub(crate) struct Names {
 impl Names {
     pub(crate) fn use_servers(&mut self, servers: &[SocketAddr]) {
         if self.servers != servers {
-            (self.servers, self.resolver) = (servers.to_vec(), None);
+            self.servers = servers.to_vec();
+            self.resolver = None;
         }
     }
 
@@ -112,17 +113,13 @@ impl Names {
         if self.resolver.is_none() {
             self.resolver = Resolver::new(&self.servers).ok();
         }
-        let (users, own) = (
-            users(snapshot, names),
-            self.resolver.clone().filter(|_| !self.servers.is_empty()),
-        );
+        let users = users(snapshot, names);
+        let own = self.resolver.clone().filter(|_| !self.servers.is_empty());
         let lookups = users
             .keys()
             .map(async |endpoint| (endpoint.clone(), lookup(endpoint, own.as_ref()).await));
-        let (mut lookups, mut found) = (
-            stream::iter(lookups).buffer_unordered(AT_A_TIME),
-            Vec::new(),
-        );
+        let mut lookups = stream::iter(lookups).buffer_unordered(AT_A_TIME);
+        let mut found = Vec::new();
         while let Some((endpoint, resolved)) = lookups.next().await {
             let backends = users[&endpoint]
                 .iter()
@@ -223,7 +220,8 @@ fn users<'s>(
 
 /// Resolves an endpoint's host name with `resolver`, or with the system resolver if that is `None`.
 async fn lookup(endpoint: &Endpoint, resolver: Option<&Resolver>) -> Resolved {
-    let (host, port) = (&endpoint.host, endpoint.port);
+    let host = &endpoint.host;
+    let port = endpoint.port;
     let found = timeout(RESOLVE_TIMEOUT, async {
         match resolver {
             Some(resolver) => resolver

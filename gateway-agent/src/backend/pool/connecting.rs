@@ -313,7 +313,8 @@ impl Pool {
         let attempts = (0..targets.len()).map(async |nth| {
             let target = &targets[nth];
             under_way[nth].set(true);
-            let (endpoint, round_trip) = (&target.endpoint, &self.shared.round_trip);
+            let endpoint = &target.endpoint;
+            let round_trip = &self.shared.round_trip;
             let dialled = dial(endpoint, target.address, tls.as_deref(), http2, round_trip).await;
             under_way[nth].set(false);
             match dialled {

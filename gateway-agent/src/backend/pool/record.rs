@@ -133,7 +133,8 @@ impl Pool {
     /// Returns the endpoint's load-balancing cost on this core. `now` is the time since the backend
     /// was created.
     pub(crate) fn cost(&self, now: Duration) -> Cost {
-        let (latency, misses) = (self.record.latency.get(), self.record.misses.get());
+        let latency = self.record.latency.get();
+        let misses = self.record.misses.get();
         Cost::new(latency, misses, self.in_flight.get())
             .starting(self.target.slow_start_left(now))
             .needed(self.target.is_needed(now))
@@ -172,9 +173,10 @@ impl Pool {
     /// look worse than the others.
     pub(super) fn refusal_of(&self, caller: Caller) -> Ending {
         let bit = caller.0.map_or(0, |bit| 1 << bit);
-        let counted = match self.record.comparison.borrow().has_begun() {
-            true => self.record.refused_callers.get(),
-            false => 0,
+        let counted = if self.record.comparison.borrow().has_begun() {
+            self.record.refused_callers.get()
+        } else {
+            0
         };
         self.record.refused_callers.set(counted | bit);
         match counted & bit {
@@ -194,7 +196,8 @@ impl Pool {
     /// Records how the request with sequence number `number` ended, and ejects the endpoint if it
     /// is clearly worse than the backend's other endpoints.
     pub(super) fn ended(&self, number: u64, ending: Ending) {
-        let (record, all) = (&self.record, self.siblings.totals.get());
+        let record = &self.record;
+        let all = self.siblings.totals.get();
         record.add(number, ending, all);
         let all = all.with(ending);
         self.siblings.totals.set(all);
@@ -204,7 +207,8 @@ impl Pool {
         if !ending.is_error() {
             return;
         }
-        let (addresses, now) = (&self.shared.addresses, clock::instant());
+        let addresses = &self.shared.addresses;
+        let now = clock::instant();
         if ending == Ending::Refused {
             record.refused_at.set(Some(now));
         }
@@ -237,9 +241,10 @@ impl Pool {
         if heeds_siblings && serves && target.is_needed(addresses.since_start(now)) {
             return;
         }
-        let comparison = match self.is_of(target) {
-            true => *self.record.comparison.borrow(),
-            false => Comparison::default(),
+        let comparison = if self.is_of(target) {
+            *self.record.comparison.borrow()
+        } else {
+            Comparison::default()
         };
         let Some(lasts) = addresses.eject(target, (reason, comparison.serves_some()), now) else {
             return;
@@ -256,8 +261,11 @@ impl Pool {
                 review: comparison.review(),
             });
         }
-        let (backend, endpoint, address) = (&self.shared.name, &target.endpoint, target.address);
-        let (seconds, in_a_row) = (lasts.as_secs(), reason == EjectionReason::FailuresInARow);
+        let backend = &self.shared.name;
+        let endpoint = &target.endpoint;
+        let address = target.address;
+        let seconds = lasts.as_secs();
+        let in_a_row = reason == EjectionReason::FailuresInARow;
         let reason = reason.as_str();
         if in_a_row {
             tracing::warn!(%backend, %endpoint, ?address, seconds, reason, "ejecting an endpoint after too many consecutive failures");
@@ -271,7 +279,8 @@ impl Pool {
     /// improved the backend's results. An ejected endpoint is put back into use if its ejection has
     /// not helped.
     fn review(&self, number: u64, ending: Ending) {
-        let (addresses, now) = (&self.shared.addresses, clock::instant());
+        let addresses = &self.shared.addresses;
+        let now = clock::instant();
         let time = addresses.since_start(now);
         self.siblings.reviews.borrow_mut().retain_mut(|ejected| {
             let Ejected { target, since, first, ended, review } = ejected;
@@ -286,7 +295,8 @@ impl Pool {
                 if review.served_some() {
                     target.set_needed(record.until);
                 }
-                let (backend, endpoint) = (&self.shared.name, &target.endpoint);
+                let backend = &self.shared.name;
+                let endpoint = &target.endpoint;
                 tracing::info!(%backend, %endpoint, address = ?target.address, "sending requests to an ejected endpoint again, because the backend's other \
                      endpoints do no better");
             }

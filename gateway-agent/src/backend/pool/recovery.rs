@@ -43,7 +43,8 @@ impl Recovery {
     /// first. Much newer means started more than `head_start` later. Such a success shows that this
     /// attempt's packets were lost, and the kernel would take seconds to retransmit them.
     pub(crate) async fn attempt<T>(&self, head_start: Duration, connect: impl AsyncFn() -> T) -> T {
-        let (mut began, later) = (self.0.subscribe(), Some(Instant::now() + head_start));
+        let mut began = self.0.subscribe();
+        let later = Some(Instant::now() + head_start);
         tokio::select! {
             biased;
             connected = connect() => return connected,
@@ -69,8 +70,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_the_success_of_a_much_later_attempt_restarts_one_that_hangs() {
-        let (recovery, tried) = (Recovery::default(), Cell::new(false));
-        let (start, second) = (Instant::now(), Duration::from_secs(1));
+        let recovery = Recovery::default();
+        let tried = Cell::new(false);
+        let start = Instant::now();
+        let second = Duration::from_secs(1);
         let first_hangs = async || {
             if !tried.replace(true) {
                 pending::<()>().await;

@@ -67,7 +67,8 @@ impl Files {
     /// renewal does not block the other renewals. Returns an error message for each rejected
     /// certificate.
     pub(super) fn keep_valid(&mut self, in_use: &Self, running: &HostConfig) -> Vec<String> {
-        let (before, mut refused) = (in_use.expiries(running), Vec::new());
+        let before = in_use.expiries(running);
+        let mut refused = Vec::new();
         for new in self.expiries(running) {
             let Err(why) = check_replacement(&before, std::slice::from_ref(&new)) else {
                 continue;

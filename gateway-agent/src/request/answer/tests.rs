@@ -106,7 +106,8 @@ fn answers_after_each_other_are_each_about_their_own() {
         let ours = response.headers()[OURS].to_str().expect("text").to_owned();
         (text, ours)
     };
-    let (open, ramp) = (RefusalReason::Open, RefusalReason::Ramp);
+    let open = RefusalReason::Open;
+    let ramp = RefusalReason::Ramp;
     for (reason, backend, version) in [
         (open, "a/x", at(1)),
         (open, "a/x", at(1)),
@@ -116,7 +117,8 @@ fn answers_after_each_other_are_each_about_their_own() {
         (open, "a/x", at(1)),
     ] {
         let (text, ours) = answer(reason, backend, version);
-        let (reason, revision) = (reason.as_str(), version.revision);
+        let reason = reason.as_str();
+        let revision = version.revision;
         assert!(text.contains(&format!(
             "\"reason\":\"{reason}\",\"backend\":\"{backend}\""
         )));

@@ -117,7 +117,8 @@ fn ours(reason: &str, subject: Option<Subject<'_>>, version: Option<Version>) ->
         Some((key, name)) => ("; ", key, "=", name),
         None => ("", "", "", ""),
     };
-    let (mut epoch, mut revision) = (itoa::Buffer::new(), itoa::Buffer::new());
+    let mut epoch = itoa::Buffer::new();
+    let mut revision = itoa::Buffer::new();
     let (decision, epoch, dot, revision) = match version {
         Some(at) => (
             "; decision=",

@@ -76,15 +76,17 @@ pub(crate) fn reply(stored: &Stored, get: &Get, why: Why) -> Response<Body> {
 fn whole(stored: &Stored) -> Response<Body> {
     let mut headers = stored.head.headers.clone();
     let status = stored.head.status;
-    match status == StatusCode::NO_CONTENT {
-        true => drop(headers.remove(header::CONTENT_LENGTH)),
-        false => drop(headers.insert(header::CONTENT_LENGTH, stored.body.len().into())),
+    if status == StatusCode::NO_CONTENT {
+        drop(headers.remove(header::CONTENT_LENGTH))
+    } else {
+        drop(headers.insert(header::CONTENT_LENGTH, stored.body.len().into()))
     }
     with(status, headers, stored.body.clone())
 }
 
 fn part(stored: &Stored, get: &Get) -> Response<Body> {
-    let (kept, length) = (&stored.head.headers, stored.body.len());
+    let kept = &stored.head.headers;
+    let length = stored.body.len();
     let (status, bytes, range) = match conditional::part(&get.headers, kept, length) {
         RangeWanted::Whole => return whole(stored),
         RangeWanted::Beyond => (
@@ -119,9 +121,10 @@ fn unchanged(stored: &Stored) -> Response<Body> {
 }
 
 fn with(status: StatusCode, headers: HeaderMap, bytes: Bytes) -> Response<Body> {
-    let mut response = Response::new(match bytes.is_empty() {
-        true => Body::Empty,
-        false => Body::Full(bytes),
+    let mut response = Response::new(if bytes.is_empty() {
+        Body::Empty
+    } else {
+        Body::Full(bytes)
     });
     *response.status_mut() = status;
     *response.headers_mut() = headers;

@@ -102,9 +102,10 @@ impl Fill {
         charge.shrink(spare);
         let stored = Stored {
             head: self.head,
-            body: match self.body.bytes.is_empty() {
-                true => Bytes::new(),
-                false => Bytes::from_owner(self.body),
+            body: if self.body.bytes.is_empty() {
+                Bytes::new()
+            } else {
+                Bytes::from_owner(self.body)
             },
             kept: self.kept.clone(),
             _charge: self.charge,

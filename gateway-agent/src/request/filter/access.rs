@@ -61,8 +61,8 @@ impl Access {
             .jwt
             .as_ref()
             .filter(|jwt| !is_known && !jwt.recognises(&mut asked.parts.headers));
-        match (unchecked.is_some() || self.forward_auth.is_some()) && !is_known {
-            true => Step::Waits(Box::pin(async move {
+        if (unchecked.is_some() || self.forward_auth.is_some()) && !is_known {
+            Step::Waits(Box::pin(async move {
                 let caller = asked.caller.clone();
                 context
                     .wait_unsent(
@@ -70,8 +70,9 @@ impl Access {
                         pin!(self.authenticate(unchecked, context, asked, notes)),
                     )
                     .await?
-            })),
-            false => Step::Done(Ok(())),
+            }))
+        } else {
+            Step::Done(Ok(()))
         }
     }
 

@@ -83,12 +83,13 @@ impl Cors {
                 preflight: is_preflight.then(|| self.preflight(headers)),
             });
         }
-        match is_preflight && self.all.is_some() {
-            true => Err(Stop::Answer(own_answer(
+        if is_preflight && self.all.is_some() {
+            Err(Stop::Answer(own_answer(
                 StatusCode::NO_CONTENT,
                 HeaderValue::from_static("reason=preflight"),
-            ))),
-            false => Ok(()),
+            )))
+        } else {
+            Ok(())
         }
     }
 

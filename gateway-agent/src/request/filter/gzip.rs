@@ -95,7 +95,8 @@ fn restore_tags(headers: &mut HeaderMap, name: HeaderName) -> bool {
         if let Some(Ok(own)) =
             marked.map(|tags| String::from_iter(tags.split_inclusive(MARK).map(restore)).try_into())
         {
-            (*field, had_ours) = (own, true);
+            *field = own;
+            had_ours = true;
         }
     }
     had_ours
@@ -285,7 +286,8 @@ impl Gzip {
                     return Poll::Pending;
                 }
                 let _ = encoder.write_all(&self.input.split_to(self.input.len().min(SLICE_BYTES)));
-                (self.is_flushed, self.must_yield) = (false, true);
+                self.is_flushed = false;
+                self.must_yield = true;
                 continue;
             }
             match Pin::new(&mut self.body).poll_frame(cx) {

@@ -71,9 +71,10 @@ impl Changes {
     /// If not, returns an error that rejects the request.
     #[inline]
     pub(crate) fn check_files(&self) -> Result<(), AgentError> {
-        match self.files.iter().all(|file| file.is_read()) {
-            true => Ok(()),
-            false => Err(AgentError::UnreadableFile),
+        if self.files.iter().all(|file| file.is_read()) {
+            Ok(())
+        } else {
+            Err(AgentError::UnreadableFile)
         }
     }
 

@@ -62,7 +62,8 @@ impl<'a> Parts<'a> {
         split: Option<Split>,
         mirror: Option<Mirror>,
     ) -> Option<Filters> {
-        let (route, filters) = (entry.route, &entry.route.filters);
+        let route = entry.route;
+        let filters = &entry.route.filters;
         let redirect = |settings| Box::new(Redirect::new(settings, entry.route));
         let access = filters.access.as_ref();
         let access =

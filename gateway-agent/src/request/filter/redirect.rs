@@ -36,7 +36,8 @@ impl Redirect {
     }
 
     pub(super) fn on_request(&self, context: &Context, asked: &ClientRequest) -> Result<(), Stop> {
-        let (authority, path) = (asked.authority(), asked.path());
+        let authority = asked.authority();
+        let path = asked.path();
         if authority.is_empty() || path == "*" {
             let why = "the route redirects, which needs a host and a path";
             return Err(AgentError::Invalid(Invalid::Ambiguous(why)).into());

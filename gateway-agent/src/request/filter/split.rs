@@ -116,10 +116,8 @@ impl Split {
                     state,
                 })
             });
-        let (targets, key) = (
-            Rc::<[Target]>::from_iter(targets),
-            entry.service.priority.shed_key.as_ref(),
-        );
+        let targets = Rc::<[Target]>::from_iter(targets);
+        let key = entry.service.priority.shed_key.as_ref();
         (!targets.is_empty()).then(|| Self {
             targets,
             key: key.and_then(|RequestKey::Header(name)| field(name)),
@@ -162,7 +160,8 @@ impl Split {
             target,
             core: context.core.gate.core(),
         };
-        let (started, mut answer) = (Instant::now(), pin!(answer));
+        let started = Instant::now();
+        let mut answer = pin!(answer);
         let in_time = timeout(self.usual.get().slow_from(), &mut answer).await;
         counter.count(Count::Request);
         let mut answered = match in_time {
@@ -206,7 +205,8 @@ pub(crate) async fn run(
     let split = split.ok_or(crate::request::agent_error::AgentError::Internal)?;
     let deadline = Deadline::of_request(&asked);
     let own_trip = Trip::new(&own, &asked, deadline.as_deref());
-    let (gate, grpc) = (&context.core.gate, own_trip.grpc);
+    let gate = &context.core.gate;
+    let grpc = own_trip.grpc;
     // Charge the request to the quota of the route's own service, even if a split target will serve
     // the request, because that quota applies to all users of the route.
     gate.pay_quota(own.service(), &own_trip.info, clock::instant())?;
@@ -255,7 +255,8 @@ fn has_failed(answered: &Answered, grpc: bool) -> bool {
         Ok(response) => response,
         Err(rejection) => return is_outage(rejection),
     };
-    let (status, fields) = (response.status(), response.headers());
+    let status = response.status();
+    let fields = response.headers();
     let verdict = classify::at_header(grpc, status, fields);
     verdict.is_some_and(|verdict| verdict.class != OutcomeClass::Success)
         && !classify::is_over_quota(grpc, status, fields)

@@ -69,10 +69,11 @@ async fn a_request_whose_body_goes_on_after_its_answer_is_not_over() {
             activity.in_body(true);
             assert!(is_fine(&activity, BODY_IDLE - SECOND).await);
         }
-        let (pause, over) = match http2 {
+        let (pause, over) = if http2 {
             // Over HTTP/2, one stalled stream does not close the whole connection.
-            true => (KEEP_ALIVE_IDLE, Health::Idle),
-            false => (BODY_IDLE, Health::Dead),
+            (KEEP_ALIVE_IDLE, Health::Idle)
+        } else {
+            (BODY_IDLE, Health::Dead)
         };
         assert_eq!(after(&activity, pause - BODY_IDLE + SECOND).await, over);
     }

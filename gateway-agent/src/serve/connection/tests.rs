@@ -279,7 +279,8 @@ async fn a_silent_client_has_no_more_time_after_turns_that_used_up_the_task_s_sh
         let hello = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
         client.write_all(hello).await.expect("it is open");
         let started = Instant::now();
-        let (mut served, mut turns) = (pin!(served), 0);
+        let mut served = pin!(served);
+        let mut turns = 0;
         let served = poll_fn(|cx| {
             turns += 1;
             for _ in (0..used).take_while(|_| turns <= 2) {

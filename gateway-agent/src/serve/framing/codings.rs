@@ -76,9 +76,10 @@ impl Codings {
     pub(super) fn checked(self) -> Result<Option<String>, Invalid> {
         let mut all = self.before;
         all.push(CHUNKED);
-        match self.chunked {
-            true => Ok(self.odd.then(|| all.join(", "))),
-            false => Err(WRONG),
+        if self.chunked {
+            Ok(self.odd.then(|| all.join(", ")))
+        } else {
+            Err(WRONG)
         }
     }
 }

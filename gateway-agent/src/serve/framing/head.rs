@@ -148,7 +148,8 @@ impl Head {
 
     fn field(&mut self, line: &[u8], limits: &HostLimits) -> Result<(), Invalid> {
         let colon = memchr(b':', line).ok_or(Invalid::Ambiguous("a field has no colon"))?;
-        let (name, value) = (&line[..colon], &line[colon + 1..]);
+        let name = &line[..colon];
+        let value = &line[colon + 1..];
         let value = value.strip_prefix(b" ").unwrap_or(value);
         self.fields += 1;
         let fields = self.fields as usize;
@@ -296,13 +297,14 @@ fn length(name: &[u8], value: &[u8]) -> Result<u64, Invalid> {
     let digits = !value.is_empty() && value.iter().all(u8::is_ascii_digit);
     let number = std::str::from_utf8(value).ok().filter(|_| digits);
     let number = number.and_then(|text| text.parse().ok()).ok_or(WRONG)?;
-    match name.contains(&b'_') {
+    if name.contains(&b'_') {
         // Reject a header named `Content_Length`, because servers that treat `_` as `-`, as CGI
         // does, would read it as `Content-Length`.
-        true => Err(Invalid::Ambiguous(
+        Err(Invalid::Ambiguous(
             "content_length is too like content-length",
-        )),
-        false => Ok(number),
+        ))
+    } else {
+        Ok(number)
     }
 }
 

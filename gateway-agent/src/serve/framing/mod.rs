@@ -193,9 +193,10 @@ impl Framing {
     }
 
     fn end(&mut self) {
-        self.at = match self.upgrade {
-            true => At::Asked,
-            false => At::Head(Head::default()),
+        self.at = if self.upgrade {
+            At::Asked
+        } else {
+            At::Head(Head::default())
         };
     }
 }

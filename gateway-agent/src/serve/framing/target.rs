@@ -62,9 +62,10 @@ fn escaped(target: &[u8]) -> String {
         for character in piece.valid().chars() {
             query |= character == '?';
             let odd = matches!(character, '<' | '>' | '`') || (character == '"' && query);
-            match odd || !(text || character.is_ascii()) {
-                true => escape(character.encode_utf8(&mut [0; 4]).as_bytes(), &mut out),
-                false => out.push(character),
+            if odd || !(text || character.is_ascii()) {
+                escape(character.encode_utf8(&mut [0; 4]).as_bytes(), &mut out)
+            } else {
+                out.push(character)
             }
         }
         escape(piece.invalid(), &mut out);

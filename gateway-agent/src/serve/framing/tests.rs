@@ -6,7 +6,8 @@ use proptest::prelude::*;
 fn passed(bytes: &[u8], pieces: &[usize]) -> (Vec<u8>, Option<Next>) {
     let limits = HostLimits::default();
     let mut framing = Framing::new();
-    let (mut waiting, mut out) = (Vec::new(), Vec::new());
+    let mut waiting = Vec::new();
+    let mut out = Vec::new();
     let mut rest = bytes;
     let mut sizes = pieces.iter().cycle();
     while !rest.is_empty() {

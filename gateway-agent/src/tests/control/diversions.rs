@@ -116,7 +116,8 @@ fn slowness_is_named_with_its_end() {
 fn a_loaded_standby_is_named() {
     let [_, mut rig] = rigs("");
     rig.steer(plan([(0.0, 0.0), (1.0, 0.0), (0.0, 1.0)]));
-    let (service, info) = (rig.service(), RequestInfo::default());
+    let service = rig.service();
+    let info = RequestInfo::default();
     let _in_flight = rig.wish_of(&service, &info).unwrap();
     service.regions[1].shared.avoid.set_loaded(true);
     assert_eq!(rig.send(1, &info), [0, 0, 1, 0]);
@@ -211,7 +212,8 @@ fn requests_without_room_elsewhere_are_reported_as_refused() {
     rig.steer(plan([(1.0, 0.0), (0.0, 0.3), (0.0, 0.0)]));
     open_locally(&mut rig);
     let sent = rig.send(100, &RequestInfo::default());
-    let (moved, refused) = (sent[1] as u64, sent[3] as u64);
+    let moved = sent[1] as u64;
+    let refused = sent[3] as u64;
     assert!(moved > 0 && refused > 0, "{sent:?}");
     assert_eq!(reported(&mut rig), [(Reason::LocalOpen, moved, refused)]);
 }

@@ -52,7 +52,8 @@ async fn keep_asking_the_other(client: &mut Wire, served: &mut u32) {
 
 /// Runs `attack` on the backend connection of one request, and checks that the agent survives it.
 async fn survives(attack: impl FnMut(&mut RawH2) -> Vec<u8>) {
-    let (hostile, honest) = (Scripted::start().await, Recorder::start().await);
+    let hostile = Scripted::start().await;
+    let honest = Recorder::start().await;
     let rig = rig(&hostile, &honest).await;
     let mut other = rig.client().await;
     let mut served = 0;
@@ -153,7 +154,8 @@ async fn a_backend_that_pushes_though_it_may_not() {
 /// header.
 #[tokio::test]
 async fn a_backend_whose_header_is_a_bomb_is_a_bad_gateway_for_that_request() {
-    let (hostile, honest) = (Scripted::start().await, Recorder::start().await);
+    let hostile = Scripted::start().await;
+    let honest = Recorder::start().await;
     let rig = rig(&hostile, &honest).await;
     let mut client = rig.client().await;
     client.write(GET).await;
@@ -177,7 +179,8 @@ async fn a_backend_whose_header_is_a_bomb_is_a_bad_gateway_for_that_request() {
 /// many requests there are.
 #[tokio::test]
 async fn a_backend_that_answers_with_all_kinds_of_frames_keeps_its_connection() {
-    let (hostile, honest) = (Scripted::start().await, Recorder::start().await);
+    let hostile = Scripted::start().await;
+    let honest = Recorder::start().await;
     let rig = rig(&hostile, &honest).await;
     let mut client = rig.client().await;
     client.write(GET).await;

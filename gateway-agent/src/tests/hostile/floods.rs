@@ -177,12 +177,11 @@ async fn a_continuation_flood_rustsec_2024_0332() {
     survives(&[], |client| {
         let field = literals(&[("x", "y")]);
         let more = many(|_| frame(CONTINUATION, 0, 1, &field));
-        match std::mem::replace(&mut begun, true) {
-            true => more,
-            false => {
-                let block = raw_h2::request("GET", "/");
-                [frame(HEADERS, 0, client.stream(), &block), more].concat()
-            }
+        if std::mem::replace(&mut begun, true) {
+            more
+        } else {
+            let block = raw_h2::request("GET", "/");
+            [frame(HEADERS, 0, client.stream(), &block), more].concat()
         }
     })
     .await;
@@ -193,9 +192,10 @@ async fn an_empty_data_flood_rustsec_2026_0258() {
     let mut begun = false;
     survives(&[], |client| {
         let more = many(|_| frame(DATA, 0, 1, &[]));
-        match std::mem::replace(&mut begun, true) {
-            true => more,
-            false => [post(client.stream()), more].concat(),
+        if std::mem::replace(&mut begun, true) {
+            more
+        } else {
+            [post(client.stream()), more].concat()
         }
     })
     .await;
@@ -208,9 +208,10 @@ async fn a_flood_of_padded_empty_data() {
     let mut begun = false;
     survives(&[], |client| {
         let more = many(|_| frame(DATA, PADDED, 1, &[0]));
-        match std::mem::replace(&mut begun, true) {
-            true => more,
-            false => [post(client.stream()), more].concat(),
+        if std::mem::replace(&mut begun, true) {
+            more
+        } else {
+            [post(client.stream()), more].concat()
         }
     })
     .await;

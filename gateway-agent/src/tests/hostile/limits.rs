@@ -59,7 +59,8 @@ async fn sizes_of_a_request_at_the_limit_and_one_past_it() {
     // The `host: a.example` header counts as 13 bytes, and the other two header names as 2.
     let all = |size: usize| {
         let half = "y".repeat(32 << 10);
-        let (first, rest) = (&half[1..], &half[14 + (64 << 10) - size..]);
+        let first = &half[1..];
+        let rest = &half[14 + (64 << 10) - size..];
         format!("GET / HTTP/1.1\r\nhost: a.example\r\na: {first}\r\nb: {rest}\r\n\r\n")
     };
     let number = |count: usize| {

@@ -154,7 +154,8 @@ async fn a_server_that_only_speaks_grpc_is_healthy_without_a_health_service() {
 
 #[tokio::test]
 async fn alone_an_agent_leaves_out_what_its_own_probes_find_dead_but_never_all() {
-    let (one, two) = (Checked::start().await, Checked::start().await);
+    let one = Checked::start().await;
+    let two = Checked::start().await;
     let settings = "path: /ready, interval: 100ms, timeout: 100ms, rise: 2, fall: 2";
     let dir = tempfile::tempdir().expect("a directory");
     let agent = alone(dir.path(), &fleet(&[one.address, two.address], settings));
@@ -195,7 +196,8 @@ async fn alone_an_agent_leaves_out_what_its_own_probes_find_dead_but_never_all()
 
 #[tokio::test]
 async fn an_endpoint_that_is_added_while_it_starts_gets_no_request_before_it_passes_a_check() {
-    let (old, new) = (Checked::start().await, Checked::start().await);
+    let old = Checked::start().await;
+    let new = Checked::start().await;
     new.answer(503);
     let settings = "path: /ready, interval: 100ms, timeout: 100ms, fall: 10";
     let dir = tempfile::tempdir().expect("a directory");
@@ -233,7 +235,8 @@ async fn an_endpoint_that_is_added_while_it_starts_gets_no_request_before_it_pas
 
 #[tokio::test]
 async fn a_region_without_a_healthy_endpoint_leaves_its_requests_to_the_next_and_has_them_back() {
-    let (east, west) = (Checked::start().await, Checked::start().await);
+    let east = Checked::start().await;
+    let west = Checked::start().await;
     let settings = "path: /ready, interval: 100ms, timeout: 100ms, rise: 1, fall: 2";
     let file = fleet(&[east.address], settings)
         .replace("[us-east]", "[us-east, us-west]")
@@ -273,7 +276,8 @@ async fn a_region_without_a_healthy_endpoint_leaves_its_requests_to_the_next_and
 
 #[tokio::test]
 async fn in_a_fleet_an_agent_probes_what_it_is_assigned_and_reports_it() {
-    let (one, two) = (Checked::start().await, Checked::start().await);
+    let one = Checked::start().await;
+    let two = Checked::start().await;
     let settings = "path: /ready, interval: 300ms, timeout: 100ms, rise: 1, fall: 1";
     let mut plane = Plane::start().await;
     let agent = Client::start(&[plane.address]);

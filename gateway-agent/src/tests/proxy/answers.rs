@@ -59,7 +59,8 @@ async fn a_refusal_does_not_wait_for_the_body_it_will_not_use() {
 
 #[tokio::test]
 async fn a_refused_request_goes_to_the_next_region() {
-    let (first, second) = (Scripted::start().await, Scripted::start().await);
+    let first = Scripted::start().await;
+    let second = Scripted::start().await;
     let rig = Rig::start(&fleet(&[("r", first.address), ("q", second.address)], ""));
     rig.refuse("r", RefusalReason::Open, Duration::from_secs(20));
     let mut client = rig.client().await;
@@ -73,7 +74,8 @@ async fn a_refused_request_goes_to_the_next_region() {
 
 #[tokio::test]
 async fn refused_everywhere_is_answered_for_the_preferred_region() {
-    let (first, second) = (Scripted::start().await, Scripted::start().await);
+    let first = Scripted::start().await;
+    let second = Scripted::start().await;
     let rig = Rig::start(&fleet(&[("r", first.address), ("q", second.address)], ""));
     rig.refuse("r", RefusalReason::Open, Duration::from_secs(20));
     rig.refuse("q", RefusalReason::Local, Duration::from_secs(20));

@@ -40,7 +40,8 @@ async fn answer(upstream: &mut Wire) {
 
 #[tokio::test]
 async fn a_login_service_gets_half_of_the_connections_and_a_crowd_does_not_make_it_fail_open() {
-    let (auth, backend) = (Scripted::start().await, Scripted::start().await);
+    let auth = Scripted::start().await;
+    let backend = Scripted::start().await;
     let rig = with_connections(8, &backend, &routes(&auth));
     let mut hanging = Vec::new();
     for _ in 0..4 {
@@ -66,7 +67,8 @@ async fn a_login_service_gets_half_of_the_connections_and_a_crowd_does_not_make_
 
 #[tokio::test]
 async fn a_connection_to_a_login_service_is_used_again() {
-    let (auth, backend) = (Scripted::start().await, Scripted::start().await);
+    let auth = Scripted::start().await;
+    let backend = Scripted::start().await;
     let rig = with_connections(8, &backend, &routes(&auth));
     let mut client = send(&rig, GUARDED).await;
     let mut question = auth.accept().await;
@@ -83,7 +85,8 @@ async fn a_connection_to_a_login_service_is_used_again() {
 
 #[tokio::test]
 async fn idle_connections_of_logins_and_backends_make_room_for_each_other() {
-    let (auth, backend) = (Scripted::start().await, Scripted::start().await);
+    let auth = Scripted::start().await;
+    let backend = Scripted::start().await;
     let rig = with_connections(1, &backend, &routes(&auth));
     let mut kept = Vec::new();
     for _ in 0..2 {
@@ -99,7 +102,8 @@ async fn idle_connections_of_logins_and_backends_make_room_for_each_other() {
 
 #[tokio::test]
 async fn a_mirror_that_hangs_gets_a_quarter_of_the_connections() {
-    let (mirror, backend) = (Scripted::start().await, Scripted::start().await);
+    let mirror = Scripted::start().await;
+    let backend = Scripted::start().await;
     let settings = format!(
         "routes: [{{path: /, mirror: {{m: 100%}}}}]\n  m: {{backends: {{r: {{endpoints: ['http://{}']}}}}}}",
         mirror.address

@@ -133,7 +133,8 @@ async fn a_new_configuration_keeps_the_connections_of_endpoints_that_stay() {
 
 #[tokio::test]
 async fn requests_go_to_the_less_loaded_endpoint() {
-    let (first, second) = (Scripted::start().await, Scripted::start().await);
+    let first = Scripted::start().await;
+    let second = Scripted::start().await;
     let rig = Rig::start(&format!(
         "pops: {{p: {{region_order: [r]}}}}\nservices:\n  s: {{routes: [{{path_prefix: /}}], \
          backends: {{r: {{endpoints: ['http://{}', 'http://{}']}}}}}}",
@@ -157,7 +158,8 @@ async fn requests_go_to_the_less_loaded_endpoint() {
 
 #[tokio::test]
 async fn connections_to_an_endpoint_that_left_the_configuration_are_closed() {
-    let (old, new) = (Scripted::start().await, Scripted::start().await);
+    let old = Scripted::start().await;
+    let new = Scripted::start().await;
     let rig = Rig::in_front_of(old.address, "");
     let (mut client, mut idle) = after_one_request(&rig, &old, OK).await;
     let mut busy = rig.client().await;

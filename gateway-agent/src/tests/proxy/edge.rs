@@ -42,9 +42,10 @@ fn start(backend: &Scripted, host: &str) -> Rig {
     let dir = tempfile::tempdir().expect("a directory");
     let (edge, _) = edge(&dir, host);
     let addresses: Vec<_> = edge.host.load().addresses().collect();
-    let rig = match addresses.is_empty() {
-        true => Rig::on(&[local()], &edge),
-        false => Rig::on(&addresses, &edge),
+    let rig = if addresses.is_empty() {
+        Rig::on(&[local()], &edge)
+    } else {
+        Rig::on(&addresses, &edge)
     };
     rig.configure(&fleet(&[("r", backend.address)], ""));
     rig
@@ -210,7 +211,8 @@ fn named(agent: &str) -> Rig {
 
 #[tokio::test]
 async fn a_request_that_goes_in_a_circle_is_refused() {
-    let (one, other) = (named("a1"), named("a2"));
+    let one = named("a1");
+    let other = named("a2");
     let to = |address: SocketAddr| fleet(&[("r", address)], "");
     one.configure(&to(other.address));
     other.configure(&to(one.address));
@@ -226,7 +228,8 @@ async fn a_request_that_goes_in_a_circle_is_refused() {
 #[tokio::test]
 async fn agents_may_be_chained() {
     let backend = Scripted::start().await;
-    let (one, other) = (named("a1"), named("a2"));
+    let one = named("a1");
+    let other = named("a2");
     one.configure(&fleet(&[("r", other.address)], ""));
     other.configure(&fleet(&[("r", backend.address)], ""));
     let mut client = one.client().await;

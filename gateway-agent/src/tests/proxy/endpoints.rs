@@ -36,7 +36,8 @@ impl Same {
         let answer = format!("HTTP/1.1 {status}\r\ncontent-length: 2\r\n\r\nok");
         tokio::spawn(async move {
             while let Ok((mut stream, _)) = listener.accept().await {
-                let (count, answer) = (count.clone(), answer.clone());
+                let count = count.clone();
+                let answer = answer.clone();
                 tokio::spawn(async move {
                     let mut buffer = [0; 4096];
                     while stream.read(&mut buffer).await.is_ok_and(|read| read > 0) {

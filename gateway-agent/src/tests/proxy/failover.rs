@@ -13,7 +13,8 @@ use super::{
 /// Starts an agent in which the breaker of region `r` is open, and region `far` has no spare
 /// capacity.
 async fn full(settings: &str) -> (Rig, Scripted, Scripted) {
-    let (near, far) = (Scripted::start().await, Scripted::start().await);
+    let near = Scripted::start().await;
+    let far = Scripted::start().await;
     let rig = Rig::start(&fleet(
         &[("r", near.address), ("far", far.address)],
         settings,
@@ -37,7 +38,8 @@ async fn a_request_whose_region_is_open_waits_for_room_in_another() {
 
 #[tokio::test]
 async fn a_waiting_request_leaves_for_the_region_that_has_room_first() {
-    let (near, far) = (Scripted::start().await, Scripted::start().await);
+    let near = Scripted::start().await;
+    let far = Scripted::start().await;
     let rig = Rig::start(&fleet(&[("r", near.address), ("far", far.address)], ""));
     limit(&rig, "r", 1);
     limit(&rig, "far", 1);
@@ -75,7 +77,8 @@ async fn none_is_held_beyond_the_total_time_out() {
 
 #[tokio::test]
 async fn a_third_region_with_room_serves_at_once() {
-    let (unused, third) = (Scripted::start().await, Scripted::start().await);
+    let unused = Scripted::start().await;
+    let third = Scripted::start().await;
     let regions = [
         ("r", unused.address),
         ("far", unused.address),
@@ -90,7 +93,8 @@ async fn a_third_region_with_room_serves_at_once() {
 #[tokio::test]
 async fn a_retry_goes_to_the_third_region_only_if_the_second_is_loaded_and_busier() {
     for is_loaded in [false, true] {
-        let (near, far) = (Scripted::start().await, Scripted::start().await);
+        let near = Scripted::start().await;
+        let far = Scripted::start().await;
         let third = Scripted::start().await;
         let regions = [
             ("r", near.address),

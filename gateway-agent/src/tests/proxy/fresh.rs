@@ -193,12 +193,11 @@ async fn waiting_requests_are_released_when_the_first_fails_or_leaves() {
         upstream.head().await;
         let mut second = rig.client().await;
         second.write(GET).await;
-        match leaves {
-            true => drop(first),
-            false => {
-                upstream.write("nonsense\r\n\r\n").await;
-                first.head().await;
-            }
+        if leaves {
+            drop(first)
+        } else {
+            upstream.write("nonsense\r\n\r\n").await;
+            first.head().await;
         }
         let mut other = backend.accept().await;
         other.head().await;

@@ -22,7 +22,8 @@ struct Two {
 
 impl Two {
     async fn start() -> Self {
-        let (near, far) = (Scripted::start().await, Scripted::start().await);
+        let near = Scripted::start().await;
+        let far = Scripted::start().await;
         let rig = Rig::start(&fleet(&[("r", near.address), ("far", far.address)], ""));
         Self { rig, near, far }
     }

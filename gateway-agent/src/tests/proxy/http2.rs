@@ -289,8 +289,10 @@ impl Drop for Alive {
 
 #[tokio::test]
 async fn a_client_s_reset_cancels_at_the_backend_and_is_no_outcome() {
-    let (arrived, cancelled) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
-    let (asked, dropped) = (arrived.clone(), cancelled.clone());
+    let arrived = Arc::new(Notify::new());
+    let cancelled = Arc::new(Notify::new());
+    let asked = arrived.clone();
+    let dropped = cancelled.clone();
     let address = backend(move |_| {
         asked.notify_one();
         let alive = Alive(dropped.clone());

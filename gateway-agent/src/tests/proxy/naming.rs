@@ -40,7 +40,8 @@ async fn exchange(rig: &Rig, backend: &Scripted, request: &str, answer: &str) ->
 
 #[tokio::test]
 async fn each_region_is_asked_for_its_own_name_also_after_a_failure() {
-    let (east, west) = (Scripted::start().await, Scripted::start().await);
+    let east = Scripted::start().await;
+    let west = Scripted::start().await;
     let rig = Rig::start(&regions(
         &[
             ("east", east.address, ", host_header: endpoint, path: /e"),

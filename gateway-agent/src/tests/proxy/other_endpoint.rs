@@ -33,7 +33,8 @@ fn with_far(near: &[std::net::SocketAddr], far: &Same, settings: &str) -> Rig {
 
 #[tokio::test]
 async fn a_refused_get_that_another_endpoint_serves_is_no_overload_and_stays_in_its_region() {
-    let (busy, good) = (Same::start(BUSY).await, Same::start(StatusCode::OK).await);
+    let busy = Same::start(BUSY).await;
+    let good = Same::start(StatusCode::OK).await;
     let far = Same::start(StatusCode::OK).await;
     let near = [busy.address, good.address];
     for rig in [Rig::start(&endpoints(&near, "")), with_far(&near, &far, "")] {
@@ -60,8 +61,10 @@ async fn no_endpoint_is_asked_twice_and_neither_a_post_nor_a_429_goes_to_another
 
 #[tokio::test]
 async fn after_two_endpoints_another_region_comes_first() {
-    let (one, two) = (Same::start(BUSY).await, Same::start(BUSY).await);
-    let (three, far) = (Same::start(BUSY).await, Same::start(StatusCode::OK).await);
+    let one = Same::start(BUSY).await;
+    let two = Same::start(BUSY).await;
+    let three = Same::start(BUSY).await;
+    let far = Same::start(StatusCode::OK).await;
     let rig = with_far(&[one.address, two.address, three.address], &far, "");
     assert_eq!(status(&rig, GET).await, "200");
     assert_eq!(one.requests() + two.requests() + three.requests(), 2);
@@ -94,7 +97,8 @@ async fn a_refused_request_does_not_go_to_an_endpoint_or_region_that_keeps_refus
 #[tokio::test]
 async fn a_resend_after_a_failed_connection_needs_no_budget() {
     let resets = Scripted::start().await;
-    let (far, resetting) = (Same::start(StatusCode::OK).await, resets.address);
+    let far = Same::start(StatusCode::OK).await;
+    let resetting = resets.address;
     let asking = async {
         for near in [nobody(), resetting] {
             let rig = with_far(&[near], &far, "retry: {base_backoff: 1ms}");

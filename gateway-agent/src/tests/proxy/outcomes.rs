@@ -79,12 +79,13 @@ async fn a_backend_that_breaks_off_is_a_reset_wherever_it_does() {
         upstream.write(begun).await;
         drop(upstream);
         let answer = client.rest_or_open().await;
-        match begun.contains("half") {
-            true => assert!(
+        if begun.contains("half") {
+            assert!(
                 answer.contains("half") && !answer.contains("\r\n0\r\n"),
                 "{answer}"
-            ),
-            false => assert!(answer.starts_with("HTTP/1.1 502"), "{begun}: {answer}"),
+            )
+        } else {
+            assert!(answer.starts_with("HTTP/1.1 502"), "{begun}: {answer}")
         }
         rig.settled(Tally::Reset).await;
     }

@@ -38,7 +38,8 @@ async fn requests_refused_by_a_region_go_to_the_next_at_once_if_they_are_repeata
     let settings = "routes: [{path_prefix: /, repeatable: true}]\n    retry: {base_backoff: 10s}";
     for (request, end) in [(GET, "\r\n\r\n"), (POST, "hi")] {
         for refusal in [TOO_MANY, DOWN] {
-            let (near, far) = (Scripted::start().await, Scripted::start().await);
+            let near = Scripted::start().await;
+            let far = Scripted::start().await;
             let rig = two(near.address, far.address, settings);
             let mut client = rig.client().await;
             client.write(request).await;
@@ -59,7 +60,8 @@ async fn requests_refused_by_a_region_go_to_the_next_at_once_if_they_are_repeata
 
 #[tokio::test]
 async fn a_region_that_refused_is_not_asked_again_and_the_last_refusal_is_the_answer() {
-    let (near, far) = (Scripted::start().await, Scripted::start().await);
+    let near = Scripted::start().await;
+    let far = Scripted::start().await;
     let rig = two(near.address, far.address, RETRY);
     let mut client = rig.client().await;
     client.write(GET).await;
@@ -77,7 +79,8 @@ async fn a_region_that_refused_is_not_asked_again_and_the_last_refusal_is_the_an
 
 #[tokio::test]
 async fn a_post_goes_elsewhere_only_if_nothing_was_done() {
-    let (near, far) = (Scripted::start().await, Scripted::start().await);
+    let near = Scripted::start().await;
+    let far = Scripted::start().await;
     for settings in [RETRY, "protocol: http1\n    retry: {}"] {
         let rig = two(near.address, far.address, settings);
         let mut client = rig.client().await;
@@ -91,7 +94,8 @@ async fn a_post_goes_elsewhere_only_if_nothing_was_done() {
 
 #[tokio::test]
 async fn by_default_only_a_request_that_is_kept_anyway_goes_elsewhere() {
-    let (near, far) = (Scripted::start().await, Scripted::start().await);
+    let near = Scripted::start().await;
+    let far = Scripted::start().await;
     let rig = two(near.address, far.address, "");
     let mut client = rig.client().await;
     client.write(GET).await;
@@ -109,7 +113,8 @@ async fn by_default_only_a_request_that_is_kept_anyway_goes_elsewhere() {
 
 #[tokio::test]
 async fn a_file_that_wants_no_retries_gets_none() {
-    let (near, far) = (Scripted::start().await, Scripted::start().await);
+    let near = Scripted::start().await;
+    let far = Scripted::start().await;
     let rig = two(near.address, far.address, "retry: {max_retries: 0}");
     let mut client = rig.client().await;
     let mut upstream = None;
@@ -126,10 +131,12 @@ async fn a_file_that_wants_no_retries_gets_none() {
 
 #[tokio::test]
 async fn a_region_that_refuses_for_a_second_is_left_alone_where_another_has_room() {
-    let (near, far) = (Scripted::start().await, Scripted::start().await);
+    let near = Scripted::start().await;
+    let far = Scripted::start().await;
     let rig = two(near.address, far.address, RETRY);
     let mut client = rig.client().await;
-    let (mut first, mut second) = (None, None);
+    let mut first = None;
+    let mut second = None;
     for turn in 0..5 {
         client.write(GET).await;
         if turn < 3 {

@@ -76,7 +76,8 @@ async fn no_request_fails_while_certificates_change() {
     authority.sign("a", &["a.example"]);
     let (rig, mut file) = start(&authority, &authority.host(&["a"], ""));
     let clients = (0..4).map(|_| {
-        let (address, config) = (rig.address, authority.client(None));
+        let address = rig.address;
+        let config = authority.client(None);
         tokio::spawn(async move {
             for _ in 0..25 {
                 let client = connect(address, config.clone(), "a.example").await;

@@ -20,7 +20,8 @@ async fn is_sent_again(
     (method, field, bytes): (&str, &str, usize),
     failure: &str,
 ) -> bool {
-    let (near, far) = (Scripted::start().await, Scripted::start().await);
+    let near = Scripted::start().await;
+    let far = Scripted::start().await;
     let settings = format!("routes: [{{path_prefix: /, {route}}}]\n    {retry}");
     let rig = Rig::start(&fleet(
         &[("near", near.address), ("far", far.address)],
@@ -63,11 +64,9 @@ async fn is_sent_again(
 
 #[tokio::test]
 async fn no_answer_and_no_reset_repeats_a_write_unless_its_route_says_so() {
-    let (retry, with_key, key) = (
-        "retry: {}",
-        "repeatable: idempotency_key",
-        "idempotency-key: 7",
-    );
+    let retry = "retry: {}";
+    let with_key = "repeatable: idempotency_key";
+    let key = "idempotency-key: 7";
     for (settings, request, expected) in [
         (("", retry), ("POST", key, 2), false),
         (("", retry), ("PATCH", "a: b", 0), false),
@@ -142,7 +141,8 @@ async fn a_call_is_made_again_by_its_route_or_by_a_listed_code() {
             dying.address,
         ];
         tokio::spawn(async move {
-            let (mut wire, mut byte) = (dying.accept().await, [0]);
+            let mut wire = dying.accept().await;
+            let mut byte = [0];
             let mut seen = Vec::new();
             wire.write_bytes(&[0, 0, 0, 4, 0, 0, 0, 0, 0]).await;
             while !seen.ends_with(b"message") {
@@ -183,7 +183,8 @@ async fn a_conflict_with_an_attempt_that_may_still_run_is_a_gateway_timeout() {
         (key, "409 Conflict", 409),
         ("a: b", "closes", 409),
     ] {
-        let (near, far) = (Scripted::start().await, Scripted::start().await);
+        let near = Scripted::start().await;
+        let far = Scripted::start().await;
         let per_try = if first_attempt == "hangs" {
             "1s"
         } else {

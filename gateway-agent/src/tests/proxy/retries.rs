@@ -55,7 +55,8 @@ impl Flaky {
         let listener = TcpListener::bind(("127.0.0.1", 0)).await.expect("a port");
         let address = listener.local_addr().expect("an address");
         let receipts: Arc<Mutex<Vec<String>>> = Arc::default();
-        let (kept, count) = (receipts.clone(), Arc::new(AtomicUsize::new(0)));
+        let kept = receipts.clone();
+        let count = Arc::new(AtomicUsize::new(0));
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
                 tokio::spawn(Self::serve(stream, every, kept.clone(), count.clone()));
@@ -110,12 +111,11 @@ async fn of_a_backend_that_resets_one_in_ten_callers_see_nothing_and_it_gets_lit
             .write(&format!("GET /{at} HTTP/1.1\r\nhost: a\r\n\r\n"))
             .await;
         let head = client.head().await;
-        match head.starts_with("http/1.1 200") {
-            true => drop(client.until("ok").await),
-            false => {
-                failed += 1;
-                client.until("}\n").await;
-            }
+        if head.starts_with("http/1.1 200") {
+            drop(client.until("ok").await)
+        } else {
+            failed += 1;
+            client.until("}\n").await;
         }
     }
     assert!(failed <= REQUESTS / 1000, "{failed} of {REQUESTS} failed");
@@ -137,9 +137,10 @@ async fn no_post_is_ever_sent_twice() {
                 "POST /{at} HTTP/1.1\r\nhost: a\r\ncontent-length: 2\r\n\r\nhi"
             ))
             .await;
-        match client.head().await.starts_with("http/1.1 200") {
-            true => client.until("ok").await,
-            false => client.until("}\n").await,
+        if client.head().await.starts_with("http/1.1 200") {
+            client.until("ok").await
+        } else {
+            client.until("}\n").await
         };
     }
     let mut receipts = flaky.receipts();
@@ -213,7 +214,8 @@ async fn without_the_setting_a_request_that_was_never_sent_goes_elsewhere() {
 #[tokio::test]
 async fn without_the_setting_no_region_is_asked_twice() {
     let there = Scripted::start().await;
-    let (near, next) = (nobody(), nobody());
+    let near = nobody();
+    let next = nobody();
     let regions = [("near", near), ("next", next), ("far", there.address)];
     let rig = Rig::start(&fleet(&regions, ""));
     let mut client = rig.client().await;
@@ -228,7 +230,8 @@ async fn without_the_setting_no_region_is_asked_twice() {
 async fn without_the_setting_a_get_whose_connection_breaks_goes_elsewhere_and_a_post_does_not() {
     const POST: &str = "POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 2\r\n\r\nhi";
     for (request, end, status) in [(GET, "\r\n\r\n", "200"), (POST, "hi", "502")] {
-        let (near, far) = (Scripted::start().await, Scripted::start().await);
+        let near = Scripted::start().await;
+        let far = Scripted::start().await;
         let rig = Rig::start(&fleet(&[("near", near.address), ("far", far.address)], ""));
         let mut client = rig.client().await;
         client.write(request).await;
@@ -293,7 +296,8 @@ async fn a_post_that_was_never_sent_goes_to_another_endpoint() {
 
 #[tokio::test]
 async fn another_region_helps_out_when_there_is_no_other_endpoint() {
-    let (near, far) = (nobody(), Scripted::start().await);
+    let near = nobody();
+    let far = Scripted::start().await;
     let rig = Rig::start(&fleet(&[("near", near), ("far", far.address)], RETRY));
     let mut client = rig.client().await;
     client.write(GET).await;
@@ -449,7 +453,8 @@ async fn requests_failed_by_a_drill_are_retried_as_if_a_backend_had_failed() {
         (Fault::Error, POST, false),
         (Fault::Delay(Duration::from_secs(60)), GET, false),
     ] {
-        let (near, far) = (Scripted::start().await, Scripted::start().await);
+        let near = Scripted::start().await;
+        let far = Scripted::start().await;
         let settings = "retry: {}\n    timeouts: {response_headers: 50ms}";
         let regions = [("r", near.address), ("far", far.address)];
         let rig = Rig::with_held_clock(&fleet(&regions, settings));
@@ -475,7 +480,8 @@ async fn requests_failed_by_a_drill_are_retried_as_if_a_backend_had_failed() {
 
 #[tokio::test]
 async fn a_failed_trial_goes_back_to_the_region_that_the_plan_has_for_it() {
-    let (near, far) = (Scripted::start().await, Scripted::start().await);
+    let near = Scripted::start().await;
+    let far = Scripted::start().await;
     let regions = [("near", near.address), ("far", far.address)];
     let rig = Rig::start(&fleet(&regions, ""));
     let mut client = rig.client().await;

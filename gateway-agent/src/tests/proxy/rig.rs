@@ -207,7 +207,8 @@ impl Rig {
     pub(super) fn configure(&self, fleet: &str) {
         let file = FleetFile::parse(fleet, "test").expect("a good fleet file");
         let mut control = self.control.lock().expect("no test has panicked");
-        let (revision, now) = (control.config_revision() + 1, control.clock.now());
+        let revision = control.config_revision() + 1;
+        let now = control.clock.now();
         control
             .install_file(ConfigSource::File, revision, file, now)
             .expect("it has the POP");
@@ -242,7 +243,8 @@ impl Rig {
 
     /// Puts `region` into HALF_OPEN and grants one trial request.
     pub(super) fn grant_trial(&self, region: &str) -> Arc<Lease> {
-        let (start, long) = (Timestamp::default(), Duration::from_secs(1 << 32));
+        let start = Timestamp::default();
+        let long = Duration::from_secs(1 << 32);
         let lease = Arc::new(Lease::new(
             "1".to_owned(),
             start,
@@ -446,9 +448,10 @@ pub(super) fn fleet(regions: &[(&str, SocketAddr)], settings: &str) -> String {
         "pops: {{p: {{region_order: [{}]}}}}\nservices:\n  s:\n    backends: {{{}}}\n    {}",
         order.join(", "),
         backends.join(", "),
-        match settings.contains("routes:") {
-            true => settings.to_owned(),
-            false => format!("routes: [{{path_prefix: /}}]\n    {settings}"),
+        if settings.contains("routes:") {
+            settings.to_owned()
+        } else {
+            format!("routes: [{{path_prefix: /}}]\n    {settings}")
         }
     )
 }
@@ -528,9 +531,10 @@ impl Wire {
     /// otherwise everything until the connection closes.
     pub(super) async fn rest_or_open(&mut self) -> String {
         let head = self.until("\r\n\r\n").await;
-        match head.contains("x-rampmeter") {
-            true => head,
-            false => head + &self.rest().await,
+        if head.contains("x-rampmeter") {
+            head
+        } else {
+            head + &self.rest().await
         }
     }
 

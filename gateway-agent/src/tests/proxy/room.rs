@@ -67,7 +67,8 @@ async fn ask_until_room(rig: &Rig, path: &str, backend: &Scripted) {
 
 #[tokio::test]
 async fn one_that_idles_makes_room_for_another_backend() {
-    let (a, b) = (Scripted::start().await, Scripted::start().await);
+    let a = Scripted::start().await;
+    let b = Scripted::start().await;
     let rig = rig(2);
     rig.configure(&two(a.address, b.address, ""));
     let mut clients = Vec::new();
@@ -112,7 +113,8 @@ async fn one_of_http_2_that_idles_makes_room_for_another_backend() {
 
 #[tokio::test]
 async fn a_backend_that_hangs_leaves_room_for_others() {
-    let (hangs, lives) = (Scripted::start().await, Scripted::start().await);
+    let hangs = Scripted::start().await;
+    let lives = Scripted::start().await;
     let rig = rig(10);
     rig.configure(&two(hangs.address, lives.address, ""));
     let mut held = Vec::new();
@@ -133,7 +135,8 @@ async fn a_backend_that_hangs_leaves_room_for_others() {
 
 #[tokio::test]
 async fn a_client_that_takes_nothing_of_a_long_response_makes_room_for_another_backend() {
-    let (a, b) = (Scripted::start().await, Scripted::start().await);
+    let a = Scripted::start().await;
+    let b = Scripted::start().await;
     let rig = rig(1);
     rig.configure(&two(a.address, b.address, ""));
     let mut slow = ask(&rig, "/a").await;
@@ -148,7 +151,8 @@ async fn a_client_that_takes_nothing_of_a_long_response_makes_room_for_another_b
 
 #[tokio::test]
 async fn a_connection_that_switched_protocols_keeps_its_place() {
-    let (a, b) = (Scripted::start().await, Scripted::start().await);
+    let a = Scripted::start().await;
+    let b = Scripted::start().await;
     let rig = rig(1);
     rig.configure(&two(a.address, b.address, "    upgrades: [echo]\n"));
     let mut client = rig.client().await;

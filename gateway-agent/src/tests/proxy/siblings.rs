@@ -33,7 +33,8 @@ pub(super) async fn endpoint(
         while let Ok((mut stream, _)) = listener.accept().await {
             let shared = shared.clone();
             tokio::spawn(async move {
-                let (mut buffer, (status, count)) = ([0; 4096], &*shared);
+                let mut buffer = [0; 4096];
+                let (status, count) = &*shared;
                 while let Ok(read @ 1..) = stream.read(&mut buffer).await {
                     let request = String::from_utf8_lossy(&buffer[..read]);
                     let status = status(count.fetch_add(1, SeqCst), &request);
@@ -107,9 +108,12 @@ async fn one_of_five_that_fails_a_third_is_ejected() {
 #[tokio::test]
 async fn one_bad_url_and_one_caller_s_429s_eject_nobody() {
     for (status, settings) in [(500, ""), (429, ""), (429, "affinity: header:user-agent")] {
-        let status = move |_, request: &str| match request.contains("/greedy") {
-            true => status,
-            false => 200,
+        let status = move |_, request: &str| {
+            if request.contains("/greedy") {
+                status
+            } else {
+                200
+            }
         };
         let endpoints = [endpoint(status).await, endpoint(status).await];
         let rig = rig(&endpoints, settings);
@@ -158,7 +162,8 @@ async fn an_ejection_ends_when_the_siblings_fail_too_unless_a_file_asks_for_it()
 
 #[tokio::test]
 async fn an_endpoint_whose_callers_all_leave_gets_few_requests() {
-    let (silent, good) = (Scripted::start().await, Same::start(StatusCode::OK).await);
+    let silent = Scripted::start().await;
+    let good = Same::start(StatusCode::OK).await;
     let rig = rig(&[format!("http://{}", silent.address), url(&good)], "");
     let mut abandoned = 0;
     for _ in 0..200 {

@@ -195,7 +195,8 @@ async fn a_drill_may_only_delay() {
 
 #[tokio::test]
 async fn a_plan_moves_requests_to_another_region() {
-    let (first, second) = (Scripted::start().await, Scripted::start().await);
+    let first = Scripted::start().await;
+    let second = Scripted::start().await;
     let rig = Rig::start(&fleet(&[("r", first.address), ("q", second.address)], ""));
     rig.steer(|_, way| way.course = Strategy::Planned(Bands::new([(0.0, 0.0), (1.0, 0.0)])));
     let mut client = rig.client().await;

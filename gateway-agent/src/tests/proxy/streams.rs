@@ -46,7 +46,8 @@ async fn receive(peer: &mut RawH2) {
 /// Receives all messages before sending any window updates or PINGs, then waits until each PING is
 /// acknowledged.
 async fn receive_late(peer: &mut RawH2) {
-    let (mut left, mut replies) = (MESSAGES, Vec::new());
+    let mut left = MESSAGES;
+    let mut replies = Vec::new();
     while left > 0 {
         let frame = peer.frame().await.expect("it is open");
         if frame.kind == DATA && !frame.payload.is_empty() {
@@ -311,7 +312,9 @@ async fn several_streams_that_wait_for_100_continue_get_it() {
     let backend = Scripted::start().await;
     let rig = Rig::in_front_of(backend.address, "");
     let mut client = RawH2::connect(rig.address, &[]).await;
-    let (silent, first, second) = (client.stream(), client.stream(), client.stream());
+    let silent = client.stream();
+    let first = client.stream();
+    let second = client.stream();
     let post = frame(HEADERS, END_HEADERS, silent, &request("POST", "/"));
     client
         .send(&[post, waiting(first), waiting(second)].concat())

@@ -18,7 +18,8 @@ async fn a_connection_that_carried_credentials_of_its_own_serves_nobody_else() {
     for scheme in ["NTLM", "Negotiate", "negotiate"] {
         let backend = Scripted::start().await;
         let rig = Rig::in_front_of(backend.address, "");
-        let (mut alice, mut bob) = (rig.client().await, rig.client().await);
+        let mut alice = rig.client().await;
+        let mut bob = rig.client().await;
         let sign_in = GET.replace(
             "\r\n\r\n",
             &format!("\r\nauthorization: {scheme} YQ==\r\n\r\n"),

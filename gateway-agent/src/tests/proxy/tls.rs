@@ -279,7 +279,8 @@ async fn is_served(address: SocketAddr, config: ClientConfig) -> bool {
 
 #[tokio::test]
 async fn clients_show_certificates_where_they_must_and_only_good_ones() {
-    let (authority, stranger) = (Authority::new(), Authority::new());
+    let authority = Authority::new();
+    let stranger = Authority::new();
     authority.sign("a", &["a.example"]);
     authority.sign("client", &["client.example"]);
     stranger.sign("client", &["client.example"]);

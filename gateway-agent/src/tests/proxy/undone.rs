@@ -90,7 +90,8 @@ async fn serve(
         }
         let mut payload = vec![0; u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize];
         wire.fill(&mut payload).await;
-        let (kind, flags) = (head[3], head[4]);
+        let kind = head[3];
+        let flags = head[4];
         if kind == DATA {
             body.extend(payload);
         }
@@ -141,9 +142,10 @@ async fn a_request_is_sent_again_if_and_only_if_the_backend_did_nothing_with_it(
             let mut client = rig.client().await;
             client.write(POST).await;
             let head = client.head().await;
-            let (status, bodies, retries) = match again {
-                true => ("200", vec!["hi", "hi"], 1),
-                false => ("502", vec!["hi"], 0),
+            let (status, bodies, retries) = if again {
+                ("200", vec!["hi", "hi"], 1)
+            } else {
+                ("502", vec!["hi"], 0)
             };
             assert!(
                 head.starts_with(&format!("http/1.1 {status}")),

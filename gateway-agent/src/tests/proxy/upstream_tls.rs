@@ -214,7 +214,8 @@ async fn protocols_are_switched_over_http_1_whatever_else_is_spoken() {
 
 #[tokio::test]
 async fn servers_that_are_not_as_configured_get_no_request() {
-    let (authority, other) = (Authority::new(), Authority::new());
+    let authority = Authority::new();
+    let other = Authority::new();
     let dir = trusting(&authority);
     let ca = dir.path().join("ca.pem");
     let wrong_name = authority.server("other.example", None, HTTP1).await;
@@ -312,7 +313,8 @@ async fn files_that_changed_are_read_at_once_on_request() {
 
 #[tokio::test]
 async fn an_endpoint_that_wants_to_know_us_gets_our_certificate() {
-    let (authority, clients) = (Authority::new(), Authority::new());
+    let authority = Authority::new();
+    let clients = Authority::new();
     let dir = trusting(&authority);
     let path = |name: &str| dir.path().join(name);
     let (certificate, key, ..) = clients.sign("agent");
@@ -333,7 +335,8 @@ async fn an_endpoint_that_wants_to_know_us_gets_our_certificate() {
 
 #[tokio::test]
 async fn probes_trust_the_same_servers_as_requests() {
-    let (authority, other) = (Authority::new(), Authority::new());
+    let authority = Authority::new();
+    let other = Authority::new();
     let dir = trusting(&authority);
     let settings = UpstreamTls {
         ca_file: Some(dir.path().join("ca.pem")),
@@ -405,7 +408,8 @@ async fn plain_http_2_goes_with_prior_knowledge_and_comes_back_with_its_trailers
 
 #[tokio::test]
 async fn a_login_service_is_asked_only_if_its_certificate_is_trusted_and_has_its_name() {
-    let (trusted, other) = (Authority::new(), Authority::new());
+    let trusted = Authority::new();
+    let other = Authority::new();
     let file = tempfile::NamedTempFile::new().expect("a file");
     trusted.write(file.path());
     for (authority, name, status) in [

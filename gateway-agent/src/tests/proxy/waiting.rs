@@ -135,7 +135,8 @@ async fn a_waiting_request_ends_when_its_caller_closes_behind_an_unread_body() {
         let (_socket, address) = restarting();
         let rig = Rig::in_front_of(address, BOTH_WAITS);
         let request = format!("POST / HTTP/1.1\r\nhost: a\r\n{framed}");
-        let (mut first, mut second) = (rig.client().await, rig.client().await);
+        let mut first = rig.client().await;
+        let mut second = rig.client().await;
         first.write(&request).await;
         rig.in_flight(1).await;
         second.write(&request).await;
@@ -163,7 +164,8 @@ async fn a_waiting_request_is_not_sent_to_a_backend_that_was_forced_open() {
 
 #[tokio::test]
 async fn a_request_that_waits_for_a_region_that_is_forced_open_goes_to_another() {
-    let ((_socket, address), far) = (restarting(), Scripted::start().await);
+    let (_socket, address) = restarting();
+    let far = Scripted::start().await;
     let settings = format!("{BOTH_WAITS}\n    retry: {{base_backoff: 1ms}}");
     let rig = Rig::start(&fleet(&[("r", address), ("far", far.address)], &settings));
     let admits = rig.backend("far").shared.stance.load_full();

@@ -85,7 +85,8 @@ impl Frame {
 
 /// Reads the next frame, and returns it together with whether it was masked.
 async fn read(stream: &mut (impl AsyncRead + Unpin)) -> std::io::Result<(Frame, bool)> {
-    let (first, second) = (stream.read_u8().await?, stream.read_u8().await?);
+    let first = stream.read_u8().await?;
+    let second = stream.read_u8().await?;
     let length = match second & 0x7f {
         126 => stream.read_u16().await?.into(),
         127 => stream.read_u64().await?,
@@ -101,7 +102,8 @@ async fn read(stream: &mut (impl AsyncRead + Unpin)) -> std::io::Result<(Frame, 
     for (byte, mask) in payload.iter_mut().zip(mask.iter().cycle()) {
         *byte ^= mask;
     }
-    let (last, opcode) = (first & 0x80 != 0, first & 0x0f);
+    let last = first & 0x80 != 0;
+    let opcode = first & 0x0f;
     Ok((
         Frame {
             last,

@@ -57,20 +57,19 @@ pub(in crate::commands) async fn whole_region(
     let judged = drills
         .iter()
         .filter(|drill| !regions::has_too_few_requests(drill));
-    let (passed, all) = (
-        judged
-            .clone()
-            .filter(|drill| drill.state() == DrillState::Passed)
-            .count(),
-        judged.count(),
-    );
+    let passed = judged
+        .clone()
+        .filter(|drill| drill.state() == DrillState::Passed)
+        .count();
+    let all = judged.count();
     io.answer(output, &ListDrillsResponse { drills }, regions::drills)?;
-    match all > 0 && passed == all {
-        true => Ok(()),
-        false => Err(Failure::NotPassed(format!(
+    if all > 0 && passed == all {
+        Ok(())
+    } else {
+        Err(Failure::NotPassed(format!(
             "the drill did not pass: {all} services had enough requests to be judged, and \
              {passed} of them passed"
-        ))),
+        )))
     }
 }
 
@@ -78,9 +77,12 @@ pub(in crate::commands) async fn whole_region(
 /// warning for each service whose drill cannot run.
 async fn start(client: &Client, io: &mut Io<'_>, args: Failover) -> Result<Vec<Drill>, Failure> {
     let region = args.region.clone();
-    let (template, mut drills, mut refusal) = (start_request(client, args)?, Vec::new(), None);
+    let template = start_request(client, args)?;
+    let mut drills = Vec::new();
+    let mut refusal = None;
     for loss in predict(client, &region, None, None).await?.services {
-        let (service, prediction) = (loss.service, loss.peak.unwrap_or_default());
+        let service = loss.service;
+        let prediction = loss.peak.unwrap_or_default();
         if prediction.fate() > Fate::Shed {
             io.warn(&format!("skipping {service}: {}", prediction.summary))?;
         } else if prediction.fate() != Fate::Unaffected && prediction.demand_per_second > 0.0 {

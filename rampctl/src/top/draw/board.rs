@@ -131,7 +131,8 @@ fn headline(fleet: &Fleet) -> Word {
 /// of agents in sync, and whether the control plane's data store is available.
 fn figures(fleet: &Fleet) -> Vec<Word> {
     let traffic = fleet.services.values().filter_map(|one| one.traffic);
-    let (mut wanted, mut lost) = (0.0, 0.0);
+    let mut wanted = 0.0;
+    let mut lost = 0.0;
     for one in traffic {
         lost += condition::lost(&one);
         wanted += condition::lost(&one) + one.succeeded_per_second;
@@ -139,9 +140,10 @@ fn figures(fleet: &Fleet) -> Vec<Word> {
     let all = &fleet.all;
     let tone = |is_bad| if is_bad { Tone::Bad } else { Tone::Plain };
     let share = if wanted > 0.0 { lost / wanted } else { 0.0 };
-    let store = match all.store_available {
-        true => "store available",
-        false => "store NOT available",
+    let store = if all.store_available {
+        "store available"
+    } else {
+        "store NOT available"
     };
     let agents = format!("{} of {} agents in sync", all.agents_in_sync, all.agents);
     let gap = || Word::plain("   ");

@@ -41,9 +41,10 @@ pub(super) fn report(
     let shown = all.iter().skip(top).map(|words| line(words, eye.colour));
     write(frame, body, shown);
     let below = all.len().saturating_sub(top + usize::from(body.height));
-    let last = match screen.is_typing {
-        true => typed(&report.search),
-        false => keys(screen, &hints(report, below), eye),
+    let last = if screen.is_typing {
+        typed(&report.search)
+    } else {
+        keys(screen, &hints(report, below), eye)
     };
     write(frame, area, [last]);
 }
@@ -58,9 +59,10 @@ fn title(fleet: &Fleet, screen: &Screen, open: &Topic) -> Vec<Word> {
     }
     let word = |tab: &Option<Topic>| {
         let title = tab.as_ref().map_or("Fleet", Topic::title);
-        match tab.as_ref() == Some(open) {
-            true => Word::plain(format_args!("[{title}] ")),
-            false => Word::new(format_args!(" {title}  "), Tone::Faint),
+        if tab.as_ref() == Some(open) {
+            Word::plain(format_args!("[{title}] "))
+        } else {
+            Word::new(format_args!(" {title}  "), Tone::Faint)
         }
     };
     screen.tabs(fleet).iter().map(word).collect()

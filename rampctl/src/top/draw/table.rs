@@ -88,9 +88,10 @@ pub(super) fn rows(
             });
         }
         let line = line(&words, eye.colour);
-        lines.push(match at == chosen + 1 - top {
-            true if !rows.is_empty() => line.style(Modifier::REVERSED),
-            _ => line,
+        lines.push(if at == chosen + 1 - top && !rows.is_empty() {
+            line.style(Modifier::REVERSED)
+        } else {
+            line
         });
     }
     if rows.is_empty() {
@@ -114,14 +115,14 @@ fn cells(backend: &Backend, is: Condition) -> [Word; 6] {
 /// Pads or truncates `word` to `width` columns, including a trailing space.
 pub(super) fn fit(word: &Word, width: usize) -> Word {
     let room = width.saturating_sub(1);
-    let text = match word.width() > room {
-        true => word
-            .text()
+    let text = if word.width() > room {
+        word.text()
             .chars()
             .take(room.saturating_sub(1))
             .chain(['…'])
-            .collect(),
-        false => word.text().to_owned(),
+            .collect()
+    } else {
+        word.text().to_owned()
     };
     Word::new(format_args!("{text:width$}"), word.tone())
 }

@@ -113,10 +113,8 @@ async fn only_a_valid_token_passes_and_nobody_else_writes_its_claims() {
     let issuer = Issuer::new();
     let gateway = issuer.gateway("").await;
     let with = |claims: Value| issuer.request("/", &claims);
-    let (good, unsigned) = (
-        with(json!({"org": {"roles": ["a", "b"]}})),
-        BASE64.encode(r#"{"alg":"none"}"#),
-    );
+    let good = with(json!({"org": {"roles": ["a", "b"]}}));
+    let unsigned = BASE64.encode(r#"{"alg":"none"}"#);
     for refused in [
         "/".to_owned(),
         with(json!({"exp": 1000})),
@@ -136,7 +134,8 @@ async fn only_a_valid_token_passes_and_nobody_else_writes_its_claims() {
         assert!(reply.header("www-authenticate").starts_with("Bearer"));
     }
     let forged = "x-user: root | x_user: root | x-roles: root | connection: x-user";
-    let (known, open) = (format!("{good} | {forged}"), format!("/open | {forged}"));
+    let known = format!("{good} | {forged}");
+    let open = format!("/open | {forged}");
     gateway
         .answers("got-x-user", &[(&known, "ana"), (&open, "")])
         .await;
@@ -287,10 +286,8 @@ async fn requests_are_refused_while_the_authenticating_service_is_dead_or_hangs(
             {{path: /open, access: {{forward_auth: {{{auth}, fail_open: true}}}}}}]"
         );
         let gateway = Gateway::start(&[("s", &routes)]).await;
-        let (refused, token) = (
-            "reason=auth_unavailable",
-            Issuer::new().request("/jwt", &json!({})),
-        );
+        let refused = "reason=auth_unavailable";
+        let token = Issuer::new().request("/jwt", &json!({}));
         gateway
             .answers("x-rampmeter", &[("/", refused), (&token, refused)])
             .await;

@@ -43,7 +43,8 @@ impl Echo {
             address: listener.local_addr().expect("an address"),
             bodies: Arc::default(),
         };
-        let (name, bodies) = (name.to_owned(), echo.bodies.clone());
+        let name = name.to_owned();
+        let bodies = echo.bodies.clone();
         let service = service_fn(move |request| answer(name.clone(), bodies.clone(), request));
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
@@ -152,12 +153,13 @@ impl Gateway {
         let mut backends = BTreeMap::new();
         for (name, keys) in services {
             let echo = Echo::start(name).await;
-            let own = match keys.contains("backends:") {
-                true => String::new(),
-                false => format!(
+            let own = if keys.contains("backends:") {
+                String::new()
+            } else {
+                format!(
                     "backends: {{r: {{endpoints: ['http://{}']}}}}, ",
                     echo.address
-                ),
+                )
             };
             fleet += &format!("  {name}: {{{own}{}}}\n", keys.replace('\n', " "));
             backends.insert((*name).to_owned(), echo);

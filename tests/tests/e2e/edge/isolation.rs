@@ -98,8 +98,10 @@ struct Site {
 
 impl Site {
     fn draw(seed: u64, auth: &Echo) -> Self {
-        let (name, mut rng) = (format!("seed-{seed}"), Rng::with_seed(seed));
-        let ((login, login_field), guard) = (pick(&mut rng, &LOGINS), pick(&mut rng, &GUARDS));
+        let name = format!("seed-{seed}");
+        let mut rng = Rng::with_seed(seed);
+        let (login, login_field) = pick(&mut rng, &LOGINS);
+        let guard = pick(&mut rng, &GUARDS);
         let mut open = rng.choose_multiple(ROUTES, 3);
         open.extend((guard.1 == "/admin" && rng.bool()).then_some(("path_prefix: /", "")));
         let split = format!("split: {{{name}-v2: 50%}}");
@@ -185,7 +187,8 @@ impl Site {
 async fn start() -> (Gateway, Issuer, Vec<Site>) {
     let first: u64 =
         std::env::var("RAMPMETER_SEED").map_or(1, |seed| seed.parse().expect("a seed"));
-    let (issuer, auth) = (Issuer::new(), Echo::start("auth").await);
+    let issuer = Issuer::new();
+    let auth = Echo::start("auth").await;
     let sites = Vec::from_iter((first..first + SITES).map(|seed| Site::draw(seed, &auth)));
     let both = |site: &Site| {
         [
@@ -307,11 +310,9 @@ async fn no_user_gets_an_answer_that_is_meant_for_another() {
         for _ in 0..REQUESTS {
             let rng = &mut site.rng;
             let (path, mark) = &pages[rng.usize(..pages.len())];
-            let (user, view, status) = (
-                pick(rng, &USERS),
-                pick(rng, &["a", "b"]),
-                pick(rng, &[200, 200, 500]),
-            );
+            let user = pick(rng, &USERS);
+            let view = pick(rng, &["a", "b"]);
+            let status = pick(rng, &[200, 200, 500]);
             let cookie = format!(
                 "{}: {}",
                 pick(rng, &["answer-set-cookie", "x-none", "x-none"]),

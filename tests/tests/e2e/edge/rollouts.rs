@@ -26,10 +26,8 @@ struct Site {
 impl Site {
     /// Starts a fleet in which `pay` receives all traffic and `flags` responds with 404.
     async fn start(pops: usize, agents_per_pop: usize, redis: Option<&RedisServer>) -> Self {
-        let (pay, flags) = (
-            ScriptedBackend::local("pay").await.expect("a port"),
-            ScriptedBackend::local("flags").await.expect("a port"),
-        );
+        let pay = ScriptedBackend::local("pay").await.expect("a port");
+        let flags = ScriptedBackend::local("flags").await.expect("a port");
         pay.behave(Behaviour::workers(100, Duration::from_millis(10)));
         flags.behave(Behaviour::status(404));
         let file = FleetFile::new(pops, &["r"])
@@ -147,7 +145,8 @@ async fn twenty_gateways_take_back_four_wrong_files_that_hurt_only_one() {
             "{said}"
         );
         site.until_staged(0).await;
-        let (took, all) = (began.elapsed(), site.load.since(began));
+        let took = began.elapsed();
+        let all = site.load.since(began);
         let hurt = Vec::from_iter(
             all.iter()
                 .filter(|one| one.answered != Answered::Status(200)),
@@ -239,7 +238,8 @@ async fn a_watched_file_that_was_taken_back_is_not_applied_by_a_restart_without_
     site.until_says("status", "is not active, because its rollout")
         .await;
     // Wait for some traffic to be served, by which time the agent has also stored its backup.
-    let (began, load) = (Instant::now(), &site.load);
+    let began = Instant::now();
+    let load = &site.load;
     until("callers are served", || {
         load.since(began)
             .iter()

@@ -76,10 +76,8 @@ impl Canary {
     async fn new_users(&self, agent: usize) -> BTreeSet<u32> {
         let mut users = BTreeSet::new();
         for user in 0..100 {
-            let (before, request) = (
-                self.new.receipts().count(),
-                request(&format!("/pay | x-user: {user}")),
-            );
+            let before = self.new.receipts().count();
+            let request = request(&format!("/pay | x-user: {user}"));
             e2e::send(self.fleet.agents[agent].address, request)
                 .await
                 .expect("an answer");

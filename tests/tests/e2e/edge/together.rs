@@ -93,11 +93,9 @@ struct Case {
 impl Case {
     /// Generates random cases until every pair of features appears together in at least one case.
     fn draw(seed: u64) -> Vec<Self> {
-        let (mut random, mut cases, names) = (
-            fastrand::Rng::with_seed(seed),
-            Vec::<Self>::new(),
-            FEATURES.map(|(name, ..)| name),
-        );
+        let mut random = fastrand::Rng::with_seed(seed);
+        let mut cases = Vec::<Self>::new();
+        let names = FEATURES.map(|(name, ..)| name);
         while !names.iter().all(|a| {
             names.iter().all(|b| {
                 ONE_PATH == [*a, *b]
@@ -371,19 +369,18 @@ impl Visitor<'_> {
 #[tokio::test(flavor = "multi_thread")]
 async fn every_pair_of_features_keeps_both_promises() {
     let seed = std::env::var("RAMPMETER_SEED").map_or(1, |seed| seed.parse().unwrap());
-    let (cases, issuer, login, mut services) = (
-        Case::draw(seed),
-        Issuer::new(),
-        Echo::start("login").await,
-        Vec::new(),
-    );
+    let cases = Case::draw(seed);
+    let issuer = Issuer::new();
+    let login = Echo::start("login").await;
+    let mut services = Vec::new();
     println!("RAMPMETER_SEED={seed}: {} cases", cases.len());
     let mut records = "--host-record=pod.test,127.0.0.1".to_owned();
     for case in &cases {
         services.extend(case.services(&login, &mut records).await);
     }
     services.push(("copies".to_owned(), String::new()));
-    let (site, port) = (Site::new(), free_port());
+    let site = Site::new();
+    let port = free_port();
     let _dns = dnsmasq(&site, port, &records).await;
     let host = format!(
         "{{listeners: [{{address: '127.0.0.1:0'}}], dns: {{servers: ['127.0.0.2:{port}']}}, trusted_proxies: [127.0.0.1]}}"
@@ -444,7 +441,8 @@ async fn an_added_endpoint_takes_no_session() {
         "routes: [{{path_prefix: /}}], affinity: 'cookie:pod', backends: {{r: {{{}}}}}",
         endpoints(&pods[..1])
     );
-    let (gateway, mut sessions) = (Gateway::start(&[("s", &service)]).await, Vec::new());
+    let gateway = Gateway::start(&[("s", &service)]).await;
+    let mut sessions = Vec::new();
     for _ in 0..20 {
         sessions.push(format!("/ | {}", cookies(&gateway.ask("/").await)));
     }

@@ -26,10 +26,8 @@ async fn until_refusing(envoy: &Envoy, refuses: bool, within: Duration) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn twenty_envoys_leave_a_dead_region_together_try_it_once_a_round_and_ramp_alike() {
-    let (backends, dir) = (
-        Backends::start().await.unwrap(),
-        tempfile::tempdir().unwrap(),
-    );
+    let backends = Backends::start().await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("fleet.yaml");
     std::fs::write(&file, story::fleet_file(&backends)).unwrap();
     let control_plane = ControlPlane::start(&file, "memory").await.unwrap();
@@ -159,7 +157,8 @@ async fn lose_the_control_plane(signal: &str) {
     site.east.behave(Behaviour::status(500));
     until_refusing(&envoy, true, SOON).await;
 
-    let (before, lost) = (resident_mib(&envoy), Instant::now());
+    let before = resident_mib(&envoy);
+    let lost = Instant::now();
     site.control_plane.process.signal(signal).unwrap();
     // The runtime layer that makes Envoy reject requests has a TTL of 3 s.
     until_refusing(&envoy, false, Duration::from_millis(3500)).await;
@@ -252,10 +251,8 @@ async fn over_tls_an_envoy_needs_a_join_token_and_its_revocation_ends_the_stream
         "join", "create", "--pop", "pop1", "--ttl", "365d", "-o", "json",
     ]);
     let invitation: serde_json::Value = serde_json::from_str(&invitation).unwrap();
-    let (token, ca) = (
-        invitation["token"].as_str().unwrap(),
-        site.dir.path().join("pki/ca.pem"),
-    );
+    let token = invitation["token"].as_str().unwrap();
+    let ca = site.dir.path().join("pki/ca.pem");
     let bootstrap = site.rampctl(&[
         "envoy",
         "bootstrap",

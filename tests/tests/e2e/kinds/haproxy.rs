@@ -208,7 +208,8 @@ async fn lines_of_strangers_and_bad_lines_are_refused_and_counted() {
     let ask = async |from, line: &str| {
         let socket = TcpSocket::new_v4().unwrap();
         socket.bind(from).unwrap();
-        let (mut stream, mut answer) = (socket.connect(checks).await.unwrap(), String::new());
+        let mut stream = socket.connect(checks).await.unwrap();
+        let mut answer = String::new();
         let _ = stream.write_all(line.as_bytes()).await;
         let _ = stream.read_to_string(&mut answer).await;
         answer

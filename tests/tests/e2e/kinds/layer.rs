@@ -56,10 +56,8 @@ async fn an_agent_an_envoy_and_a_service_have_one_breaker_and_one_history() {
     site.lists("service").await;
     let listed = site.says(&["agents"], "service pop1 tower/0.1.0").await;
     assert!(listed.contains("envoy/1."), "{listed}");
-    let (_traffic, _calls) = (
-        traffic([agent.target(), envoy.target()], 100.0),
-        calls(&fleet),
-    );
+    let _traffic = traffic([agent.target(), envoy.target()], 100.0);
+    let _calls = calls(&fleet);
     site.reached(&site.east, 400).await;
 
     let onset = std::time::Instant::now();
@@ -88,10 +86,8 @@ async fn an_agent_an_envoy_and_a_service_have_one_breaker_and_one_history() {
 async fn a_service_joins_over_tls_and_starts_again_without_the_control_plane() {
     let mut site = Site::start_with(&["east", "west"], |file| file, ["--pki", "PKI"]).await;
     let invitation = site.rampctl(&["join", "create", "--pop", "pop0"]);
-    let (join, state) = (
-        invitation.split(' ').nth(2).unwrap(),
-        site.dir.path().join("service"),
-    );
+    let join = invitation.split(' ').nth(2).unwrap();
+    let state = site.dir.path().join("service");
     let start = || {
         Fleet::builder("pop0")
             .name("service")

@@ -16,7 +16,8 @@ use tower::ServiceExt;
 use super::site::{EAST, Site};
 
 fn first() -> Vec<u8> {
-    let (mut node, mut request) = (Node::default(), LoadStatsRequest::default());
+    let mut node = Node::default();
+    let mut request = LoadStatsRequest::default();
     node.cluster = "pop0".to_owned();
     request.node = node.encode_to_vec().into();
     request.encode_to_vec()
@@ -68,18 +69,16 @@ async fn malformed_oversized_and_flooding_reports_end_their_stream_and_are_count
 async fn counts_and_times_that_cannot_be_true_are_cut_and_a_silent_stream_ends() {
     let site = Site::start(|file| file).await;
     let report = |seconds, nanos| {
-        let (mut locality, mut cluster, mut request) = (
-            UpstreamLocalityStats::default(),
-            ClusterStats::default(),
-            LoadStatsRequest::default(),
-        );
+        let mut locality = UpstreamLocalityStats::default();
+        let mut cluster = ClusterStats::default();
+        let mut request = LoadStatsRequest::default();
         (
             locality.total_successful_requests,
             locality.total_issued_requests,
             locality.total_requests_in_progress,
         ) = (u64::MAX, u64::MAX, u64::MAX);
-        (cluster.cluster_name, cluster.total_dropped_requests) =
-            ("payments-east".to_owned(), u64::MAX);
+        cluster.cluster_name = "payments-east".to_owned();
+        cluster.total_dropped_requests = u64::MAX;
         cluster.upstream_locality_stats = vec![locality; 100];
         cluster.load_report_interval = Some(prost_types::Duration { seconds, nanos });
         request.cluster_stats = vec![cluster; 10];

@@ -38,13 +38,12 @@ impl Site {
         flags: [&str; N],
     ) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let (east, west) = (
-            ScriptedBackend::local("east").await.unwrap(),
-            ScriptedBackend::local("west").await.unwrap(),
-        );
+        let east = ScriptedBackend::local("east").await.unwrap();
+        let west = ScriptedBackend::local("west").await.unwrap();
         let backends = [("east", east.address()), ("west", west.address())];
         let file = FleetFile::new(2, regions).service("payments", &backends[..regions.len()]);
-        let (path, pki) = (dir.path().join("fleet.yaml"), dir.path().join("pki"));
+        let path = dir.path().join("fleet.yaml");
+        let pki = dir.path().join("pki");
         change(file).write(&path).unwrap();
         let flags = flags.map(|flag| {
             if flag == "PKI" {

@@ -44,7 +44,8 @@ async fn an_expired_certificate_at_the_start_is_worth_another_start() {
 
 #[tokio::test]
 async fn the_http_port_takes_the_certificates_of_people_only() {
-    let (site, issuer) = (Site::new(), Issuer::new());
+    let site = Site::new();
+    let issuer = Issuer::new();
     issuer.issue(&site, "pki", "control-plane/a", LATER);
     let plane = site.control_plane("--pki pki --require-tls").await;
     let url = format!(
@@ -73,7 +74,8 @@ async fn the_http_port_takes_the_certificates_of_people_only() {
 
 #[tokio::test]
 async fn a_revoked_agent_stays_out_after_its_renewal_until_an_admin_lets_it_in() {
-    let (site, issuer) = (Site::new(), Issuer::new());
+    let site = Site::new();
+    let issuer = Issuer::new();
     issuer.issue(&site, "pki", "control-plane/a", LATER);
     issuer.issue(&site, "a", "pop/p/agent/a", LATER);
     let plane = site.control_plane("--pki pki --require-tls").await;

@@ -87,7 +87,9 @@ pub(crate) async fn dnsmasq(site: &Site, port: u16, records: &str) -> Process {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn srv_records_of_the_lowest_priority_are_used_and_kept_while_dns_is_away() {
-    let (site, port, backends) = (Site::new(), free_port(), backends().await);
+    let site = Site::new();
+    let port = free_port();
+    let backends = backends().await;
     let all @ [a, b, file] = backends.each_ref();
     let records = |priorities: [u8; 2]| {
         let record = |(pod, priority): (&ScriptedBackend, u8)| {
@@ -133,7 +135,9 @@ async fn an_srv_target_proves_its_address_or_the_name_of_the_service_and_not_its
         ("pod.test", true, false),
         ("s.test", false, false),
     ] {
-        let (site, dns, pod) = (Site::new(), free_port(), free_port());
+        let site = Site::new();
+        let dns = free_port();
+        let pod = free_port();
         let [own, other] =
             [(); 2].map(|()| rcgen::generate_simple_self_signed([certified.to_owned()]).unwrap());
         site.write("pod.pem", own.cert.pem() + &own.signing_key.serialize_pem());
@@ -180,7 +184,8 @@ async fn an_srv_target_proves_its_address_or_the_name_of_the_service_and_not_its
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_name_is_resolved_again_when_its_ttl_ends() {
-    let (site, port) = (Site::new(), free_port());
+    let site = Site::new();
+    let port = free_port();
     let first = ScriptedBackend::local("1").await.unwrap();
     let pods = first.address().port();
     let second = ScriptedBackend::start(([127, 0, 0, 2], pods).into(), "2")
@@ -221,7 +226,8 @@ impl Call {
         let (stream, _) = within("the agent calls", server.accept())
             .await
             .expect("a connection");
-        let (mut stream, mut head) = (BufReader::new(stream), String::new());
+        let mut stream = BufReader::new(stream);
+        let mut head = String::new();
         while !head.ends_with("\r\n\r\n") {
             assert!(stream.read_line(&mut head).await.expect("a header") > 0);
         }
@@ -279,7 +285,8 @@ pub(crate) fn slice(name: &str, pod: Option<(&ScriptedBackend, Value)>) -> Value
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_agent_serves_through_whatever_its_api_server_does() {
-    let (site, backends) = (Site::new(), backends().await);
+    let site = Site::new();
+    let backends = backends().await;
     let all @ [a, b, file] = backends.each_ref();
     let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
     site.write("token", "first");
@@ -287,7 +294,8 @@ async fn an_agent_serves_through_whatever_its_api_server_does() {
         "endpoints: ['http://{}'], kubernetes: {{service: t/s, port: http}}",
         file.address()
     );
-    let (url, token) = (server.local_addr().unwrap(), site.path("token"));
+    let url = server.local_addr().unwrap();
+    let token = site.path("token");
     let host = format!(
         "kubernetes: {{region: r, api_server: 'http://{url}', token_file: {}}}",
         token.display()

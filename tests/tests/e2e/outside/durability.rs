@@ -61,7 +61,8 @@ struct World {
 async fn all_end_with_the_last_decisions_after_any_losses_and_restarts() {
     let seed = std::env::var("RAMPMETER_SEED").map_or(1, |seed| seed.parse().unwrap());
     println!("RAMPMETER_SEED={seed}");
-    let (rng, mut world) = (&mut Rng::with_seed(seed), World::start().await);
+    let rng = &mut Rng::with_seed(seed);
+    let mut world = World::start().await;
     let witnesses = |loss| [(loss, Witness::Replica), (loss, Witness::Agent)];
     let mut faults = [Loss::Everything, Loss::LatestWrites]
         .map(witnesses)
@@ -81,9 +82,8 @@ async fn all_end_with_the_last_decisions_after_any_losses_and_restarts() {
 
 impl World {
     async fn start() -> Self {
-        let (site, backend) = (Site::new(), async |name| {
-            ScriptedBackend::local(name).await.expect("it starts")
-        });
+        let site = Site::new();
+        let backend = async |name| ScriptedBackend::local(name).await.expect("it starts");
         let mut world = Self {
             replicas: Vec::new(),
             agents: Vec::new(),
@@ -118,10 +118,8 @@ impl World {
             .backends
             .each_ref()
             .map(|backend| format!("'http://{}'", backend.address()));
-        let (number, plain) = (
-            self.decided.file,
-            format!("backends: {{east: {{endpoints: [{kept}]}}}}"),
-        );
+        let number = self.decided.file;
+        let plain = format!("backends: {{east: {{endpoints: [{kept}]}}}}");
         format!(
             "pops: {{p: {{region_order: [east, west]}}}}
 services:
@@ -352,7 +350,8 @@ fn text(error: impl ToString) -> String {
 
 #[tokio::test]
 async fn an_agent_leaves_a_control_plane_without_a_configuration_and_later_brings_it_one() {
-    let (site, port) = (Site::new(), free_port());
+    let site = Site::new();
+    let port = free_port();
     let _empty = site
         .serve(
             &format!("control-plane --listen 127.0.0.1:{port} --http 127.0.0.1:0"),

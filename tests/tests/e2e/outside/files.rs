@@ -163,7 +163,8 @@ async fn secrets_and_raw_text_of_users_reach_no_viewer_and_no_log() {
 
 #[tokio::test]
 async fn requires_is_refused_while_an_older_control_plane_runs() {
-    let (site, redis) = (Site::new(), RedisServer::start(&[]));
+    let site = Site::new();
+    let redis = RedisServer::start(&[]);
     site.write("next.yaml", format!("{FLEET}    requires: [route_order]"));
     let plane = site
         .control_plane(&format!("--store {}", redis.url()))

@@ -33,7 +33,8 @@ impl Issuer {
             .subject_alt_names
             .push(SanType::URI(uri.expect("ASCII")));
         let until = UNIX_EPOCH + Duration::from_secs(until);
-        (params.not_before, params.not_after) = (SystemTime::now().min(until).into(), until.into());
+        params.not_before = SystemTime::now().min(until).into();
+        params.not_after = until.into();
         let key = KeyPair::generate().expect("a key");
         site.write(&format!("{folder}/ca.crt"), self.0.pem());
         site.write(&format!("{folder}/tls.key"), key.serialize_pem());

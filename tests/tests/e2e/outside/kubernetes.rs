@@ -37,10 +37,8 @@ impl Cluster {
         let chart = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/helm/rampmeter");
         std::os::unix::fs::symlink(chart, site.path("chart")).expect("a link");
         let [port, clients, peers] = [(); 3].map(|()| free_port());
-        let (url, store) = (
-            format!("https://127.0.0.1:{port}"),
-            format!("http://127.0.0.1:{clients}"),
-        );
+        let url = format!("https://127.0.0.1:{port}");
+        let store = format!("http://127.0.0.1:{clients}");
         let etcd = format!(
             "etcd --listen-client-urls {store} --advertise-client-urls {store} \
              --listen-peer-urls http://127.0.0.1:{peers} --unsafe-no-fsync"
@@ -85,8 +83,8 @@ impl Cluster {
             .as_str()
             .expect("a name")
             .to_owned();
-        (slice["apiVersion"], slice["kind"]) =
-            (json!("discovery.k8s.io/v1"), json!("EndpointSlice"));
+        slice["apiVersion"] = json!("discovery.k8s.io/v1");
+        slice["kind"] = json!("EndpointSlice");
         self.site.write("body.json", slice);
         let flags =
             "-X PATCH -H content-type:application/apply-patch+yaml --data-binary @body.json";
@@ -322,7 +320,8 @@ async fn no_request_fails_while_pods_are_replaced_or_scaled_to_zero_or_the_api_s
     eventually("all traffic is back", Duration::from_secs(60), is_back).await;
 
     cluster.api.kill();
-    let (killed, moved) = (Instant::now(), west.receipts().count());
+    let killed = Instant::now();
+    let moved = west.receipts().count();
     let is_stale = async || settled(killed.elapsed().as_secs() >= 60 && lists(&cluster, 1));
     eventually("a minute has passed", Duration::from_secs(70), is_stale).await;
     says(

@@ -50,7 +50,8 @@ impl Provider {
     }
 
     fn token(&self, mut claims: Value) -> String {
-        (claims["iss"], claims["aud"]) = (json!(self.url), json!("rampmeter"));
+        claims["iss"] = json!(self.url);
+        claims["aud"] = json!("rampmeter");
         claims["exp"] = json!(unix_time() + 600);
         let text = [json!({"alg": "EdDSA"}), claims]
             .map(|part| BASE64.encode(part.to_string()))
@@ -82,10 +83,8 @@ async fn each_provider_has_its_own_rules_and_a_new_key_works_at_the_first_call()
         .await;
     let who =
         |of: &Provider, claims: &Value| call(&site, &plane, &of.token(claims.clone()), "whoami");
-    let (sre, job) = (
-        json!({"sub": "ana", "groups": ["CN=sre,DC=com"]}),
-        json!({"sub": "job"}),
-    );
+    let sre = json!({"sub": "ana", "groups": ["CN=sre,DC=com"]});
+    let job = json!({"sub": "job"});
     says(who(&people, &sre), "ana, admin");
     says(who(&ci, &job), "job, viewer");
     refuses(who(&ci, &sre), "has no role");
@@ -189,12 +188,11 @@ async fn a_revoked_person_stays_out_with_all_tokens_that_the_person_made() {
 
 #[tokio::test]
 async fn a_token_that_is_made_while_the_store_is_away_goes_with_its_maker() {
-    let (site, mut redis) = (Site::new(), e2e::RedisServer::start(&[]));
+    let site = Site::new();
+    let mut redis = e2e::RedisServer::start(&[]);
     let flags = format!("--pki pki --store {}", redis.url());
-    let (one, other) = (
-        site.control_plane(&flags).await,
-        site.control_plane(&flags).await,
-    );
+    let one = site.control_plane(&flags).await;
+    let other = site.control_plane(&flags).await;
     let ana = token_in(&site.admin(&one, "token create --name ana --role admin"));
     redis.kill();
     let made = token_in(&call(&site, &one, &ana, "token create --name b --role admin").unwrap());

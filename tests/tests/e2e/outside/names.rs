@@ -31,10 +31,8 @@ fn site_with(addresses: &[String]) -> Site {
 async fn every_agent_skips_only_the_address_that_fails_its_health_checks() {
     let pods = [1, 2, 3].map(|nth| format!("127.0.0.{nth}"));
     // Nothing listens on the IPv6 address, which must not be reported to the fleet as a problem.
-    let (site, port) = (
-        site_with(&[&pods[..], &["::1".to_owned()]].concat()),
-        free_port(),
-    );
+    let site = site_with(&[&pods[..], &["::1".to_owned()]].concat());
+    let port = free_port();
     let listen = pods
         .each_ref()
         .map(|pod| format!("listen {pod}:{port};"))

@@ -117,7 +117,8 @@ async fn an_agents_admin_port_wants_a_token_that_is_not_revoked() {
 
 #[tokio::test]
 async fn the_dashboard_works_behind_default_nginx_and_asks_for_a_token() {
-    let (site, port) = (Site::new(), free_port());
+    let site = Site::new();
+    let port = free_port();
     let plane = site.control_plane("--pki pki --require-tls").await;
     let location = format!(
         "location / {{ proxy_pass https://127.0.0.1:{}; }}",
@@ -147,7 +148,8 @@ async fn the_dashboard_works_behind_default_nginx_and_asks_for_a_token() {
 
 #[tokio::test]
 async fn rampctl_watch_goes_on_when_a_load_balancer_cuts_it() {
-    let (site, port) = (Site::new(), free_port());
+    let site = Site::new();
+    let port = free_port();
     let plane = site.control_plane("").await;
     let start = "global\n maxconn 100\nlisten a\n log stdout local0\n option tcplog\n";
     let route = format!(

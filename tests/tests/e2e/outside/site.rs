@@ -42,7 +42,8 @@ impl Site {
     }
 
     pub(crate) fn write(&self, name: &str, text: impl ToString) {
-        let (path, new) = (self.path(name), self.path("new"));
+        let path = self.path(name);
+        let new = self.path("new");
         fs::create_dir_all(path.parent().expect("a folder")).expect("made");
         fs::write(&new, text.to_string()).expect("written");
         fs::rename(new, path).expect("renamed");
@@ -83,7 +84,8 @@ impl Site {
     }
 
     async fn server(&self, line: &str) -> Server {
-        let (port, http) = (free_port(), free_port());
+        let port = free_port();
+        let http = free_port();
         let process = self
             .serve(
                 &format!("{line} 127.0.0.1:{http} --listen 127.0.0.1:{port}"),

@@ -21,7 +21,9 @@ const WRITE: &str = "override s/r --mode FORCED_OPEN --for 1m --reason x --break
 
 #[tokio::test]
 async fn the_stores_certificates_follow_their_files_but_not_to_an_expired_one() {
-    let (site, issuer, port) = (Site::new(), Issuer::new(), free_port());
+    let site = Site::new();
+    let issuer = Issuer::new();
+    let port = free_port();
     issuer.issue(&site, "r", "redis", LATER);
     issuer.issue(&site, "c", "client", LATER);
     let tls = "--tls-cert-file r/tls.crt --tls-key-file r/tls.key --tls-ca-cert-file r/ca.crt";
@@ -54,7 +56,9 @@ async fn the_stores_certificates_follow_their_files_but_not_to_an_expired_one() 
 
 #[tokio::test]
 async fn sentinels_have_their_own_user_with_the_rights_that_the_docs_name() {
-    let (site, redis, port) = (Site::new(), RedisServer::start(&[]), free_port());
+    let site = Site::new();
+    let redis = RedisServer::start(&[]);
+    let port = free_port();
     let users = "user default off\nuser u on >pw &+switch-master +sentinel|master +subscribe";
     let master = format!("sentinel monitor m 127.0.0.1 {} 1", redis.port());
     site.write(
@@ -104,8 +108,8 @@ async fn relay_slowly(client: TcpStream, to: u16) {
     const ROUND_TRIP: Duration = Duration::from_millis(250);
     sleep(2 * ROUND_TRIP).await;
     let server = TcpStream::connect(("127.0.0.1", to)).await.expect("Redis");
-    let ((mut calls, mut to_client), (mut answers, mut to_server)) =
-        (client.into_split(), server.into_split());
+    let (mut calls, mut to_client) = client.into_split();
+    let (mut answers, mut to_server) = server.into_split();
     let (sender, mut under_way) = mpsc::unbounded_channel();
     tokio::spawn(async move { tokio::io::copy(&mut answers, &mut to_client).await });
     tokio::spawn(async move {
@@ -122,9 +126,11 @@ async fn relay_slowly(client: TcpStream, to: u16) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_store_250_ms_away_works_without_settings() {
-    let (site, redis) = (Site::new(), RedisServer::start(&[]));
+    let site = Site::new();
+    let redis = RedisServer::start(&[]);
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (far, port) = (listener.local_addr().unwrap(), redis.port());
+    let far = listener.local_addr().unwrap();
+    let port = redis.port();
     tokio::spawn(async move {
         while let Ok((client, _)) = listener.accept().await {
             tokio::spawn(relay_slowly(client, port));
@@ -136,7 +142,8 @@ async fn a_store_250_ms_away_works_without_settings() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_agent_leaves_a_replica_without_a_store_for_one_that_has_it() {
-    let (site, redis) = (Site::new(), RedisServer::start(&[]));
+    let site = Site::new();
+    let redis = RedisServer::start(&[]);
     let cable = Cable::to(([127, 0, 0, 1], redis.port()).into())
         .await
         .unwrap();

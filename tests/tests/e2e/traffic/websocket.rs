@@ -37,7 +37,8 @@ async fn head(stream: &mut Stream) -> std::io::Result<String> {
 
 /// Reads a frame of fewer than 126 bytes, and returns its first byte and its payload.
 async fn read(stream: &mut Stream) -> std::io::Result<(u8, Vec<u8>)> {
-    let (first, second) = (stream.read_u8().await?, stream.read_u8().await?);
+    let first = stream.read_u8().await?;
+    let second = stream.read_u8().await?;
     let mut mask = [0; 4];
     if second & 0x80 != 0 {
         stream.read_exact(&mut mask).await?;

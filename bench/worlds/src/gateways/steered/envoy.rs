@@ -87,10 +87,8 @@ impl Envoys {
         let all = Vec::from_iter((0..world.agents).map(|_| Rc::<State>::default()));
         for (agent, state) in all.iter().enumerate() {
             let mut node = Node::default();
-            (node.id, node.cluster) = (
-                format!("agent{agent}"),
-                format!("pop{}", world.pop_of(agent)),
-            );
+            node.id = format!("agent{agent}");
+            node.cluster = format!("pop{}", world.pop_of(agent));
             let node = Bytes::from(node.encode_to_vec());
             let client = Rc::new(Client {
                 state: state.clone(),
@@ -124,13 +122,15 @@ impl State {
 
 impl Gateways for Envoys {
     async fn ask(&self, call: &Call) -> Answer {
-        let (state, order) = (&self.all[call.agent], self.backends.stage.order(call.agent));
+        let state = &self.all[call.agent];
+        let order = self.backends.stage.order(call.agent);
         let weight = |(nth, region): (usize, &usize)| {
             let key = format!("rampmeter.{SERVICE}.{}", cluster_name(*region));
             state.key(&key).unwrap_or(f64::from(u8::from(nth == 0)))
         };
         let at = draw(&Vec::from_iter(order.iter().enumerate().map(weight))).unwrap_or_default();
-        let (cluster, name) = (&state.clusters[order[at]], cluster_name(order[at]));
+        let cluster = &state.clusters[order[at]];
+        let name = cluster_name(order[at]);
         let refused = state
             .key(&format!("upstream.maintenance_mode.{name}"))
             .unwrap_or_default();
@@ -198,8 +198,9 @@ impl Client {
         first.node = self.node.clone();
         loop {
             let (up, mut down) = self.call(false, &first);
-            let (mut interval, mut due, mut since) =
-                (None, Instant::now() + PATIENCE, Instant::now());
+            let mut interval = None;
+            let mut due = Instant::now() + PATIENCE;
+            let mut since = Instant::now();
             loop {
                 tokio::select! {
                     biased;
@@ -228,8 +229,8 @@ impl Client {
         let mut request = LoadStatsRequest::default();
         for (first, cluster) in self.state.clusters.iter().enumerate().take(self.regions) {
             let mut stats = ClusterStats::default();
-            (stats.cluster_name, stats.total_dropped_requests) =
-                (cluster_name(first), cluster.dropped.take());
+            stats.cluster_name = cluster_name(first);
+            stats.total_dropped_requests = cluster.dropped.take();
             stats.load_report_interval = covered.try_into().ok();
             for (region, locality) in cluster.localities.iter().enumerate() {
                 let mut counts = UpstreamLocalityStats::default();
@@ -254,7 +255,8 @@ impl Client {
 
     async fn obey(&self) {
         let mut first = DiscoveryRequest::default();
-        (first.node, first.resource_names) = (self.node.clone(), vec!["rampmeter".to_owned()]);
+        first.node = self.node.clone();
+        first.resource_names = vec!["rampmeter".to_owned()];
         loop {
             let (_up, mut down) = self.call(true, &first);
             let mut next = timeout(PATIENCE, down.next()).await.ok().flatten();

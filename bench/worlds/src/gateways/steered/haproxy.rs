@@ -96,7 +96,8 @@ impl HaProxys {
 impl HaProxy {
     /// Returns this HAProxy's source address, or `None` while the control plane is unreachable.
     fn sender(&self) -> Option<IpAddr> {
-        let (world, now) = (&self.backends.stage.world, self.backends.now());
+        let world = &self.backends.stage.world;
+        let now = self.backends.now();
         let address =
             Ipv4Addr::from_bits((10 << 24 | world.pop_of(self.agent) << 16 | self.agent) as u32);
         (plane_is_back(world, now) <= now).then_some(address.into())
@@ -110,12 +111,10 @@ impl HaProxy {
         loop {
             let (answer, answered) = oneshot::channel();
             if let Some(from) = self.sender() {
-                let (links, ports, agent, question) = (
-                    self.links.clone(),
-                    self.ports.clone(),
-                    self.agent,
-                    question.clone(),
-                );
+                let links = self.links.clone();
+                let ports = self.ports.clone();
+                let agent = self.agent;
+                let question = question.clone();
                 self.links.post(agent, move || {
                     let line = ports.check(from, &question);
                     links.post(agent, move || drop(answer.send(line)));
@@ -142,11 +141,9 @@ impl Drop for Logged<'_> {
         let Some((from, place)) = self.haproxy.sender().zip(self.last.get()) else {
             return;
         };
-        let (took, (status, state), ports) = (
-            self.began.elapsed().as_millis(),
-            self.end,
-            self.haproxy.ports.clone(),
-        );
+        let took = self.began.elapsed().as_millis();
+        let (status, state) = self.end;
+        let ports = self.haproxy.ports.clone();
         let line = format!(
             "{SERVICE}/{} {status} {took} {took} {state} 0 upload=1/1",
             REGIONS[place.region]
@@ -169,10 +166,8 @@ impl Gateways for HaProxys {
         let at = draw(&Vec::from_iter(active))
             .or_else(backup)
             .unwrap_or_default();
-        let (order, last) = (
-            starting_with(haproxy.backends.stage.order(call.agent), at),
-            Cell::new(None),
-        );
+        let order = starting_with(haproxy.backends.stage.order(call.agent), at);
+        let last = Cell::new(None);
         let mut logged = Logged {
             haproxy,
             began: Instant::now(),

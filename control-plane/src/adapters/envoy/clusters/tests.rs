@@ -23,16 +23,15 @@ fn cluster(name: &str, endpoints: &[(u32, &str, &str)]) -> ClusterStats {
     let mut stats = ClusterStats::default();
     stats.cluster_name = name.to_owned();
     for (priority, region, ip) in endpoints {
-        let (mut locality, mut endpoint) = (
-            UpstreamLocalityStats::default(),
-            UpstreamEndpointStats::default(),
-        );
+        let mut locality = UpstreamLocalityStats::default();
+        let mut endpoint = UpstreamEndpointStats::default();
         let address = endpoint
             .address
             .get_or_insert_default()
             .socket_address
             .get_or_insert_default();
-        (address.address, address.port_value) = ((*ip).to_owned(), 80);
+        address.address = (*ip).to_owned();
+        address.port_value = 80;
         (
             endpoint.total_successful_requests,
             locality.total_successful_requests,
@@ -49,7 +48,8 @@ fn cluster(name: &str, endpoints: &[(u32, &str, &str)]) -> ClusterStats {
 /// the cluster gets.
 fn read(name: &str, endpoints: &[(u32, &str, &str)]) -> (String, String) {
     let file = Fleet::parse_lenient(FLEET, "test").unwrap();
-    let (index, mut clusters) = (ClusterIndex::of(&file), Clusters::default());
+    let index = ClusterIndex::of(&file);
+    let mut clusters = Clusters::default();
     let (outcomes, _) = clusters.read((&index, &file), &[cluster(name, endpoints)]);
     let counted = Vec::from_iter(
         outcomes
@@ -123,7 +123,8 @@ fn a_cluster_over_two_regions_counts_and_takes_no_weight() {
 #[test]
 fn clusters_that_an_envoy_no_longer_has_are_forgotten() {
     let file = Fleet::parse_lenient(FLEET, "test").unwrap();
-    let (index, mut clusters) = (ClusterIndex::of(&file), Clusters::default());
+    let index = ClusterIndex::of(&file);
+    let mut clusters = Clusters::default();
     let mut changes = |names: &[&str]| {
         clusters
             .read(
@@ -158,7 +159,8 @@ fn localities_decide_in_a_cluster_that_the_file_lists_at_one_region_or_at_both()
 #[test]
 fn clusters_of_one_backend_share_its_weight_as_the_file_says_or_their_service_gets_none() {
     let file = Fleet::parse_lenient(FLEET, "test").unwrap();
-    let (index, mut clusters) = (ClusterIndex::of(&file), Clusters::default());
+    let index = ClusterIndex::of(&file);
+    let mut clusters = Clusters::default();
     let names = [
         "shop-east",
         "canary",

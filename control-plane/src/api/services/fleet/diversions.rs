@@ -20,7 +20,8 @@ const NAMED_POPS: usize = 5;
 /// failover plan. Returns one sentence, with a leading space, for each backend and reason, or an
 /// empty string if there are no such requests.
 pub(super) fn of<'a>(plane: &Plane, backends: impl IntoIterator<Item = &'a BackendName>) -> String {
-    let (diversions, now) = (&plane.figures.diversions, plane.clock.now());
+    let diversions = &plane.figures.diversions;
+    let now = plane.clock.now();
     let views = backends
         .into_iter()
         .flat_map(|name| diversions.of(name, now));
@@ -109,9 +110,10 @@ impl<'a> Sum<'a> {
             words.push(format!("{} more", pops.len() - NAMED_POPS));
         }
         let last = words.pop().unwrap_or_default();
-        match words.is_empty() {
-            true => last,
-            false => format!("{} and {last}", words.join(", ")),
+        if words.is_empty() {
+            last
+        } else {
+            format!("{} and {last}", words.join(", "))
         }
     }
 }

@@ -306,7 +306,8 @@ fn throttle(name: &BackendName, seen: &Seen, now: Timestamp) -> String {
     let load = seen
         .figures
         .load(suspects, seen.breaker.evidence_since(), now);
-    let (took, wanted) = (load.per_second(load.accepted), load.per_second(load.wanted));
+    let took = load.per_second(load.accepted);
+    let wanted = load.per_second(load.wanted);
     let what = explain::throttle(name.as_str(), throttle.admission, took, wanted);
     let shed = match explain::shedding(seen.breaker.mix, throttle.admission) {
         shed if shed.is_empty() => shed,
@@ -384,14 +385,13 @@ fn next(
     match &breaker.fleet {
         Circuit::Open { until, .. } => {
             let left = now.until(*until).as_secs_f64();
-            let text = match policy.tries_side_by_side() {
-                true => {
-                    format!(
-                        "HALF_OPEN in {left:.1} s, because no other region can serve all of this \
+            let text = if policy.tries_side_by_side() {
+                format!(
+                    "HALF_OPEN in {left:.1} s, because no other region can serve all of this \
                          backend's clients"
-                    )
-                }
-                false => format!("HALF_OPEN in {left:.1} s, then one trial request at a time"),
+                )
+            } else {
+                format!("HALF_OPEN in {left:.1} s, then one trial request at a time")
             };
             (text, Some(*until))
         }

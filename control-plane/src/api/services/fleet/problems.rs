@@ -114,7 +114,8 @@ fn missing(plane: &Plane) -> Vec<String> {
 }
 
 fn slow(plane: &Plane) -> Vec<String> {
-    let (board, now) = (&plane.board, plane.clock.now());
+    let board = &plane.board;
+    let now = plane.clock.now();
     let all = board.all().into_iter();
     let said = all.filter_map(|(name, seen)| {
         let limit = plane

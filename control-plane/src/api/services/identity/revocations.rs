@@ -95,11 +95,10 @@ impl Identities {
                 let agent = AgentId::new(name);
                 let agent = agent.map_err(|error| status::invalid("agent", error.to_string()))?;
                 let agents = self.plane.peers.agents();
-                Ok(match agents.iter().any(|(_, a)| a.agent == agent) {
-                    true => String::new(),
-                    false => {
-                        format!("agent {agent} is not connected: check that the name is correct")
-                    }
+                Ok(if agents.iter().any(|(_, a)| a.agent == agent) {
+                    String::new()
+                } else {
+                    format!("agent {agent} is not connected: check that the name is correct")
                 })
             }
             // Accept any printable name, because identity providers allow arbitrary names.

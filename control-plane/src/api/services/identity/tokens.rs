@@ -105,8 +105,11 @@ impl Identities {
         caller: &Caller,
     ) {
         let mut token = v1::Token::default();
-        (token.id, token.name, token.role) = (id.to_owned(), name.to_owned(), role.to_owned());
-        (token.actor, token.reason) = (caller.actor.clone(), caller.reason.clone());
+        token.id = id.to_owned();
+        token.name = name.to_owned();
+        token.role = role.to_owned();
+        token.actor = caller.actor.clone();
+        token.reason = caller.reason.clone();
         token.owners = owners;
         token.create_time = Some(SystemTime::now().into());
         token.expire_time = Some(until.into());
@@ -126,10 +129,8 @@ impl TokenService for Identities {
         // Fetch the latest token records from the store. If the store is unreachable, list the
         // tokens that this replica already knows.
         let _ = journal::exchange(&self.plane).await;
-        let (now, revocations) = (
-            self.plane.clock.now(),
-            self.plane.access.record.borrow().clone(),
-        );
+        let now = self.plane.clock.now();
+        let revocations = self.plane.access.record.borrow().clone();
         let mut response = v1::ListTokensResponse::default();
         let tokens = &self.plane.journal.lock().tokens;
         response.tokens = tokens

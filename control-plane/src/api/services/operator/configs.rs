@@ -46,17 +46,20 @@ pub(super) async fn apply(
         ..fields::caller_with_any_reason(&request.actor, &request.reason, from)?
     };
     let source = format!("{} at {}", caller.actor, caller.address);
-    let (yaml, expected) = (&request.yaml, request.expected_revision);
+    let yaml = &request.yaml;
+    let expected = request.expected_revision;
     let check = request.validate_only;
-    let applied = match request.candidate {
-        true => config::set_candidate(plane, yaml, &source, &caller, expected, check).await,
-        false => config::apply(plane, yaml, &source, &caller, expected, check).await,
+    let applied = if request.candidate {
+        config::set_candidate(plane, yaml, &source, &caller, expected, check).await
+    } else {
+        config::apply(plane, yaml, &source, &caller, expected, check).await
     };
     let applied = applied.map_err(apply_status)?;
     if applied.applied {
-        let subject = match request.candidate {
-            true => format!("candidate for revision {}", applied.revision),
-            false => format!("revision {}", applied.revision),
+        let subject = if request.candidate {
+            format!("candidate for revision {}", applied.revision)
+        } else {
+            format!("revision {}", applied.revision)
         };
         fields::audit("ApplyConfig", &subject, &caller);
     }
@@ -91,14 +94,13 @@ pub(super) async fn get(
         revision if revision == fleet.revision => ConfigRecord::from(&*fleet),
         revision => earlier(plane, &fleet, revision).await?,
     };
-    let yaml = match is_admin(plane, &request) {
-        true => found.yaml,
-        false => {
-            let hidden = tokio::task::spawn_blocking(move || secrets::hide_in_file(&found.yaml));
-            hidden
-                .await
-                .map_err(|error| Status::internal(error.to_string()))?
-        }
+    let yaml = if is_admin(plane, &request) {
+        found.yaml
+    } else {
+        let hidden = tokio::task::spawn_blocking(move || secrets::hide_in_file(&found.yaml));
+        hidden
+            .await
+            .map_err(|error| Status::internal(error.to_string()))?
     };
     Ok(v1::GetConfigResponse {
         revision: found.revision,

@@ -296,17 +296,16 @@ fn guard(guard: v1::DrillGuard, lasting: Duration) -> Result<Guard, Status> {
         )?,
         grace: optional("guard.grace", guard.grace.as_ref(), &GRACE)?.unwrap_or(DEFAULT_GRACE),
     };
-    match read.grace < lasting {
-        true => Ok(read),
-        false => {
-            let message = format!(
-                "is {}, but must be shorter than the drill ({}), or the abort conditions would \
+    if read.grace < lasting {
+        Ok(read)
+    } else {
+        let message = format!(
+            "is {}, but must be shorter than the drill ({}), or the abort conditions would \
                  never be checked",
-                seconds(read.grace),
-                seconds(lasting)
-            );
-            Err(status::invalid("guard.grace", message))
-        }
+            seconds(read.grace),
+            seconds(lasting)
+        );
+        Err(status::invalid("guard.grace", message))
     }
 }
 

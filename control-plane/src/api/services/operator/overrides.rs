@@ -36,7 +36,8 @@ pub(super) async fn set(
     let mut caller = fields::caller(&request.actor, &request.reason, from)?;
     let lasting = fields::expiry(request.expires_in.as_ref())?;
     let standing = ServiceStanding::of_backend(plane, &fleet, &name).await?;
-    let (region, now) = (name.region(), plane.clock.now());
+    let region = name.region();
+    let now = plane.clock.now();
     match mode {
         Mode::ForcedOpen => {
             let doing = "forcing it open";

@@ -68,9 +68,10 @@ pub(super) async fn approve(
 fn proposed(known: &KnownService, version: Version) -> Result<Plan, Status> {
     let plan = known.steering.proposed.clone();
     let plan = plan.ok_or_else(|| nothing(&known.name))?;
-    match known.steering.version == version {
-        true => Ok(plan),
-        false => Err(another(&known.name, known.steering.version)),
+    if known.steering.version == version {
+        Ok(plan)
+    } else {
+        Err(another(&known.name, known.steering.version))
     }
 }
 

@@ -54,7 +54,8 @@ impl Regions {
             let capacity = capacity.filter(|_| service.breaker.mode != Mode::Shadow);
             let mut read = Region::read(seen, capacity, &service.breaker, now);
             if is_empty(backend) && !are_all_empty {
-                (read.input.admission, read.shows_capacity) = (0.0, false);
+                read.input.admission = 0.0;
+                read.shows_capacity = false;
             }
             (region.clone(), read)
         });

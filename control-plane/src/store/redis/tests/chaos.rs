@@ -84,7 +84,8 @@ async fn versions_never_go_back_nor_mean_two_things_while_the_server_forgets() {
         .iter()
         .flat_map(|store| {
             let of = || (store.clone(), histories.clone());
-            let (backends, services) = (of(), of());
+            let backends = of();
+            let services = of();
             [
                 tokio::spawn(decide::<BackendName>(backends.0, backends.1)),
                 tokio::spawn(decide::<ServiceName>(services.0, services.1)),

@@ -81,7 +81,8 @@ async fn a_page_from_one_busy_group_takes_few_round_trips() {
         each: 480,
         ..EventsKept::default()
     };
-    let (tls, replica) = (StoreTls::default(), ReplicaId::new("a"));
+    let tls = StoreTls::default();
+    let replica = ReplicaId::new("a");
     let store = RedisStore::open_keeping(kept, &server.url(), &tls, replica).await;
     let store = store.expect("a store");
     let events = (0..480).map(|n| Bytes::from(format!("{n}"))).collect();

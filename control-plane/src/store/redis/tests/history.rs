@@ -40,8 +40,10 @@ async fn a_server_that_comes_back_empty_gets_everything_back_in_a_higher_epoch()
 
 async fn gets_everything_back<S: Sample>() {
     let mut server = RedisServer::start(&[]);
-    let (a, b) = (join(&server, "a").await, join(&server, "b").await);
-    let (pay, web) = (S::called("pay"), S::called("web"));
+    let a = join(&server, "a").await;
+    let b = join(&server, "b").await;
+    let pay = S::called("pay");
+    let web = S::called("web");
     commit(&a, &pay, 1).await;
     let of_web = commit(&b, &web, 1).await;
     read(&*b, &pay).await;
@@ -129,7 +131,8 @@ async fn a_promoted_replica_that_lost_writes_gets_them_back_in_a_higher_epoch() 
 
 async fn is_repaired_after_promotion<S: Sample>() {
     let (old, new) = pair().await;
-    let (a, b) = (join(&old, "a").await, join(&old, "b").await);
+    let a = join(&old, "a").await;
+    let b = join(&old, "b").await;
     let name = S::called("us");
     commit(&a, &name, 1).await;
     read(&*b, &name).await;
@@ -206,7 +209,8 @@ async fn lost_writes_are_noticed_where_info_is_forbidden() {
 #[tokio::test]
 async fn a_new_epoch_is_hinted_to_everybody() {
     let server = RedisServer::start(&[]);
-    let (a, b) = (join(&server, "a").await, join(&server, "b").await);
+    let a = join(&server, "a").await;
+    let b = join(&server, "b").await;
     let name = backend("pay/us");
     commit(&a, &name, 1).await;
     let mut hints = b.hints();
@@ -260,8 +264,10 @@ async fn a_record_that_cannot_be_read_is_named_and_does_not_hide_the_others() {
 
 async fn is_named_and_hides_nothing<S: Sample>(stored: &str) {
     let server = RedisServer::start(&[]);
-    let (a, b) = (join(&server, "a").await, join(&server, "b").await);
-    let (bad, good) = (S::called("us"), S::called("eu"));
+    let a = join(&server, "a").await;
+    let b = join(&server, "b").await;
+    let bad = S::called("us");
+    let good = S::called("eu");
     let version = commit(&a, &bad, 1).await;
     commit(&a, &good, 1).await;
     let key = Group::of(&bad.clone().into()).key("records");

@@ -171,7 +171,8 @@ async fn forward(
     stalled: Option<Arc<AtomicBool>>,
     delay: Duration,
 ) {
-    let (mut up, mut down) = ([0; 65_536], [0; 65_536]);
+    let mut up = [0; 65_536];
+    let mut down = [0; 65_536];
     loop {
         let (to, bytes) = tokio::select! {
             Ok(n @ 1..) = client.read(&mut up) => (&mut server, &up[..n]),
@@ -256,7 +257,8 @@ async fn scripts_that_were_flushed_are_sent_again() {
 #[tokio::test]
 async fn connections_that_were_cut_are_rebuilt_and_hints_go_on() {
     let server = RedisServer::start(&[]);
-    let (a, b) = (join(&server, "a").await, join(&server, "b").await);
+    let a = join(&server, "a").await;
+    let b = join(&server, "b").await;
     let mut hints = b.hints();
     let _: u32 = server.run(&["CLIENT", "KILL", "TYPE", "pubsub"]);
     wait_for(&mut hints, &Hint::Everything).await;

@@ -113,7 +113,8 @@ async fn list(store: &dyn Store, mut query: EventQuery, limit: usize) -> Vec<Str
 }
 
 pub(in crate::store) async fn the_fleet_file_is_changed_by_compare_and_set(place: &impl Place) {
-    let (a, b) = (place.join("a").await, place.join("b").await);
+    let a = place.join("a").await;
+    let b = place.join("b").await;
     let file = |revision: u64, yaml: &str| ConfigRecord {
         revision,
         yaml: yaml.to_owned(),
@@ -150,7 +151,8 @@ pub(in crate::store) async fn the_fleet_file_is_changed_by_compare_and_set(place
 pub(in crate::store) async fn earlier_fleet_files_are_kept_and_the_oldest_go_first(
     place: &impl Place,
 ) {
-    let (a, b) = (place.join("a").await, place.join("b").await);
+    let a = place.join("a").await;
+    let b = place.join("b").await;
     let file = |revision: u64, bytes: usize| ConfigRecord {
         revision,
         yaml: "#".repeat(bytes),
@@ -189,7 +191,8 @@ pub(in crate::store) async fn earlier_fleet_files_are_kept_and_the_oldest_go_fir
 }
 
 pub(in crate::store) async fn revocations_are_changed_by_compare_and_set(place: &impl Place) {
-    let (a, b) = (place.join("a").await, place.join("b").await);
+    let a = place.join("a").await;
+    let b = place.join("b").await;
     let at = |seconds| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
     let record = |revision, subject: &str| {
         let revocation = Revocation {
@@ -217,7 +220,8 @@ pub(in crate::store) async fn revocations_are_changed_by_compare_and_set(place: 
 }
 
 pub(in crate::store) async fn hints_name_what_changed(place: &impl Place) {
-    let (a, b) = (place.join("a").await, place.join("b").await);
+    let a = place.join("a").await;
+    let b = place.join("b").await;
     let name = backend("pay/us");
     let service = ServiceName::called("pay");
     let mut hints = [a.hints(), b.hints()];

@@ -6,7 +6,8 @@ use crate::store::{JournalEntry, JournalRequest, Store, journal::PAGE};
 pub(in crate::store) async fn the_journal_is_read_in_pages_without_removed_entries(
     place: &impl Place,
 ) {
-    let (a, b) = (place.join("a").await, place.join("b").await);
+    let a = place.join("a").await;
+    let b = place.join("b").await;
     let entry = |n: usize| JournalEntry {
         kind: "host".to_owned(),
         body: vec![0xff, n as u8].into(),

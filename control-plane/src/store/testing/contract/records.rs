@@ -24,7 +24,8 @@ pub(in crate::store) async fn a_name_without_a_record_has_an_epoch<S: Sample>(pl
 }
 
 pub(in crate::store) async fn a_commit_is_read_by_every_replica<S: Sample>(place: &impl Place) {
-    let (a, b) = (place.join("a").await, place.join("b").await);
+    let a = place.join("a").await;
+    let b = place.join("b").await;
     let name = S::called("us");
     let epoch = read(&*a, &name).await.epoch;
 
@@ -41,7 +42,8 @@ pub(in crate::store) async fn a_commit_is_read_by_every_replica<S: Sample>(place
 }
 
 pub(in crate::store) async fn revisions_rise_by_one<S: Sample>(place: &impl Place) {
-    let (a, b) = (place.join("a").await, place.join("b").await);
+    let a = place.join("a").await;
+    let b = place.join("b").await;
     let name = S::called("us");
     let mut expected = None;
     for revision in 1..=10 {
@@ -59,7 +61,8 @@ pub(in crate::store) async fn revisions_rise_by_one<S: Sample>(place: &impl Plac
 pub(in crate::store) async fn a_commit_on_an_old_version_gets_the_newer_record<S: Sample>(
     place: &impl Place,
 ) {
-    let (a, b) = (place.join("a").await, place.join("b").await);
+    let a = place.join("a").await;
+    let b = place.join("b").await;
     let name = S::called("us");
     let Ok(Commit::Done(first)) = name.commit(&*a, None, marked::<S>(1), vec![]).await else {
         panic!("the first commit wins");
@@ -79,7 +82,8 @@ pub(in crate::store) async fn a_commit_on_an_old_version_gets_the_newer_record<S
 pub(in crate::store) async fn a_first_commit_fails_where_there_is_a_record<S: Sample>(
     place: &impl Place,
 ) {
-    let (a, b) = (place.join("a").await, place.join("b").await);
+    let a = place.join("a").await;
+    let b = place.join("b").await;
     let name = S::called("us");
     let first = name.commit(&*a, None, marked::<S>(1), vec![]).await;
     assert!(matches!(first, Ok(Commit::Done(_))), "{first:?}");
@@ -94,7 +98,8 @@ pub(in crate::store) async fn of_many_commits_at_once_one_wins<S: Sample>(place:
     let mut expected = None;
     for round in 0..4 {
         let tries = (0..40).map(|n| {
-            let (store, name) = (stores[n % 5].clone(), name.clone());
+            let store = stores[n % 5].clone();
+            let name = name.clone();
             let next = marked::<S>(round * 100 + n as u64);
             let event = Bytes::from(format!("{round}/{n}"));
             tokio::spawn(async move { name.commit(&*store, expected, next, vec![event]).await })
@@ -126,7 +131,8 @@ pub(in crate::store) async fn of_many_commits_at_once_one_wins<S: Sample>(place:
 }
 
 pub(in crate::store) async fn a_repeated_commit_is_recognised<S: Sample>(place: &impl Place) {
-    let (a, b) = (place.join("a").await, place.join("b").await);
+    let a = place.join("a").await;
+    let b = place.join("b").await;
     let name = S::called("us");
     let events = || vec![Bytes::from("opened")];
     let first = name.commit(&*a, None, marked::<S>(1), events()).await;
@@ -149,7 +155,8 @@ pub(in crate::store) async fn a_repeated_commit_is_recognised<S: Sample>(place: 
 pub(in crate::store) async fn a_view_is_replaced_and_read_by_the_others<S: Sample>(
     place: &impl Place,
 ) {
-    let (a, b) = (place.join("a").await, place.join("b").await);
+    let a = place.join("a").await;
+    let b = place.join("b").await;
     let name = S::called("us");
     let write = |requests| S::request(vec![(name.clone(), Some(S::view(requests)))], vec![]);
     let found = S::found(sync(&*a, write(1)).await);
@@ -162,7 +169,8 @@ pub(in crate::store) async fn a_view_is_replaced_and_read_by_the_others<S: Sampl
     }
     sync(&*b, write(9)).await;
 
-    let (of_a, of_b) = (ReplicaId::new("a"), ReplicaId::new("b"));
+    let of_a = ReplicaId::new("a");
+    let of_b = ReplicaId::new("b");
     assert_eq!(read(&*b, &name).await.others, [(of_a, S::view(5))]);
     assert_eq!(read(&*a, &name).await.others, [(of_b, S::view(9))]);
     let other = read(&*b, &S::called("eu")).await;
@@ -170,7 +178,8 @@ pub(in crate::store) async fn a_view_is_replaced_and_read_by_the_others<S: Sampl
 }
 
 pub(in crate::store) async fn views_of_a_silent_replica_age_out<S: Sample>(place: &impl Place) {
-    let (a, b) = (place.join("a").await, place.join("b").await);
+    let a = place.join("a").await;
+    let b = place.join("b").await;
     let name = S::called("us");
     let ask = |view| S::request(vec![(name.clone(), view)], vec![]);
     let written = sync(&*a, ask(Some(S::view(1)))).await.now;
@@ -202,7 +211,8 @@ async fn brought<S: Sample>(store: &dyn Store, held: Vec<S::Record>) -> State<S>
 pub(in crate::store) async fn what_agents_hold_is_adopted_in_a_higher_epoch<S: Sample>(
     place: &impl Place,
 ) {
-    let (a, b) = (place.join("a").await, place.join("b").await);
+    let a = place.join("a").await;
+    let b = place.join("b").await;
     let name = S::called("us");
 
     let first = brought::<S>(&*a, vec![S::held(old(7), 70)]).await;
@@ -248,7 +258,8 @@ pub(in crate::store) async fn what_agents_hold_from_this_history_starts_a_new_ep
     place: &impl Place,
 ) {
     let store = place.join("a").await;
-    let (name, other) = (S::called("us"), S::called("eu"));
+    let name = S::called("us");
+    let other = S::called("eu");
     let done = name.commit(&*store, None, marked::<S>(1), vec![]).await;
     let Ok(Commit::Done(version)) = done else {
         panic!("{done:?}");

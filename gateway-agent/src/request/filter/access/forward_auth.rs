@@ -188,15 +188,14 @@ impl ForwardAuth {
             .is_none_or(|at| at.elapsed() >= WARN_EVERY)
         {
             self.warned.set(Some(Instant::now()));
-            let (service, host) = (
-                &context.service().name,
-                self.service.as_ref().map(|(pool, _)| pool.host()),
-            );
+            let service = &context.service().name;
+            let host = self.service.as_ref().map(|(pool, _)| pool.host());
             tracing::warn!(%service, host, fail_open, "forward_auth request failed: {why}");
         }
-        match fail_open {
-            true => Ok(()),
-            false => Err(AgentError::AuthUnavailable.into()),
+        if fail_open {
+            Ok(())
+        } else {
+            Err(AgentError::AuthUnavailable.into())
         }
     }
 }
@@ -227,7 +226,8 @@ fn keep_cookies(reply: &Reply, notes: &mut Notes) {
 /// Returns the headers for the request to the auth service, and the URL that the client requested,
 /// with its path normalised as for routing.
 fn question(context: &Context, asked: &ClientRequest) -> Option<(HeaderMap, String)> {
-    let (client, parts) = (&context.client, &asked.parts);
+    let client = &context.client;
+    let parts = &asked.parts;
     let target = match parts.uri.query() {
         Some(query) => format!("{}?{query}", asked.path()),
         None => asked.path().to_owned(),
@@ -237,10 +237,8 @@ fn question(context: &Context, asked: &ClientRequest) -> Option<(HeaderMap, Stri
         client.scheme_of(&parts.headers),
         asked.authority()
     );
-    let (mut fields, host) = (
-        parts.headers.clone(),
-        HeaderValue::from_str(asked.authority()).ok()?,
-    );
+    let mut fields = parts.headers.clone();
+    let host = HeaderValue::from_str(asked.authority()).ok()?;
     headers::prepare_request(&mut fields, client, &host);
     headers::join_cookies(&mut fields);
     for name in &LEFT_OUT {

@@ -162,9 +162,10 @@ fn as_item(text: &str) -> String {
     let inner = text.len() - text.trim_ascii_start().len()..text.trim_ascii_end().len();
     let mut item = String::with_capacity(text.len());
     for (at, char) in text.char_indices() {
-        match matches!(char, ',' | '%') || !inner.contains(&at) {
-            true => item += &format!("%{:02X}", u32::from(char)),
-            false => item.push(char),
+        if matches!(char, ',' | '%') || !inner.contains(&at) {
+            item += &format!("%{:02X}", u32::from(char));
+        } else {
+            item.push(char)
         }
     }
     item

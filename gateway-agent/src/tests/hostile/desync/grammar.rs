@@ -58,7 +58,8 @@ impl Dice {
     /// Returns `text` with `more` inserted at a random position.
     pub(super) fn insert(&self, text: &str, more: &str) -> String {
         let at = self.number(0..=text.chars().count());
-        let (before, after) = (text.chars().take(at), text.chars().skip(at));
+        let before = text.chars().take(at);
+        let after = text.chars().skip(at);
         before.chain(more.chars()).chain(after).collect()
     }
 
@@ -123,7 +124,8 @@ impl Dice {
     /// Encodes `content` as chunks of random sizes, without the terminating chunk.
     pub(super) fn chunks(&self, content: &str) -> String {
         let content: Vec<_> = content.chars().collect();
-        let (mut rest, mut out) = (&content[..], String::new());
+        let mut rest = &content[..];
+        let mut out = String::new();
         while !rest.is_empty() {
             let data;
             (data, rest) = rest.split_at(self.number(1..=rest.len()));

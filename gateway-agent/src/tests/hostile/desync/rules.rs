@@ -121,9 +121,10 @@ pub(super) const AMBIGUOUS: &[Rule] = &[
     ("§6.3 chunked is not the last coding", |d| {
         let last = d.pick(&["gzip", "identity", &d.token()]).to_owned();
         let request = Request::unannounced_chunks(d);
-        match d.coin() {
-            true => request.with(CODING, d.pick(&[&last, ""])),
-            false => list(request, d, CODING, ["chunked", &last]),
+        if d.coin() {
+            request.with(CODING, d.pick(&[&last, ""]))
+        } else {
+            list(request, d, CODING, ["chunked", &last])
         }
     }),
     ("§6.3 a length stands beside chunked", |d| {
@@ -248,9 +249,10 @@ fn no_number(d: &Dice, number: &str) -> String {
 
 /// Adds two values in order, either as one comma-separated header or as two headers.
 fn list<'a>(request: Request<'a>, d: &Dice, name: &str, [a, b]: [&str; 2]) -> Request<'a> {
-    match d.coin() {
-        true => request.with(name, &format!("{a}{},{}{b}", d.space(), d.space())),
-        false => request.with_line(d.field(name, a) + "\r\n" + &d.field(name, b)),
+    if d.coin() {
+        request.with(name, &format!("{a}{},{}{b}", d.space(), d.space()))
+    } else {
+        request.with_line(d.field(name, a) + "\r\n" + &d.field(name, b))
     }
 }
 

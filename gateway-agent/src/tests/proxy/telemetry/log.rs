@@ -99,7 +99,8 @@ async fn a_served_request_is_a_line_with_everything_about_it() {
     for key in ["reason", "broken", "suppressed", "trace_id", "grpc_status"] {
         assert!(line.get(key).is_none(), "{key} of {line}");
     }
-    let (first, whole) = (line["ttfb_ms"].as_f64(), line["duration_ms"].as_f64());
+    let first = line["ttfb_ms"].as_f64();
+    let whole = line["duration_ms"].as_f64();
     assert!(first > Some(0.0) && first <= whole, "{line}");
     let time = line["time"].as_str().expect("text");
     let (date, of_day) = time.split_once('T').expect("RFC 3339");

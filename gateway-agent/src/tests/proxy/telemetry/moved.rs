@@ -20,7 +20,8 @@ async fn line_after(
     at_near: impl AsyncFnOnce(&Scripted),
     reason: DiversionReason,
 ) -> Value {
-    let (near, far) = (Scripted::start().await, Scripted::start().await);
+    let near = Scripted::start().await;
+    let far = Scripted::start().await;
     let regions = [("near", near.address), ("far", far.address)];
     let logged = Logged::new(Rig::start(&fleet(&regions, "")), 1.0);
     prepare(&logged.rig);

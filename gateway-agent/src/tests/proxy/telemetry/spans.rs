@@ -406,10 +406,12 @@ async fn every_attempt_is_a_span_that_its_backend_sees_as_its_parent() {
         assert_eq!(attempt.kind(), SpanKind::Client);
         assert_eq!(attempt.trace_id, server.trace_id);
         assert_eq!(attempt.parent_span_id, server.span_id);
-        let (trace, span) = (hex(&attempt.trace_id), hex(&attempt.span_id));
+        let trace = hex(&attempt.trace_id);
+        let span = hex(&attempt.span_id);
         assert_eq!(field(head, "traceparent"), format!("00-{trace}-{span}-03"));
     }
-    let (first, second) = (&spans[1], &spans[2]);
+    let first = &spans[1];
+    let second = &spans[2];
     assert!(first.end_time_unix_nano <= second.start_time_unix_nano);
     check(first, &[("error.type", "reset")]);
     check(

@@ -40,7 +40,8 @@ fn found(slices: &Slices, port: &str) -> String {
 
 #[test]
 fn ready_pods_of_all_slices_are_used_once_each_with_the_port_of_their_slice() {
-    let (ready, starting) = (json!({}), json!({"ready": false, "serving": false}));
+    let ready = json!({});
+    let starting = json!({"ready": false, "serving": false});
     let mut ipv6 = slice("c", 81, &[("fd00::1", ready.clone())]);
     ipv6["addressType"] = "IPv6".into();
     let slices = list(&[
