@@ -12,12 +12,13 @@ use std::{
     collections::{HashMap, VecDeque, hash_map::RandomState},
     hash::BuildHasher,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
 };
 
 use http::HeaderMap;
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::{
     key::Key,
@@ -220,7 +221,7 @@ impl Store {
         // Visit each shard up to twice. Eviction spares a recently used entry and only clears its
         // `used` flag, so the first pass may find nothing to evict.
         (0..2 * SHARDS).any(|step| {
-            let mut shard = lock(&self.shards[(first + step) % SHARDS]);
+            let mut shard = self.shards[(first + step) % SHARDS].lock();
             let Some(slot) = shard.turn() else {
                 return false;
             };
@@ -233,7 +234,7 @@ impl Store {
     }
 
     fn shard(&self, key: &Key) -> MutexGuard<'_, Shard> {
-        lock(&self.shards[self.hash(key) as usize % SHARDS])
+        self.shards[self.hash(key) as usize % SHARDS].lock()
     }
 
     /// Hashes a key. The lower 16 bits select the shard and the invalidation counter, and the rest
@@ -245,12 +246,6 @@ impl Store {
     fn counter(&self, hash: u64) -> &AtomicU64 {
         &self.generations[hash as usize % GENERATIONS]
     }
-}
-
-/// Locks a shard of the cache. A poisoned lock is used anyway, because a panic cannot leave the
-/// shard's data inconsistent.
-fn lock(shard: &Mutex<Shard>) -> MutexGuard<'_, Shard> {
-    shard.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Slot {

@@ -16,19 +16,17 @@ mod proxy;
 mod rate_limit;
 pub(crate) mod steering;
 
-use std::{
-    collections::BTreeMap,
-    sync::{Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, time::Duration};
 
 use breaker_core::{BackendName, Timestamp, ids::ServiceName, weights::Recent};
 use fleet_config::Kind;
+use parking_lot::Mutex;
 use program::metrics::{Families, Labels};
 use rampmeter_api::v1;
 
-pub use self::haproxy::{HaProxyOptions, Sender};
 use crate::{metrics::Counter, plane::Plane};
+
+pub use self::haproxy::{HaProxyOptions, Sender};
 
 /// A replica's settings for serving Envoy and HAProxy instances.
 #[derive(Debug, Default)]
@@ -94,7 +92,7 @@ impl Adapters {
     }
 
     fn count_requests(&self, service: &ServiceName, report: &v1::ServiceReport) {
-        let mut requests = self.requests.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut requests = self.requests.lock();
         let sums = requests.entry(service.clone()).or_default();
         for (sum, more) in sums
             .iter_mut()
@@ -106,13 +104,10 @@ impl Adapters {
 
     /// Returns whether recent outcomes from Envoys and HAProxys show that the backend is saturated.
     pub(crate) fn is_full(&self, name: &BackendName, now: Timestamp) -> bool {
-        self.recent()
+        self.recent
+            .lock()
             .get(name)
             .is_some_and(|recent| recent.is_full(now))
-    }
-
-    fn recent(&self) -> MutexGuard<'_, BTreeMap<BackendName, Recent>> {
-        self.recent.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -164,11 +159,7 @@ pub(crate) fn add_metrics(plane: &Plane, all: &mut Families) {
 
     // Export the request counts of Envoys and HAProxys under the same metric name that Rampmeter's
     // own agents use, so that existing alerts and dashboards also cover these proxies.
-    let mut requests = plane
-        .adapters
-        .requests
-        .lock()
-        .unwrap_or_else(PoisonError::into_inner);
+    let mut requests = plane.adapters.requests.lock();
     requests.retain(|service, _| {
         fleet
             .as_ref()

@@ -11,7 +11,7 @@ pub mod wire;
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
@@ -19,6 +19,7 @@ use std::{
 
 use breaker_core::{AgentId, BackendName, PopId, Timestamp};
 use fleet_config::Kind;
+use parking_lot::Mutex;
 use rampmeter_api::{convert::duration, v1};
 use tokio::{
     sync::{Notify, mpsc, watch},
@@ -76,7 +77,7 @@ pub struct Session {
     /// Whether an event has already announced that contact with this agent was lost, so that the
     /// loss is announced only once.
     missed: AtomicBool,
-    reported: Mutex<Told>,
+    reported: std::sync::Mutex<Told>,
     /// The nonce and send time of the heartbeat that the agent has not responded to yet.
     pinged: Mutex<Option<(u64, Instant)>>,
     /// The estimated network round-trip time without queueing delay, in microseconds.
@@ -206,7 +207,7 @@ impl Agents {
         reported: Told,
         now: Timestamp,
     ) -> Result<(Arc<Session>, mpsc::Receiver<Grant>), Duplicate> {
-        let mut agents = self.lock();
+        let mut agents = self.inner.lock();
         if let Some(old) = agents.get(&who.agent) {
             if old.is_alive(now) && old.who.instance != who.instance {
                 return Err(old.who.duplicate());
@@ -222,7 +223,7 @@ impl Agents {
             gone: AtomicBool::new(false),
             lost: AtomicBool::new(false),
             missed: AtomicBool::new(false),
-            reported: Mutex::new(reported),
+            reported: std::sync::Mutex::new(reported),
             pinged: Mutex::default(),
             round_trip_us: AtomicU64::new(0),
             grants,
@@ -241,7 +242,7 @@ impl Agents {
     /// Marks an agent's stream as closed. If the agent announced that it was disconnecting
     /// (`goodbye`), it is forgotten instead of being listed as lost.
     pub fn leave(&self, session: &Session, goodbye: bool) {
-        let mut agents = self.lock();
+        let mut agents = self.inner.lock();
         session.gone.store(true, Ordering::Relaxed);
         let current = agents.get(&session.who.agent);
         if goodbye && current.is_some_and(|s| s.number == session.number) {
@@ -252,18 +253,18 @@ impl Agents {
 
     /// Returns the session of `agent`, if it is connected.
     pub fn get(&self, agent: &AgentId) -> Option<Arc<Session>> {
-        let agents = self.lock();
+        let agents = self.inner.lock();
         agents.get(agent).filter(|s| !s.is_gone()).cloned()
     }
 
     /// Returns the number of agents that are connected or were recently lost.
     pub fn count(&self) -> usize {
-        self.lock().len()
+        self.inner.lock().len()
     }
 
     /// Returns the sessions of all connected agents.
     pub fn connected(&self) -> Vec<Arc<Session>> {
-        let agents = self.lock();
+        let agents = self.inner.lock();
         agents.values().filter(|s| !s.is_gone()).cloned().collect()
     }
 
@@ -271,7 +272,7 @@ impl Agents {
     /// Besides the connected agents, this includes agents that recently fell silent, because they
     /// may still be running behind a broken network path.
     pub fn may_send(&self, now: Timestamp) -> Vec<Arc<Session>> {
-        let agents = self.lock();
+        let agents = self.inner.lock();
         let lost = |s: &Session| s.lost.load(Ordering::Relaxed) && now.since(s.heard()) < KNOWN_FOR;
         let may_send = agents.values().filter(|s| !s.is_gone() || lost(s));
         may_send.cloned().collect()
@@ -280,7 +281,7 @@ impl Agents {
     /// Returns this replica's connected and recently lost agents, for sharing with the other
     /// replicas.
     pub fn presence(&self, now: Timestamp) -> Vec<AgentPresence> {
-        let mut agents = self.lock();
+        let mut agents = self.inner.lock();
         let lost = agents.values().filter(|s| s.is_gone()).map(|s| s.heard());
         let mut lost: Vec<_> = lost.filter(|at| now.since(*at) < LOST_FOR).collect();
         lost.sort_unstable_by(|a, b| b.cmp(a));
@@ -294,23 +295,19 @@ impl Agents {
     /// Forgets the agents that lost their connection to this replica and have reconnected to
     /// another replica, as determined by `elsewhere`.
     pub fn forget_moved(&self, elsewhere: impl Fn(&AgentId) -> bool) {
-        let mut agents = self.lock();
+        let mut agents = self.inner.lock();
         agents.retain(|agent, session| !session.is_gone() || !elsewhere(agent));
     }
 
     /// Returns the agents that were lost and did not reconnect promptly. Each loss is returned only
     /// once.
     pub fn newly_lost(&self, now: Timestamp) -> Vec<AgentPresence> {
-        let agents = self.lock();
+        let agents = self.inner.lock();
         let lost = agents.values().filter(|s| {
             let is_lost = s.is_gone() && now.since(s.heard()) >= SILENCE;
             is_lost && !s.missed.swap(true, Ordering::Relaxed)
         });
         lost.map(|s| s.presence()).collect()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<AgentId, Arc<Session>>> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -359,20 +356,22 @@ impl Session {
     }
 
     /// Locks and returns the record of what the agent was sent and has acknowledged.
-    pub fn told(&self) -> MutexGuard<'_, Told> {
-        self.reported.lock().unwrap_or_else(PoisonError::into_inner)
+    pub fn told(&self) -> std::sync::MutexGuard<'_, Told> {
+        self.reported
+            .lock()
+            .unwrap_or_else(std::sync::PoisonError::into_inner)
     }
 
     /// Records that a heartbeat with `nonce` is being sent, in order to measure the round-trip
     /// time.
     pub fn ping(&self, nonce: u64) {
-        *self.pinged.lock().unwrap_or_else(PoisonError::into_inner) = Some((nonce, Instant::now()));
+        *self.pinged.lock() = Some((nonce, Instant::now()));
     }
 
     /// Handles a heartbeat from the agent. If it is the response to the heartbeat that we sent,
     /// updates the round-trip time and returns `true`.
     pub fn pong(&self, nonce: u64) -> bool {
-        let mut pinged = self.pinged.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pinged = self.pinged.lock();
         let Some((_, at)) = pinged.take_if(|(sent, _)| *sent == nonce) else {
             return false;
         };

@@ -12,17 +12,14 @@ pub(crate) mod losses;
 mod signing;
 pub(crate) mod stream;
 
-use std::{
-    collections::VecDeque,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use breaker_core::{AgentId, Timestamp};
 use futures_util::{
     StreamExt,
     stream::{BoxStream, select_all},
 };
+use parking_lot::Mutex;
 use prost::Message;
 use rampmeter_api::v1;
 use tokio::sync::{Semaphore, watch};
@@ -106,16 +103,13 @@ impl Default for Backups {
 }
 
 impl Backups {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Looks up the backup with this `digest` among those that have already been merged. Returns
     /// the digests of that backup and its parts, or `None` if the backup is unknown. An empty
     /// digest, which an agent without a backup sends, counts as already merged.
     fn known(&self, digest: &[u8]) -> Option<Outline> {
         let known = self
-            .state()
+            .state
+            .lock()
             .known
             .iter()
             .find(|known| known.digest == digest)
@@ -125,7 +119,7 @@ impl Backups {
 
     /// Returns a problem for `rampctl status` if some decisions do not fit into the backup.
     pub(crate) fn problem(&self) -> Option<String> {
-        let left_out = &self.state().left_out;
+        let left_out = &self.state.lock().left_out;
         (!left_out.is_empty()).then(|| {
             format!(
                 "agents' backups are limited to 4 MiB, so they do not include {}",
@@ -170,7 +164,7 @@ pub(crate) async fn run(plane: Arc<Plane>) {
 
 /// Creates a backup of this replica's current decisions, and publishes it to all its agents.
 fn make(plane: &Plane) {
-    let mut state = plane.backups.state();
+    let mut state = plane.backups.state.lock();
     let identity = plane.identity.borrow().clone();
     let Some(identity) = identity.filter(|_| plane.journal.lock().is_read) else {
         return;
@@ -245,7 +239,7 @@ async fn restore(plane: &Plane, agent: &AgentId, backup: &v1::Backup) {
         journal::announce(plane);
         orders::reconcile(plane).await;
         make(plane);
-        plane.backups.state().remember(backup);
+        plane.backups.state.lock().remember(backup);
         let remaining = lacking();
         let restored = Vec::from_iter(lost.extract_if(.., |kind| !remaining.contains(kind)));
         if !restored.is_empty() {

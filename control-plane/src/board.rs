@@ -3,11 +3,7 @@
 
 pub mod services;
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, PoisonError, RwLock},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use breaker_core::{
     AgentId, BackendName, Breaker, Evidence, Timestamp, blast,
@@ -16,6 +12,7 @@ use breaker_core::{
     region::{self, Sign},
 };
 use bytes::Bytes;
+use parking_lot::RwLock;
 use rampmeter_api::{
     convert::{
         duration,
@@ -79,12 +76,12 @@ impl Seen {
 impl Board {
     /// Returns the cached state of a backend, or `None` if the backend has not been evaluated yet.
     pub fn get(&self, name: &BackendName) -> Option<Arc<Seen>> {
-        self.read().get(name).cloned()
+        self.backends.read().get(name).cloned()
     }
 
     /// Returns the state of all backends, sorted by name.
     pub fn all(&self) -> Vec<(BackendName, Arc<Seen>)> {
-        let board = self.read();
+        let board = self.backends.read();
         board
             .iter()
             .map(|(n, seen)| (n.clone(), seen.clone()))
@@ -94,10 +91,7 @@ impl Board {
     /// Replaces a backend's cached state with `seen`, unless the cache already holds a newer
     /// version of the backend's breaker.
     pub fn show(&self, name: &BackendName, seen: Seen) {
-        let mut board = self
-            .backends
-            .write()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut board = self.backends.write();
         let newer = |held: &Arc<Seen>| held.breaker.version > seen.breaker.version;
         if !board.get(name).is_some_and(newer) {
             board.insert(name.clone(), Arc::new(seen));
@@ -123,7 +117,7 @@ impl Board {
     /// Returns the last measured state of the queue of requests that are waiting at a backend, or
     /// the default state if nothing has been measured.
     pub(crate) fn queue(&self, name: &BackendName) -> QueueState {
-        let queues = self.queues.read().unwrap_or_else(PoisonError::into_inner);
+        let queues = self.queues.read();
         queues.get(name).copied().unwrap_or_default()
     }
 
@@ -138,16 +132,13 @@ impl Board {
     }
 
     pub(crate) fn show_queue(&self, name: &BackendName, queue: QueueState) {
-        let mut queues = self.queues.write().unwrap_or_else(PoisonError::into_inner);
+        let mut queues = self.queues.write();
         queues.insert(name.clone(), queue);
     }
 
     /// Updates a backend's cached statistics. Does nothing if the backend is not in the cache.
     pub fn show_figures(&self, name: &BackendName, figures: &ReplicaView) {
-        let mut board = self
-            .backends
-            .write()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut board = self.backends.write();
         if let Some(seen) = board.get_mut(name) {
             Arc::make_mut(seen).figures = figures.clone();
         }
@@ -155,12 +146,9 @@ impl Board {
 
     /// Removes the backends for which `keep` returns false.
     pub fn retain(&self, keep: impl Fn(&BackendName) -> bool) {
-        let mut board = self
-            .backends
-            .write()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut board = self.backends.write();
         board.retain(|name, _| keep(name));
-        let mut queues = self.queues.write().unwrap_or_else(PoisonError::into_inner);
+        let mut queues = self.queues.write();
         queues.retain(|name, _| keep(name));
     }
 
@@ -173,7 +161,7 @@ impl Board {
     /// confirms.
     pub(crate) fn suspects(&self) -> BTreeMap<AgentId, Vec<String>> {
         let mut all = BTreeMap::<_, Vec<_>>::new();
-        for (name, seen) in self.read().iter() {
+        for (name, seen) in self.backends.read().iter() {
             for suspect in seen.evidence.iter().flat_map(|e| &e.suspects) {
                 all.entry(suspect.agent.clone())
                     .or_default()
@@ -186,7 +174,7 @@ impl Board {
     /// Returns whether the blast-radius limit allows this backend's breaker to open now. That limit
     /// keeps too many of the fleet's breakers from opening at once.
     pub fn may_open(&self, name: &BackendName, now: Timestamp) -> bool {
-        let board = self.read();
+        let board = self.backends.read();
         let others = board.iter().filter(|(other, _)| *other != name);
         let elsewhere = others
             .clone()
@@ -198,7 +186,7 @@ impl Board {
     /// Returns whether the whole region `name` counts as down, which is the case when several
     /// services' backends in that region are down.
     pub(crate) fn is_region_down(&self, name: &str, now: Timestamp) -> bool {
-        let board = self.read();
+        let board = self.backends.read();
         let backends = board
             .iter()
             .filter(|(backend, _)| backend.region() == name)
@@ -215,15 +203,11 @@ impl Board {
 
     /// Returns the number of backends whose fleet-wide breaker is in `state`.
     pub fn count(&self, state: StateName) -> usize {
-        let board = self.read();
+        let board = self.backends.read();
         board
             .values()
             .filter(|s| s.breaker.fleet.state() == state)
             .count()
-    }
-
-    fn read(&self) -> std::sync::RwLockReadGuard<'_, BTreeMap<BackendName, Arc<Seen>>> {
-        self.backends.read().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

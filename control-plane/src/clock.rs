@@ -2,12 +2,10 @@
 //! last reported time plus the time elapsed since. It never goes backwards, except at the store's
 //! first response if this host's clock was ahead.
 
-use std::{
-    sync::{Mutex, MutexGuard, PoisonError},
-    time::{Duration, SystemTime, UNIX_EPOCH},
-};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use breaker_core::Timestamp;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// This replica's estimate of the store's clock.
@@ -48,7 +46,7 @@ impl Clock {
     pub fn set(&self, now: Timestamp, took: Duration) {
         let store = now.as_millis() as i64 + took.as_millis() as i64 / 2;
         let offset = store - self.start.elapsed().as_millis() as i64;
-        let mut reading = self.reading();
+        let mut reading = self.reading.lock();
         reading.offset = offset;
         if !std::mem::replace(&mut reading.anchored, true) {
             // This is the store's first response, so let the clock jump backwards once. Otherwise,
@@ -61,14 +59,10 @@ impl Clock {
     /// Returns the current estimate of the store's time.
     pub fn now(&self) -> Timestamp {
         let elapsed = self.start.elapsed().as_millis() as i64;
-        let mut reading = self.reading();
+        let mut reading = self.reading.lock();
         let now = (reading.offset + elapsed).max(0) as u64;
         reading.latest = reading.latest.max(now);
         Timestamp::from_millis(reading.latest)
-    }
-
-    fn reading(&self) -> MutexGuard<'_, Reading> {
-        self.reading.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -18,10 +18,17 @@ mod steering;
 mod sync;
 mod warnings;
 
-use std::{collections::BTreeMap, sync::Mutex};
+use std::collections::BTreeMap;
 
 use breaker_core::{Timestamp, ids::ServiceName, shed::ShedKey};
 use fleet_config::{ConfigErrors, FleetConfig, files::File};
+use parking_lot::Mutex;
+
+use crate::{
+    events::Caller,
+    plane::Plane,
+    store::{self, ConfigChange, ConfigRecord, StoreError},
+};
 
 pub(crate) use candidate::not_judged;
 pub use candidate::{drop_candidate, set_candidate};
@@ -34,12 +41,6 @@ pub use leaving::InUse;
 pub use steering::settings;
 pub use sync::refresh;
 pub(crate) use sync::{is_same_fleet, lacks, last_change, restore};
-
-use crate::{
-    events::Caller,
-    plane::Plane,
-    store::{self, ConfigChange, ConfigRecord, StoreError},
-};
 
 /// One revision of the fleet's configuration.
 #[derive(Debug, Clone)]

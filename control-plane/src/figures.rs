@@ -15,23 +15,21 @@ mod rates;
 mod services;
 mod waits;
 
-use std::{
-    sync::{Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::time::Duration;
 
-use backend::{AgentFigures, BackendFigures};
 use breaker_core::{
     AgentId, BackendName, BreakerPolicy, PopId, Timestamp, breaker::TrialCandidate, controller,
     evidence::Baseline, ids::ServiceName,
 };
 use indexmap::IndexMap;
+use parking_lot::Mutex;
+
+use crate::store::ReplicaView;
+use backend::{AgentFigures, BackendFigures};
 
 pub(crate) use intake::Reporter;
 pub use intake::{Intake, Noted};
 pub use services::{Services, claims};
-
-use crate::store::ReplicaView;
 
 /// The period over which demand and the statistics for operators are measured.
 pub const SPAN: Duration = Duration::from_secs(10);
@@ -87,7 +85,7 @@ impl Figures {
         since: Timestamp,
         now: Timestamp,
     ) -> Option<ReplicaView> {
-        let mut backends = self.lock();
+        let mut backends = self.backends.lock();
         let of_backend = backends.get_mut(name)?;
         of_backend.forget(kept.max(SPAN), since, now);
         if of_backend.agents.is_empty() {
@@ -101,7 +99,7 @@ impl Figures {
     /// reconnects under new names would count as several independent reporters.
     pub fn forget(&self, agent: &AgentId) {
         self.diversions.forget(agent);
-        let mut backends = self.lock();
+        let mut backends = self.backends.lock();
         for backend in backends.values_mut() {
             backend.remove(agent);
         }
@@ -109,7 +107,7 @@ impl Figures {
 
     /// Returns the agents that have recently used a backend, each with its POP.
     pub(crate) fn users(&self, name: &BackendName) -> Vec<(AgentId, PopId)> {
-        let backends = self.lock();
+        let backends = self.backends.lock();
         let Some(backend) = backends.get(name) else {
             return Vec::new();
         };
@@ -122,7 +120,7 @@ impl Figures {
     /// Returns this replica's agents that have requests for the backend and could send a trial
     /// request, highest demand first.
     pub fn candidates(&self, name: &BackendName, now: Timestamp) -> Vec<TrialCandidate> {
-        let backends = self.lock();
+        let backends = self.backends.lock();
         backends
             .get(name)
             .map_or_else(Vec::new, |b| b.candidates(now, usize::MAX))
@@ -136,7 +134,7 @@ impl Figures {
         name: &BackendName,
         now: Timestamp,
     ) -> Vec<TrialCandidate> {
-        let backends = self.lock();
+        let backends = self.backends.lock();
         backends
             .get(name)
             .map_or_else(Vec::new, |b| b.quiet_candidates(now))
@@ -156,7 +154,7 @@ impl Figures {
         agent: &AgentId,
         since: Timestamp,
     ) -> Duration {
-        let backends = self.lock();
+        let backends = self.backends.lock();
         let agent = backends.get(name).and_then(|b| b.agents.get(agent));
         agent.map_or(Duration::ZERO, |a| a.last_report.since(a.busy.max(since)))
     }
@@ -164,7 +162,7 @@ impl Figures {
     /// Returns a service's latency histogram for the last one to two seconds, summed over its
     /// backends, as (bucket index, count) pairs.
     pub fn recent_latency(&self, service: &ServiceName, now: Timestamp) -> Vec<(u32, u32)> {
-        let backends = self.lock();
+        let backends = self.backends.lock();
         let of_service = backends
             .iter()
             .filter(|(n, _)| n.service() == service.as_str());
@@ -174,13 +172,9 @@ impl Figures {
 
     /// Drops backends that are no longer configured.
     pub fn retain(&self, keep: impl Fn(&BackendName) -> bool) {
-        self.lock().retain(|name, _| keep(name));
+        self.backends.lock().retain(|name, _| keep(name));
         self.diversions.retain(&keep);
         self.probes.retain(keep);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, IndexMap<BackendName, BackendFigures>> {
-        self.backends.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -3,16 +3,16 @@
 
 use std::{
     collections::{BTreeMap, VecDeque},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
 use breaker_core::{BackendName, BreakerPolicy, Timestamp};
+use parking_lot::Mutex;
 use rampmeter_api::{convert::timestamp, v1};
 
 use crate::{
-    board,
-    board::Seen,
+    board::{self, Seen},
     figures::SPAN,
     plane::{Plane, pause},
 };
@@ -76,12 +76,12 @@ impl Point {
 impl Graphs {
     /// Returns the names of the backends that had any activity in the last hour, sorted.
     pub(crate) fn names(&self) -> Vec<BackendName> {
-        self.lock().graphs.keys().cloned().collect()
+        self.0.lock().graphs.keys().cloned().collect()
     }
 
     /// Returns a backend's points from `since` onwards, oldest first.
     pub(crate) fn points(&self, name: &BackendName, since: Timestamp) -> Vec<v1::GraphPoint> {
-        let state = self.lock();
+        let state = self.0.lock();
         let points = state.graphs.get(name).into_iter().flatten().rev();
         let points = points.chain(std::iter::repeat(&Point::QUIET));
         let times = state.times.iter().rev().take_while(|time| **time >= since);
@@ -96,7 +96,7 @@ impl Graphs {
     /// Appends a point to the graph of each listed backend, and removes the graphs of all other
     /// backends.
     fn add(&self, time: Timestamp, points: Vec<(BackendName, Point)>) {
-        let state = &mut *self.lock();
+        let state = &mut *self.0.lock();
         push(&mut state.times, time);
         let mut before = std::mem::take(&mut state.graphs);
         for (name, point) in points {
@@ -111,10 +111,6 @@ impl Graphs {
                 state.graphs.insert(name, graph);
             }
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -200,7 +196,7 @@ mod tests {
         assert_eq!(points.iter().map(figures).collect::<Vec<_>>(), expected);
 
         assert_eq!(add(busy, 1000).len(), 360);
-        let bytes = graphs.lock().graphs[&name].capacity() * size_of::<Point>();
+        let bytes = graphs.0.lock().graphs[&name].capacity() * size_of::<Point>();
         assert!(bytes <= 5 << 10, "{bytes}");
         assert_eq!(add(Point::QUIET, 359)[0].failed_per_second, 2.0);
         add(Point::QUIET, 1);

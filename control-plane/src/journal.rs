@@ -10,18 +10,15 @@
 
 mod table;
 
-use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
+use parking_lot::{Mutex, MutexGuard};
 use rampmeter_api::{
     store::{Loss, Order, OutageRecord, Peak, ShadowHour},
     v1,
 };
 use tokio::{sync::watch, time::Instant};
 
-pub(crate) use self::table::{AnyTable, Record, Table, time};
 use crate::{
     agents::hosts,
     config, endpoint_drains,
@@ -29,6 +26,8 @@ use crate::{
     splits,
     store::{JournalId, JournalReply, JournalRequest, StoreError},
 };
+
+pub(crate) use self::table::{AnyTable, Record, Table, time};
 
 /// The interval at which a replica writes its changed journal records to the store and reads the
 /// changes of other replicas.
@@ -86,7 +85,7 @@ pub(crate) struct Tables {
 
 impl Journal {
     pub(crate) fn lock(&self) -> MutexGuard<'_, Tables> {
-        self.tables.lock().unwrap_or_else(PoisonError::into_inner)
+        self.tables.lock()
     }
 }
 

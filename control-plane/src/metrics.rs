@@ -5,14 +5,12 @@ mod released;
 
 use std::{
     collections::BTreeMap,
-    sync::{
-        Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::atomic::{AtomicU64, Ordering},
     time::Duration,
 };
 
 use breaker_core::{BackendName, breaker::StateName};
+use parking_lot::Mutex;
 use program::metrics::{Families, Histogram, Labels};
 use rampmeter_api::v1::Scope;
 
@@ -128,7 +126,7 @@ pub struct Metrics {
 impl Metrics {
     /// Records the duration and result of a completed call to the store.
     pub fn store_call(&self, call: &'static str, ok: bool, took: Duration) {
-        let mut calls = self.calls.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut calls = self.calls.lock();
         let calls = calls.entry(call).or_default();
         calls.took.observe(took);
         if !ok {
@@ -144,7 +142,7 @@ impl Metrics {
             StateName::Closed => &self.closed,
         };
         total.add(1);
-        let mut all = self.transitions();
+        let mut all = self.transitions.lock();
         let of_backend = all.entry(backend.clone()).or_default();
         for (of, counts) in SCOPES.iter().zip(of_backend) {
             for (state, count) in STATES.iter().zip(counts) {
@@ -159,7 +157,7 @@ impl Metrics {
         &self,
         backend: &BackendName,
     ) -> impl Iterator<Item = (Scope, StateName, u64)> + use<> {
-        let counts = self.transitions().get(backend).copied();
+        let counts = self.transitions.lock().get(backend).copied();
         let by_scope = SCOPES.into_iter().zip(counts.unwrap_or_default());
         by_scope.flat_map(|(scope, counts)| {
             let by_state = STATES.into_iter().zip(counts);
@@ -169,13 +167,7 @@ impl Metrics {
 
     /// Drops the transition counts of backends for which `keep` returns false.
     pub(crate) fn retain(&self, keep: impl Fn(&BackendName) -> bool) {
-        self.transitions().retain(|name, _| keep(name));
-    }
-
-    fn transitions(&self) -> MutexGuard<'_, BTreeMap<BackendName, Transitions>> {
-        self.transitions
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.transitions.lock().retain(|name, _| keep(name));
     }
 
     /// Adds all of this replica's counters and histograms to `all` for export.
@@ -251,7 +243,7 @@ impl Metrics {
              resulting decision.";
         all.histogram("rampmeter_control_decide_seconds", help)
             .set(self.decide.histogram());
-        let calls = self.calls.lock().unwrap_or_else(PoisonError::into_inner);
+        let calls = self.calls.lock();
         let calls = || {
             calls
                 .iter()

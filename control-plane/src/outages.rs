@@ -13,11 +13,12 @@ pub(crate) mod words;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
 use breaker_core::{BackendName, Timestamp};
+use parking_lot::Mutex;
 use rampmeter_api::{
     convert::{duration, timestamp},
     store::OutageRecord,
@@ -45,12 +46,12 @@ pub(crate) struct FailedTrials(Mutex<BTreeMap<BackendName, u64>>);
 
 impl FailedTrials {
     pub(crate) fn add(&self, name: &BackendName) {
-        let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = self.0.lock();
         *counts.entry(name.clone()).or_default() += 1;
     }
 
     fn take(&self, name: &BackendName) -> u64 {
-        let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = self.0.lock();
         counts.remove(name).unwrap_or_default()
     }
 }

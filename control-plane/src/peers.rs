@@ -4,11 +4,11 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
 use breaker_core::{AgentId, PopId, Timestamp};
+use parking_lot::Mutex;
 
 use crate::{
     agents::{Duplicate, Identity, KNOWN_FOR, SILENCE},
@@ -51,20 +51,21 @@ struct Known {
 impl Peers {
     /// Returns the live replicas with their agents.
     pub fn replicas(&self) -> Vec<(ReplicaId, Presence)> {
-        self.lock().replicas.clone()
+        self.0.lock().replicas.clone()
     }
 
     /// Returns all connected agents, sorted by ID, each with the replica that serves it. If two
     /// replicas list an agent, the agent is paired with the replica that heard from it last.
     pub fn agents(&self) -> Vec<(ReplicaId, AgentPresence)> {
-        let known = self.lock();
+        let known = self.0.lock();
         let connected = latest(&known.replicas, is_connected).into_iter();
         connected.map(|(r, a)| (r.clone(), a.clone())).collect()
     }
 
     /// Returns whether any replica other than `me` is alive.
     pub(crate) fn has_others(&self, me: &ReplicaId) -> bool {
-        self.lock()
+        self.0
+            .lock()
             .replicas
             .iter()
             .any(|(replica, _)| replica != me)
@@ -73,7 +74,8 @@ impl Peers {
     /// Returns whether `me` is the first live replica in name order. This selects a single replica
     /// for work that should not be done twice.
     pub(crate) fn is_first(&self, me: &ReplicaId) -> bool {
-        self.lock()
+        self.0
+            .lock()
             .replicas
             .iter()
             .all(|(replica, _)| replica >= me)
@@ -82,18 +84,18 @@ impl Peers {
     /// Returns the agents that are unaccounted for: their replica has disappeared and no other
     /// replica lists them. Only agents that were heard from in the last minute are included.
     pub(crate) fn missing(&self) -> Vec<AgentId> {
-        self.lock().orphans.keys().cloned().collect()
+        self.0.lock().orphans.keys().cloned().collect()
     }
 
     /// Returns the number of connected agents in each POP.
     pub(crate) fn population(&self) -> BTreeMap<PopId, u32> {
-        self.lock().population.clone()
+        self.0.lock().population.clone()
     }
 
     /// Returns the agents that disconnected unexpectedly and have not reconnected, each with the
     /// replica that served it last.
     pub fn lost(&self, now: Timestamp) -> Vec<(ReplicaId, AgentPresence)> {
-        let known = self.lock();
+        let known = self.0.lock();
         let gone = |a: &AgentPresence| !is_connected(a) && now.since(a.heard) >= SILENCE;
         let is_back = |agent: &AgentId| {
             let mut lists = known.replicas.iter();
@@ -109,7 +111,7 @@ impl Peers {
         if me == replica {
             now
         } else {
-            self.lock().learned
+            self.0.lock().learned
         }
     }
 
@@ -124,7 +126,7 @@ impl Peers {
         is_here: impl Fn(&AgentId) -> bool,
         now: Timestamp,
     ) -> BTreeMap<ReplicaId, f64> {
-        let known = self.lock();
+        let known = self.0.lock();
         let others = known.replicas.iter().filter(|(replica, _)| replica != me);
         let shares = others.map(|(replica, presence)| {
             // Count only the agents that the replica heard from recently. "Recently" is measured
@@ -144,7 +146,7 @@ impl Peers {
     /// Returns two counts of agents: first those heard from in the last minute, then those that are
     /// currently reporting. The counts are cached and may be up to a second old.
     pub fn coverage(&self, now: Timestamp) -> (u32, u32) {
-        let mut known = self.lock();
+        let mut known = self.0.lock();
         if let Some((at, counts)) = known.counted
             && now.since(at) < PRESENCE
         {
@@ -168,7 +170,7 @@ impl Peers {
         identity: &Identity,
         now: Timestamp,
     ) -> Option<Duplicate> {
-        let known = self.lock();
+        let known = self.0.lock();
         let others = known.replicas.iter().filter(|(r, _)| r != me);
         let mut same = others.filter_map(|(_, presence)| listed(presence, &identity.agent));
         let other = same.find(|a| {
@@ -181,10 +183,6 @@ impl Peers {
         })
     }
 
-    fn lock(&self) -> MutexGuard<'_, Known> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn learn(&self, replicas: Vec<(ReplicaId, Presence)>, now: Timestamp) {
         let mut population = BTreeMap::<PopId, u32>::new();
         for (_, agent) in latest(&replicas, is_connected) {
@@ -192,7 +190,7 @@ impl Peers {
         }
         let all = latest(&replicas, |_| true).into_iter();
         let heard = all.map(|(_, agent)| agent.heard).collect();
-        let mut known = self.lock();
+        let mut known = self.0.lock();
         let before = std::mem::take(&mut known.replicas);
         // Track an agent as missing (an orphan) only if its replica has disappeared. If a live
         // replica stops listing an agent, that agent has shut down cleanly.
@@ -307,7 +305,7 @@ async fn share_diversions(plane: &Plane, has_others: bool, now: Timestamp) {
 /// Removes the agents that have connected to another replica from this replica's list of lost
 /// (unexpectedly disconnected) agents.
 fn forget_moved(plane: &Plane) {
-    let known = plane.peers.lock();
+    let known = plane.peers.0.lock();
     let agents = latest(&known.replicas, is_connected).into_iter();
     let others = agents.filter(|(replica, _)| **replica != plane.name);
     let elsewhere: BTreeSet<AgentId> = others.map(|(_, a)| a.agent.clone()).collect();
@@ -330,7 +328,7 @@ async fn report_lost(plane: &Plane, now: Timestamp) {
 /// disconnected.
 fn settle_moved(plane: &Plane) {
     for session in plane.agents.connected() {
-        let peers = plane.peers.lock();
+        let peers = plane.peers.0.lock();
         let others = peers.replicas.iter().filter(|(r, _)| *r != plane.name);
         let mut same = others.filter_map(|(_, p)| listed(p, &session.who.agent));
         let other = same.find(|a| is_connected(a));

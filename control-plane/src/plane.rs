@@ -3,13 +3,14 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
 use breaker_core::{BackendName, Tuning, breaker::TrialOutcome, ids::ServiceName};
 use bytes::Bytes;
 use futures_util::future::join_all;
+use parking_lot::Mutex;
 use tokio::{
     sync::{Notify, watch},
     time::Instant,
@@ -266,10 +267,7 @@ impl Plane {
         if records.is_empty() {
             return;
         }
-        let mut logged = self
-            .unreadable
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut logged = self.unreadable.lock();
         logged.retain(|_, at| at.elapsed() < LOG_AGAIN);
         for record in records {
             logged.entry(record.key.clone()).or_insert_with(|| {
@@ -354,21 +352,13 @@ impl Plane {
     /// Returns whether the store has just recovered from a long outage. After such an outage, the
     /// agents' local state may be more accurate than the stored records.
     pub(crate) fn store_has_just_returned(&self) -> bool {
-        let (changed, lasted) = *self
-            .store_changed
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let (changed, lasted) = *self.store_changed.lock();
         *self.store_up.borrow() && lasted >= LONG_ABSENCE && changed.elapsed() < JUST_RETURNED
     }
 
     /// Returns how long the store has been unavailable, or `None` if it is available.
     pub(crate) fn store_away_for(&self) -> Option<Duration> {
-        let changed = || {
-            self.store_changed
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .0
-        };
+        let changed = || self.store_changed.lock().0;
         let is_up = *self.store_up.borrow();
         (!is_up).then(|| changed().elapsed())
     }
@@ -381,10 +371,7 @@ impl Plane {
         if !changed {
             return;
         }
-        let mut last = self
-            .store_changed
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.store_changed.lock();
         *last = (Instant::now(), last.0.elapsed());
         drop(last);
         self.table.set_store_unavailable(!up);
@@ -436,7 +423,7 @@ pub struct Letters {
 impl Mailbox {
     /// Asks the coordinator to evaluate these backends immediately.
     pub fn urge(&self, backends: impl IntoIterator<Item = BackendName>) {
-        let mut letters = self.letters.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut letters = self.letters.lock();
         let before = letters.urgent.len();
         letters.urgent.extend(backends);
         if letters.urgent.len() > before {
@@ -446,7 +433,7 @@ impl Mailbox {
 
     /// Asks the coordinator to evaluate these services immediately.
     pub fn urge_services(&self, services: impl IntoIterator<Item = ServiceName>) {
-        let mut letters = self.letters.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut letters = self.letters.lock();
         let before = letters.services.len();
         letters.services.extend(services);
         if letters.services.len() > before {
@@ -456,7 +443,7 @@ impl Mailbox {
 
     /// Queues a trial result for the coordinator. Returns `false` if the queue is full.
     pub fn trial(&self, answer: TrialAnswer) -> bool {
-        let mut letters = self.letters.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut letters = self.letters.lock();
         if letters.trials.len() >= TRIALS_WAITING {
             return false;
         }
@@ -472,7 +459,7 @@ impl Mailbox {
 
     /// Removes and returns all pending work.
     pub fn take(&self) -> Letters {
-        std::mem::take(&mut *self.letters.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *self.letters.lock())
     }
 }
 

@@ -2,13 +2,10 @@
 //! route. This is used to check a new fleet file against real traffic and to warn operators. It
 //! does not affect breakers or failover.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use breaker_core::{Timestamp, rollout::LATENCY_BUCKETS, text::escape};
+use parking_lot::Mutex;
 use prost::Message;
 use rampmeter_api::v1;
 
@@ -110,10 +107,6 @@ fn add(sum: &mut v1::RouteTraffic, share: f64, new: &v1::RouteTraffic) {
 }
 
 impl Traffic {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Records an agent's report of how many requests matched each route, and how many matched no
     /// route.
     pub(crate) fn record(
@@ -123,7 +116,7 @@ impl Traffic {
         report: &v1::TrafficReport,
         now: Timestamp,
     ) {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         let covers = Duration::from_millis(report.covers_ms.max(1000).into()).min(SELDOM);
         state.unrouted.remove(&session.number);
         for new in report
@@ -164,7 +157,7 @@ impl Traffic {
 
     /// Returns the routes in use at this replica's agents, with their rates in requests per second.
     fn routes(&self, now: Timestamp) -> Vec<v1::RouteTraffic> {
-        let routes = &mut self.lock().routes;
+        let routes = &mut self.0.lock().routes;
         let left = |used: &Used| used.faded.requests * kept(now.since(used.at));
         routes.retain(|_, used| left(used) >= LEAST);
         let rates = routes.values().map(|used| {
@@ -178,7 +171,7 @@ impl Traffic {
     /// Returns the rate of requests that match no route at this replica's agents, with the host and
     /// path of one such request as an example.
     pub(crate) fn unrouted(&self, now: Timestamp) -> v1::Unrouted {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         let mut own = v1::Unrouted::default();
         state.unrouted.retain(|_, (_, until)| now < *until);
         if !state.unrouted.is_empty() {

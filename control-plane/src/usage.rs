@@ -26,24 +26,22 @@ mod quotas;
 mod slots;
 mod splits;
 
-use std::{
-    collections::BTreeMap,
-    sync::{Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, time::Duration};
 
 use breaker_core::{BackendName, Timestamp, ids::ServiceName, split::Outcomes};
+use parking_lot::Mutex;
 use rampmeter_api::{store::UsageRegister, v1};
 use tokio::sync::{Notify, watch};
 
-pub(crate) use self::exchange::run;
-pub(crate) use self::{allowances::Outbox, loads::LoadLimit, quotas::QuotaCounts};
 use crate::{
     agents::Session,
     plane::Plane,
     splits::SplitName,
     store::{REPLICA_TTL, ReplicaId},
 };
+
+pub(crate) use self::exchange::run;
+pub(crate) use self::{allowances::Outbox, loads::LoadLimit, quotas::QuotaCounts};
 
 /// How long a replica must fail to exchange usage data with other replicas before it considers
 /// itself cut off. It then gives each of its agents a fixed share of the fleet-wide limits. The
@@ -130,7 +128,7 @@ impl Usage {
         for wire in &report.stages {
             plane.rollouts.record(&fleet, session, wire);
         }
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         for wire in &report.slots {
             state.slots.record(session, wire);
         }
@@ -172,7 +170,11 @@ impl Usage {
             if let Some((name, _)) = fleet.config.services.get_key_value(wire.service.as_str()) {
                 let origin = (name.clone(), fleet.order(&session.who.pop, name));
                 let believed = plane.figures.services.believed(name, agent);
-                let heavy = self.lock().callers.record(origin, wire, believed, now);
+                let heavy = self
+                    .state
+                    .lock()
+                    .callers
+                    .record(origin, wire, believed, now);
                 session.allowances.put_heavy(heavy);
             }
         }
@@ -184,7 +186,8 @@ impl Usage {
         &self,
         read: impl Fn(&UsageRegister) -> Option<T>,
     ) -> Vec<(ReplicaId, T)> {
-        self.lock()
+        self.state
+            .lock()
             .others
             .iter()
             .filter_map(|(replica, register)| Some((replica.clone(), read(register)?)))
@@ -200,26 +203,26 @@ impl Usage {
     /// Returns a backend's capacity in requests per second, either as configured or as computed
     /// from its ready endpoints.
     pub(crate) fn capacity(&self, backend: &fleet_config::Backend) -> Option<f64> {
-        let by_endpoints = || lock(&self.capacities).get(&backend.name).copied();
+        let by_endpoints = || self.capacities.lock().get(&backend.name).copied();
         backend.capacity_rps.or_else(by_endpoints)
     }
 
     /// Returns the recent request outcomes of a traffic split: first for the original service, then
     /// for the target service that receives part of the traffic.
     pub(crate) fn split_outcomes(&self, name: &SplitName, now: Timestamp) -> [Outcomes; 2] {
-        let state = self.lock();
+        let state = self.state.lock();
         state.splits.recent(name, &state.others, now)
     }
 
     /// Returns the rate limit derived from the load that a backend reports, if there is one.
     pub(crate) fn load_limit(&self, name: &BackendName) -> Option<LoadLimit> {
-        self.lock().loads.limit(name)
+        self.state.lock().loads.limit(name)
     }
 
     /// Returns the number of requests and connections that remain at a drained backend, across all
     /// replicas.
     pub(crate) fn remaining(&self, name: &BackendName) -> u64 {
-        let state = self.lock();
+        let state = self.state.lock();
         state.drains.remaining(name, &state.others)
     }
 
@@ -230,12 +233,12 @@ impl Usage {
         service: &ServiceName,
         own: impl Iterator<Item = (u64, QuotaCounts, f64)>,
     ) -> Vec<(u64, QuotaCounts)> {
-        self.lock().quotas.exchange(service, own)
+        self.state.lock().quotas.exchange(service, own)
     }
 
     /// Returns whether this replica is partitioned and cannot learn the other replicas' usage.
     pub(crate) fn is_apart(&self) -> bool {
-        self.lock().is_apart
+        self.state.lock().is_apart
     }
 
     /// Returns the number of agents across all replicas. This is normally `listed`, the number of
@@ -243,7 +246,7 @@ impl Usage {
     /// replicas, their agents gradually drop out of `listed`, so the number from before the
     /// interruption is returned instead.
     fn agents_known(&self, listed: u32) -> u32 {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.fails_since.is_none() {
             state.agents_known = listed;
         }
@@ -253,14 +256,6 @@ impl Usage {
     /// Returns whether this replica has received usage data from `replica`. Replicas that run an
     /// older version send no usage data.
     pub(crate) fn is_shared_by(&self, replica: &ReplicaId) -> bool {
-        self.lock().others.iter().any(|(id, _)| id == replica)
+        self.state.lock().others.iter().any(|(id, _)| id == replica)
     }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        lock(&self.state)
-    }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -12,7 +12,7 @@ pub(crate) mod shadow;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
@@ -25,6 +25,7 @@ use breaker_core::{
     steering::FailoverMode,
 };
 use fleet_config::Service;
+use parking_lot::Mutex;
 use rampmeter_api::v1::{self, Fate};
 
 use self::demand::{Demand, MeanDemand};
@@ -55,19 +56,16 @@ impl WhatIf {
     /// Returns, for each region, the latest prediction of what losing that region would do,
     /// totalled over all services.
     pub(crate) fn losses(&self) -> BTreeMap<RegionName, v1::PredictLossResponse> {
-        self.lock().losses.clone()
+        self.0.lock().losses.clone()
     }
 
     fn demand(&self, service: &ServiceName) -> Demand {
-        self.lock()
+        self.0
+            .lock()
             .demand
             .get(service)
             .map(MeanDemand::get)
             .unwrap_or_default()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -93,6 +91,7 @@ pub(crate) async fn run(plane: Arc<Plane>) {
         if looks.is_multiple_of(LOOKS_PER_PREDICTION) {
             plane
                 .what_if
+                .0
                 .lock()
                 .demand
                 .retain(|name, _| fleet.config.services.contains_key(name));
@@ -107,7 +106,7 @@ pub(crate) async fn run(plane: Arc<Plane>) {
                 loss.services = Vec::new();
                 losses.insert(region.clone(), loss);
             }
-            plane.what_if.lock().losses = losses;
+            plane.what_if.0.lock().losses = losses;
         }
         looks += 1;
     }

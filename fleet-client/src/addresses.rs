@@ -10,7 +10,7 @@ use std::{
     collections::BTreeSet,
     net::SocketAddr,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{
             AtomicBool, AtomicU32, AtomicU64,
             Ordering::{Acquire, Relaxed, Release},
@@ -22,17 +22,17 @@ use std::{
 use arc_swap::ArcSwap;
 use breaker_core::{endpoints::key_of, shed::ShedKey};
 use fleet_config::{Ejection, Endpoint};
+use parking_lot::Mutex;
 
 use crate::{clock, health::Unhealthy};
+use discovered::Lists;
+use ejections::Ejections;
+use newcomers::Newcomer;
 
 mod discovered;
 mod ejections;
 mod health;
 mod newcomers;
-
-use discovered::Lists;
-use ejections::Ejections;
-use newcomers::Newcomer;
 
 /// The maximum number of addresses used for one DNS name.
 const MAX_ADDRESSES: usize = 1024;
@@ -245,7 +245,7 @@ impl Addresses {
     /// discarded.
     pub fn configure(&self, endpoints: &[Endpoint], ejection: Ejection, anew: bool) {
         self.ejection.store(Arc::new(ejection));
-        let mut lists = self.lists.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut lists = self.lists.lock();
         lists.configured = endpoints.to_vec();
         self.use_list(&lists, anew);
     }
@@ -257,7 +257,7 @@ impl Addresses {
         // Discovered endpoints skip the initial health check, because the discovery source checks
         // their health.
         let is_checked = lists.discovered.is_none();
-        let mut absent = self.absent.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut absent = self.absent.lock();
         absent.retain(|(target, _)| !anew && endpoints.contains(&target.endpoint));
         drop(absent);
         let now = clock::instant();
@@ -299,7 +299,7 @@ impl Addresses {
         if found > MAX_ADDRESSES {
             tracing::warn!(%endpoint, found, "the DNS name has too many addresses; using only {MAX_ADDRESSES} of them");
         }
-        let mut absent = self.absent.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut absent = self.absent.lock();
         absent.retain(|(_, since)| now.saturating_duration_since(*since) < REMEMBERED);
         let gone = |target: &&Arc<TargetAddress>| {
             let left_out = |address| !addresses.contains(&address);

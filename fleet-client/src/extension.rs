@@ -3,10 +3,11 @@
 use std::{
     any::Any,
     fmt::Debug,
-    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+    sync::{Arc, OnceLock},
 };
 
 use arc_swap::ArcSwap;
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::admit::{backend::SharedState, snapshot::Snapshot};
 
@@ -38,7 +39,7 @@ pub struct ExtensionSlot(Arc<Mutex<Option<&'static dyn Extension>>>);
 
 impl ExtensionSlot {
     pub(crate) fn lock(&self) -> MutexGuard<'_, Option<&'static dyn Extension>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Registers a proxy's configuration hooks, and runs them on the active configuration. Does

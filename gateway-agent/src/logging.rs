@@ -6,10 +6,10 @@ use std::{
     fmt::{self, Debug},
     hash::{DefaultHasher, Hash, Hasher},
     io,
-    sync::{Mutex, PoisonError},
     time::Instant,
 };
 
+use parking_lot::Mutex;
 use tracing::{
     Event, Level, Subscriber,
     field::{Field, Visit},
@@ -86,7 +86,7 @@ impl<F> Limited<F> {
     /// dropped before it.
     fn let_through(&self, kind: u64) -> Option<u64> {
         let second = self.since.elapsed().as_secs();
-        let mut kinds = self.kinds.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut kinds = self.kinds.lock();
         if kinds.len() >= MOST_KINDS {
             kinds.retain(|_, flood| flood.is_of(second));
         }
@@ -183,7 +183,7 @@ mod tests {
 
     impl io::Write for Lines {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-            self.0.lock().expect("one thread").extend(bytes);
+            self.0.lock().extend(bytes);
             Ok(bytes.len())
         }
 
@@ -203,7 +203,7 @@ mod tests {
             .with_writer(move || into.clone())
             .finish();
         tracing::subscriber::with_default(subscriber, work);
-        let bytes = lines.0.lock().expect("one thread").clone();
+        let bytes = lines.0.lock().clone();
         String::from_utf8(bytes).expect("text")
     }
 
@@ -248,7 +248,7 @@ mod tests {
             .event_format(limited)
             .with_writer(move || into.clone())
             .finish();
-        let text = || String::from_utf8(lines.0.lock().unwrap().clone()).unwrap();
+        let text = || String::from_utf8(lines.0.lock().clone()).unwrap();
         tracing::subscriber::with_default(subscriber, || {
             while !text().contains("suppressed") {
                 tracing::warn!("it fails\n}}");
@@ -268,7 +268,7 @@ mod tests {
         let lines = lines.count();
         let seconds = began.elapsed().as_secs() as usize + 2;
         assert!(lines <= seconds * (MOST_KINDS + 1), "{lines}");
-        let kinds = limited.kinds.lock().expect("one thread").len();
+        let kinds = limited.kinds.lock().len();
         assert!(kinds <= MOST_KINDS + 1, "{kinds}");
     }
 

@@ -9,7 +9,7 @@ use std::{
     fmt,
     path::{Path, PathBuf},
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{
             AtomicU64,
             Ordering::{Acquire, Relaxed, Release},
@@ -20,6 +20,7 @@ use std::{
 
 use arc_swap::ArcSwap;
 use network::fetch::Client;
+use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::{
     sync::{Notify, Semaphore},
@@ -28,6 +29,7 @@ use tokio::{
 };
 
 use self::key::Key;
+
 pub use self::key::{Expected, TokenFault};
 
 /// How often a token issuer's public keys are fetched again from their URL after a successful load.
@@ -133,7 +135,7 @@ impl Keys {
             read_ended: Notify::new(),
         };
         if let KeySource::File(path) = &keys.source {
-            keys.state().begun += 1;
+            keys.state.lock().begun += 1;
             keys.finish(read_file(path));
         }
         keys
@@ -175,24 +177,24 @@ impl Keys {
 
     /// Returns whether the last attempt to load the issuer's keys succeeded.
     pub fn are_current(&self) -> bool {
-        let state = self.state();
+        let state = self.state.lock();
         state.ended > 0 && state.problem.is_none()
     }
 
     /// Returns why the last load of the issuer's keys failed, prefixed with their URL or path.
     /// Returns `None` if the load succeeded.
     pub fn problem(&self) -> Option<String> {
-        self.state().problem.clone()
+        self.state.lock().problem.clone()
     }
 
     /// Requests a reload of the keys, and waits a limited time for it to finish.
     pub async fn refresh(&self) {
-        let begun = self.state().begun;
+        let begun = self.state.lock().begun;
         self.wanted.notify_one();
         let read = async {
             loop {
                 let ended = self.read_ended.notified();
-                if self.state().ended > begun {
+                if self.state.lock().ended > begun {
                     return;
                 }
                 ended.await;
@@ -222,16 +224,12 @@ impl Keys {
 
     /// Loads the issuer's public keys once. If the load fails, the previous keys stay in use.
     pub async fn update(&self) {
-        self.state().begun += 1;
+        self.state.lock().begun += 1;
         self.finish(self.read().await);
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn finish(&self, read: Result<Vec<Key>, String>) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let source = &self.source;
         let problem = read.map(|keys| self.keys.store(Arc::new(keys))).err();
         self.version.store(VERSIONS.fetch_add(1, Relaxed), Release);

@@ -2,12 +2,11 @@
 //! use.
 
 use std::{
-    fs,
-    sync::{Mutex, MutexGuard, PoisonError},
-    thread,
+    fs, thread,
     time::{Duration, Instant},
 };
 
+use parking_lot::Mutex;
 use rustix::{
     param::{clock_ticks_per_second, page_size},
     process::{Resource, getrlimit},
@@ -162,19 +161,15 @@ impl LastCount {
         }))
     }
 
-    fn lock(&self) -> MutexGuard<'_, Counting> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns the number of open file descriptors as last counted in the background, or `None` if
     /// no count has finished yet. Starts a new background count if the last one is too old.
     fn get(&'static self) -> Option<u64> {
-        let mut counting = self.lock();
+        let mut counting = self.0.lock();
         if counting.began.is_none_or(|at| at.elapsed() >= Self::EVERY) {
             counting.began = Some(Instant::now());
             let count = || {
                 let count = list_open_files(usize::MAX);
-                self.lock().count = count.map(|count| count as u64);
+                self.0.lock().count = count.map(|count| count as u64);
             };
             // Ignore a failure to spawn the counting thread, because the previous count of open
             // files can still be reported.
@@ -211,7 +206,7 @@ mod tests {
             .collect();
         let at_once = count_open_files(100_000, &MANY).expect("a number");
         assert!(at_once >= 50, "{at_once}");
-        assert!(MANY.lock().began.is_none());
+        assert!(MANY.0.lock().began.is_none());
         assert_eq!(count_open_files(10, &MANY), None);
         let until = Instant::now() + Duration::from_secs(20);
         let aside = loop {

@@ -3,10 +3,12 @@
 use std::{
     io::{self, ErrorKind},
     path::{Path, PathBuf},
-    sync::{Mutex, MutexGuard, PoisonError, mpsc},
+    sync::mpsc,
     thread::{self, JoinHandle},
     time::Duration,
 };
+
+use parking_lot::{Mutex, MutexGuard};
 
 type Job = Box<dyn FnOnce() + Send>;
 
@@ -40,7 +42,7 @@ fn workers() -> MutexGuard<'static, Workers> {
         idle: None,
         blocked: Vec::new(),
     });
-    WORKERS.lock().unwrap_or_else(PoisonError::into_inner)
+    WORKERS.lock()
 }
 
 fn is_blocked(path: &Path) -> bool {

@@ -6,12 +6,13 @@ use std::{
     io::{BufRead, BufReader, Read},
     path::PathBuf,
     process::{Child, Command, ExitStatus, Stdio},
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     thread,
     time::Duration,
 };
 
 use anyhow::{Context, bail};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// The maximum number of output lines kept for each process. Older lines are dropped, because the
@@ -88,7 +89,12 @@ impl Process {
             let ended = self.child.try_wait()?;
             // The last lines may still be in the pipes after the process has exited.
             let all_read = self.readers.iter().all(thread::JoinHandle::is_finished);
-            let said = self.lock().iter().find(|line| line.contains(part)).cloned();
+            let said = self
+                .lines
+                .lock()
+                .iter()
+                .find(|line| line.contains(part))
+                .cloned();
             match (said, ended.filter(|_| all_read)) {
                 (Some(line), _) => return Ok(line),
                 (None, Some(status)) => {
@@ -125,7 +131,7 @@ impl Process {
 
     /// Returns the process's output so far, from both stdout and stderr.
     pub fn output(&self) -> String {
-        self.lock().join("\n")
+        self.lines.lock().join("\n")
     }
 
     /// Returns the complete output of a process that has exited.
@@ -169,17 +175,13 @@ impl Process {
         }
         Ok(())
     }
-
-    fn lock(&self) -> std::sync::MutexGuard<'_, Vec<String>> {
-        self.lines.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Drop for Process {
     fn drop(&mut self) {
         self.kill();
         if thread::panicking() {
-            let lines = self.lock();
+            let lines = self.lines.lock();
             let shown = &lines[lines.len().saturating_sub(SHOWN_LINES)..];
             eprintln!("--- last of {}:\n{}", self.name, shown.join("\n"));
         }
@@ -195,7 +197,7 @@ fn collect(
     Some(thread::spawn(move || {
         for line in BufReader::new(pipe).lines() {
             let Ok(line) = line else { return };
-            let mut lines = lines.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut lines = lines.lock();
             if lines.len() == MAX_LINES {
                 lines.drain(..MAX_LINES / 2);
             }

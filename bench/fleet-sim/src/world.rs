@@ -4,12 +4,13 @@ use std::{
     collections::BTreeMap,
     net::SocketAddr,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use crate::{
@@ -126,20 +127,16 @@ impl World {
     }
 
     pub(crate) fn held(&self) -> MutexGuard<'_, Held> {
-        self.held.lock().unwrap_or_else(PoisonError::into_inner)
+        self.held.lock()
     }
 
     /// Counts an error by its text.
     pub(crate) fn error(&self, text: String) {
-        *self.errors().entry(text).or_default() += 1;
+        *self.errors.lock().entry(text).or_default() += 1;
     }
 
     /// Returns and resets the error counts.
     pub(crate) fn take_errors(&self) -> BTreeMap<String, u64> {
-        std::mem::take(&mut *self.errors())
-    }
-
-    fn errors(&self) -> MutexGuard<'_, BTreeMap<String, u64>> {
-        self.errors.lock().unwrap_or_else(PoisonError::into_inner)
+        std::mem::take(&mut *self.errors.lock())
     }
 }

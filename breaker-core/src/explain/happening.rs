@@ -78,7 +78,7 @@ pub fn happening(name: &str, happening: &Happening, now: Timestamp) -> String {
             limited,
             ..
         } => {
-            let why = if limited {
+            let why = if *limited {
                 "too many backends opened within a minute, which suggests faulty telemetry"
             } else {
                 "its mode is SHADOW"

@@ -3,9 +3,10 @@
 
 use std::{
     collections::VecDeque,
-    sync::{Mutex, MutexGuard, PoisonError},
     time::{Duration, Instant, SystemTime},
 };
+
+use parking_lot::Mutex;
 
 use super::Peer;
 use crate::metrics::Counter;
@@ -55,7 +56,7 @@ impl Refusals {
     /// Records a rejected call. `name` is the agent name that the client claimed, if any.
     pub fn note(&self, peer: &Peer, path: &str, name: &str, reason: &str) {
         self.total.add(1);
-        let mut noted = self.lock();
+        let mut noted = self.noted.lock();
         let is_agent = path.contains("AgentService")
             || path.starts_with("/envoy.")
             || path.ends_with("/Join")
@@ -82,16 +83,12 @@ impl Refusals {
 
     /// Returns the agents that were rejected within the last hour, most recent first.
     pub fn agents(&self, now: SystemTime) -> Vec<RefusedCaller> {
-        let noted = self.lock();
+        let noted = self.noted.lock();
         let latest = noted.agents.iter().rev();
         let is_recent = |caller: &&RefusedCaller| {
             now.duration_since(caller.last).unwrap_or_default() < LISTED_FOR
         };
         latest.take_while(is_recent).cloned().collect()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Noted> {
-        self.noted.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

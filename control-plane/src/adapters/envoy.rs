@@ -17,7 +17,7 @@ use std::{
     convert::Infallible,
     net::{IpAddr, SocketAddr},
     sync::{
-        Arc, Mutex, PoisonError, Weak,
+        Arc, Weak,
         atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
     },
     task::{Context, Poll},
@@ -27,12 +27,12 @@ use std::{
 use bytes::Bytes;
 use fleet_config::Kind;
 use futures_util::{Stream, TryStreamExt, future::BoxFuture};
+use parking_lot::Mutex;
 use rampmeter_api::envoy::{STREAM_LOAD_STATS, STREAM_RUNTIME};
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, body::Body, server::NamedService};
 
-pub(crate) use self::clusters::ClusterIndex;
 use self::layer::Layer;
 use super::{Message, rate_limit::RateLimit};
 use crate::{
@@ -40,6 +40,8 @@ use crate::{
     agents::wire::{self, Messages, Outbound},
     plane::{Plane, until_set},
 };
+
+pub(crate) use self::clusters::ClusterIndex;
 
 /// The maximum size of an Envoy message in bytes, enough for a report on about 10,000 clusters.
 const MESSAGE_LIMIT: usize = 1 << 20;
@@ -93,7 +95,7 @@ impl Envoys {
     /// and the runtime stream share their state. The two streams must have the same node ID and IP
     /// address. If several streams qualify, one on the same connection is preferred.
     fn pair(&self, id: &str, connection: Option<SocketAddr>, role: Role) -> Paired {
-        let mut pairs = self.pairs.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pairs = self.pairs.lock();
         // When the map is at capacity, remove the entries of Envoys whose streams have closed, so
         // that stale entries do not make the map grow.
         if pairs.len() == pairs.capacity() {

@@ -14,19 +14,19 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
     str::FromStr,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
 use breaker_core::{AgentId, BackendName, PopId, weights::Weight};
 use fleet_config::{AddressRange, Kind};
+use parking_lot::Mutex;
 use tokio::{
     net::{TcpListener, UdpSocket},
     time::{Instant, sleep},
 };
 
 use self::lines::{LogLine, Question};
-pub(crate) use self::ports::run;
 use super::{
     Message,
     outcomes::{Outcomes, Span},
@@ -40,6 +40,8 @@ use crate::{
     config::Fleet,
     plane::Plane,
 };
+
+pub(crate) use self::ports::run;
 
 /// The maximum number of HAProxys that one replica tracks.
 const HAPROXYS_LIMIT: usize = 2000;
@@ -169,10 +171,6 @@ impl HaProxys {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn pop_of(&self, from: IpAddr) -> Result<&PopId, Refused> {
         let sender = self
             .senders
@@ -241,7 +239,7 @@ impl HaProxys {
         if message == Message::Unmapped {
             return;
         }
-        let logged = &mut self.lock().logged;
+        let logged = &mut self.state.lock().logged;
         if logged.is_none_or(|at| at.elapsed() >= Duration::from_secs(10)) {
             *logged = Some(Instant::now());
             tracing::warn!(%from, "rejected a line from an HAProxy: {why}");
@@ -270,7 +268,7 @@ impl HaProxys {
             count,
             elsewhere,
             ..
-        } = &mut *self.lock();
+        } = &mut *self.state.lock();
         if !all.get(&from).is_some_and(|named| named.contains_key(name)) {
             if *count >= HAPROXYS_LIMIT {
                 return Err((
@@ -303,7 +301,7 @@ impl HaProxys {
             let Some(fleet) = self.plane.fleet() else {
                 continue;
             };
-            let mut state = self.lock();
+            let mut state = self.state.lock();
             if swept.elapsed() >= SWEEP_EVERY {
                 swept = Instant::now();
                 state.sweep(&self.plane, &fleet);

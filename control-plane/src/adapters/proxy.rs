@@ -300,7 +300,7 @@ impl Proxy {
                     is_over: false,
                 });
                 if trial.waits(demand, now) {
-                    let mut recent = self.plane.adapters.recent();
+                    let mut recent = self.plane.adapters.recent.lock();
                     recent
                         .entry(name.clone())
                         .or_default()

@@ -83,7 +83,8 @@ impl Steering {
         let region = |(at, name): (usize, &BackendName)| {
             let recent = plane
                 .adapters
-                .recent()
+                .recent
+                .lock()
                 .get(name)
                 .copied()
                 .unwrap_or_default();

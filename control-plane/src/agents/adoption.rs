@@ -5,28 +5,23 @@
 pub mod gathering;
 mod known_bytes;
 
-use std::{
-    collections::BTreeMap,
-    fmt,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
 use breaker_core::{
     AgentId, BackendName, Breaker, BreakerPolicy, Circuit, Steering, Throttle, Timestamp, Version,
     breaker::Override, ids::ServiceName,
 };
 use bytes::Bytes;
+use parking_lot::Mutex;
 use rampmeter_api::convert::{self, decision::Decision};
-
-use gathering::{Brought, Gathering};
-use known_bytes::KnownBytes;
 
 use crate::{
     config::Fleet,
     plane::Plane,
     store::{About, Current, Identify, Identity, Record, SyncRequest, plausible},
 };
+use gathering::{Brought, Gathering};
+use known_bytes::KnownBytes;
 
 /// The maximum number of backends whose decisions are buffered while the store is unreachable.
 const HELD_KEPT: usize = 10_000;
@@ -60,12 +55,12 @@ impl Held {
     /// for the backend or service `name`. Only versions from the same epoch (the same history of
     /// the store) are compared.
     pub fn has_seen(&self, name: &str, version: Version) -> bool {
-        let seen = lock(&self.seen);
+        let seen = self.seen.lock();
         seen.get(name).is_some_and(|seen| seen.includes(version))
     }
 
     fn see(&self, name: &str, version: Version) {
-        let mut seen = lock(&self.seen);
+        let mut seen = self.seen.lock();
         // Clear the map of seen versions when it is full, because agents can send any number of
         // names. This is harmless: a decision whose version was forgotten is merely processed
         // again.
@@ -82,7 +77,7 @@ impl Held {
         held: &mut BTreeMap<Name, D>,
         keep: impl Fn(&Name) -> bool,
     ) {
-        let mut seen = lock(&self.seen);
+        let mut seen = self.seen.lock();
         held.retain(|name, _| {
             let stays = keep(name);
             if !stays {
@@ -95,7 +90,7 @@ impl Held {
     /// Buffers a backend's decision until it is written to the store, unless a newer one is
     /// buffered.
     pub fn keep(&self, decision: Decision) {
-        let mut held = lock(&self.backends);
+        let mut held = self.backends.lock();
         let newer = match held.get(&decision.backend) {
             Some(known) => known.version < decision.version,
             None => held.len() < HELD_KEPT,
@@ -109,7 +104,7 @@ impl Held {
     /// Buffers a service's decision until it is written to the store, unless a newer one is
     /// buffered. [`keep`](Self::keep) does the same for a backend.
     pub fn keep_service(&self, name: ServiceName, steering: Steering) {
-        let mut held = lock(&self.services);
+        let mut held = self.services.lock();
         let newer = match held.get(&name) {
             Some(known) => known.version < steering.version,
             None => held.len() < HELD_KEPT,
@@ -123,7 +118,7 @@ impl Held {
     /// Returns the buffered backend decisions to write to the store. Decisions for backends that
     /// are not in the configuration are dropped.
     pub fn records(&self, fleet: &Fleet, now: Timestamp) -> Vec<(BackendName, Record)> {
-        let mut held = lock(&self.backends);
+        let mut held = self.backends.lock();
         self.drop_others(&mut held, |name| fleet.config.policy(name).is_some());
         let record = |decision: &Decision| {
             let policy = fleet.config.policy(&decision.backend)?;
@@ -135,7 +130,7 @@ impl Held {
     /// Returns the buffered service decisions to write to the store, as [`records`](Self::records)
     /// does for backends.
     pub fn services(&self, fleet: &Fleet, now: Timestamp) -> Vec<(ServiceName, Steering)> {
-        let mut held = lock(&self.services);
+        let mut held = self.services.lock();
         self.drop_others(&mut held, |name| fleet.config.services.contains_key(name));
         let record = |(name, steering): (&ServiceName, &Steering)| {
             let service = fleet.config.services.get(name)?;
@@ -153,7 +148,7 @@ impl Held {
         records: &'a [(BackendName, Record)],
         services: &[(ServiceName, Steering)],
     ) -> Vec<&'a (BackendName, Record)> {
-        let mut held = lock(&self.services);
+        let mut held = self.services.lock();
         for (name, steering) in services {
             if held
                 .get(name)
@@ -162,7 +157,7 @@ impl Held {
                 held.remove(name);
             }
         }
-        let mut held = lock(&self.backends);
+        let mut held = self.backends.lock();
         let waited = |(name, record): &&(BackendName, Record)| {
             let known = held.get(name);
             let stored = known.is_some_and(|d| d.version <= record.breaker.version);
@@ -310,10 +305,6 @@ fn ahead<'a, N: Ord + Clone + Into<About>, R, V>(
         let held = held.get(&ours.name).copied()?;
         (ours.version < Some(held)).then(|| (ours.name.clone().into(), held))
     })
-}
-
-fn lock<T>(held: &Mutex<T>) -> MutexGuard<'_, T> {
-    held.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Returns the part of a service's record that is safe to restore from an agent. Drains are kept

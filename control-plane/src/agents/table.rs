@@ -9,7 +9,6 @@ mod urgency;
 
 use std::{
     collections::{BTreeMap, VecDeque},
-    sync::{Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
@@ -17,6 +16,7 @@ use breaker_core::{
     BackendName, Breaker, BreakerPolicy, Steering, Timestamp, Version, ids::ServiceName,
 };
 use bytes::Bytes;
+use parking_lot::Mutex;
 use prost::Message;
 use rampmeter_api::v1;
 use tokio::{sync::watch, time::Instant};
@@ -168,7 +168,7 @@ impl Table {
     /// Publishes a backend's decision to all streams. A decision older than the current one is
     /// ignored, so a stream never sees a version decrease.
     pub fn publish(&self, name: &BackendName, breaker: &Breaker, policy: &BreakerPolicy) {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         if let Some(held) = inner.entries.get_mut(name) {
             if breaker.version < held.breaker.version {
                 return;
@@ -197,7 +197,7 @@ impl Table {
     /// Publishes a service's decision to all agents' streams, ignoring a decision that is older
     /// than the current one. [`publish`](Self::publish) does the same for a backend.
     pub fn publish_service(&self, name: &ServiceName, steering: &Steering) {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         let mut urgency = Urgency::Now;
         let mut urgent = 0;
         if let Some(entry) = inner.services.get_mut(name) {
@@ -233,7 +233,7 @@ impl Table {
 
     /// Publishes a backend's health check results, replacing the previous ones.
     pub fn publish_health(&self, name: &BackendName, health: v1::BackendHealth) {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         let same = inner.health.get(name).is_some_and(|(_, h)| *h == health);
         if same {
             return;
@@ -247,14 +247,14 @@ impl Table {
 
     /// Returns the version of a backend's active decision.
     pub fn version(&self, name: &BackendName) -> Option<Version> {
-        let inner = self.lock();
+        let inner = self.inner.lock();
         inner.entries.get(name).map(|held| held.breaker.version)
     }
 
     /// Returns whether the table already has this `version`, or a newer one, of a backend's
     /// decision. Only versions from the same epoch (the same history of the store) are compared.
     pub fn has(&self, name: &str, version: Version) -> bool {
-        let inner = self.lock();
+        let inner = self.inner.lock();
         let held = inner.entries.get(name);
         held.is_some_and(|held| held.breaker.version.includes(version))
     }
@@ -262,7 +262,7 @@ impl Table {
     /// Returns whether the table already has this `version`, or a newer one, of a service's
     /// decision. [`has`](Self::has) does the same for a backend.
     pub fn has_service(&self, name: &str, version: Version) -> bool {
-        let inner = self.lock();
+        let inner = self.inner.lock();
         let held = inner.services.get(name);
         held.is_some_and(|held| held.steering.version.includes(version))
     }
@@ -270,7 +270,7 @@ impl Table {
     /// Returns whether a backend's active decision assumed that no other region can take over the
     /// backend's traffic. A different breaker policy applies in that case.
     pub fn is_alone(&self, name: &BackendName) -> bool {
-        let inner = self.lock();
+        let inner = self.inner.lock();
         let held = inner.entries.get(name);
         held.is_some_and(|held| held.policy.is_alone)
     }
@@ -281,7 +281,8 @@ impl Table {
         name: &BackendName,
         read: impl FnOnce(&Breaker, &BreakerPolicy) -> T,
     ) -> Option<T> {
-        self.lock()
+        self.inner
+            .lock()
             .entries
             .get(name)
             .map(|held| read(&held.breaker, &held.policy))
@@ -289,7 +290,8 @@ impl Table {
 
     /// Returns a service's active decision.
     pub(crate) fn steering(&self, name: &ServiceName) -> Option<Steering> {
-        self.lock()
+        self.inner
+            .lock()
             .services
             .get(name)
             .map(|held| held.steering.clone())
@@ -297,7 +299,7 @@ impl Table {
 
     /// Returns the newest sequence number, and the services whose decisions changed after `since`.
     pub(crate) fn changed_services(&self, since: u64) -> (u64, Vec<String>) {
-        let inner = self.lock();
+        let inner = self.inner.lock();
         let services = inner
             .changes
             .range(since + 1..)
@@ -312,14 +314,14 @@ impl Table {
     /// Returns the version of a service's active decision, as [`version`](Self::version) does for a
     /// backend.
     pub fn service_version(&self, name: &ServiceName) -> Option<Version> {
-        let inner = self.lock();
+        let inner = self.inner.lock();
         let held = inner.services.get(name);
         held.map(|held| held.steering.version)
     }
 
     /// Removes the decisions of the services for which `keep` returns `false`.
     pub fn retain_services(&self, keep: impl Fn(&ServiceName) -> bool) {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         inner.services.retain(|name, _| keep(name));
         let gone = |changed: &Changed| matches!(changed, Changed::Service(name) if !keep(name));
         inner.changes.retain(|_, changed| !gone(changed));
@@ -328,7 +330,7 @@ impl Table {
     /// Removes the decisions and health check results of the backends for which `keep` returns
     /// `false`, and notifies the agents' streams.
     pub fn retain(&self, keep: impl Fn(&BackendName) -> bool) {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         inner.health.retain(|name, _| keep(name));
         inner.changes.retain(|_, changed| match changed {
             Changed::Backend(name) | Changed::Health(name) => keep(name),
@@ -348,7 +350,7 @@ impl Table {
 
     /// Tells all agents whether the control plane's store is currently unreachable.
     pub fn set_store_unavailable(&self, unavailable: bool) {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         if inner.store_unavailable != unavailable {
             inner.store_unavailable = unavailable;
             let sequence = inner.advance(Urgency::Now);
@@ -366,7 +368,7 @@ impl Table {
         changes: Changes,
         now: Timestamp,
     ) -> Option<(Bytes, Position)> {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         let newest = inner.newest();
         let (changes, newly_told) = match (told, changes) {
             // The agent has not been sent the latest statistics updates, and a message of urgent
@@ -410,19 +412,15 @@ impl Table {
 
     /// Returns the sequence number of the newest change to the decision table.
     pub fn sequence(&self) -> u64 {
-        self.lock().sequence
+        self.inner.lock().sequence
     }
 
     /// Returns how long ago the decision change with this `sequence` number was made, or `None` if
     /// its time was not recorded or is no longer kept.
     pub fn age(&self, sequence: u64) -> Option<Duration> {
-        let inner = self.lock();
+        let inner = self.inner.lock();
         let birth = inner.births.iter().find(|(s, _)| *s == sequence);
         birth.map(|(_, at)| at.elapsed())
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

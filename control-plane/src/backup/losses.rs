@@ -100,7 +100,7 @@ pub(crate) async fn run(plane: Arc<Plane>) {
 /// Records when this replica wrote the first configuration to an empty store. The time is later
 /// used to report data loss if nothing restores the store's contents.
 pub(crate) fn note_beginning(plane: &Plane, applied: Timestamp) {
-    plane.backups.state().began = Some(applied);
+    plane.backups.state.lock().began = Some(applied);
 }
 
 /// Returns the time since this replica wrote the first configuration to an empty store. Returns
@@ -109,6 +109,6 @@ pub(crate) fn note_beginning(plane: &Plane, applied: Timestamp) {
 /// - This replica did not write the first configuration.
 /// - The configuration history no longer starts with that write, which happens after any restore.
 fn age_of_new_history(plane: &Plane) -> Option<Duration> {
-    let began = plane.backups.state().began?;
+    let began = plane.backups.state.lock().began?;
     (plane.fleet()?.changes.last()?.applied == began).then(|| plane.clock.now().since(began))
 }

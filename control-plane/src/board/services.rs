@@ -1,11 +1,9 @@
 //! Caches the last evaluated state of each service, for the API, dashboard and metrics.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, PoisonError, RwLock, RwLockReadGuard},
-};
+use std::{collections::BTreeMap, sync::Arc};
 
 use breaker_core::{Steering, ids::ServiceName};
+use parking_lot::RwLock;
 use rampmeter_api::v1;
 
 use crate::store::ServiceView;
@@ -44,12 +42,12 @@ impl SeenService {
 impl Services {
     /// Returns the state of one service.
     pub fn get(&self, name: &str) -> Option<Arc<SeenService>> {
-        self.read().get(name).cloned()
+        self.0.read().get(name).cloned()
     }
 
     /// Returns the state of all services, sorted by name.
     pub fn all(&self) -> Vec<(ServiceName, Arc<SeenService>)> {
-        let services = self.read();
+        let services = self.0.read();
         let seen = services.iter();
         seen.map(|(name, seen)| (name.clone(), seen.clone()))
             .collect()
@@ -57,7 +55,7 @@ impl Services {
 
     /// Updates a service's statistics.
     pub fn show_figures(&self, name: &ServiceName, figures: ServiceView) {
-        let mut services = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        let mut services = self.0.write();
         let held = services.get(name);
         let steering = held.map(|held| held.steering.clone()).unwrap_or_default();
         services.insert(name.clone(), Arc::new(SeenService { steering, figures }));
@@ -66,7 +64,7 @@ impl Services {
     /// Updates a service's cached failover plan, drains and drill, unless the cache already holds a
     /// newer version.
     pub fn show(&self, name: &ServiceName, steering: &Steering) {
-        let mut services = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        let mut services = self.0.write();
         let held = services.get(name);
         if held.is_some_and(|held| held.steering.version > steering.version) {
             return;
@@ -80,12 +78,8 @@ impl Services {
 
     /// Removes the services for which `keep` returns false.
     pub fn retain(&self, keep: impl Fn(&ServiceName) -> bool) {
-        let mut services = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        let mut services = self.0.write();
         services.retain(|name, _| keep(name));
-    }
-
-    fn read(&self) -> RwLockReadGuard<'_, BTreeMap<ServiceName, Arc<SeenService>>> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -4,7 +4,7 @@
 //! therefore replaces only the configuration that was active when it made its request, and
 //! otherwise tries again.
 
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use breaker_core::{Timestamp, ids::ServiceName};
 use fleet_config::model;
@@ -225,11 +225,7 @@ async fn repair(
 /// Replaces the active configuration `before` with `next`. Does nothing and returns false if
 /// another task has already replaced `before`.
 fn replace(plane: &Plane, before: Option<&Arc<Fleet>>, next: InForce) -> bool {
-    let mut affected = plane
-        .config_work
-        .replacing
-        .lock()
-        .unwrap_or_else(PoisonError::into_inner);
+    let mut affected = plane.config_work.replacing.lock();
     if !is_in_force(plane, before) {
         return false;
     }
@@ -254,10 +250,7 @@ fn is_in_force(plane: &Plane, fleet: Option<&Arc<Fleet>>) -> bool {
 /// applied. Only revisions activated since this replica started are known.
 pub(crate) fn last_change(plane: &Plane, service: &str) -> Option<(u64, Timestamp)> {
     let affected = plane.config_work.replacing.lock();
-    affected
-        .unwrap_or_else(PoisonError::into_inner)
-        .get(service)
-        .copied()
+    affected.get(service).copied()
 }
 
 fn put_in_force(plane: &Plane, fleet: InForce) {

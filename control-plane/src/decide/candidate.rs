@@ -10,15 +10,13 @@ mod room;
 use std::{
     borrow::Cow,
     collections::{BTreeMap, VecDeque},
-    sync::{Mutex, MutexGuard, PoisonError},
 };
 
 use breaker_core::{
     BackendName, Breaker, BreakerPolicy, Mode, PopId, Timestamp, TripReason, breaker::StateName,
     controller::Controller, queue::QueueState,
 };
-
-pub use room::room;
+use parking_lot::Mutex;
 
 use crate::{
     clock::jitter,
@@ -26,6 +24,8 @@ use crate::{
     plane::Plane,
     store::ReplicaView,
 };
+
+pub use room::room;
 
 /// The maximum number of episodes that are kept for each backend. An episode is a period in which
 /// the breaker would have been open under the candidate (proposed) configuration. Older episodes
@@ -115,7 +115,7 @@ impl Candidates {
             room: room(plane, &fleet, name, now),
             jitter: jitter(),
         };
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         if state.set != set {
             *state = State {
                 set,
@@ -137,18 +137,14 @@ impl Candidates {
     /// at the time `set`. Returns `None` if the backend has not been evaluated under that candidate
     /// yet.
     pub fn get(&self, set: Timestamp, name: &BackendName) -> Option<Beside> {
-        let state = self.lock();
+        let state = self.0.lock();
         let of_this = state.set == set;
         state.backends.get(name).filter(|_| of_this).cloned()
     }
 
     /// Discards the simulated breakers of the backends for which `keep` returns false.
     pub fn retain(&self, keep: impl Fn(&BackendName) -> bool) {
-        self.lock().backends.retain(|name, _| keep(name));
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().backends.retain(|name, _| keep(name));
     }
 }
 

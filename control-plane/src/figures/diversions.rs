@@ -7,11 +7,11 @@
 
 use std::{
     collections::{BTreeMap, HashMap},
-    sync::{Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
 use breaker_core::{AgentId, BackendName, PopId, Timestamp};
+use parking_lot::Mutex;
 use rampmeter_api::v1;
 
 use super::{Intake, SPAN, seconds};
@@ -66,7 +66,7 @@ impl Diversions {
     ) -> Intake {
         let mut intake = Intake::default();
         let covers = Duration::from_millis(report.covers_ms.into());
-        let mut backends = self.lock();
+        let mut backends = self.own.lock();
         for wire in report
             .diversions
             .iter()
@@ -101,7 +101,7 @@ impl Diversions {
     /// [`SPAN`], busiest first, and discards older data.
     pub(crate) fn own(&self, now: Timestamp) -> Vec<DiversionView> {
         let mut views = Vec::new();
-        self.lock().retain(|name, groups| {
+        self.own.lock().retain(|name, groups| {
             views.extend(view(name, groups, now));
             !groups.is_empty()
         });
@@ -113,17 +113,18 @@ impl Diversions {
     /// Caches the other replicas' rates of rerouted and rejected requests. The cached rates expire
     /// after the same time as they would in the store.
     pub(crate) fn set_others(&self, views: Vec<DiversionView>, now: Timestamp) {
-        *self.others.lock().unwrap_or_else(PoisonError::into_inner) = (now, views);
+        *self.others.lock() = (now, views);
     }
 
     /// Returns the rerouted and rejected request rates of one backend, from all replicas.
     pub(crate) fn of(&self, name: &BackendName, now: Timestamp) -> Vec<DiversionView> {
         let own = self
+            .own
             .lock()
             .get_mut(name)
             .map(|groups| view(name, groups, now));
         let mut views = own.unwrap_or_default();
-        let (read, others) = &*self.others.lock().unwrap_or_else(PoisonError::into_inner);
+        let (read, others) = &*self.others.lock();
         if now.since(*read) <= REPLICA_TTL {
             views.extend(others.iter().filter(|view| view.backend == *name).cloned());
         }
@@ -152,18 +153,14 @@ impl Diversions {
     /// Removes a disconnected agent from the number of agents that reroute or reject requests,
     /// because another replica may count that agent from now on.
     pub(super) fn forget(&self, agent: &AgentId) {
-        for group in self.lock().values_mut().flat_map(Groups::values_mut) {
+        for group in self.own.lock().values_mut().flat_map(Groups::values_mut) {
             group.agents.remove(agent);
         }
     }
 
     /// Drops backends that are no longer configured.
     pub(super) fn retain(&self, keep: impl Fn(&BackendName) -> bool) {
-        self.lock().retain(|name, _| keep(name));
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<BackendName, Groups>> {
-        self.own.lock().unwrap_or_else(PoisonError::into_inner)
+        self.own.lock().retain(|name, _| keep(name));
     }
 }
 

@@ -118,7 +118,7 @@ impl Figures {
         now: Timestamp,
     ) -> Intake {
         let mut intake = Intake::default();
-        let mut backends = self.lock();
+        let mut backends = self.backends.lock();
         for (nth, wire) in report.backends.iter().enumerate() {
             let index = backends.get_index_of(wire.backend.as_str()).or_else(|| {
                 let name = BackendName::parse(&wire.backend).ok().filter(&known)?;

@@ -3,7 +3,6 @@
 
 use std::{
     collections::{BTreeMap, HashMap, VecDeque},
-    sync::{Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
@@ -11,6 +10,7 @@ use breaker_core::{
     AgentId, BackendName, PopId, Timestamp, probing::SOME_ADDRESSES_FAIL, text::is_unprintable,
 };
 use fleet_config::FleetConfig;
+use parking_lot::Mutex;
 use rampmeter_api::v1;
 
 use super::{SPAN, seconds};
@@ -60,7 +60,7 @@ impl Probes {
         now: Timestamp,
     ) -> Vec<BackendName> {
         let mut news = Vec::new();
-        let mut backends = self.lock();
+        let mut backends = self.0.lock();
         for probe in probes {
             let Some(name) = assignment.backend_of(&probe.backend, &probe.endpoint) else {
                 continue;
@@ -88,7 +88,7 @@ impl Probes {
         name: &BackendName,
         now: Timestamp,
     ) -> Option<ReplicaView> {
-        let mut backends = self.lock();
+        let mut backends = self.0.lock();
         let Some(of_backend) = backends.get_mut(name) else {
             return view;
         };
@@ -112,7 +112,7 @@ impl Probes {
     /// Returns the last time that a health check of any of the backend's endpoints succeeded. If
     /// `pop` is given, only checks from that POP count.
     pub fn succeeded(&self, name: &BackendName, pop: Option<&PopId>) -> Option<Timestamp> {
-        let backends = self.lock();
+        let backends = self.0.lock();
         let found = backends.get(name)?.values().flat_map(BTreeMap::values);
         let here = found.filter(|found| pop.is_none_or(|pop| found.pop == *pop));
         here.filter_map(|found| found.succeeded).max()
@@ -120,11 +120,7 @@ impl Probes {
 
     /// Drops backends that are no longer configured.
     pub fn retain(&self, keep: impl Fn(&BackendName) -> bool) {
-        self.lock().retain(|name, _| keep(name));
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<BackendName, ByEndpoint>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().retain(|name, _| keep(name));
     }
 }
 

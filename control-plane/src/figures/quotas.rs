@@ -3,11 +3,11 @@
 
 use std::{
     collections::{BTreeMap, HashMap},
-    sync::{Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
 use breaker_core::{AgentId, Timestamp, ids::ServiceName};
+use parking_lot::Mutex;
 use rampmeter_api::v1;
 
 use super::{
@@ -99,7 +99,7 @@ impl Quotas {
                 // its name is unknown, which is already counted elsewhere.
                 continue;
             };
-            let mut services = self.lock();
+            let mut services = self.0.lock();
             let of_service = services.entry(name).or_default();
             of_service.record(agent, wire, covers(report), now, &mut cut);
         }
@@ -115,7 +115,7 @@ impl Quotas {
         last_message: impl Fn(&AgentId) -> Option<Timestamp>,
     ) -> BTreeMap<u64, OfKey> {
         let mut keys = BTreeMap::<u64, OfKey>::new();
-        let mut services = self.lock();
+        let mut services = self.0.lock();
         let Some(of_service) = services.get_mut(service) else {
             return keys;
         };
@@ -139,11 +139,7 @@ impl Quotas {
 
     /// Drops services that have no quota any more.
     pub fn retain(&self, keep: impl Fn(&ServiceName) -> bool) {
-        self.lock().retain(|name, _| keep(name));
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<ServiceName, QuotaDemand>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().retain(|name, _| keep(name));
     }
 }
 
@@ -314,7 +310,10 @@ mod tests {
         let seen = wanted(&quotas, "a", 0, at + Duration::from_secs(3));
         assert!(seen < 20.0, "{seen}");
         assert_eq!(wanted(&quotas, "a", 0, at + Duration::from_secs(30)), 0.0);
-        assert!(quotas.lock()[&pay()].agents.is_empty(), "and is forgotten");
+        assert!(
+            quotas.0.lock()[&pay()].agents.is_empty(),
+            "and is forgotten"
+        );
     }
 
     #[test]
@@ -359,8 +358,8 @@ mod tests {
         let quotas = Quotas::default();
         report(&quotas, "a", [(0, 10)].into_iter(), START);
         assert!(quotas.demand(&pay(), |_| None).is_empty());
-        assert!(quotas.lock()[&pay()].agents.is_empty());
+        assert!(quotas.0.lock()[&pay()].agents.is_empty());
         quotas.retain(|_| false);
-        assert!(quotas.lock().is_empty());
+        assert!(quotas.0.lock().is_empty());
     }
 }

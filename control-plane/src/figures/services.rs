@@ -10,12 +10,12 @@ mod wanting;
 use std::{
     collections::{BTreeMap, HashMap, VecDeque},
     ops::AddAssign,
-    sync::{Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
 use breaker_core::{AgentId, ByPriority, PopId, Timestamp, ids::ServiceName, plan::RegionOrder};
 use indexmap::IndexMap;
+use parking_lot::Mutex;
 use rampmeter_api::{convert::steering::from_by_priority, v1};
 
 use super::{
@@ -140,7 +140,7 @@ impl Services {
         now: Timestamp,
     ) -> Taken {
         let mut taken = Taken::default();
-        let mut inner = self.lock();
+        let mut inner = self.0.lock();
         let found = inner.agents.get_full(agent);
         let index = found.map_or(inner.agents.len(), |(index, ..)| index);
         let before = found.map(|(.., before)| *before);
@@ -196,7 +196,7 @@ impl Services {
         drill: Option<&str>,
         now: Timestamp,
     ) -> Option<ServiceView> {
-        let mut inner = self.lock();
+        let mut inner = self.0.lock();
         let inner = &mut *inner;
         if now.since(inner.cleaned) >= CALM_REPORT {
             inner.cleaned = now;
@@ -224,18 +224,14 @@ impl Services {
     /// Returns two values about an agent's demand for a service: the requests per second that were
     /// accepted as plausible, and the fraction of the reported demand that was discarded.
     pub(crate) fn believed(&self, name: &ServiceName, agent: &AgentId) -> (f64, f64) {
-        let inner = self.lock();
+        let inner = self.0.lock();
         let wanting = inner.services.get(name).and_then(|s| s.agents.get(agent));
         wanting.map_or((0.0, 0.0), |w| (w.shown(), w.unbelieved()))
     }
 
     /// Drops services that are no longer configured.
     pub fn retain(&self, keep: impl Fn(&ServiceName) -> bool) {
-        self.lock().services.retain(|name, _| keep(name));
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().services.retain(|name, _| keep(name));
     }
 }
 

@@ -106,7 +106,7 @@ impl Figures {
     /// Returns and resets the wait times that this replica's agents have reported for a backend
     /// since the last call.
     pub(crate) fn take_waits(&self, name: &BackendName) -> Waits {
-        let mut backends = self.lock();
+        let mut backends = self.backends.lock();
         let backend = backends.get_mut(name);
         backend.map(BackendFigures::take_waits).unwrap_or_default()
     }

@@ -2,12 +2,10 @@
 //! demand here, and each sync with the store writes the other replicas' demand. The granting loop,
 //! the sync, the status API and the metrics all read the result.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Mutex, MutexGuard, PoisonError},
-};
+use std::collections::BTreeMap;
 
 use breaker_core::{ids::ServiceName, quota::Claim};
+use parking_lot::Mutex;
 use program::metrics::{Families, Labels};
 use rampmeter_api::v1;
 
@@ -49,7 +47,7 @@ struct ShownService {
 impl Quotas {
     /// Returns this replica's quota demand for a service, to be shared with other replicas.
     pub fn register(&self, service: &ServiceName, rate: f64) -> Views {
-        let quotas = self.lock();
+        let quotas = self.0.lock();
         let own = quotas.get(service).map(|q| &q.own).into_iter().flatten();
         let sent = own.filter(|(key, view)| **key == 0 || view.wanted >= SENT_FROM * rate);
         most_wanted(sent.map(|(key, view)| (*key, *view)), KEYS_SENT)
@@ -64,7 +62,7 @@ impl Quotas {
         others: impl Iterator<Item = (&'a ReplicaId, &'a Views)>,
     ) {
         let others = others.map(|(replica, views)| (replica.clone(), views.clone()));
-        self.lock().entry(service.clone()).or_default().others = Some(others.collect());
+        self.0.lock().entry(service.clone()).or_default().others = Some(others.collect());
     }
 
     /// Returns the other replicas' demand for each quota key, or `None` until it has been read from
@@ -73,7 +71,7 @@ impl Quotas {
         &self,
         service: &ServiceName,
     ) -> Option<BTreeMap<u64, Vec<(ReplicaId, QuotaView)>>> {
-        let quotas = self.lock();
+        let quotas = self.0.lock();
         let others = quotas.get(service)?.others.as_ref()?;
         let mut keys = BTreeMap::<u64, Vec<_>>::new();
         for (replica, views) in others {
@@ -86,7 +84,7 @@ impl Quotas {
 
     /// Returns the fleet-wide demand of a service's busiest quota key, in requests per second.
     pub(crate) fn busiest(&self, service: &ServiceName) -> Option<f64> {
-        let quotas = self.lock();
+        let quotas = self.0.lock();
         let mut keys = BTreeMap::<u64, f64>::new();
         let ShownService { own, others, .. } = quotas.get(service)?;
         for (key, view) in others
@@ -103,7 +101,7 @@ impl Quotas {
     /// Publishes the demand that this replica measured for a service, and the rates that it granted
     /// and reserved.
     pub(super) fn show(&self, service: &ServiceName, own: Views, granted: f64, reserved: f64) {
-        let mut quotas = self.lock();
+        let mut quotas = self.0.lock();
         let of_service = quotas.entry(service.clone()).or_default();
         of_service.own = own;
         of_service.granted = granted;
@@ -113,11 +111,7 @@ impl Quotas {
     /// Drops the quota data of the services for which `keep` returns `false`, because they no
     /// longer have a quota.
     pub(super) fn retain(&self, keep: impl Fn(&ServiceName) -> bool) {
-        self.lock().retain(|name, _| keep(name));
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<ServiceName, ShownService>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().retain(|name, _| keep(name));
     }
 }
 
@@ -157,7 +151,7 @@ pub fn status(plane: &Plane, fleet: &Fleet, service: &ServiceName) -> Vec<v1::Qu
         return Vec::new();
     };
     let mut keys = BTreeMap::<u64, QuotaView>::new();
-    let quotas = plane.quotas.lock();
+    let quotas = plane.quotas.0.lock();
     if let Some(of_service) = quotas.get(service) {
         let others = of_service.others.iter().flat_map(BTreeMap::values);
         for (key, view) in [&of_service.own].into_iter().chain(others).flatten() {
@@ -197,7 +191,7 @@ pub fn write(plane: &Plane, page: &mut Page) {
 
 /// Adds this replica's quota metrics to `all` for export.
 pub(crate) fn add_metrics(plane: &Plane, all: &mut Families) {
-    let quotas = plane.quotas.lock();
+    let quotas = plane.quotas.0.lock();
     type Value = fn(&ShownService) -> f64;
     let gauges: [(&str, &str, Value); 4] = [
         (

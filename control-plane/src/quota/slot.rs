@@ -1,12 +1,10 @@
 //! Buffers the quota leases that are waiting to be sent to one agent. Only the newest lease for
 //! each quota is kept, so a slow agent cannot make the buffer grow.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Mutex, MutexGuard, PoisonError},
-};
+use std::collections::BTreeMap;
 
 use breaker_core::{Timestamp, ids::ServiceName};
+use parking_lot::Mutex;
 use rampmeter_api::{convert::duration, v1};
 use tokio::sync::Notify;
 
@@ -36,7 +34,7 @@ impl Slot {
     /// Queues quota leases for sending to the agent. Each new lease replaces any unsent lease for
     /// the same quota.
     pub fn put(&self, leases: impl IntoIterator<Item = (QuotaName, Lease)>) {
-        self.lock().extend(leases);
+        self.waiting.lock().extend(leases);
         self.filled.notify_one();
     }
 
@@ -50,7 +48,7 @@ impl Slot {
     /// or `None` if nothing is queued. Expired leases are included, because they still tell the
     /// agent its fallback rate (the rate to admit after expiry).
     pub fn take(&self, now: Timestamp) -> Option<v1::QuotaGrant> {
-        let waiting = std::mem::take(&mut *self.lock());
+        let waiting = std::mem::take(&mut *self.waiting.lock());
         let quota = |((service, key_hash), lease): (QuotaName, Lease)| v1::Quota {
             service: service.as_str().to_owned(),
             key_hash,
@@ -60,10 +58,6 @@ impl Slot {
         };
         let quotas: Vec<_> = waiting.into_iter().map(quota).collect();
         (!quotas.is_empty()).then_some(v1::QuotaGrant { quotas })
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<QuotaName, Lease>> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

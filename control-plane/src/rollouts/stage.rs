@@ -2,17 +2,14 @@
 //! which report for comparison, and what they report. Each report is complete in itself, so reports
 //! are kept only in memory.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use breaker_core::{
     rollout::{Evidence, ServiceEvidence, Witness},
     text::escape,
 };
 use fleet_config::{Kind, features};
+use parking_lot::Mutex;
 use prost::Message;
 use rampmeter_api::v1::{self, RolloutState};
 use tokio::sync::watch;
@@ -75,19 +72,15 @@ impl Stage {
 }
 
 impl Rollouts {
-    fn lock(&self) -> MutexGuard<'_, Option<Stage>> {
-        self.stage.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn has_stage(&self) -> bool {
-        self.lock().is_some()
+        self.stage.lock().is_some()
     }
 
     /// Updates this replica's current rollout stage from the shared rollout records, and notifies
     /// the agents' streams of any change. The stage of a completed rollout stays in effect until
     /// the new configuration revision has reached this replica.
     pub(super) fn follow(&self, plane: &Plane) {
-        let (mut stage, Some(live)) = (self.lock(), plane.fleet()) else {
+        let (mut stage, Some(live)) = (self.stage.lock(), plane.fleet()) else {
             return;
         };
         let is_arriving = |one: &v1::Rollout| {
@@ -140,7 +133,7 @@ impl Rollouts {
         base: u64,
         told: &mut v1::Stage,
     ) -> Option<v1::Stage> {
-        let mut stage = self.lock();
+        let mut stage = self.stage.lock();
         let mut part = v1::Stage::default();
         let who = &session.who;
         let mut yaml = String::new();
@@ -188,7 +181,7 @@ impl Rollouts {
 
     /// Records one agent's report on its request outcomes in the current rollout stage.
     pub(crate) fn record(&self, live: &InForce, session: &Session, report: &v1::StageReport) {
-        let mut stage = self.lock();
+        let mut stage = self.stage.lock();
         let stage = stage
             .as_mut()
             .filter(|stage| stage.is(&report.rollout, report.stage));
@@ -213,6 +206,7 @@ impl Rollouts {
     /// rollout.
     pub(crate) fn note_goodbye(&self, session: &Session) {
         if let Some((own, _)) = self
+            .stage
             .lock()
             .as_mut()
             .and_then(|stage| stage.witnesses.get_mut(&session.number))
@@ -229,7 +223,7 @@ impl Rollouts {
         rollout: &v1::Rollout,
         scope: &Scope,
     ) -> Option<v1::StageRegister> {
-        let mut stage = self.lock();
+        let mut stage = self.stage.lock();
         let now = plane.clock.now();
         let stage = stage
             .as_mut()
@@ -267,20 +261,22 @@ impl Rollouts {
     /// computed by `gather` for sharing with other replicas. Returns an empty vector if there is no
     /// rollout.
     pub(crate) fn register(&self) -> Vec<u8> {
-        self.lock()
+        self.stage
+            .lock()
             .as_ref()
             .map(|stage| stage.register.clone())
             .unwrap_or_default()
     }
 
     pub(super) fn show(&self, sum: ServiceEvidence) {
-        if let Some(stage) = &mut *self.lock() {
+        if let Some(stage) = &mut *self.stage.lock() {
             stage.shown = sum;
         }
     }
 
     pub(super) fn add_counts(&self, rollout: &mut v1::Rollout) {
         if let Some(stage) = self
+            .stage
             .lock()
             .as_ref()
             .filter(|stage| stage.is(&rollout.id, rollout.stage))

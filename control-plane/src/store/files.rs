@@ -1,12 +1,10 @@
 //! Loads the TLS files given by `--store-ca`, `--store-cert` and `--store-key`, and detects changes
 //! so that certificates can be rotated without a restart.
 
-use std::{
-    path::{Path, PathBuf},
-    sync::{Mutex, MutexGuard, PoisonError},
-};
+use std::path::{Path, PathBuf};
 
 use identity::expiry::{Expiry, check_replacement};
+use parking_lot::{Mutex, MutexGuard};
 
 use super::StoreTls;
 
@@ -33,7 +31,7 @@ impl StoreFiles {
     }
 
     pub(crate) fn in_use(&self) -> MutexGuard<'_, StoreTls> {
-        self.in_use.lock().unwrap_or_else(PoisonError::into_inner)
+        self.in_use.lock()
     }
 
     /// Rereads the TLS files and returns their new contents, or `None` if they have not changed.

@@ -7,12 +7,13 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use breaker_core::{BackendName, Steering, Timestamp, Version, ids::ServiceName};
 use bytes::Bytes;
+use parking_lot::Mutex;
 use rampmeter_api::store::UsageRegister;
 use tokio::{sync::broadcast, time::Instant};
 
@@ -127,15 +128,6 @@ impl MemoryStore {
         Timestamp::from_millis(unix.as_millis() as u64)
     }
 
-    /// Locks the state. Poisoning is ignored because no code here can panic in the middle of a
-    /// change.
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.shared
-            .state
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn hint(&self, hint: Hint) {
         // Ignore a send error, which only means that nobody is subscribed to change notifications.
         let _ = self.shared.hints.send(hint);
@@ -148,7 +140,7 @@ impl MemoryStore {
         mut next: S::Record,
         events: Vec<Bytes>,
     ) -> Commit<S::Record> {
-        let mut state = self.state();
+        let mut state = self.shared.state.lock();
         let version = state.version(expected.map_or(0, |version| version.revision) + 1);
         S::set_version(&mut next, version);
         let table = S::table(&mut state);
@@ -383,7 +375,7 @@ impl State {
 impl Store for MemoryStore {
     fn sync(&self, mut request: SyncRequest) -> Answer<'_, SyncReply> {
         Box::pin(async move {
-            let mut state = self.state();
+            let mut state = self.shared.state.lock();
             let now = self.now();
             let mut backends = request.backends();
             let mut services = request.services;
@@ -426,7 +418,7 @@ impl Store for MemoryStore {
 
     fn append(&self, about: About, events: Vec<Bytes>) -> Answer<'_, ()> {
         Box::pin(async move {
-            self.state().append(self.now(), &about, events);
+            self.shared.state.lock().append(self.now(), &about, events);
             self.hint(about.into());
             Ok(())
         })
@@ -434,7 +426,7 @@ impl Store for MemoryStore {
 
     fn events(&self, query: EventQuery) -> Answer<'_, EventPage> {
         Box::pin(async move {
-            let state = self.state();
+            let state = self.shared.state.lock();
             let oldest = state.kept.oldest(self.now());
             let older = |at: &EventCursor| {
                 at.millis >= oldest && query.before.is_none_or(|before| *at < before)
@@ -456,7 +448,7 @@ impl Store for MemoryStore {
     }
 
     fn config(&self) -> Answer<'_, Option<ConfigRecord>> {
-        Box::pin(async move { Ok(self.state().config.clone()) })
+        Box::pin(async move { Ok(self.shared.state.lock().config.clone()) })
     }
 
     fn put_config(
@@ -466,7 +458,7 @@ impl Store for MemoryStore {
         events: Vec<Bytes>,
     ) -> Answer<'_, PutConfig> {
         Box::pin(async move {
-            let mut state = self.state();
+            let mut state = self.shared.state.lock();
             let current = state.config.as_ref();
             if current == Some(&next) {
                 return Ok(PutConfig::Done);
@@ -484,12 +476,12 @@ impl Store for MemoryStore {
     }
 
     fn access(&self) -> Answer<'_, Option<AccessRecord>> {
-        Box::pin(async move { Ok(self.state().access.clone()) })
+        Box::pin(async move { Ok(self.shared.state.lock().access.clone()) })
     }
 
     fn put_access(&self, expected: u64, next: AccessRecord) -> Answer<'_, bool> {
         Box::pin(async move {
-            let mut state = self.state();
+            let mut state = self.shared.state.lock();
             let is_first = state.access.as_ref().map_or(0, |a| a.revision) == expected;
             if is_first {
                 state.access = Some(next);
@@ -500,7 +492,7 @@ impl Store for MemoryStore {
 
     fn earlier_config(&self, revision: u64) -> Answer<'_, Option<ConfigRecord>> {
         Box::pin(async move {
-            let state = self.state();
+            let state = self.shared.state.lock();
             let mut earlier = state.earlier.iter();
             Ok(earlier.find(|c| c.revision == revision).cloned())
         })
@@ -508,7 +500,7 @@ impl Store for MemoryStore {
 
     fn heartbeat(&self, presence: Presence) -> Answer<'_, Vec<(ReplicaId, Presence)>> {
         Box::pin(async move {
-            let mut state = self.state();
+            let mut state = self.shared.state.lock();
             let now = self.now();
             let mine = self.replica.clone();
             state.replicas.insert(mine, (now, presence));
@@ -521,7 +513,7 @@ impl Store for MemoryStore {
 
     fn share_diversions(&self, own: Vec<DiversionView>) -> Answer<'_, Vec<DiversionView>> {
         Box::pin(async move {
-            let all = &mut self.state().diversions;
+            let all = &mut self.shared.state.lock().diversions;
             let now = self.now();
             all.retain(|id, (at, _)| *id != self.replica && *at >= now - REPLICA_TTL);
             let others = all.values().flat_map(|(_, views)| views).cloned().collect();
@@ -532,7 +524,7 @@ impl Store for MemoryStore {
 
     fn share_usage(&self, own: UsageRegister) -> Answer<'_, Vec<(ReplicaId, UsageRegister)>> {
         Box::pin(async move {
-            let all = &mut self.state().usage;
+            let all = &mut self.shared.state.lock().usage;
             let now = self.now();
             all.retain(|id, (at, _)| *id != self.replica && *at >= now - REPLICA_TTL);
             let others = all
@@ -545,11 +537,11 @@ impl Store for MemoryStore {
     }
 
     fn journal(&self, request: JournalRequest) -> Answer<'_, JournalReply> {
-        Box::pin(async move { Ok(self.state().journal.exchange(request)) })
+        Box::pin(async move { Ok(self.shared.state.lock().journal.exchange(request)) })
     }
 
     fn identify(&self, ask: Identify) -> Answer<'_, Option<Identity>> {
-        Box::pin(async move { Ok(self.state().identity.ask(&self.replica, ask)) })
+        Box::pin(async move { Ok(self.shared.state.lock().identity.ask(&self.replica, ask)) })
     }
 
     fn hints(&self) -> Hints {

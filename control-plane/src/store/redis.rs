@@ -40,18 +40,15 @@ mod sync;
 mod trouble;
 mod url;
 
-use std::{
-    fmt,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::{fmt, sync::Arc};
 
 use breaker_core::{BackendName, Steering, Version, ids::ServiceName};
 use bytes::Bytes;
+use parking_lot::Mutex;
 use rampmeter_api::store::UsageRegister;
 use redis::ScriptInvocation;
 use tokio::sync::broadcast;
 
-pub(crate) use self::settings::{Settings, Timeouts};
 use self::{
     connection::Connection,
     link::{Link, LinkEvents},
@@ -64,6 +61,8 @@ use super::{
     JournalReply, JournalRequest, OpenError, Presence, PutConfig, REPLICA_TTL, Record, ReplicaId,
     Store, StoreError, StoreTls, SyncReply, SyncRequest, codec, subject::Subject,
 };
+
+pub(crate) use self::settings::{Settings, Timeouts};
 
 /// The number of key groups that backends and services are hashed into. This is enough to spread
 /// over any Redis Cluster, and few enough to read them all when listing events.
@@ -185,12 +184,6 @@ impl RedisStore {
         group.key(&format!("hints:{}", self.db))
     }
 
-    /// Locks this replica's memory of the records that it has read from Redis. Poisoning is ignored
-    /// because no code here can panic in the middle of a change.
-    fn seen(&self) -> MutexGuard<'_, SeenRecords> {
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     async fn invoke<T: redis::FromRedisValue>(
         &self,
         call: ScriptInvocation<'_>,
@@ -211,7 +204,7 @@ impl RedisStore {
         let group = Group::of(&about);
         let mut body = S::encode(&next);
         let expect = expected.unwrap_or_default();
-        let replaced = self.seen().known(&about).cloned();
+        let replaced = self.seen.lock().known(&about).cloned();
         if let Some(replaced) = replaced.filter(|known| Some(known.version) == expected) {
             body.extend(S::unknown_fields(&replaced.body));
         }
@@ -219,7 +212,9 @@ impl RedisStore {
         for noun in ["meta", "records", "events", "counts"] {
             call.key(group.key(noun));
         }
-        self.seen().header(group, self.channel(group), &mut call);
+        self.seen
+            .lock()
+            .header(group, self.channel(group), &mut call);
         call.arg(self.replica.as_str()).arg(about.as_str());
         call.arg(expect.epoch).arg(expect.revision).arg(&body);
         call.arg(self.kept.in_words(&events));
@@ -231,7 +226,7 @@ impl RedisStore {
         let version = Version { epoch, revision };
         match outcome.as_str() {
             "done" => {
-                self.seen().learn(&about, version, body);
+                self.seen.lock().learn(&about, version, body);
                 Ok(Commit::Done(version))
             }
             "lost" => self.lost::<S>(&about, version, current),
@@ -248,7 +243,7 @@ impl RedisStore {
         // The store has lost data if its record is older than the one this replica has seen, or if
         // its epoch (the leading part of the version) has risen. In that case, fail the commit,
         // because a sync must first write back the records that this replica remembers.
-        let seen = self.seen().version(about);
+        let seen = self.seen.lock().version(about);
         if seen.is_some_and(|seen| version < seen || version.epoch > seen.epoch) {
             return Err(StoreError::Repairing);
         }
@@ -257,7 +252,7 @@ impl RedisStore {
         };
         let record = S::decode(&body, version)
             .map_err(|reason| unreadable(Group::of(about), "records", about, &reason))?;
-        self.seen().learn(about, version, body);
+        self.seen.lock().learn(about, version, body);
         Ok(Commit::Lost(Some(Box::new(record))))
     }
 
@@ -344,12 +339,12 @@ impl RedisStore {
         let group = Group::FLEET;
         let mut call = self.scripts.heartbeat.key(group.key("meta"));
         call.key(group.key(noun));
-        call.arg(self.seen().clock.as_millis());
+        call.arg(self.seen.lock().clock.as_millis());
         call.arg(self.replica.as_str());
         call.arg(REPLICA_TTL.as_millis() as u64);
         call.arg(own);
         let (now, live): (u64, Vec<Vec<u8>>) = self.invoke(call).await?;
-        self.seen().pass(now);
+        self.seen.lock().pass(now);
         let mut live = live.into_iter();
         Ok(std::iter::from_fn(|| live.next().zip(live.next())).collect())
     }

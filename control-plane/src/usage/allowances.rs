@@ -3,11 +3,9 @@
 //! should shed first. Only the newest allowance for each backend and service is kept, so that a
 //! slow agent cannot make the buffer grow.
 
-use std::sync::{
-    Mutex, MutexGuard, PoisonError,
-    atomic::{AtomicBool, Ordering::Relaxed},
-};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
+use parking_lot::Mutex;
 use rampmeter_api::v1;
 use tokio::sync::Notify;
 
@@ -20,7 +18,7 @@ pub(crate) struct Outbox {
 
 impl Outbox {
     pub(super) fn put_slots(&self, grant: v1::SlotGrant) {
-        let slots = &mut self.lock().slots;
+        let slots = &mut self.waiting.lock().slots;
         slots.retain(|older| older.backend != grant.backend);
         slots.push(grant);
         self.filled.notify_one();
@@ -35,7 +33,7 @@ impl Outbox {
     /// Queues a message telling the agent that this replica manages concurrency limits. If `grant`
     /// is given, the message also carries the agent's share of one backend's limit.
     pub(super) fn put_limit(&self, grant: Option<v1::LimitGrant>) {
-        let mut waiting = self.lock();
+        let mut waiting = self.waiting.lock();
         self.grants_limits.store(true, Relaxed);
         waiting.grants_limits = true;
         if let Some(grant) = grant {
@@ -48,7 +46,7 @@ impl Outbox {
     }
 
     pub(super) fn put_heavy(&self, callers: v1::HeavyCallers) {
-        let heavy = &mut self.lock().heavy;
+        let heavy = &mut self.waiting.lock().heavy;
         heavy.retain(|older| older.service != callers.service);
         heavy.push(callers);
         self.filled.notify_one();
@@ -61,11 +59,7 @@ impl Outbox {
     }
 
     pub(crate) fn take(&self) -> Option<v1::Allowances> {
-        let waiting = std::mem::take(&mut *self.lock());
+        let waiting = std::mem::take(&mut *self.waiting.lock());
         (waiting != v1::Allowances::default()).then_some(waiting)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, v1::Allowances> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -8,7 +8,7 @@ use breaker_core::{BackendName, ids::ServiceName};
 use prost::Message;
 use rampmeter_api::store::UsageRegister;
 
-use super::{lock, slots};
+use super::slots;
 use crate::{
     config::InForce,
     journal::Record,
@@ -130,7 +130,7 @@ async fn pass(plane: &Plane, configured: &Configured) -> Duration {
     });
     let running = splits.collect();
     {
-        let state = &mut *plane.usage.lock();
+        let state = &mut *plane.usage.state.lock();
         state.splits.follow(running);
         own.splits = state.splits.register(now);
         let is_wanted = |name: &BackendName| configured.per_endpoint.contains_key(name);
@@ -163,7 +163,7 @@ async fn pass(plane: &Plane, configured: &Configured) -> Duration {
     if let Some(others) = &others {
         plane.usage.limits.learn(others, now);
     }
-    let state = &mut *plane.usage.lock();
+    let state = &mut *plane.usage.state.lock();
     let is_read = others.is_some();
     state.learn(others, now);
     state.slots.grant(&round, is_read.then_some(&state.others));
@@ -182,11 +182,11 @@ async fn pass(plane: &Plane, configured: &Configured) -> Duration {
 fn follow_endpoints(plane: &Plane, configured: &Configured) {
     let mut capacities = BTreeMap::new();
     for (name, (each, listed)) in &configured.per_endpoint {
-        let state = &mut *plane.usage.lock();
+        let state = &mut *plane.usage.state.lock();
         let ready = listed.or_else(|| state.endpoints.ready(name, &state.others));
         capacities.extend(ready.map(|ready| (name.clone(), each * f64::from(ready))));
     }
-    let before = std::mem::replace(&mut *lock(&plane.usage.capacities), capacities.clone());
+    let before = std::mem::replace(&mut *plane.usage.capacities.lock(), capacities.clone());
     let changed = capacities
         .iter()
         .filter(|(name, now)| before.get(*name) != Some(*now));
@@ -201,7 +201,7 @@ fn follow_endpoints(plane: &Plane, configured: &Configured) {
 /// service.
 async fn judge_splits(plane: &Plane) {
     let verdicts = {
-        let state = plane.usage.lock();
+        let state = plane.usage.state.lock();
         state
             .splits
             .judge(&plane.name, &state.others, plane.clock.now())

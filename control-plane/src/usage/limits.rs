@@ -10,12 +10,13 @@ mod pool;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex},
+    sync::Arc,
     time::Duration,
 };
 
 use breaker_core::{BackendName, Timestamp, backpressure::Limit, explain};
 use indexmap::IndexMap;
+use parking_lot::Mutex;
 use prost::Message;
 use rampmeter_api::v1;
 
@@ -23,7 +24,6 @@ use self::pool::Pool;
 use super::{
     Others,
     exchange::{FOR_EACH_AGENT, QUICK},
-    lock,
 };
 use crate::{
     agents::Session,
@@ -60,7 +60,7 @@ impl Limits {
         waits: &[v1::WaitsReport],
         now: Timestamp,
     ) {
-        let state = &mut *lock(&self.0);
+        let state = &mut *self.0.lock();
         for (at, wire) in report.backends.iter().enumerate() {
             let index = state.pools.get_index_of(wire.backend.as_str()).or_else(|| {
                 let name = BackendName::parse(&wire.backend).ok()?;
@@ -87,13 +87,13 @@ impl Limits {
 
     /// Returns a backend's adaptive concurrency limit, or `None` if no limit is active.
     pub(crate) fn get(&self, name: &BackendName) -> Option<Limit> {
-        lock(&self.0).pools.get(name)?.limit
+        self.0.lock().pools.get(name)?.limit
     }
 
     /// Describes a backend's concurrency limit for operators, or returns `None` if requests are not
     /// reaching the limit.
     pub(crate) fn explain(&self, name: &BackendName) -> Option<String> {
-        let state = lock(&self.0);
+        let state = self.0.lock();
         let pool = state.pools.get(name)?;
         let limit = pool.limit.filter(|limit| {
             limit.share < 1.0
@@ -113,7 +113,8 @@ impl Limits {
     /// a fixed fraction of requests. It is needed if the backend may be used by agents that cannot
     /// enforce a concurrency limit (older versions, Envoy and HAProxy).
     pub(crate) fn needs_share(&self, name: &BackendName, now: Timestamp) -> bool {
-        lock(&self.0)
+        self.0
+            .lock()
             .pools
             .get(name)
             .is_none_or(|pool| pool.needs_share(now))
@@ -122,7 +123,7 @@ impl Limits {
     /// Returns two values: the encoded demand and limit state of each backend, to share with other
     /// replicas, and whether any concurrency limit is active.
     pub(super) fn register(&self) -> (Vec<Vec<u8>>, bool) {
-        let pools = &lock(&self.0).pools;
+        let pools = &self.0.lock().pools;
         let registers = pools.iter().filter_map(|(name, pool)| pool.register(name));
         (
             registers.map(|register| register.encode_to_vec()).collect(),
@@ -131,7 +132,7 @@ impl Limits {
     }
 
     pub(super) fn learn(&self, others: &Others, now: Timestamp) {
-        let state = &mut *lock(&self.0);
+        let state = &mut *self.0.lock();
         let before = std::mem::take(&mut state.others);
         for (replica, usage) in others {
             for register in usage
@@ -160,7 +161,7 @@ impl Limits {
     }
 
     fn pass(&self, plane: &Plane, fleet: &Fleet) {
-        let state = &mut *lock(&self.0);
+        let state = &mut *self.0.lock();
         let now = plane.clock.now();
         state
             .pools

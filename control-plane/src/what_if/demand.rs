@@ -69,7 +69,7 @@ pub(super) fn observe(plane: &Plane, name: &ServiceName) {
     let Some(seen) = plane.board.services.get(name.as_str()) else {
         return;
     };
-    let mut state = plane.what_if.lock();
+    let mut state = plane.what_if.0.lock();
     if seen.figures.origins.is_empty() && !state.demand.contains_key(name) {
         return;
     }

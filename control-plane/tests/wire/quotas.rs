@@ -3,9 +3,10 @@
 
 use std::{
     collections::{BTreeMap, VecDeque},
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
 };
 
+use parking_lot::Mutex;
 use rampmeter_api::v1::{self, EventKind, connect_response::Message as Down};
 use tokio::{
     sync::watch,
@@ -13,8 +14,7 @@ use tokio::{
     time::{Duration, Instant, MissedTickBehavior, interval},
 };
 
-use crate::harness::soon;
-use crate::harness::{Agent, FLEET, Replica};
+use crate::harness::{Agent, FLEET, Replica, soon};
 
 const RATE: f64 = 500.0;
 
@@ -52,15 +52,11 @@ struct Fleet(Arc<Mutex<BTreeMap<String, Held>>>);
 
 impl Fleet {
     fn sum(&self) -> f64 {
-        self.lock().values().map(Held::now).sum()
+        self.0.lock().values().map(Held::now).sum()
     }
 
     fn of(&self, name: &str) -> Option<Held> {
-        self.lock().get(name).copied()
-    }
-
-    fn lock(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, Held>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().get(name).copied()
     }
 }
 

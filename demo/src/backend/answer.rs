@@ -2,7 +2,7 @@
 //! `/_script/` commands that change that behaviour.
 
 use std::{
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -11,6 +11,7 @@ use futures_util::stream;
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt, Full, StreamBody, combinators::UnsyncBoxBody};
 use hyper::body::{Body, Frame, Incoming};
+use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 
 use super::{Affected, Answer, Behaviour, MARK, Receipt, Receipts};
@@ -144,7 +145,7 @@ impl Answering {
     }
 
     fn pool(&self, workers: u32) -> Arc<Semaphore> {
-        let mut pool = self.pool.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pool = self.pool.lock();
         match &*pool {
             Some((size, pool)) if *size == workers => pool.clone(),
             _ => {
@@ -156,7 +157,7 @@ impl Answering {
     }
 
     fn is_affected(&self, affected: &Affected, mark: Option<&str>) -> bool {
-        let mut chance = self.chance.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut chance = self.chance.lock();
         match affected {
             Affected::Everyone => true,
             Affected::Share(share) => chance.random.unit() < *share,

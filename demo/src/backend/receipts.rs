@@ -3,11 +3,13 @@
 
 use std::{
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicUsize, Ordering::Relaxed},
     },
     time::{Duration, Instant},
 };
+
+use parking_lot::Mutex;
 
 /// The maximum number of receipts kept. Each takes about 100 bytes, and this many cover a quarter
 /// of an hour at 1,000 requests per second. Later requests are only counted.
@@ -68,7 +70,7 @@ impl Receipts {
     }
 
     pub(super) fn keep(&self, receipt: Receipt) {
-        let mut kept = self.lock();
+        let mut kept = self.inner.lock();
         if kept.receipts.len() < MAX_RECEIPTS {
             kept.receipts.push(receipt);
         } else {
@@ -78,20 +80,20 @@ impl Receipts {
 
     /// Returns the total number of requests received.
     pub fn count(&self) -> u64 {
-        let kept = self.lock();
+        let kept = self.inner.lock();
         kept.receipts.len() as u64 + kept.beyond
     }
 
     /// Returns the receipts of requests that arrived at or after `start`.
     pub fn since(&self, start: Instant) -> Vec<Receipt> {
-        let kept = self.lock();
+        let kept = self.inner.lock();
         let first = kept.receipts.partition_point(|receipt| receipt.at < start);
         kept.receipts[first..].to_vec()
     }
 
     /// Returns the number of requests that arrived at or after `start` and before `end`.
     pub fn between(&self, start: Instant, end: Instant) -> usize {
-        let kept = self.lock();
+        let kept = self.inner.lock();
         let receipts = &kept.receipts;
         receipts
             .partition_point(|r| r.at < end)
@@ -105,9 +107,5 @@ impl Receipts {
         (0..seconds)
             .map(|second| self.between(edge(second), edge(second + 1)))
             .collect()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Kept> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -6,10 +6,11 @@ mod record;
 
 use std::{
     net::SocketAddr,
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
+use parking_lot::Mutex;
 use tokio::{
     sync::{Semaphore, watch},
     task::JoinHandle,
@@ -17,6 +18,7 @@ use tokio::{
 
 use crate::random::Random;
 use client::Client;
+
 pub use record::{Answered, Record, Tally};
 
 /// The maximum number of requests in flight. Further requests are recorded as overruns and not
@@ -229,16 +231,12 @@ struct Records(Mutex<Vec<Record>>);
 
 impl Records {
     fn push(&self, record: Record) {
-        self.lock().push(record);
+        self.0.lock().push(record);
     }
 
     fn from(&self, cursor: usize) -> (Vec<Record>, usize) {
-        let records = self.lock();
+        let records = self.0.lock();
         (records[cursor.min(records.len())..].to_vec(), records.len())
-    }
-
-    fn lock(&self) -> std::sync::MutexGuard<'_, Vec<Record>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

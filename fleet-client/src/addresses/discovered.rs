@@ -1,7 +1,7 @@
 //! Applies the endpoint list found by service discovery. While such a list exists, it replaces the
 //! endpoints in the fleet file.
 
-use std::sync::{LazyLock, PoisonError, atomic::Ordering::Relaxed};
+use std::sync::{LazyLock, atomic::Ordering::Relaxed};
 
 use breaker_core::shed::ShedKey;
 use fleet_config::Endpoint;
@@ -26,7 +26,7 @@ impl Addresses {
     /// to removed endpoints are allowed to finish.
     pub(crate) fn set_discovered(&self, list: Option<&[Endpoint]>) -> bool {
         let list = list.map(own_part);
-        let mut lists = self.lists.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut lists = self.lists.lock();
         let differs = lists.discovered != list;
         if differs {
             lists.discovered = list;

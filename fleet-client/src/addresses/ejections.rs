@@ -144,7 +144,7 @@ impl Addresses {
         (reason, served_some): (EjectionReason, bool),
         now: Instant,
     ) -> Option<Duration> {
-        let _alone = self.ejecting.try_lock().ok()?;
+        let _alone = self.ejecting.try_lock()?;
         if self.ejected_for(target, now).is_some() {
             return None;
         }

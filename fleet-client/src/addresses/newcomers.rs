@@ -74,10 +74,7 @@ impl Addresses {
         if !has_one {
             let now = clock::instant();
             self.targets().iter().for_each(|t| self.admit(t, now));
-            let absent = self
-                .absent
-                .lock()
-                .unwrap_or_else(std::sync::PoisonError::into_inner);
+            let absent = self.absent.lock();
             absent.iter().for_each(|(t, _)| self.admit(t, now));
         }
     }

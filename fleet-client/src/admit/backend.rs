@@ -3,7 +3,7 @@
 
 use std::{
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{
             AtomicBool, AtomicU32, AtomicU64,
             Ordering::{Relaxed, SeqCst},
@@ -16,6 +16,7 @@ use arc_swap::ArcSwap;
 use breaker_core::{Seen, Timestamp, health::Availability, ids::BackendName, shed::ShedKey};
 use fleet_config::Service;
 use http::{HeaderMap, StatusCode};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::{
@@ -368,13 +369,13 @@ impl Shard {
     /// Returns the normal (baseline) latency that this core has learned for this kind of request,
     /// or `None` if it is not known yet.
     pub fn usual(&self, kind: &RequestClass) -> Option<Usual> {
-        self.usuals.try_lock().ok()?.of(kind)
+        self.usuals.try_lock()?.of(kind)
     }
 
     /// Returns the baseline latency for this kind of request, even if it is based on very few
     /// responses.
     pub(crate) fn usual_so_far(&self, kind: &RequestClass) -> Option<Usual> {
-        self.usuals.try_lock().ok()?.so_far(kind)
+        self.usuals.try_lock()?.so_far(kind)
     }
 
     /// Compares a served request's latency (`took`) with the normal latency for its kind, to detect
@@ -386,14 +387,14 @@ impl Shard {
         at: Timestamp,
     ) -> Option<Judged> {
         let (_, factor) = self.shared.slow_calls();
-        let mut usuals = self.usuals.try_lock().ok()?;
+        let mut usuals = self.usuals.try_lock()?;
         Some(usuals.answered(kind, took, at, factor))
     }
 
     /// Discards the baseline latencies that this core has learned for the backend, to free their
     /// memory.
     pub(crate) fn forget_usuals(&self) {
-        *self.usuals.lock().unwrap_or_else(PoisonError::into_inner) = Usuals::default();
+        *self.usuals.lock() = Usuals::default();
     }
 
     /// Records a request's outcome with its URL and client, so that failures can be traced to a

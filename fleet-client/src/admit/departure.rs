@@ -1,12 +1,9 @@
 //! Decides when long-lived connections are closed after their backend's region is drained. Each
 //! connection gets a random deadline, so that clients do not all reconnect at once.
 
-use std::{
-    pin::pin,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{pin::pin, sync::Arc, time::Duration};
 
+use parking_lot::Mutex;
 use tokio::{
     sync::Notify,
     time::{Instant, sleep, sleep_until},
@@ -49,20 +46,16 @@ impl Departure {
     }
 
     pub(crate) fn is_drained(&self) -> bool {
-        self.lock().drained_since.is_some()
+        self.state.lock().drained_since.is_some()
     }
 
     fn change(&self, change: impl FnOnce(&mut State)) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let before = *state;
         change(&mut state);
         if *state != before {
             self.changed.notify_waiters();
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -74,7 +67,7 @@ pub async fn due(shared: Arc<SharedState>) {
     loop {
         let mut changed = pin!(shared.departure.changed.notified());
         changed.as_mut().enable();
-        let state = *shared.departure.lock();
+        let state = *shared.departure.state.lock();
         let Some(since) = state.drained_since.filter(|_| !state.within.is_zero()) else {
             changed.await;
             continue;

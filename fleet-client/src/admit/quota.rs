@@ -16,14 +16,12 @@
 
 use std::{
     collections::{HashMap, hash_map::Entry},
-    sync::{
-        Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
-    },
+    sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     time::Duration,
 };
 
 use breaker_core::shed::ShedKey;
+use parking_lot::{Mutex, MutexGuard};
 use rampmeter_api::v1;
 
 use crate::dice::uniform;
@@ -237,7 +235,7 @@ impl Quota {
     }
 
     fn shard(&self, key: u64) -> MutexGuard<'_, HashMap<u64, Bucket>> {
-        lock(&self.shards[key as usize % SHARDS])
+        self.shards[key as usize % SHARDS].lock()
     }
 
     /// Applies the request rate that the control plane has granted to this agent, either for one
@@ -268,7 +266,7 @@ impl Quota {
         let mut reports = Vec::new();
         reports.extend(self.common.report(COMMON));
         for shard in &self.shards {
-            let shard = lock(shard);
+            let shard = shard.lock();
             reports.extend(shard.iter().filter_map(|(key, bucket)| bucket.report(*key)));
         }
         if reports.len() > MAX_REPORTED {
@@ -285,7 +283,7 @@ impl Quota {
     pub(crate) fn tidy(&self, now: Nanos) {
         let idle = nanos(IDLE.as_secs_f64());
         for shard in &self.shards {
-            lock(shard).retain(|_, bucket| {
+            shard.lock().retain(|_, bucket| {
                 bucket.rate(now).is_some() || bucket.full_at.load(Relaxed) + idle > now
             });
         }
@@ -297,7 +295,7 @@ impl Quota {
         Standing {
             rate: lent.unwrap_or(self.alone.get()),
             lent: lent.is_some(),
-            keys: self.shards.iter().map(|shard| lock(shard).len()).sum(),
+            keys: self.shards.iter().map(|shard| shard.lock().len()).sum(),
         }
     }
 }
@@ -366,12 +364,6 @@ impl Bucket {
 fn size(rate: f64, quota: &fleet_config::Quota) -> f64 {
     let burst = f64::from(quota.burst);
     burst.min(burst * rate / quota.rate + SPARE)
-}
-
-/// Locks one shard of the table of token buckets. Poisoning is ignored, because a panic cannot
-/// leave a table of atomics inconsistent.
-fn lock<T>(shard: &Mutex<T>) -> MutexGuard<'_, T> {
-    shard.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Converts seconds to nanoseconds, capped at a few years so that sums cannot overflow.

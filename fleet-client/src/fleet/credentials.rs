@@ -12,7 +12,7 @@ use std::{
     fmt,
     path::Path,
     sync::{
-        Arc, Mutex,
+        Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
     time::{Duration, SystemTime},
@@ -23,6 +23,7 @@ use identity::{
     AUTHORITY, CERTIFICATE, Certificate, Claims, Folder, Holder, JoinToken, Own, Roots,
     SigningRequest, Trust, expiry::Expiry,
 };
+use parking_lot::Mutex;
 use rampmeter_api::v1::{self, identity_service_client::IdentityServiceClient};
 use tokio::{
     sync::Notify,
@@ -171,10 +172,7 @@ impl Credentials {
     }
 
     fn files(&self) -> Result<Files, String> {
-        let mut in_use = self
-            .in_use
-            .lock()
-            .unwrap_or_else(std::sync::PoisonError::into_inner);
+        let mut in_use = self.in_use.lock();
         let read = Files::read(&self.folder);
         // Skip the validity check if the agent joined with a token. Its certificate then comes from
         // the control plane, and clock skew can make a new certificate appear not yet valid.

@@ -7,13 +7,14 @@ mod srv_name;
 
 use std::{
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::{Duration, Instant, SystemTime},
 };
 
 use fleet_client::clock;
 use fleet_config::{Endpoint, KeyPair, UpstreamTls};
 use identity::expiry::{Expiry, check_replacement};
+use parking_lot::Mutex;
 use rustls::{
     ClientConfig, RootCertStore,
     client::WebPkiServerVerifier,
@@ -293,7 +294,7 @@ fn authorities(path: &Path) -> Result<RootCertStore, String> {
 /// so that callers can detect a change by comparing pointers.
 fn own_authorities() -> Result<Arc<RootCertStore>, String> {
     static OWN: Mutex<(Option<Instant>, Option<Arc<RootCertStore>>)> = Mutex::new((None, None));
-    let (read_at, known) = &mut *OWN.lock().unwrap_or_else(PoisonError::into_inner);
+    let (read_at, known) = &mut *OWN.lock();
     if read_at.is_none_or(|at| clock::elapsed(at) >= SYSTEM_EVERY) {
         *read_at = Some(clock::instant());
         let mut read = RootCertStore::empty();

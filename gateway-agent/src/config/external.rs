@@ -8,7 +8,7 @@ use std::{
     collections::BTreeMap,
     fmt,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
 };
 
 use arc_swap::ArcSwapOption;
@@ -16,6 +16,7 @@ use fleet_config::{ForwardAuth, Jwt, model::Fleet};
 use http::HeaderValue;
 use identity::jwt::{KeySource, Keys};
 use network::fetch::Authorities;
+use parking_lot::Mutex;
 
 /// The resources outside the fleet file that one configuration refers to: header values stored in
 /// files, JWT keys and CA certificates.
@@ -167,10 +168,7 @@ impl<T: PartialEq> FileValue<T> {
     }
 
     fn problem(&self) -> Option<String> {
-        self.problem
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.problem.lock().clone()
     }
 
     fn read(&self) {
@@ -180,7 +178,7 @@ impl<T: PartialEq> FileValue<T> {
             }
         });
         let problem = problem.err();
-        let mut known = self.problem.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.problem.lock();
         if let Some(why) = problem.as_ref().filter(|_| *known != problem) {
             if self.is_read() {
                 tracing::error!("{why}; keeping the previous content")

@@ -7,10 +7,12 @@ use std::{
     collections::HashMap,
     net::IpAddr,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicUsize, Ordering::Relaxed},
     },
 };
+
+use parking_lot::{Mutex, MutexGuard};
 
 /// The number of separately locked shards in the table of client addresses.
 const SHARDS: usize = 64;
@@ -90,7 +92,7 @@ impl Addresses {
         let mixed = (key ^ key >> 64) as u64;
         let mixed = mixed.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 58;
         let shard = self.0[mixed as usize % SHARDS].lock();
-        shard.unwrap_or_else(PoisonError::into_inner)
+        shard
     }
 }
 
@@ -162,7 +164,7 @@ mod tests {
             .by_address
             .0
             .iter()
-            .map(|shard| shard.lock().expect("no panic").len())
+            .map(|shard| shard.lock().len())
             .sum();
         assert_eq!(known, 0);
     }

@@ -4,8 +4,9 @@
 use std::{
     net::{Ipv4Addr, TcpStream, UdpSocket},
     ops::Range,
-    sync::{Mutex, PoisonError},
 };
+
+use parking_lot::Mutex;
 
 /// The range of ports to reserve. The range is below the kernel's ephemeral ports, so that no
 /// outgoing connection or listener on port 0 takes a port before its server binds it.
@@ -27,7 +28,7 @@ pub fn free_port() -> u16 {
         is_free.then_some((port, socket))
     };
     let (port, socket) = PORTS.into_iter().find_map(reserve).expect("a free port");
-    let mut reserved = RESERVED.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut reserved = RESERVED.lock();
     reserved.push(socket);
     port
 }

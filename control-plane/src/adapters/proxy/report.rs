@@ -143,7 +143,7 @@ impl Proxy {
                 used.wanted = now;
                 used.was_busy = is_busy;
             }
-            let mut recent = self.plane.adapters.recent();
+            let mut recent = self.plane.adapters.recent.lock();
             recent
                 .entry(name.clone())
                 .or_default()

@@ -3,12 +3,10 @@
 //! so the decisions of all agents that connect in the first moments are compared before any are
 //! restored.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::{Mutex, MutexGuard, PoisonError},
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use breaker_core::{AgentId, BackendName, Steering, ids::ServiceName};
+use parking_lot::Mutex;
 use rampmeter_api::convert::decision::Decision;
 use tokio::time::Instant;
 
@@ -67,7 +65,7 @@ impl Gathering {
     /// Collects the decisions that an agent sent when it connected, under the fleet ID that the
     /// agent reported.
     pub fn add(&self, agent: &AgentId, brought: Brought) {
-        let mut came = self.lock();
+        let mut came = self.0.lock();
         came.first.get_or_insert_with(Instant::now);
         if came.agents.len() >= HELD_KEPT && !came.agents.contains_key(agent) {
             return;
@@ -101,14 +99,14 @@ impl Gathering {
     /// Returns when the first agent connected and the collection of decisions began, or `None` if
     /// no agent has connected yet.
     pub fn first(&self) -> Option<Instant> {
-        self.lock().first
+        self.0.lock().first
     }
 
     /// Returns how many agents reported each fleet ID. These counts are the votes for choosing the
     /// ID of a store that has none. Agents that sent neither an ID nor any decisions are not
     /// counted.
     pub fn votes(&self) -> BTreeMap<String, u32> {
-        let came = self.lock();
+        let came = self.0.lock();
         let mut votes = BTreeMap::new();
         for fleet in came.agents.values() {
             let held = came.fleets.get(fleet);
@@ -124,7 +122,7 @@ impl Gathering {
     /// that belong to other fleets. If several agents sent decisions, an override or drain that
     /// only one of them holds is left out. The other fleets' decisions are discarded.
     pub fn take(&self, fleet: &str) -> (Brought, usize) {
-        let mut came = std::mem::take(&mut *self.lock());
+        let mut came = std::mem::take(&mut *self.0.lock());
         let Some(mut of_fleet) = came.fleets.remove(fleet) else {
             return (Brought::default(), came.agents.len());
         };
@@ -157,10 +155,6 @@ impl Gathering {
             services: of_fleet.services.into_iter().collect(),
         };
         (brought, others)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Came> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

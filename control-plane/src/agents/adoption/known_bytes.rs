@@ -4,10 +4,10 @@
 use std::{
     collections::HashSet,
     hash::{BuildHasher, RandomState},
-    sync::{Mutex, MutexGuard, PoisonError},
 };
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::HELD_KEPT;
 
@@ -54,7 +54,7 @@ impl KnownBytes {
     }
 
     fn of(&self, revision: u64) -> MutexGuard<'_, Inner> {
-        let mut inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut inner = self.inner.lock();
         if inner.revision != revision {
             inner.revision = revision;
             inner.hashes.clear();

@@ -4,7 +4,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     slice,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
 };
 
 use breaker_core::{
@@ -12,6 +12,7 @@ use breaker_core::{
     asking::{Asking, OTHERS_AFTER, Turns},
     breaker::StateName,
 };
+use parking_lot::Mutex;
 use rampmeter_api::v1;
 use tokio::{sync::Notify, time::Instant};
 
@@ -91,7 +92,7 @@ impl Asked {
     }
 
     fn with<T>(&self, name: &BackendName, decide: impl FnOnce(&mut Asking, Timestamp) -> T) -> T {
-        let mut backends = self.backends.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut backends = self.backends.lock();
         let now = Timestamp::default() + self.start.elapsed();
         backends.retain(|_, asking| !asking.has_expired(now));
         decide(backends.entry(name.clone()).or_default(), now)
@@ -110,7 +111,7 @@ impl Slot {
     /// Adds `backends` to those on which the agent will be asked to report immediately, and wakes
     /// the agent's stream.
     pub fn put(&self, backends: &[BackendName]) {
-        self.lock().extend(backends.iter().cloned());
+        self.waiting.lock().extend(backends.iter().cloned());
         self.filled.notify_one();
     }
 
@@ -123,14 +124,10 @@ impl Slot {
     /// Returns the message that asks the agent to report immediately on the pending backends, and
     /// clears those backends. Returns `None` if no backend is pending.
     pub fn take(&self) -> Option<v1::ReportNow> {
-        let waiting = std::mem::take(&mut *self.lock());
+        let waiting = std::mem::take(&mut *self.waiting.lock());
         let names = waiting.iter().map(|name| name.as_str().to_owned());
         let backends: Vec<_> = names.collect();
         (!backends.is_empty()).then_some(v1::ReportNow { backends })
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeSet<BackendName>> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -1,13 +1,10 @@
 //! Limits the rate at which agents are admitted, so that the reconnections after a restart do not
 //! overload the control plane.
 
-use std::{
-    collections::HashMap,
-    sync::{Mutex, PoisonError},
-    time::Duration,
-};
+use std::{collections::HashMap, time::Duration};
 
 use breaker_core::AgentId;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::Status;
 
@@ -90,7 +87,7 @@ impl HelloLimit {
         loop {
             let due = Instant::now() + MEASURED;
             tokio::time::sleep_until(due).await;
-            let mut places = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut places = self.0.lock();
             places.follow(due.elapsed());
         }
     }
@@ -100,7 +97,7 @@ impl HelloLimit {
     pub(super) fn admit(&self, agent: &AgentId, backends: usize) -> Result<Duration, Status> {
         let each = (1.0 + backends as f64 / BACKENDS) / HELLOS_PER_SECOND;
         let each = Duration::from_secs_f64(each);
-        let mut places = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut places = self.0.lock();
         match places.wait(agent, each, Instant::now()) {
             None => Ok(Duration::ZERO),
             Some(wait) if wait <= HELD && places.late <= VERY_LATE => {

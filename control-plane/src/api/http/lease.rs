@@ -1,11 +1,9 @@
 //! Limits the lifetime of an HTTP connection, so that idle clients do not use up the connection
 //! limit.
 
-use std::{
-    sync::{Mutex, PoisonError},
-    time::Duration,
-};
+use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 
 /// The deadline at which an HTTP connection is closed. The deadline can be extended while the
@@ -21,7 +19,7 @@ impl Lease {
 
     /// Moves the connection's deadline to `life` from now, unless the deadline is already later.
     pub fn extend(&self, life: Duration) {
-        let mut end = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut end = self.0.lock();
         *end = (*end).max(Instant::now() + life);
     }
 
@@ -29,7 +27,7 @@ impl Lease {
     /// wait.
     pub async fn over(&self) {
         loop {
-            let end = *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let end = *self.0.lock();
             if end <= Instant::now() {
                 return;
             }

@@ -6,13 +6,14 @@ mod revocations;
 mod tokens;
 
 use std::{
-    sync::{Arc, Mutex},
+    sync::Arc,
     time::{Duration, SystemTime},
 };
 
 use breaker_core::PopId;
 use bytes::Bytes;
 use identity::{Authority, AuthorityError, Claims, Holder, JoinToken, Role, Roots};
+use parking_lot::Mutex;
 use prost::Message;
 use rampmeter_api::v1::{self, identity_service_server::IdentityService};
 use tonic::{Request, Response, Status};

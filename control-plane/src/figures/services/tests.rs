@@ -274,7 +274,7 @@ fn an_agent_that_reports_without_end_costs_a_dozen_entries() {
             NOW + ms(at),
         );
     }
-    let inner = services.lock();
+    let inner = services.0.lock();
     let entries = inner.services[&pay()].agents.values();
     let entries: usize = entries.map(|wanting| wanting.stretches.len()).sum();
     assert!(entries <= 13, "{entries}");

@@ -47,7 +47,7 @@ struct Tail {
 
 impl RedisStore {
     pub(super) async fn list_events(&self, query: EventQuery) -> Result<EventPage, StoreError> {
-        let oldest = self.kept.oldest(self.seen().clock);
+        let oldest = self.kept.oldest(self.seen.lock().clock);
         list(&self.link, &query, oldest).await
     }
 }

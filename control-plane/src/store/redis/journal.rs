@@ -25,7 +25,7 @@ impl RedisStore {
         call.key(Group::FLEET.key(&format!("exchanges:{}", self.replica)));
         call.arg(request.journal).arg(request.fresh);
         call.arg(text(request.after)).arg(PAGE).arg(MOST);
-        call.arg(self.seen().exchanges).arg(COUNT_TTL);
+        call.arg(self.seen.lock().exchanges).arg(COUNT_TTL);
         call.arg(request.remove.len());
         for id in request.remove {
             call.arg(text(id));
@@ -34,7 +34,7 @@ impl RedisStore {
             call.arg(&entry.kind).arg(&entry.body[..]);
         }
         let (journal, count, entries): (String, u64, Vec<Entry>) = self.invoke(call).await?;
-        self.seen().exchanges = count;
+        self.seen.lock().exchanges = count;
         let entries = entries.into_iter().filter_map(|(id, kind, body)| {
             let (millis, sequence) = id.split_once('-')?;
             let id = JournalId(millis.parse().ok()?, sequence.parse().ok()?);

@@ -69,7 +69,7 @@ struct PartialReply {
 impl RedisStore {
     pub(super) async fn sync_groups(&self, request: SyncRequest) -> Result<SyncReply, StoreError> {
         let mut found = PartialReply {
-            now: self.seen().clock,
+            now: self.seen.lock().clock,
             ..PartialReply::default()
         };
         for (about, version) in request.outdo.iter().filter(|(_, v)| plausible(*v)) {
@@ -78,7 +78,7 @@ impl RedisStore {
             // agent's: a store that is behind what a replica has seen starts a new, higher epoch.
             // Matching the agent's epoch would not be enough, because the agent's revision within
             // that epoch may be higher than the store's.
-            self.seen().enter(Group::of(about), version.epoch + 1);
+            self.seen.lock().enter(Group::of(about), version.epoch + 1);
         }
         let replies = self.ask(asks(request)).await?;
         let wanted = self.take_in(replies, &mut found);
@@ -112,7 +112,7 @@ impl RedisStore {
     }
 
     fn invocation(&self, group: Group, ask: Ask) -> ScriptInvocation<'_> {
-        let seen = self.seen();
+        let seen = self.seen.lock();
         let mut call = self.scripts.sync.prepare_invoke();
         for noun in ["meta", "records", "registers"] {
             call.key(group.key(noun));
@@ -141,7 +141,7 @@ impl RedisStore {
 
     fn offers(&self, wanted: Vec<About>) -> Asks {
         let mut asks = Asks::new();
-        let seen = self.seen();
+        let seen = self.seen.lock();
         for about in wanted {
             let ask = asks.entry(Group::of(&about)).or_default();
             ask.names.insert(about.clone(), Vec::new());
@@ -161,7 +161,7 @@ impl RedisStore {
     fn take_in(&self, replies: Vec<GroupReply>, found: &mut PartialReply) -> Vec<About> {
         let mut wanted = Vec::new();
         for reply in replies {
-            let mut seen = self.seen();
+            let mut seen = self.seen.lock();
             seen.pass(reply.now);
             seen.enter(reply.group, reply.epoch);
             found.now = seen.clock;
@@ -198,7 +198,7 @@ impl RedisStore {
         let about = reply.about;
         if let Some(body) = reply.body {
             match S::decode(&body, reply.version) {
-                Ok(_) => self.seen().learn(&about, reply.version, body),
+                Ok(_) => self.seen.lock().learn(&about, reply.version, body),
                 Err(reason) => {
                     let is_later = reason.is_of_later_version();
                     let reason = if is_later {
@@ -228,7 +228,7 @@ impl RedisStore {
         };
         // Prefer the cached record if it is at least as new, because this replica may have
         // committed after the reply was produced.
-        let known = self.seen().known(&about).cloned();
+        let known = self.seen.lock().known(&about).cloned();
         if let Some(known) = known
             && Some(known.version) >= current.version
         {

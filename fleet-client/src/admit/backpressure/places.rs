@@ -7,7 +7,7 @@
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc, Mutex, OnceLock, PoisonError,
+        Arc, OnceLock,
         atomic::{
             AtomicBool, AtomicU32, AtomicU64,
             Ordering::{Relaxed, SeqCst},
@@ -21,6 +21,7 @@ use breaker_core::{
     Priority, Timestamp,
     backpressure::{STEP_MS, Step, speed},
 };
+use parking_lot::Mutex;
 
 use crate::{
     admit::{backend::Shard, latency::overdue::NOTICED, permit::Permit},
@@ -181,12 +182,7 @@ impl Places {
                 }
             }
             core.unread.store(0, Relaxed);
-            for (sent, took, ending) in core
-                .received
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .try_iter()
-            {
+            for (sent, took, ending) in core.received.lock().try_iter() {
                 ending.add_to(steps.entry(step_of(sent)).or_default(), took);
             }
         }

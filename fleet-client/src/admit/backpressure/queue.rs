@@ -3,7 +3,7 @@
 
 use std::{
     sync::{
-        Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak,
+        Arc, OnceLock, Weak,
         atomic::{
             AtomicBool, AtomicU32, AtomicU64,
             Ordering::{Relaxed, SeqCst},
@@ -15,6 +15,7 @@ use std::{
 use arc_swap::ArcSwap;
 use breaker_core::{Priority, Timestamp, backpressure::Grant};
 use fleet_config::{Limits, Service, model};
+use parking_lot::{Mutex, MutexGuard};
 
 use super::lines::Lines;
 use crate::admit::backend::{Backend, SharedState};
@@ -186,10 +187,7 @@ impl Queue {
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, Lines> {
-        self.lines
-            .get_or_init(Box::default)
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.lines.get_or_init(Box::default).lock()
     }
 }
 

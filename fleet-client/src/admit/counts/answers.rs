@@ -3,7 +3,7 @@
 
 use std::{
     sync::{
-        Arc, Mutex, OnceLock, PoisonError,
+        Arc, OnceLock,
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
     time::Instant,
@@ -11,6 +11,7 @@ use std::{
 
 use breaker_core::rollout::{Answer, LATENCY_BUCKETS, Totals, bucket_of};
 use fleet_config::model::Fleet;
+use parking_lot::Mutex;
 use rampmeter_api::v1::RequestSample;
 
 use crate::clock;
@@ -86,7 +87,7 @@ impl Answers {
         });
         add_one(&counts.started);
         if !counts.has_sample.load(Relaxed)
-            && let Ok(mut sample) = counts.sample.try_lock()
+            && let Some(mut sample) = counts.sample.try_lock()
         {
             counts.has_sample.store(true, Relaxed);
             *sample = describe().map(sample_of);
@@ -122,11 +123,7 @@ impl Answers {
             .iter()
             .filter_map(OnceLock::get)
             .fold(None, |found, counts| {
-                let sample = counts
-                    .sample
-                    .lock()
-                    .unwrap_or_else(PoisonError::into_inner)
-                    .take();
+                let sample = counts.sample.lock().take();
                 counts.has_sample.store(false, Relaxed);
                 found.or(sample)
             })

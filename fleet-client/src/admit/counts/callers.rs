@@ -3,12 +3,13 @@
 //! stores the list of the busiest keys in the whole fleet.
 
 use std::sync::{
-    Arc, Mutex, PoisonError,
+    Arc,
     atomic::{AtomicBool, Ordering::Relaxed},
 };
 
 use arc_swap::ArcSwapOption;
 use breaker_core::{Priority, heavy::HeavyCallers, shed::ShedKey};
+use parking_lot::Mutex;
 
 /// The maximum number of shed keys (typically users) whose requests are counted at a time. The
 /// counts are approximate (Misra and Gries, 1982): after `n` requests, each count is too low by at
@@ -42,7 +43,7 @@ impl Callers {
 
     pub(crate) fn count(&self, priority: Priority, key: Option<ShedKey>) {
         if self.is_counting.load(Relaxed)
-            && let Ok(mut counts) = self.counts.try_lock()
+            && let Some(mut counts) = self.counts.try_lock()
         {
             counts.add(priority, key);
         }
@@ -56,7 +57,7 @@ impl Callers {
 
     /// Returns and resets the request counts of the busiest users.
     pub(crate) fn take(&self) -> CallerCounts {
-        std::mem::take(&mut self.counts.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut self.counts.lock())
     }
 }
 

@@ -1,13 +1,10 @@
 //! Counts failures per endpoint, so that a backend's health can be evaluated without its worst
 //! endpoint.
 
-use std::{
-    collections::VecDeque,
-    sync::{Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::VecDeque, time::Duration};
 
 use breaker_core::{Accused, Counts, FailureKind, OutcomeClass, Timestamp, Window, shed::ShedKey};
+use parking_lot::Mutex;
 
 use crate::{addresses::TargetAddress, admit::permit::Permit, clock};
 
@@ -76,14 +73,10 @@ impl FailedEndpoints {
     /// failure count, because the background task takes one queued endpoint for each counted
     /// failure.
     pub(crate) fn add(&self, endpoint: ShedKey) {
-        let mut named = self.lock();
+        let mut named = self.0.lock();
         if named.len() < MAX_NAMED {
             named.push_back(endpoint);
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, VecDeque<ShedKey>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -104,7 +97,7 @@ impl EndpointFailures {
     /// request, and `failures` is the number of entries to take from its front. Any further entries
     /// stay queued for a later call.
     pub(crate) fn add(&mut self, named: &FailedEndpoints, failures: u64, now: Timestamp) {
-        for key in (0..failures).map_while(|_| named.lock().pop_front()) {
+        for key in (0..failures).map_while(|_| named.0.lock().pop_front()) {
             let mut tracked = match self.0.iter().position(|tracked| tracked.key == key) {
                 Some(at) => self.0.remove(at),
                 None => Tracked {

@@ -8,7 +8,7 @@
 
 use std::{
     sync::{
-        Mutex, OnceLock, PoisonError,
+        OnceLock,
         atomic::{
             AtomicBool, AtomicU64, AtomicUsize,
             Ordering::{AcqRel, Acquire, Relaxed, Release},
@@ -18,6 +18,7 @@ use std::{
 };
 
 use breaker_core::{Seen, Timestamp};
+use parking_lot::Mutex;
 
 use crate::admit::{
     outliers::counts::{By, Part},
@@ -55,7 +56,7 @@ pub(crate) struct Notes(Mutex<Vec<Note>>);
 
 impl Notes {
     pub(crate) fn add(&self, info: &RequestInfo, seen: Seen) {
-        let Ok(mut notes) = self.0.try_lock() else {
+        let Some(mut notes) = self.0.try_lock() else {
             return;
         };
         if notes.len() < MAX_NOTES {
@@ -70,10 +71,7 @@ impl Notes {
     /// Takes all buffered request outcomes by swapping buffers. The caller passes an empty vector
     /// as `empty`, and finds the outcomes in it afterwards.
     pub(crate) fn swap(&self, empty: &mut Vec<Note>) {
-        std::mem::swap(
-            &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner),
-            empty,
-        );
+        std::mem::swap(&mut *self.0.lock(), empty);
     }
 }
 

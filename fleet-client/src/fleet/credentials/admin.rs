@@ -3,12 +3,13 @@
 use std::{
     collections::HashMap,
     net::IpAddr,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    sync::{Arc, Weak},
     time::{Duration, SystemTime},
 };
 
 use http::{HeaderMap, header::AUTHORIZATION};
 use identity::{Claims, Holder, PersonToken, Use};
+use parking_lot::Mutex;
 use rampmeter_api::v1::{GetCallerRequest, identity_service_client::IdentityServiceClient};
 use rustls::pki_types::CertificateDer;
 use tokio::time::{Instant, timeout};
@@ -60,26 +61,20 @@ impl AdminGuard {
     /// as the caller keeps the returned `Arc`.
     pub(super) fn ask_over(&self, channel: Channel) -> Arc<Channel> {
         let channel = Arc::new(channel);
-        self.revocations().control_plane = Arc::downgrade(&channel);
+        self.revocations.lock().control_plane = Arc::downgrade(&channel);
         channel
-    }
-
-    fn revocations(&self) -> MutexGuard<'_, Revocations> {
-        self.revocations
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Asks the control plane whether an access token has been revoked, and fails if it has. If the
     /// control plane is unreachable, the previous result is reused, because operators need the
     /// admin port's metrics most during an outage.
     async fn check_revoked(&self, id: String, token: &str) -> Result<(), String> {
-        let last = match self.revocations().answers.get(&id).cloned() {
+        let last = match self.revocations.lock().answers.get(&id).cloned() {
             Some((at, answer)) if at.elapsed() < ASK_EVERY => return answer,
             last => last.map_or(Ok(()), |(_, answer)| answer),
         };
         let answer = self.ask(token).await.unwrap_or(last);
-        let answers = &mut self.revocations().answers;
+        let answers = &mut self.revocations.lock().answers;
         if answers.len() >= MAX_ANSWERS {
             answers.clear();
         }
@@ -88,7 +83,7 @@ impl AdminGuard {
     }
 
     async fn ask(&self, token: &str) -> Option<Result<(), String>> {
-        let channel = self.revocations().control_plane.upgrade()?;
+        let channel = self.revocations.lock().control_plane.upgrade()?;
         let mut client = IdentityServiceClient::new(Channel::clone(&channel));
         let mut request = Request::new(GetCallerRequest {});
         request

@@ -1,10 +1,8 @@
 //! A test backend that records every byte it receives, and responds to each complete request.
 
-use std::{
-    net::SocketAddr,
-    sync::{Arc, Mutex},
-};
+use std::{net::SocketAddr, sync::Arc};
 
+use parking_lot::Mutex;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
@@ -65,7 +63,7 @@ impl Recorder {
     /// Returns the data received since the last call, with one record per connection. Later data on
     /// an open connection starts a new record.
     pub(super) fn take(&self) -> Vec<Record> {
-        let mut records = self.records.lock().expect("no panic");
+        let mut records = self.records.lock();
         let taken: Vec<_> = records.iter_mut().map(std::mem::take).collect();
         taken.into_iter().filter(|r| !r.bytes.is_empty()).collect()
     }
@@ -78,7 +76,7 @@ impl Recorder {
 
 async fn record(mut stream: TcpStream, all: Arc<Mutex<Vec<Record>>>) {
     let place = {
-        let mut all = all.lock().expect("no panic");
+        let mut all = all.lock();
         all.push(Record::default());
         all.len() - 1
     };
@@ -90,13 +88,11 @@ async fn record(mut stream: TcpStream, all: Arc<Mutex<Vec<Record>>>) {
             Ok(count) => count,
         };
         unread.extend_from_slice(&buffer[..count]);
-        all.lock().expect("no panic")[place]
-            .bytes
-            .extend_from_slice(&buffer[..count]);
+        all.lock()[place].bytes.extend_from_slice(&buffer[..count]);
         while let Some((request, length)) = whole(&unread) {
             unread.drain(..length);
             {
-                let record = &mut all.lock().expect("no panic")[place];
+                let record = &mut all.lock()[place];
                 record.end = record.bytes.len() - unread.len();
                 record.whole.push(request);
             }

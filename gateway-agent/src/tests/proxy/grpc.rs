@@ -81,13 +81,13 @@ async fn a_call_is_made_again_after_a_code_that_promises_that_nothing_was_done()
         ("retry: {base_backoff: 1ms}", false, 1),
         ("", false, 1),
     ] {
-        let seen = Arc::new(std::sync::Mutex::new(Vec::new()));
+        let seen = Arc::new(parking_lot::Mutex::new(Vec::new()));
         let kept = seen.clone();
         let address = backend(move |request: Request<Incoming>| {
             let kept = kept.clone();
             async move {
                 let body = request.into_body().collect().await.expect("a body");
-                kept.lock().expect("no panic").push(body.to_bytes());
+                kept.lock().push(body.to_bytes());
                 let mut response = Response::builder()
                     .header("content-type", "application/grpc")
                     .header("grpc-status", "14");
@@ -104,7 +104,7 @@ async fn a_call_is_made_again_after_a_code_that_promises_that_nothing_was_done()
             .await
             .expect("an answer");
         assert_eq!(response.headers()["grpc-status"], "14");
-        let seen = seen.lock().expect("no panic").clone();
+        let seen = seen.lock().clone();
         assert_eq!(seen, vec!["question"; calls], "{settings} {pushback}");
     }
 }

@@ -3,7 +3,7 @@
 use std::{
     net::SocketAddr,
     sync::{
-        Arc, Mutex,
+        Arc,
         atomic::{AtomicUsize, Ordering::SeqCst},
     },
     time::Duration,
@@ -16,6 +16,7 @@ use fleet_client::admit::{
     routing::{Injection, Strategy},
     steer::Bands,
 };
+use parking_lot::Mutex;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
@@ -83,7 +84,7 @@ impl Flaky {
             }
             let text = String::from_utf8_lossy(&seen).into_owned();
             let line = text.lines().next().unwrap_or_default().to_owned();
-            receipts.lock().expect("no panic").push(line);
+            receipts.lock().push(line);
             seen.clear();
             if count.fetch_add(1, SeqCst) % every == every - 1 {
                 return;
@@ -95,7 +96,7 @@ impl Flaky {
     }
 
     fn receipts(&self) -> Vec<String> {
-        self.receipts.lock().expect("no panic").clone()
+        self.receipts.lock().clone()
     }
 }
 

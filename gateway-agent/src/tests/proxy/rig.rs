@@ -75,7 +75,7 @@ fn hold_clock(tick: Arc<Notify>) {
 pub(super) struct Rig {
     pub(super) address: SocketAddr,
     table: Arc<ArcSwap<Snapshot>>,
-    control: std::sync::Mutex<Control>,
+    control: parking_lot::Mutex<Control>,
     drain: watch::Sender<bool>,
     server: Server,
     pub(super) telemetry: Telemetry,
@@ -206,7 +206,7 @@ impl Rig {
 
     pub(super) fn configure(&self, fleet: &str) {
         let file = FleetFile::parse(fleet, "test").expect("a good fleet file");
-        let mut control = self.control.lock().expect("no test has panicked");
+        let mut control = self.control.lock();
         let revision = control.config_revision() + 1;
         let now = control.clock.now();
         control

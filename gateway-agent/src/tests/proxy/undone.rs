@@ -1,12 +1,10 @@
 //! Tests that a request is retried, whatever its method, if an HTTP/2 backend says that it did not
 //! process it. A request that the backend may have started is not retried.
 
-use std::{
-    net::SocketAddr,
-    sync::{Arc, Mutex},
-};
+use std::{net::SocketAddr, sync::Arc};
 
 use fleet_client::admit::counts::recorder::Tally;
+use parking_lot::Mutex;
 use tokio::net::TcpListener;
 
 use super::rig::{Rig, Wire};
@@ -68,7 +66,7 @@ impl Backend {
     }
 
     fn bodies(&self) -> Vec<String> {
-        self.bodies.lock().expect("no panic").clone()
+        self.bodies.lock().clone()
     }
 }
 
@@ -101,7 +99,7 @@ async fn serve(
         let stream = u32::from_be_bytes([head[5], head[6], head[7], head[8]]);
         let text = String::from_utf8(std::mem::take(&mut body)).expect("text");
         let count = {
-            let mut bodies = bodies.lock().expect("no panic");
+            let mut bodies = bodies.lock();
             bodies.push(text);
             bodies.len()
         };

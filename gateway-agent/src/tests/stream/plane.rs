@@ -1,11 +1,8 @@
 //! A scripted control plane, whose messages to the agent are chosen by the test.
 
-use std::{
-    net::SocketAddr,
-    pin::Pin,
-    sync::{Arc, Mutex},
-};
+use std::{net::SocketAddr, pin::Pin, sync::Arc};
 
+use parking_lot::Mutex;
 use rampmeter_api::v1::{
     self,
     agent_service_server::{AgentService, AgentServiceServer},
@@ -130,7 +127,7 @@ impl AgentService for Service {
         &self,
         request: Request<Streaming<v1::ConnectRequest>>,
     ) -> Result<Response<Self::ConnectStream>, Status> {
-        let refusal = self.1.lock().expect("no test panics with it").clone();
+        let refusal = self.1.lock().clone();
         if let Some(status) = refusal {
             return Err(status);
         }
@@ -176,7 +173,7 @@ impl Plane {
     }
 
     pub(in crate::tests) fn refuse(&self, status: Option<Status>) {
-        *self.refusal.lock().expect("no test panics with it") = status;
+        *self.refusal.lock() = status;
     }
 }
 

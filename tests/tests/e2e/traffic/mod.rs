@@ -7,13 +7,14 @@ use std::{
     collections::BTreeMap,
     net::SocketAddr,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
 };
 
 use e2e::{eventually, get, settled};
+use parking_lot::Mutex;
 use tokio::net::TcpListener;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::transport::{Channel, Endpoint, Server};
@@ -59,7 +60,7 @@ impl Traffic {
 
     /// Spawns one client of the given kind. The client must stop once `is_stopped` returns true.
     pub(crate) fn client(&self, kind: Kind, work: impl Future<Output = ()> + Send + 'static) {
-        lock(&self.served).entry(kind).or_default();
+        self.served.lock().entry(kind).or_default();
         tokio::spawn(work);
     }
 
@@ -86,12 +87,12 @@ impl Traffic {
     }
 
     fn served(&self) -> BTreeMap<Kind, u64> {
-        lock(&self.served).clone()
+        self.served.lock().clone()
     }
 
     /// Returns the number of completed requests for each kind of client, and the failures.
     pub(crate) fn result(&self) -> (BTreeMap<Kind, u64>, Vec<String>) {
-        (self.served(), lock(&self.failed).clone())
+        (self.served(), self.failed.lock().clone())
     }
 
     /// Returns the number of WebSockets that were closed with GOING_AWAY.
@@ -105,16 +106,12 @@ impl Traffic {
 
     pub(crate) fn note(&self, kind: Kind, outcome: anyhow::Result<()>) {
         match outcome {
-            Ok(()) => *lock(&self.served).entry(kind).or_default() += 1,
+            Ok(()) => *self.served.lock().entry(kind).or_default() += 1,
             // A request that is interrupted by the end of the test does not count as a failure.
             Err(_) if self.is_stopped() => {}
-            Err(error) => lock(&self.failed).push(format!("{kind}: {error:#}")),
+            Err(error) => self.failed.lock().push(format!("{kind}: {error:#}")),
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 async fn fresh(traffic: Arc<Traffic>, address: SocketAddr) {

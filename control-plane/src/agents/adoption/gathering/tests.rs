@@ -145,6 +145,6 @@ fn agents_that_know_nothing_do_not_vote_and_many_fleets_cost_little() {
             decision(9, None),
         );
     }
-    assert!(gathering.lock().fleets.len() <= FLEETS_KEPT);
+    assert!(gathering.0.lock().fleets.len() <= FLEETS_KEPT);
     assert_eq!(taken(&gathering, "production").0, 7);
 }

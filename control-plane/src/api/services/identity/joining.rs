@@ -3,7 +3,6 @@
 
 use std::{
     collections::BTreeSet,
-    sync::{MutexGuard, PoisonError},
     time::{Duration, SystemTime},
 };
 
@@ -14,8 +13,7 @@ use tonic::Status;
 
 use super::{Identities, cannot_sign};
 use crate::{
-    access,
-    access::Subject,
+    access::{self, Subject},
     status,
     store::{AccessRecord, JoinTokenUse},
 };
@@ -171,14 +169,10 @@ impl Identities {
         }
     }
 
-    fn joined(&self) -> MutexGuard<'_, Joined> {
-        self.joined.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Reports that an agent joined. Joins that happen close together share one event, and a
     /// repeated join is reported only once.
     fn report_join(&self, token: &JoinToken, agent: &AgentId) {
-        let mut joined = self.joined();
+        let mut joined = self.joined.lock();
         if joined.reported.len() >= JOINS_REMEMBERED {
             joined.reported.clear();
         }
@@ -195,7 +189,7 @@ impl Identities {
         let service = self.clone();
         tokio::spawn(async move {
             tokio::time::sleep(JOINS_GATHERED).await;
-            let all = std::mem::take(&mut service.joined().waiting);
+            let all = std::mem::take(&mut service.joined.lock().waiting);
             let summary = match &all[..] {
                 [one] => format!("agent {one} joined"),
                 all => format!("{} agents joined: {}", all.len(), all.join(", ")),

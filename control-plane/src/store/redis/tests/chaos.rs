@@ -4,12 +4,14 @@
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc, Mutex,
+        Arc,
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
 };
 
 use breaker_core::{BackendName, Version, ids::ServiceName};
+use parking_lot::Mutex;
+use test_support::soon;
 
 use super::{RedisServer, join};
 use crate::store::{
@@ -17,7 +19,6 @@ use crate::store::{
     redis::RedisStore,
     testing::{Sample, marked, try_read},
 };
-use test_support::soon;
 
 /// The records that any replica has seen, keyed by name and version.
 #[derive(Default)]
@@ -31,7 +32,7 @@ struct Histories {
 impl Histories {
     fn note(&self, name: impl Into<About>, version: Version, mark: u64) {
         let about = name.into();
-        let mut meaning = self.meaning.lock().expect("no panic elsewhere");
+        let mut meaning = self.meaning.lock();
         let first = *meaning.entry((about.clone(), version)).or_insert(mark);
         assert_eq!(first, mark, "{version:?} of {about} has two meanings");
     }

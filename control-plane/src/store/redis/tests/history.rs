@@ -159,8 +159,8 @@ async fn is_repaired_after_promotion<S: Sample>() {
 /// records to a new handle.
 async fn follow(store: std::sync::Arc<RedisStore>, to: &RedisServer) -> std::sync::Arc<RedisStore> {
     let moved = join(to, "moved").await;
-    let seen = std::mem::take(&mut *store.seen());
-    *moved.seen() = seen;
+    let seen = std::mem::take(&mut *store.seen.lock());
+    *moved.seen.lock() = seen;
     moved
 }
 

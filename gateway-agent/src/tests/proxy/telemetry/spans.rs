@@ -1,11 +1,6 @@
 //! Tests span export against a collector built on OpenTelemetry's own protobuf types.
 
-use std::{
-    collections::HashMap,
-    net::SocketAddr,
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::{collections::HashMap, net::SocketAddr, sync::Arc, time::Duration};
 
 use fleet_client::admit::refusal::RefusalReason;
 use opentelemetry_proto::tonic::{
@@ -16,6 +11,7 @@ use opentelemetry_proto::tonic::{
     common::v1::{KeyValue, any_value::Value},
     trace::v1::{Span, span::SpanKind, status::StatusCode},
 };
+use parking_lot::Mutex;
 use test_support::until;
 use tokio::sync::Semaphore;
 use tokio_stream::wrappers::TcpListenerStream;
@@ -49,10 +45,10 @@ impl TraceService for Collector {
     ) -> Result<Response<ExportTraceServiceResponse>, Status> {
         let passed = self.open.acquire().await;
         passed.map_err(|_| Status::internal("closed"))?.forget();
-        if let Some(status) = self.failing.lock().expect("a lock").pop() {
+        if let Some(status) = self.failing.lock().pop() {
             return Err(status);
         }
-        self.came.lock().expect("a lock").push(request.into_inner());
+        self.came.lock().push(request.into_inner());
         Ok(Response::new(ExportTraceServiceResponse::default()))
     }
 }
@@ -74,7 +70,7 @@ impl Collector {
     }
 
     fn spans(&self) -> Vec<Span> {
-        let came = self.came.lock().expect("a lock");
+        let came = self.came.lock();
         let resources = came.iter().flat_map(|request| &request.resource_spans);
         let scopes = resources.flat_map(|resource| &resource.scope_spans);
         scopes.flat_map(|scope| scope.spans.clone()).collect()
@@ -211,7 +207,7 @@ async fn a_request_is_a_server_s_span_with_a_client_s_under_it() {
             ("rampmeter.backend", "s/r"),
         ],
     );
-    let came = collector.came.lock().expect("a lock");
+    let came = collector.came.lock();
     let resource = came[0].resource_spans[0].resource.as_ref();
     let resource = attributes(&resource.expect("a resource").attributes);
     assert_eq!(
@@ -250,7 +246,7 @@ async fn refused_and_undeliverable_requests_are_errors_with_a_reason() {
     assert!(spans[0].parent_span_id.is_empty(), "the trace begins here");
     assert_eq!(spans[0].flags, 0x103);
 
-    collector.came.lock().expect("a lock").clear();
+    collector.came.lock().clear();
     rig.refuse(
         "r",
         RefusalReason::HalfOpen,
@@ -301,7 +297,7 @@ async fn a_collector_that_fails_for_a_while_gets_the_spans_all_the_same() {
         // RESOURCE_EXHAUSTED is retried only if it includes a retry delay.
         Status::with_error_details(Code::ResourceExhausted, "later", later),
     ];
-    collector.failing.lock().expect("a lock").extend(passing);
+    collector.failing.lock().extend(passing);
     let rig = Rig::unconfigured();
     let mut outputs = outputs(&rig.telemetry);
     outputs.apply(None, Some(&tracing(address, 1.0)));
@@ -323,7 +319,7 @@ async fn a_collector_that_fails_for_a_while_gets_the_spans_all_the_same() {
 
     // A batch that the collector rejects permanently is not retried.
     let never = Status::invalid_argument("never");
-    collector.failing.lock().expect("a lock").push(never);
+    collector.failing.lock().push(never);
     client.write(GET).await;
     client.until("}\n").await;
     until("it is seen", || {
