@@ -1,12 +1,16 @@
 //! The interfaces for people and monitoring systems: the gRPC services, the dashboard, health
 //! checks and metrics. The code that makes decisions does not depend on them.
 
+pub(crate) mod agent_service;
 pub mod dashboard;
 pub mod families;
+pub(crate) mod guard;
 pub mod health;
 pub mod http;
+pub(crate) mod listener;
+pub(crate) mod lookup;
 pub mod services;
 
 // Re-exports that keep the paths of the last release working.
 #[doc(hidden)]
-pub use crate::{board, metrics};
+pub use crate::released::{board, metrics};

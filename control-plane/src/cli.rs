@@ -10,12 +10,13 @@ use std::{net::SocketAddr, path::PathBuf, time::Duration};
 use clap::Parser;
 use program::collector::Collector;
 
-pub use self::flags::{Flags, StartError};
 use crate::{
-    access::{Access, AccessOptions, Oidc, PlainText, RoleRule},
     api::dashboard::Link,
+    auth::{Access, AccessOptions, Oidc, PlainText, RoleRule},
     store::{EVENTS_KEPT, EventsKept, StoreFiles, StoreTls},
 };
+
+pub use self::flags::{Flags, StartError};
 
 const AFTER_HELP: &str = "\
 Examples:

@@ -1,74 +1,50 @@
-//! The Rampmeter control plane: it receives reports from agents and sends them decisions.
+//! The Rampmeter control plane. Agents stream samples in, the control plane aggregates them through
+//! the store, makes decisions, and streams the decisions back.
 //!
-//! A replica aggregates its agents' reports ([`figures`]), shares the result with the other
-//! replicas through the [`store`], makes and commits decisions ([`decide`]), and sends any changes
-//! to its agents ([`agents`]). Replicas have no leader, and keep no state that cannot be recovered
-//! from the store or the agents, so any replica can be restarted at any time.
+//! This crate is internal to Rampmeter and is not an API. Paths that were released keep working, but
+//! items that are added later can change in any version.
 //!
-//! | module | purpose |
+//! The crate has the following parts. A part never imports a part that is listed after it, which
+//! `.ci/layers` checks.
+//!
+//! | Part | Job |
 //! |---|---|
-//! | `cli`, `serve` | parses the command line; starts a replica's servers and background tasks |
-//! | `plane` | the state that all tasks of a replica share |
-//! | `clock` | estimates the store's clock, which all replicas use as their common time |
-//! | `access` | authentication and authorisation: TLS, certificates, tokens and roles |
-//! | `agents` | agents' connections and streams, and the table of decisions sent to them |
-//! | `adapters` | lets Envoy and HAProxy act as agents |
-//! | `ingest`, `figures` | validates agents' reports and aggregates them into statistics |
-//! | `decide` | evaluates breakers, failover plans, drills and the candidate configuration, and assigns health checks |
-//! | `usage` | runs the fleet's adaptive concurrency limiter, and tracks other shared resources such as `fleet_concurrency` slots |
-//! | `quota` | enforces fleet-wide rate limits |
-//! | `store` | the state that replicas share, in memory or in Redis |
-//! | `peers` | tracks the other replicas and their agents |
-//! | `config` | the fleet file, its revisions and the candidate configuration |
-//! | `rollouts` | applies a new fleet file in stages |
-//! | `traffic` | tracks which routes are in use, to check a new fleet file against real requests |
-//! | `journal` | records that replicas share and merge, such as rollbacks, drains, outages, hosts and tokens |
-//! | `orders` | keeps overrides and region drains in the journal, so that they survive a loss of data |
-//! | `endpoint_drains` | the endpoints that operators have drained |
-//! | `splits` | the traffic splits that have been rolled back |
-//! | `backup` | backups that agents keep in case the store loses its data, and reports of what could not be restored |
-//! | `events` | builds the events for the event log |
-//! | `outages`, `graphs` | each backend's outage history and recent statistics, for operators |
-//! | `what_if` | predicts the effect of losing a region, or of switching from SHADOW to ENFORCE |
-//! | `board` | the most recently evaluated state of each backend and service, for the read APIs |
-//! | `metrics` | the replica's own counters and histograms |
-//! | `api` | the gRPC services for operators, the dashboard, `/metrics`, `/healthz` and `/readyz` |
-//! | `status` | builds the gRPC errors returned to clients |
-//! | `simulation` | runs a replica without sockets; not used by the `control-plane` program |
-//! | `released` | keeps the first release's public paths available |
+//! | [`store`] | Implements the store, in Redis or in memory, and the stored format. |
+//! | `state` | Holds what a replica knows about the fleet: configuration, journal, agents and peers. |
+//! | `auth` | Authenticates agents and people, and checks their roles. |
+//! | `aggregation` | Adds up the agents' samples into statistics. |
+//! | `decisions` | Decides on breakers, failover plans, limits, quotas, splits and rollouts. |
+//! | `recovery` | Restores decisions after the store has lost data. |
+//! | `agent_streams` | Receives reports from agents, Envoy and HAProxy, and sends them decisions. |
+//! | `reporting` | Keeps outage records, graphs and predictions for people. |
+//! | [`api`] | Serves gRPC, the dashboard, metrics and health checks. |
+//!
+//! [`plane::Plane`] owns the data of all parts, but only start-up code and the API see it. Each part
+//! declares the handles that it needs as a context trait, such as `state::StateContext`.
+//!
+//! Replicas have no leader, and keep no state that cannot be recovered from the store or the agents,
+//! so any replica can be restarted at any time.
 
-pub mod access;
-pub mod adapters;
-pub mod agents;
+// The parts.
+mod agent_streams;
+mod aggregation;
 pub mod api;
-mod backup;
-pub mod board;
+mod auth;
+mod decisions;
+mod recovery;
+mod reporting;
+mod state;
+pub mod store;
+
+// Start-up code, which connects the parts.
 pub mod cli;
-pub mod clock;
-pub mod config;
-pub mod decide;
-mod endpoint_drains;
-pub mod events;
-pub mod figures;
-mod graphs;
-mod ingest;
-mod journal;
-pub mod metrics;
-mod orders;
-mod outages;
-pub mod peers;
+mod housekeeping;
 pub mod plane;
-pub mod quota;
-mod released;
-mod rollouts;
 pub mod serve;
 pub mod simulation;
-mod splits;
-pub mod status;
-pub mod store;
-mod traffic;
-mod usage;
-mod what_if;
+
+mod grpc_errors;
+mod released;
 
 #[doc(hidden)]
 pub use released::*;

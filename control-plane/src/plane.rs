@@ -17,39 +17,34 @@ use tokio::{
 };
 
 use crate::{
-    access::Access,
-    adapters::Adapters,
-    agents::{
-        Agents,
-        adoption::Held,
-        stream::{HelloLimit, asking::Asked},
-        table::Table,
+    agent_streams::{adapters::Adapters, handshake::rate_limit::HelloLimit},
+    aggregation::{
+        evaluation_queue::EvaluationQueue, report_requests::ReportRequests, route_usage,
+        snapshots::Snapshots, statistics::Statistics,
     },
     api::dashboard::Link,
-    backup::Backups,
-    board::Board,
-    clock::Clock,
-    config::{Fleet, InForce},
-    decide::candidate::Candidates,
-    events,
-    figures::Figures,
-    graphs::Graphs,
-    journal::Journal,
-    metrics::Metrics,
-    outages::FailedTrials,
-    peers::Peers,
-    quota::Quotas,
+    auth::Access,
+    decisions::{
+        candidate::Candidates, published::PublishedDecisions, quotas::Quotas, rollouts,
+        shared_resources::SharedResources,
+    },
+    recovery::backup::Backups,
+    reporting::{graphs::Graphs, what_if},
+    state::{
+        agent_copies::AgentCopies,
+        clock::Clock,
+        config::{self, Fleet, InForce},
+        events::{self, FailedTrials},
+        journal::Journal,
+        metrics::Metrics,
+        peers::Peers,
+        sessions::Sessions,
+    },
     store::{
         About, Answer, BackendState, Corrupt, EventPage, EventQuery, FileStanding, Identity,
         Record, ReplicaId, Store, StoreError, SyncReply, SyncRequest,
     },
-    usage::Usage,
 };
-
-/// The maximum number of trial request results queued for the coordinator (the task that decides
-/// breaker states). Dropping a result is safe, because the agent's lease (its permission to send
-/// the trial request) then simply expires.
-const TRIALS_WAITING: usize = 1024;
 
 /// The minimum interval between log messages about the same unreadable stored record.
 const LOG_AGAIN: Duration = Duration::from_mins(1);
@@ -77,17 +72,17 @@ pub struct Plane {
     /// The active configuration, or `None` until one has been loaded.
     pub fleet: watch::Sender<Option<Arc<Fleet>>>,
     /// The active decisions, such as breaker states, as published to agents.
-    pub table: Table,
+    pub table: PublishedDecisions,
     /// The agents connected to this replica.
-    pub agents: Agents,
+    pub agents: Sessions,
     /// The state of the adapters for Envoy and HAProxy agents.
     pub(crate) adapters: Adapters,
     /// The traffic statistics, aggregated from the reports of the agents connected to this replica.
-    pub figures: Figures,
+    pub figures: Statistics,
     /// The demand on each quota, at this replica and at the others.
     pub quotas: Quotas,
     /// Agents' usage of resources that the whole fleet shares, such as concurrency limits.
-    pub(crate) usage: Usage,
+    pub(crate) usage: SharedResources,
     /// The records that replicas share and merge, such as outages, hosts, endpoint drains and
     /// tokens.
     pub(crate) journal: Journal,
@@ -97,11 +92,11 @@ pub struct Plane {
     pub(crate) failed_trials: FailedTrials,
     /// The last hour of each backend's statistics, for graphs.
     pub(crate) graphs: Graphs,
-    pub(crate) what_if: crate::what_if::WhatIf,
+    pub(crate) what_if: what_if::WhatIf,
     /// The backends whose statistics the agents have been asked to report immediately.
-    pub asked: Asked,
+    pub asked: ReportRequests,
     /// The most recently evaluated state of each backend and service, for the read APIs.
-    pub board: Board,
+    pub board: Snapshots,
     /// The decisions that the candidate configuration would have led to. A candidate is evaluated
     /// alongside the active configuration without affecting traffic.
     pub candidates: Candidates,
@@ -111,10 +106,10 @@ pub struct Plane {
     pub peers: Peers,
     /// The decisions that agents already held when they connected. They wait here for the next
     /// sync, so that the store can restore any that it has lost.
-    pub held: Held,
+    pub held: AgentCopies,
     /// The queue of backends, services and trial request results that the coordinator (the task
     /// that makes fleet-wide decisions) must handle immediately.
-    pub mailbox: Mailbox,
+    pub mailbox: EvaluationQueue,
     /// Counters for Prometheus.
     pub metrics: Metrics,
     /// Whether the store is currently available.
@@ -137,9 +132,9 @@ pub struct Plane {
     pub ending: watch::Sender<bool>,
     /// Links to other tools that the dashboard shows.
     pub links: Vec<Link>,
-    pub(crate) config_work: crate::config::Work,
-    pub(crate) rollouts: crate::rollouts::Rollouts,
-    pub(crate) traffic: crate::traffic::Traffic,
+    pub(crate) config_work: config::ConfigLocks,
+    pub(crate) rollouts: rollouts::Rollouts,
+    pub(crate) traffic: route_usage::RouteUsage,
     /// The active configuration (`fleet`) together with the full parsed model of its file.
     in_force: watch::Sender<Option<InForce>>,
     /// The time at which the store last became available or unavailable (`store_up`), and how long
@@ -160,24 +155,24 @@ impl Plane {
             access: Access::default(),
             clock: Clock::new(),
             fleet: watch::Sender::new(None),
-            table: Table::new(),
-            agents: Agents::default(),
+            table: PublishedDecisions::new(),
+            agents: Sessions::default(),
             adapters: Adapters::default(),
-            figures: Figures::default(),
+            figures: Statistics::default(),
             quotas: Quotas::default(),
-            usage: Usage::default(),
+            usage: SharedResources::default(),
             journal: Journal::default(),
             backups: Backups::default(),
             failed_trials: FailedTrials::default(),
             graphs: Graphs::default(),
             what_if: Default::default(),
-            asked: Asked::default(),
-            board: Board::default(),
+            asked: ReportRequests::default(),
+            board: Snapshots::default(),
             candidates: Candidates::default(),
             hellos: HelloLimit::default(),
             peers: Peers::default(),
-            held: Held::default(),
-            mailbox: Mailbox::default(),
+            held: AgentCopies::default(),
+            mailbox: EvaluationQueue::default(),
             metrics: Metrics::default(),
             store_up: watch::Sender::new(true),
             config_refused: watch::Sender::new(false),
@@ -386,95 +381,5 @@ impl Plane {
     }
 }
 
-/// The result of a trial request, which an agent sent to test whether a backend has recovered.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TrialAnswer {
-    /// The backend that the trial request was sent to.
-    pub backend: BackendName,
-    /// The ID of the lease that permitted the agent to send this trial request.
-    pub lease: String,
-    /// The outcome of the trial request.
-    pub outcome: TrialOutcome,
-    /// Whether the trial request succeeded but took much longer than the backend's baseline (usual)
-    /// latency.
-    pub slow: bool,
-}
-
-/// The queue of work that the coordinator (the task that makes fleet-wide decisions) must handle
-/// immediately. The queue holds each backend and service at most once, and at most `TRIALS_WAITING`
-/// results of trial requests.
-#[derive(Debug, Default)]
-pub struct Mailbox {
-    letters: Mutex<Letters>,
-    arrived: Notify,
-}
-
-/// The pending work in the coordinator's `Mailbox`.
-#[derive(Debug, Default)]
-pub struct Letters {
-    /// Backends to evaluate immediately, ahead of their regular schedule.
-    pub urgent: BTreeSet<BackendName>,
-    /// Services to evaluate immediately.
-    pub services: BTreeSet<ServiceName>,
-    /// The results of completed trial requests.
-    pub trials: Vec<TrialAnswer>,
-}
-
-impl Mailbox {
-    /// Asks the coordinator to evaluate these backends immediately.
-    pub fn urge(&self, backends: impl IntoIterator<Item = BackendName>) {
-        let mut letters = self.letters.lock();
-        let before = letters.urgent.len();
-        letters.urgent.extend(backends);
-        if letters.urgent.len() > before {
-            self.arrived.notify_one();
-        }
-    }
-
-    /// Asks the coordinator to evaluate these services immediately.
-    pub fn urge_services(&self, services: impl IntoIterator<Item = ServiceName>) {
-        let mut letters = self.letters.lock();
-        let before = letters.services.len();
-        letters.services.extend(services);
-        if letters.services.len() > before {
-            self.arrived.notify_one();
-        }
-    }
-
-    /// Queues a trial result for the coordinator. Returns `false` if the queue is full.
-    pub fn trial(&self, answer: TrialAnswer) -> bool {
-        let mut letters = self.letters.lock();
-        if letters.trials.len() >= TRIALS_WAITING {
-            return false;
-        }
-        letters.trials.push(answer);
-        self.arrived.notify_one();
-        true
-    }
-
-    /// Waits until new work is added to the mailbox.
-    pub async fn arrived(&self) {
-        self.arrived.notified().await;
-    }
-
-    /// Removes and returns all pending work.
-    pub fn take(&self) -> Letters {
-        std::mem::take(&mut *self.letters.lock())
-    }
-}
-
-/// Waits until a flag is set.
-pub async fn until_set(flag: &watch::Sender<bool>) {
-    // The result can be ignored: waiting fails only if the channel's sender is dropped, and `flag`
-    // borrows that sender.
-    let _ = flag.subscribe().wait_for(|set| *set).await;
-}
-
-/// Sleeps for `wait` and returns `true`. If the process starts shutting down, returns `false`
-/// immediately instead.
-pub async fn pause(plane: &Plane, wait: Duration) -> bool {
-    tokio::select! {
-        () = tokio::time::sleep(wait) => true,
-        () = until_set(&plane.ending) => false,
-    }
-}
+#[doc(hidden)]
+pub use crate::released::plane::*;

@@ -1,34 +1,53 @@
 //! Keeps public items available under the paths and names of the first release, so that programs
 //! written against it still compile.
 
+pub mod access;
+pub mod adapters;
+pub mod agents;
+pub mod board;
+pub mod clock;
+pub mod config;
+pub mod decide;
+pub mod events;
+pub mod figures;
+pub mod metrics;
+pub(crate) mod metrics_page;
+pub mod peers;
+pub(crate) mod plane;
+pub mod quota;
+pub mod status;
+
 use breaker_core::{BackendName, Timestamp};
 use bytes::Bytes;
 
-pub use crate::{
+pub use self::{
     agents::{accept, adoption, stream, table, wire},
-    api::{health, http, services},
     decide::{candidate, commit, coordinator, drills, probes, settle},
 };
+pub use crate::api::{health, http, services};
 
-impl table::Table {
+use crate::decisions::published;
+
+impl published::PublishedDecisions {
     /// Returns the encoded decisions that have changed after sequence number `since`, and the new
     /// sequence number. This is a compatibility wrapper for [`Table::news`](table::Table::news),
     /// which new code should use.
     pub fn frame(&self, since: Option<u64>, now: Timestamp) -> Option<(Bytes, u64)> {
-        let told = since.map(table::Position::all_of);
-        let news = self.news(told, table::Changes::All, now);
+        let told = since.map(published::Position::all_of);
+        let news = self.news(told, published::Changes::All, now);
         news.map(|(frame, told)| (frame, told.sequence()))
     }
 }
 
-/// Compatibility wrappers for functions that have moved to [`crate::board::Board`].
+/// Compatibility wrappers for functions that have moved to [`crate::aggregation::snapshots::Snapshots`].
 pub mod budget {
-    use super::*;
-    use crate::board;
+
+    use crate::aggregation::snapshots;
+    use breaker_core::{BackendName, Timestamp};
 
     /// Returns whether the breaker of the backend `name` may open. This is a compatibility wrapper
     /// for [`board::Board::may_open`], which new code should use.
-    pub fn may_open(board: &board::Board, name: &BackendName, now: Timestamp) -> bool {
+    pub fn may_open(board: &snapshots::Snapshots, name: &BackendName, now: Timestamp) -> bool {
         board.may_open(name, now)
     }
 }

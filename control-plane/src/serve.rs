@@ -10,22 +10,27 @@ use tonic::transport::Server;
 use tonic_health::{pb::health_server::HealthServer, server::HealthReporter};
 
 use crate::{
-    access::{self, Access, Guard, LearnKeys},
-    adapters::{AdapterOptions, envoy::EnvoyServer, haproxy},
-    agents::{accept, wire::AgentServer},
+    agent_streams::adapters::{AdapterOptions, envoy::EnvoyServer, haproxy},
+    aggregation::route_usage,
     api::{
+        agent_service::AgentServer,
         dashboard::Link,
         families,
+        guard::{Guard, LearnKeys},
         health::{self, Health},
-        http, services,
+        listener, services,
     },
-    backup, config,
-    decide::{coordinator::Coordinator, probes, settle},
-    graphs, journal, orders, outages, peers,
-    plane::{Plane, until_set},
-    quota,
+    auth::{self, Access},
+    decisions::{
+        concurrency_limits, config_changes, coordinator::Coordinator, health_checks, quotas,
+        rollouts, shared_resources,
+    },
+    housekeeping,
+    plane::Plane,
+    recovery::{backup, empty_store, overrides, startup},
+    reporting::{graphs, outages, what_if},
+    state::shutdown::until_set,
     store::{ReplicaId, Store},
-    what_if,
 };
 
 /// The interval between HTTP/2 keepalive pings on an idle connection.
@@ -51,7 +56,7 @@ pub struct Options {
     /// The replica's name, which must be unique for each start of a process.
     pub name: ReplicaId,
     /// The fleet file. If this is `None`, the replica waits for an `ApplyConfig` call.
-    pub config: Option<config::ConfigFile>,
+    pub config: Option<config_changes::ConfigFile>,
     /// The store that replicas share.
     pub store: Arc<dyn Store>,
     /// The store's address without credentials, for use in logs and status output.
@@ -143,16 +148,16 @@ pub async fn serve_adapters(
     spawn(&mut tasks, &plane, options.config);
     // The following tasks are started here rather than in `spawn`, which simulated replicas also
     // call. A simulated replica has no operators and does not need these tasks.
-    tasks.spawn(journal::run(plane.clone()));
-    tasks.spawn(crate::rollouts::run(plane.clone()));
-    tasks.spawn(crate::traffic::run(plane.clone()));
-    tasks.spawn(orders::run(plane.clone()));
+    tasks.spawn(housekeeping::run_journal(plane.clone()));
+    tasks.spawn(rollouts::run(plane.clone()));
+    tasks.spawn(route_usage::run(plane.clone()));
+    tasks.spawn(overrides::run(plane.clone()));
     tasks.spawn(backup::run(plane.clone()));
-    tasks.spawn(backup::losses::run(plane.clone()));
+    tasks.spawn(empty_store::run(plane.clone()));
     tasks.spawn(outages::run(plane.clone()));
     tasks.spawn(graphs::run(plane.clone()));
     tasks.spawn(what_if::run(plane.clone()));
-    tasks.spawn(http::serve(plane.clone(), listeners.http));
+    tasks.spawn(crate::api::http::serve(plane.clone(), listeners.http));
     tasks.spawn(haproxy::run(plane.clone(), adapters.haproxy));
     let mut exports = JoinSet::new();
     if let Some(collector) = beside.collector {
@@ -194,7 +199,11 @@ pub async fn serve_adapters(
 
 /// Starts the background tasks that both real and simulated replicas run. None of these tasks needs
 /// a socket.
-pub(crate) fn spawn(tasks: &mut JoinSet<()>, plane: &Arc<Plane>, file: Option<config::ConfigFile>) {
+pub(crate) fn spawn(
+    tasks: &mut JoinSet<()>,
+    plane: &Arc<Plane>,
+    file: Option<config_changes::ConfigFile>,
+) {
     tasks.spawn(Coordinator::new(plane.clone()).run());
     let of = |plane: &Arc<Plane>| plane.clone();
     let shared = of(plane);
@@ -205,18 +214,18 @@ pub(crate) fn spawn(tasks: &mut JoinSet<()>, plane: &Arc<Plane>, file: Option<co
         }
     });
     let shared = of(plane);
-    tasks.spawn(async move { peers::run(&shared).await });
+    tasks.spawn(async move { housekeeping::run_heartbeats(&shared).await });
     let shared = of(plane);
-    tasks.spawn(async move { config::watch(&shared, file).await });
+    tasks.spawn(async move { config_changes::watch(&shared, file).await });
     let shared = of(plane);
-    tasks.spawn(async move { settle::run(&shared).await });
+    tasks.spawn(async move { startup::run(&shared).await });
     let shared = of(plane);
-    tasks.spawn(async move { probes::run(&shared).await });
+    tasks.spawn(async move { health_checks::run(&shared).await });
     let shared = of(plane);
-    tasks.spawn(async move { access::run(&shared).await });
-    tasks.spawn(quota::run(of(plane)));
-    tasks.spawn(crate::usage::run(of(plane)));
-    tasks.spawn(crate::usage::limits::run(of(plane)));
+    tasks.spawn(async move { auth::run(&shared).await });
+    tasks.spawn(quotas::run(of(plane)));
+    tasks.spawn(shared_resources::run(of(plane)));
+    tasks.spawn(concurrency_limits::run(of(plane)));
 }
 
 fn grpc(
@@ -247,7 +256,7 @@ fn grpc(
         .add_service(AgentServer(plane.clone()))
         .add_service(EnvoyServer::<false>(plane.clone()))
         .add_service(EnvoyServer::<true>(plane.clone()));
-    let incoming = accept::accept(plane.clone(), listener);
+    let incoming = listener::accept(plane.clone(), listener);
     Ok(
         router
             .serve_with_incoming_shutdown(incoming, async move { until_set(&plane.ending).await }),

@@ -12,12 +12,20 @@ use tokio::task::JoinSet;
 use tonic::{Extensions, Status};
 
 use crate::{
-    adapters::{Sender, envoy, haproxy::HaProxys},
-    agents::{stream, wire::Inbound},
+    agent_streams::{
+        adapters::{
+            Sender,
+            envoy::{self, load_stats, runtime},
+            haproxy::HaProxys,
+        },
+        connection,
+        grpc::Inbound,
+    },
     api::services::fleet::Reader,
-    config::{self, Fleet},
+    decisions::config_changes,
     plane::Plane,
     serve,
+    state::config::Fleet,
     store::{EventsKept, ReplicaId, Store, memory::MemoryStore},
 };
 
@@ -57,7 +65,7 @@ impl Replica {
     ) -> anyhow::Result<Self> {
         let plane = Arc::new(Plane::new(name, store, "memory".to_owned()));
         plane.clock.set(unix, Duration::ZERO);
-        config::apply(&plane, yaml, "fleet.yaml", "", 0, false).await?;
+        config_changes::apply(&plane, yaml, "fleet.yaml", "", 0, false).await?;
         let mut tasks = JoinSet::new();
         serve::spawn(&mut tasks, &plane, None);
         Ok(Self {
@@ -87,9 +95,9 @@ impl Replica {
         let plane = self.plane.clone();
         let up = up.map(Ok);
         if is_runtime {
-            envoy::runtime::serve(plane, envoy::Caller::default(), up)
+            runtime::serve(plane, envoy::Caller::default(), up)
         } else {
-            envoy::load_stats::serve(plane, envoy::Caller::default(), up)
+            load_stats::serve(plane, envoy::Caller::default(), up)
         }
     }
 
@@ -118,7 +126,8 @@ impl Replica {
             0 => Inbound::first(message.encode_to_vec().into()),
             _ => Inbound::later(&message.encode_to_vec()),
         });
-        let down = stream::connect_from(self.plane.clone(), &Extensions::new(), inbound).await?;
+        let down =
+            connection::connect_from(self.plane.clone(), &Extensions::new(), inbound).await?;
         Ok(down.map(|sent| {
             PlaneMessage::decode(sent?).map_err(|error| Status::internal(error.to_string()))
         }))

@@ -19,12 +19,17 @@ use tonic::{Status, body::Body, service::Routes};
 use tower::Layer;
 
 use self::{feed::Feed, files::Files};
-pub use self::{feed::READERS, links::Link};
+use super::{
+    guard::{Guard, Guarded},
+    http::Lease,
+    services,
+};
 use crate::{
-    access::{Guard, Guarded, Peer, aliases, bearer},
-    api::{http::Lease, services},
+    auth::{Peer, aliases, bearer},
     plane::Plane,
 };
+
+pub use self::{feed::READERS, links::Link};
 
 /// The path of the event stream from which the page reads updates.
 const FEED: &str = "/dashboard/feed";

@@ -7,7 +7,11 @@ mod services;
 use program::metrics::{Families, Labels};
 
 use crate::{
-    backup::losses, endpoint_drains, metrics::STATES, outages, plane::Plane, quota, splits,
+    agent_streams::adapters,
+    decisions::{quotas, splits},
+    plane::Plane,
+    reporting::outages::{self, describe},
+    state::{endpoint_drains, lost_decisions, metrics::STATES},
 };
 
 /// The label names of the control plane's per-backend metrics.
@@ -25,8 +29,8 @@ pub fn all(plane: &Plane) -> Families {
     changes::add(plane, &mut all);
     regions::add(plane, &mut all);
     services::add(plane, &mut all);
-    quota::add_metrics(plane, &mut all);
-    crate::adapters::add_metrics(plane, &mut all);
+    quotas::add_metrics(plane, &mut all);
+    adapters::add_metrics(plane, &mut all);
     plane.metrics.add_to(&mut all);
     plane.access.add_metrics(&mut all);
     program::usage::add_metrics(&mut all);
@@ -63,7 +67,7 @@ fn replica(plane: &Plane, all: &mut Families) {
     .set(endpoint_drains::in_force(plane).len());
     let help = "Whether stored decisions were lost within the last hour and could not be restored.";
     all.gauge("rampmeter_control_decisions_lost", help)
-        .set(!losses::sentences(plane).is_empty());
+        .set(!lost_decisions::sentences(plane).is_empty());
     let splits = splits::all(plane).into_iter();
     let splits = splits.map(|(_, split)| {
         (
@@ -152,7 +156,7 @@ fn add_outages(plane: &Plane, all: &mut Families) {
         })
     };
     let starts = each().map(|(labels, outage)| {
-        let cause = outages::words::cause_label(outages::cause(outage.cause));
+        let cause = describe::cause_label(outages::cause(outage.cause));
         (labels.and(cause), outage.start_ms / 1000)
     });
     let help = "Start of the backend's ongoing outage in Unix time, labelled with its latest cause. \

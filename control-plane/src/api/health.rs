@@ -16,7 +16,7 @@ use tonic_health::{
     server::{HealthReporter, HealthService},
 };
 
-use crate::plane::{Plane, until_set};
+use crate::{plane::Plane, state::shutdown::until_set};
 
 /// A wrapper around tonic's health service that changes its `Watch` call in two ways. The stream
 /// ends at shutdown, and for an unknown service it stays open instead of failing.

@@ -13,22 +13,23 @@ use breaker_core::breaker::StateName;
 use bytes::Bytes;
 use http::{Method, Request, Response, StatusCode, header};
 use http_body_util::Full;
-use hyper::body::Incoming;
-use hyper::service::service_fn;
+use hyper::{body::Incoming, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use identity::Stream;
 use tokio::{net::TcpListener, sync::Semaphore};
 use tonic::body::Body;
 
-pub use self::lease::Lease;
-use crate::{
-    access::{Peer, Proof},
-    api::{
-        dashboard::{Dashboard, READERS},
-        families,
-    },
-    plane::{Plane, until_set},
+use super::{
+    dashboard::{Dashboard, READERS},
+    families,
 };
+use crate::{
+    auth::{Peer, Proof},
+    plane::Plane,
+    state::shutdown::until_set,
+};
+
+pub use self::lease::Lease;
 
 /// The maximum number of concurrent connections to the HTTP port. It is twice the maximum number of
 /// open dashboards, so that dashboards leave room for metrics scrapers and health checks.

@@ -13,7 +13,8 @@ mod rollouts;
 mod splits;
 
 #[doc(hidden)]
-pub use crate::status;
+pub use crate::released::status;
+
 use std::sync::Arc;
 
 use rampmeter_api::v1::{

@@ -5,7 +5,7 @@ use std::{net::SocketAddr, time::Duration};
 use tokio::net::{TcpListener, UdpSocket};
 
 use super::StartError;
-use crate::adapters::{AdapterOptions, Sender};
+use crate::agent_streams::adapters::{AdapterOptions, Sender};
 
 #[derive(clap::Args)]
 #[command(next_help_heading = "Envoy and HAProxy")]

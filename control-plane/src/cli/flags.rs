@@ -7,9 +7,10 @@ use clap::{ArgMatches, Args as _, Command, CommandFactory, FromArgMatches};
 
 use super::{Args, adapters::AdapterFlags, providers::Providers};
 use crate::{
-    access::{Access, Pki},
+    agent_streams::adapters,
+    auth::{Access, Pki},
     store::{
-        self, OpenError, ReplicaId, Store,
+        OpenError, ReplicaId, Store, memory,
         redis::{RedisStore, Settings, Timeouts},
     },
 };
@@ -111,7 +112,7 @@ impl Flags {
     ///
     /// # Errors
     /// Fails if a flag is invalid or a port is in use.
-    pub async fn adapters(&self) -> Result<crate::adapters::AdapterOptions, StartError> {
+    pub async fn adapters(&self) -> Result<adapters::AdapterOptions, StartError> {
         self.adapters.open().await
     }
 
@@ -181,7 +182,7 @@ impl Flags {
             },
         };
         if args.store == "memory" {
-            return Ok(Arc::new(store::memory::MemoryStore::keeping(
+            return Ok(Arc::new(memory::MemoryStore::keeping(
                 args.events_kept(),
                 name,
             )));

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
 
-use crate::access::{Oidc, RoleRule};
+use crate::auth::{Oidc, RoleRule};
 
 /// The default of `--oidc-audience`. It must match the default that `--help` shows.
 const DEFAULT_AUDIENCE: &str = "rampmeter";

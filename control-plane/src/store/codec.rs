@@ -25,16 +25,17 @@ use prost::Message;
 use rampmeter_api::{convert::WireError, store as stored};
 
 use super::{AgentPresence, Candidate, ConfigChange, ConfigRecord, FileStanding, Presence};
-pub(crate) use access::{decode_access, encode_access};
-pub(super) use breaker::{decode_record, encode_record};
-pub(crate) use breaker::{over, read_over};
-pub(super) use diversions::{decode_diversions, encode_diversions};
-pub(super) use service_view::{decode_service_view, encode_service_view};
-pub(super) use steering::{decode_steering, encode_steering};
-pub(crate) use steering::{drain, read_drain};
-pub(super) use unknown::unknown_fields;
-pub(super) use usage::{decode_usage, encode_usage};
-pub(super) use view::{decode_view, encode_view};
+
+pub(crate) use self::access::{decode_access, encode_access};
+pub(super) use self::breaker::{decode_record, encode_record};
+pub(crate) use self::breaker::{over, read_over};
+pub(super) use self::diversions::{decode_diversions, encode_diversions};
+pub(super) use self::service_view::{decode_service_view, encode_service_view};
+pub(super) use self::steering::{decode_steering, encode_steering};
+pub(crate) use self::steering::{drain, read_drain};
+pub(super) use self::unknown::unknown_fields;
+pub(super) use self::usage::{decode_usage, encode_usage};
+pub(super) use self::view::{decode_view, encode_view};
 
 /// The reason why stored bytes could not be decoded.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{EventsKept, ReplicaId, Store, memory, redis};
+use super::{EventsKept, ReplicaId, Store, memory};
 
 /// The PEM-encoded certificates for connecting to a store over TLS.
 #[derive(Clone, Default)]
@@ -54,7 +54,7 @@ pub async fn open_keeping(
 ) -> Result<Arc<dyn Store>, OpenError> {
     match url {
         "memory" => Ok(Arc::new(memory::MemoryStore::keeping(kept, replica))),
-        _ => Ok(redis::RedisStore::open_keeping(kept, url, tls, replica).await?),
+        _ => Ok(crate::store::redis::RedisStore::open_keeping(kept, url, tls, replica).await?),
     }
 }
 

@@ -28,16 +28,16 @@
 mod check;
 mod connection;
 mod events;
+mod faults;
 mod identity;
 mod journal;
 mod link;
-mod refusal;
+mod rejection;
 mod scripts;
 mod seen;
 mod sentinel;
 mod settings;
 mod sync;
-mod trouble;
 mod url;
 
 use std::{fmt, sync::Arc};
@@ -125,13 +125,13 @@ pub struct RedisStore {
 }
 
 impl RedisStore {
-    /// Opens the Redis store at `url`. [`super::open`] describes the URL forms and the errors.
+    /// Opens the Redis store at `url`. [`crate::store::open`] describes the URL forms and the errors.
     pub async fn open(url: &str, replica: ReplicaId) -> Result<Arc<Self>, OpenError> {
         Self::open_with(url, &StoreTls::default(), replica).await
     }
 
     /// Opens the Redis store at `url` with TLS certificates. This is the Redis case of
-    /// [`super::open_with`].
+    /// [`crate::store::open::open_with`].
     pub async fn open_with(
         url: &str,
         tls: &StoreTls,

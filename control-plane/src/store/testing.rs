@@ -8,8 +8,9 @@ use breaker_core::{
     Version, Window,
 };
 
-pub(super) use self::sample::{Sample, State, marked};
 use super::{Record, ReplicaView, Store, StoreError, SyncReply, SyncRequest};
+
+pub(super) use self::sample::{Sample, State, marked};
 
 pub(super) fn backend(name: &str) -> BackendName {
     BackendName::parse(name).expect("a backend's name")

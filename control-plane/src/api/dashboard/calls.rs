@@ -20,8 +20,8 @@ use tower::ServiceExt;
 
 use super::origin;
 use crate::{
-    access::{Access, Guarded, Peer},
-    api::services::OPERATOR_MESSAGE,
+    api::{guard::Guarded, services::OPERATOR_MESSAGE},
+    auth::{Access, Peer},
 };
 
 /// The maximum size, in bytes, of a JSON request that carries the fleet's configuration file. It is

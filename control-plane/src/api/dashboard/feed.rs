@@ -18,10 +18,11 @@ use tonic::{Status, body::Body};
 
 use super::picture::Picture;
 use crate::{
-    access::{Known, until_ended},
     api::{http::Lease, services::fleet::AGENTS_FIRST},
-    plane::{Plane, until_set},
-    status,
+    auth::{Known, until_ended},
+    grpc_errors,
+    plane::Plane,
+    state::shutdown::until_set,
 };
 
 /// The maximum number of dashboards that can be open at once.
@@ -101,7 +102,7 @@ impl Feed {
     pub(super) async fn open(&self, who: Vec<Known>, lease: Arc<Lease>) -> Result<Body, Status> {
         let place = self.room.clone().try_acquire_owned().map_err(|_| {
             let message = format!("the limit of {READERS} open dashboards is reached");
-            status::try_later(message, Duration::from_secs(5))
+            grpc_errors::try_later(message, Duration::from_secs(5))
         })?;
         let mut picture = self.picture.lock().await;
         if picture.1.elapsed() > EVERY || picture.0.is_empty() {

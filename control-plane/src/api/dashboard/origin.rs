@@ -11,7 +11,7 @@ use std::net::IpAddr;
 use http::{HeaderMap, Uri, header, uri::Authority};
 use tonic::Status;
 
-use crate::access::{Access, Peer, Proof, bearer};
+use crate::auth::{Access, Peer, Proof, bearer};
 
 /// The domain suffixes under which nobody can register a public name. Host names with these
 /// suffixes are trusted, because they are safe from DNS rebinding.

@@ -17,13 +17,14 @@ use crate::{
         configs,
         fleet::{Overview, Reader},
     },
-    endpoint_drains,
-    journal::Record,
-    outages,
+    decisions::{rollouts, splits},
     plane::Plane,
-    rollouts, splits,
+    reporting::{
+        outages::{self, region},
+        unrouted,
+    },
+    state::{endpoint_drains, journal::Record},
     store::EventQuery,
-    traffic,
 };
 
 /// The number of recent events that a newly opened dashboard receives. The dashboard requests older
@@ -162,7 +163,7 @@ impl Picture {
                 one.name.clone()
             }),
         );
-        let mut unrouted = traffic::unrouted(plane);
+        let mut unrouted = unrouted::unrouted(plane);
         unrouted.requests_per_second = two_digits(unrouted.requests_per_second);
         compare(
             "unrouted",
@@ -217,7 +218,7 @@ impl Picture {
 /// Returns the ongoing region outages. Fields that change constantly are cleared, to keep dashboard
 /// updates small.
 fn region_outages(plane: &Plane) -> Vec<v1::RegionOutage> {
-    let mut ongoing = outages::region::ongoing(plane);
+    let mut ongoing = region::ongoing(plane);
     for outage in &mut ongoing {
         outage.update_time = None;
         outage.services.clear();

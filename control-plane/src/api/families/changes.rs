@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use program::metrics::{Families, Labels};
 
-use crate::{plane::Plane, rollouts, traffic};
+use crate::{decisions::rollouts, plane::Plane, reporting::unrouted};
 
 pub(super) fn add(plane: &Plane, all: &mut Families) {
     let open = rollouts::open(plane);
@@ -36,7 +36,7 @@ pub(super) fn add(plane: &Plane, all: &mut Families) {
         "rampmeter_control_unrouted_per_second",
         "Requests per second that match no route, summed over all gateways.",
     )
-    .set(traffic::unrouted(plane).requests_per_second);
+    .set(unrouted::unrouted(plane).requests_per_second);
     let file = plane.in_force().map(|live| live.file).unwrap_or_default();
     let owners = file.services.iter().filter_map(|(name, service)| {
         Some((Labels::of([name.as_str(), service.owner.as_ref()?]), true))

@@ -3,7 +3,7 @@
 use program::metrics::{Families, Labels};
 use rampmeter_api::v1::{Fate, Survival};
 
-use crate::{journal::time, outages::region, plane::Plane};
+use crate::{plane::Plane, reporting::outages::region, state::journal::time};
 
 pub(super) fn add(plane: &Plane, all: &mut Families) {
     let mut outages = region::ongoing(plane);

@@ -3,11 +3,11 @@
 use program::metrics::{Families, Labels};
 
 use super::{BACKEND, of_region};
-use crate::{board::services::SeenService, plane::Plane};
+use crate::{aggregation::snapshots::services::ServiceSnapshot, plane::Plane};
 
 pub(super) fn add(plane: &Plane, all: &mut Families) {
     let services = plane.board.services.all();
-    type Value = fn(&SeenService) -> f64;
+    type Value = fn(&ServiceSnapshot) -> f64;
     let of_services: [(&str, &str, Value); 5] = [
         (
             "drill_running",

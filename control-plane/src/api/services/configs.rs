@@ -13,10 +13,12 @@ use super::operator::{
     fields,
 };
 use crate::{
-    access::{OnlyOwners, OwnerRoles},
-    config::{self, Change, ChangeError},
+    auth::{OnlyOwners, OwnerRoles},
+    decisions::config_changes::{Change, ChangeError},
+    grpc_errors,
     plane::Plane,
-    status, traffic,
+    reporting::unrouted,
+    state::config,
 };
 
 /// The maximum number of forbidden changes that the error message lists when a client lacks
@@ -49,8 +51,8 @@ impl ConfigService for Configs {
         let plane = &self.0;
         config::refresh(plane)
             .await
-            .map_err(|error| status::of_store(&error))?;
-        let current = plane.fleet().ok_or_else(status::no_config)?.revision;
+            .map_err(|error| grpc_errors::of_store(&error))?;
+        let current = plane.fleet().ok_or_else(grpc_errors::no_config)?.revision;
         let is_admin = is_admin(plane, &request);
         let asked = request.get_mut();
         let previous = current - 1;
@@ -67,7 +69,7 @@ impl ConfigService for Configs {
             *given = if *given == 0 { default } else { *given };
         }
         if asked.revision == 0 {
-            return Err(status::precondition(
+            return Err(grpc_errors::precondition(
                 "NO_PREVIOUS_REVISION",
                 "there is no revision before revision 1",
             ));
@@ -91,7 +93,7 @@ impl ConfigService for Configs {
         &self,
         _: Request<v1::GetUnroutedRequest>,
     ) -> Result<Response<v1::Unrouted>, Status> {
-        Ok(Response::new(traffic::unrouted(&self.0)))
+        Ok(Response::new(unrouted::unrouted(&self.0)))
     }
 }
 
@@ -121,7 +123,7 @@ impl Configs {
                 (ChangeError::Forbidden(all), Some(only)) => {
                     only.refusal(all[..all.len().min(NAMED)].join("; "))
                 }
-                (error, _) => status::precondition("ROLLOUT_RUNNING", error.to_string()),
+                (error, _) => grpc_errors::precondition("ROLLOUT_RUNNING", error.to_string()),
             })?;
         let mut response = v1::ChangeConfigResponse::default();
         let applied = changed.applied;
@@ -153,7 +155,7 @@ impl Configs {
             .sum::<usize>();
         let revision = asked.revision;
         if asked.files.is_empty() == (revision == 0) || size > MAX_FILE_BYTES {
-            return Err(status::invalid(
+            return Err(grpc_errors::invalid(
                 "files",
                 "give either a revision, or files of at most 4 MiB in total",
             ));
@@ -165,7 +167,7 @@ impl Configs {
                 .map(|file| File::new(escape(&file.name), file.text))
                 .collect());
         }
-        let text = match self.0.fleet().ok_or_else(status::no_config)? {
+        let text = match self.0.fleet().ok_or_else(grpc_errors::no_config)? {
             fleet if fleet.revision == revision => fleet.yaml.clone(),
             fleet => earlier(&self.0, &fleet, revision).await?.yaml,
         };

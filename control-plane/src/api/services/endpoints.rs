@@ -14,7 +14,12 @@ use rampmeter_api::{
 use tonic::{Request, Response, Status};
 
 use super::operator::fields;
-use crate::{config::Fleet, endpoint_drains, events::Caller, journal, plane::Plane, status};
+use crate::{
+    api::lookup,
+    grpc_errors,
+    plane::Plane,
+    state::{config::Fleet, endpoint_drains, events::Caller, journal},
+};
 
 /// The maximum number of endpoint drains that can be active at once. There is a limit because every
 /// change sends the whole list of drains to every agent.
@@ -32,7 +37,7 @@ impl EndpointService for Endpoints {
         let plane = &self.0;
         let from = fields::origin(&request);
         let request = request.into_inner();
-        let fleet = plane.fleet().ok_or_else(status::no_config)?;
+        let fleet = plane.fleet().ok_or_else(grpc_errors::no_config)?;
         let mut drains = targets(&fleet, &request.endpoint, &request.backend)?;
         from.keep_own(plane, &mut drains, |drain| &drain.backend)?;
         let caller = fields::caller(&request.actor, &request.reason, from)?;
@@ -41,7 +46,7 @@ impl EndpointService for Endpoints {
         if in_force.len() + drains.len() > MOST {
             let message =
                 format!("at most {MOST} endpoints can be drained: drain a region instead");
-            return Err(status::precondition("TOO_MANY_DRAINS", message));
+            return Err(grpc_errors::precondition("TOO_MANY_DRAINS", message));
         }
         for drain in &mut drains {
             check_others_remain(&fleet, drain, &in_force)?;
@@ -70,12 +75,12 @@ impl EndpointService for Endpoints {
         from.keep_own(&self.0, &mut drains, |drain| &drain.backend)?;
         let caller = fields::caller(&request.actor, &request.reason, from)?;
         if drains.is_empty() {
-            let endpoint = status::shorten(&request.endpoint, 300);
+            let endpoint = grpc_errors::shorten(&request.endpoint, 300);
             let message = format!(
                 "{endpoint:?} is not drained: `rampctl endpoint list` shows the drained \
                      endpoints"
             );
-            return Err(status::precondition("NO_DRAIN", message));
+            return Err(grpc_errors::precondition("NO_DRAIN", message));
         }
         drains.iter_mut().for_each(|drain| drain.expire_time = None);
         let mut response = v1::ClearEndpointDrainResponse::default();
@@ -98,7 +103,7 @@ impl Endpoints {
     /// Syncs with the store, and returns the active endpoint drains from all replicas.
     async fn in_force(&self) -> Result<Vec<v1::EndpointDrain>, Status> {
         let exchanged = journal::exchange(&self.0).await;
-        exchanged.map_err(|error| status::of_store(&error))?;
+        exchanged.map_err(|error| grpc_errors::of_store(&error))?;
         Ok(endpoint_drains::in_force(&self.0))
     }
 
@@ -153,10 +158,10 @@ fn is_meant(endpoint: &str, asked: &str) -> bool {
 fn targets(fleet: &Fleet, endpoint: &str, backend: &str) -> Result<Vec<v1::EndpointDrain>, Status> {
     if endpoint.trim().is_empty() {
         let message = "must be set, for example \"10.0.0.10:8080\"";
-        return Err(status::invalid("endpoint", message));
+        return Err(grpc_errors::invalid("endpoint", message));
     }
     if !backend.is_empty() {
-        status::backend(fleet, backend)?;
+        lookup::backend(fleet, backend)?;
     }
     let mut drains = Vec::new();
     let mut known = BTreeSet::new();
@@ -175,7 +180,7 @@ fn targets(fleet: &Fleet, endpoint: &str, backend: &str) -> Result<Vec<v1::Endpo
         }
     }
     if drains.is_empty() {
-        Err(status::not_among(
+        Err(grpc_errors::not_among(
             "endpoint",
             endpoint,
             known.iter().map(String::as_str),
@@ -190,7 +195,7 @@ fn check_others_remain(
     drain: &v1::EndpointDrain,
     in_force: &[v1::EndpointDrain],
 ) -> Result<(), Status> {
-    let name = status::backend(fleet, &drain.backend)?;
+    let name = lookup::backend(fleet, &drain.backend)?;
     let drained = in_force
         .iter()
         .filter(|other| other.backend == drain.backend);
@@ -212,7 +217,7 @@ fn check_others_remain(
         name.region(),
         name.service()
     );
-    Err(status::precondition("LAST_ENDPOINT", message))
+    Err(grpc_errors::precondition("LAST_ENDPOINT", message))
 }
 
 /// Returns a warning about agents that will keep using a drained endpoint, because they or their
@@ -241,7 +246,7 @@ fn unable(plane: &Plane) -> Option<String> {
         .map(|(why, agents)| {
             format!(
                 "{why}: {}",
-                status::few("", agents.iter().map(|(_, agent)| agent.agent.as_str()))
+                grpc_errors::few("", agents.iter().map(|(_, agent)| agent.agent.as_str()))
             )
         });
     Some(Vec::from_iter(sentences).join("; ")).filter(|all| !all.is_empty())

@@ -22,15 +22,17 @@ use rampmeter_api::{
 use tokio_stream::Stream;
 use tonic::{Request, Response, Status};
 
-pub(in crate::api) use self::{overview::Overview, watching::AGENTS_FIRST};
 use super::paging;
 use crate::{
-    config::Fleet,
-    decide::drills,
+    api::lookup,
+    decisions::drills,
+    grpc_errors,
     plane::Plane,
-    status,
+    state::config::Fleet,
     store::{EventCursor, EventQuery},
 };
+
+pub(in crate::api) use self::{overview::Overview, watching::AGENTS_FIRST};
 
 /// The `FleetService` implementation.
 #[derive(Clone)]
@@ -51,7 +53,7 @@ impl Reader {
     }
 
     fn fleet(&self) -> Result<Arc<Fleet>, Status> {
-        self.plane.fleet().ok_or_else(status::no_config)
+        self.plane.fleet().ok_or_else(grpc_errors::no_config)
     }
 
     /// Returns one drill (a failure injection exercise) for each service that has had any: the
@@ -66,7 +68,7 @@ impl Reader {
     /// Returns the backends of `service` sorted by name, or all backends if `service` is empty.
     fn backends(&self, fleet: &Fleet, service: &str) -> Result<Vec<v1::Backend>, Status> {
         if !service.is_empty() {
-            status::known_service(fleet, service)?;
+            lookup::known_service(fleet, service)?;
         }
         let names = fleet.config.backends().map(|(name, ..)| name);
         let names = names.filter(|n| service.is_empty() || n.service() == service);
@@ -109,7 +111,7 @@ impl FleetService for Reader {
     ) -> Result<Response<v1::GetServiceResponse>, Status> {
         let fleet = self.fleet()?;
         let name = &request.get_ref().name;
-        status::known_service(&fleet, name)?;
+        lookup::known_service(&fleet, name)?;
         Ok(Response::new(services::service(
             &self.plane,
             &fleet,
@@ -128,7 +130,7 @@ impl FleetService for Reader {
             if v1::BreakerState::try_from(*state).is_err() {
                 let message =
                     format!("{state} is not a breaker state: use CLOSED, OPEN or HALF_OPEN");
-                return Err(status::invalid("states", message));
+                return Err(grpc_errors::invalid("states", message));
             }
         }
         let backends = self.backends(&fleet, &request.service)?.into_iter();
@@ -151,7 +153,7 @@ impl FleetService for Reader {
         request: Request<v1::GetBackendRequest>,
     ) -> Result<Response<v1::GetBackendResponse>, Status> {
         let fleet = self.fleet()?;
-        let name = status::backend(&fleet, &request.get_ref().name)?;
+        let name = lookup::backend(&fleet, &request.get_ref().name)?;
         let backend = render::backend(&self.plane, &fleet, &name);
         Ok(Response::new(v1::GetBackendResponse { backend }))
     }
@@ -161,7 +163,7 @@ impl FleetService for Reader {
         request: Request<v1::ExplainBackendRequest>,
     ) -> Result<Response<v1::ExplainBackendResponse>, Status> {
         let fleet = self.fleet()?;
-        let name = status::backend(&fleet, &request.get_ref().name)?;
+        let name = lookup::backend(&fleet, &request.get_ref().name)?;
         explain::explain(&self.plane, &fleet, &name)
             .await
             .map(Response::new)
@@ -175,7 +177,7 @@ impl FleetService for Reader {
     ) -> Result<Response<Self::WatchBackendsStream>, Status> {
         let service = request.into_inner().service;
         if !service.is_empty() {
-            status::known_service(&*self.fleet()?, &service)?;
+            lookup::known_service(&*self.fleet()?, &service)?;
         }
         let watcher = self.watchers.enter()?;
         Ok(Response::new(watching::backends(
@@ -193,7 +195,7 @@ impl FleetService for Reader {
         if let (false, Ok(fleet)) = (request.pop.is_empty(), self.fleet()) {
             let known = fleet.config.pops.keys().map(|p| p.as_str());
             if !fleet.config.pops.contains_key(request.pop.as_str()) {
-                return Err(status::not_found(
+                return Err(grpc_errors::not_found(
                     "POP",
                     &request.pop,
                     known,
@@ -222,10 +224,10 @@ impl FleetService for Reader {
         request: Request<v1::GetAgentRequest>,
     ) -> Result<Response<v1::GetAgentResponse>, Status> {
         let name = request.into_inner().name;
-        AgentId::new(&name).map_err(|e| status::invalid("name", e.to_string()))?;
+        AgentId::new(&name).map_err(|e| grpc_errors::invalid("name", e.to_string()))?;
         let agents = render::agents(&self.plane);
         let known = agents.iter().map(|a| a.name.as_str());
-        let missing = || status::not_found("agent", &name, known.clone(), "rampctl agents");
+        let missing = || grpc_errors::not_found("agent", &name, known.clone(), "rampctl agents");
         let agent = agents
             .iter()
             .find(|a| a.name == name)
@@ -244,7 +246,7 @@ impl FleetService for Reader {
             token => Some(
                 token
                     .parse()
-                    .map_err(|e| status::invalid("page_token", format!("{e}")))?,
+                    .map_err(|e| grpc_errors::invalid("page_token", format!("{e}")))?,
             ),
         };
         let (backend, service) = event_filter(&request.backend, &request.service)?;
@@ -256,16 +258,16 @@ impl FleetService for Reader {
         };
         let is_first = query.before.is_none();
         let page = self.plane.events(query).await;
-        let page = page.map_err(|e| status::of_store(&e))?;
+        let page = page.map_err(|e| grpc_errors::of_store(&e))?;
         // Check that the backend or service name is configured only if no events were found. This
         // reports an unknown name, but still lets clients list the events of a removed backend or
         // service.
         if let (true, true, Some(fleet)) = (is_first, page.events.is_empty(), self.plane.fleet()) {
             if !request.backend.is_empty() {
-                status::backend(&fleet, &request.backend)?;
+                lookup::backend(&fleet, &request.backend)?;
             }
             if !request.service.is_empty() {
-                status::known_service(&fleet, &request.service)?;
+                lookup::known_service(&fleet, &request.service)?;
             }
         }
         Ok(Response::new(v1::ListEventsResponse {
@@ -281,7 +283,7 @@ impl FleetService for Reader {
         let service = request.into_inner().service;
         let fleet = self.fleet()?;
         if !service.is_empty() {
-            status::known_service(&fleet, &service)?;
+            lookup::known_service(&fleet, &service)?;
         }
         let drills = self.drills(&fleet).into_iter();
         let of = |drill: &Drill| service.is_empty() || drill.backend.service() == service;
@@ -300,7 +302,7 @@ impl FleetService for Reader {
         let drill = drills.iter().find(|drill| drill.id == id);
         let drill = drill.map(steering::drill).ok_or_else(|| {
             let known = drills.iter().map(|drill| drill.id.as_str());
-            status::not_found("drill", &id, known, "rampctl drill list")
+            grpc_errors::not_found("drill", &id, known, "rampctl drill list")
         })?;
         Ok(Response::new(v1::GetDrillResponse { drill: Some(drill) }))
     }
@@ -310,9 +312,9 @@ impl FleetService for Reader {
         request: Request<v1::GetCandidateRequest>,
     ) -> Result<Response<v1::GetCandidateResponse>, Status> {
         let service = request.into_inner().service;
-        let fleet = self.plane.in_force().ok_or_else(status::no_config)?;
+        let fleet = self.plane.in_force().ok_or_else(grpc_errors::no_config)?;
         if !service.is_empty() {
-            status::known_service(&fleet, &service)?;
+            lookup::known_service(&fleet, &service)?;
         }
         let candidate = candidate::render(&self.plane, &fleet, &service);
         Ok(Response::new(candidate))
@@ -333,7 +335,9 @@ impl FleetService for Reader {
         };
         let watcher = self.watchers.enter()?;
         let stream = watching::events(self.plane.clone(), query, watcher).await;
-        stream.map(Response::new).map_err(|e| status::of_store(&e))
+        stream
+            .map(Response::new)
+            .map_err(|e| grpc_errors::of_store(&e))
     }
 }
 
@@ -347,14 +351,14 @@ fn event_filter(
         ("", "") => Ok((None, None)),
         ("", service) => ServiceName::new(service)
             .map(|name| (None, Some(name)))
-            .map_err(|e| status::invalid("service", e.to_string())),
+            .map_err(|e| grpc_errors::invalid("service", e.to_string())),
         (backend, "") => BackendName::parse(backend)
             .map(|name| (Some(name), None))
-            .map_err(|e| status::invalid("backend", e.to_string())),
+            .map_err(|e| grpc_errors::invalid("backend", e.to_string())),
         (_, _) => {
             let message = "must be empty if a backend is given, because events can be filtered by service \
                  or by backend, but by only one of them";
-            Err(status::invalid("service", message))
+            Err(grpc_errors::invalid("service", message))
         }
     }
 }

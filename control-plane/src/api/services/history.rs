@@ -13,13 +13,16 @@ use tonic::{Request, Response, Status};
 
 use super::{fleet::decode, paging};
 use crate::{
-    graphs,
-    journal::{Record, time},
-    outages::{self, region, words},
+    api::lookup,
+    grpc_errors,
     plane::Plane,
-    status,
+    reporting::{
+        graphs,
+        outages::{self, describe, region},
+        what_if,
+    },
+    state::journal::{Record, time},
     store::{EVENTS_PAGE, EventQuery},
-    what_if,
 };
 
 /// An outage's report includes the events from `BEFORE` its start until `AFTER` its end. Events
@@ -97,11 +100,16 @@ impl HistoryService for History {
                 self.check_name(name)?;
             }
             let known = std::iter::empty();
-            return Err(status::not_found("outage", &id, known, "rampctl outages"));
+            return Err(grpc_errors::not_found(
+                "outage",
+                &id,
+                known,
+                "rampctl outages",
+            ));
         };
         let events = self.events(&record).await;
         let now = plane.clock.now();
-        response.markdown = words::markdown(&record, events.as_deref(), now);
+        response.markdown = describe::markdown(&record, events.as_deref(), now);
         if let Some(v1::RegionOutage { summary, id, .. }) = region::around(plane, &record) {
             let lead = format!("\n\n**{summary}** (`rampctl outage {id}`).\n\n");
             response.markdown = response.markdown.replacen("\n\n", &lead, 1);
@@ -117,14 +125,14 @@ impl HistoryService for History {
     ) -> Result<Response<v1::ListGraphsResponse>, Status> {
         let plane = &self.0;
         let request = request.into_inner();
-        let fleet = plane.fleet().ok_or_else(status::no_config)?;
+        let fleet = plane.fleet().ok_or_else(grpc_errors::no_config)?;
         let span = request.span.map_or(Ok(graphs::KEPT), |span| {
             let span = duration_up_to("span", Some(&span), graphs::KEPT);
             span.map_err(|error| Status::invalid_argument(error.to_string()))
         })?;
         let names = match request.backend.as_str() {
             "" => plane.graphs.names(),
-            name => vec![status::backend(&fleet, name)?],
+            name => vec![lookup::backend(&fleet, name)?],
         };
         let since = plane.clock.now() - span;
         let mut response = v1::ListGraphsResponse::default();
@@ -154,8 +162,8 @@ impl History {
     fn check_name(&self, name: &str) -> Result<(), Status> {
         match self.0.fleet().filter(|_| !name.is_empty()) {
             None => Ok(()),
-            Some(fleet) if name.contains('/') => status::backend(&fleet, name).map(drop),
-            Some(fleet) => status::known_service(&fleet, name),
+            Some(fleet) if name.contains('/') => lookup::backend(&fleet, name).map(drop),
+            Some(fleet) => lookup::known_service(&fleet, name),
         }
     }
 

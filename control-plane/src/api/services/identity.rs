@@ -21,10 +21,10 @@ use tonic::{Request, Response, Status};
 use self::joining::Joined;
 use super::operator::fields;
 use crate::{
-    access::{self, Known, Peer, Who, makers},
-    events::{self, Caller},
+    auth::{self, Known, Peer, Who, token_creators},
+    grpc_errors,
     plane::Plane,
-    status,
+    state::events::{self, Caller},
     store::{About, AccessRecord},
 };
 
@@ -65,7 +65,7 @@ impl Identities {
     ) -> Result<T, Status> {
         let Some(pki) = &self.plane.access.pki else {
             let message = "this control plane has no CA: start it with --pki DIR";
-            return Err(status::precondition("NO_AUTHORITY", message));
+            return Err(grpc_errors::precondition("NO_AUTHORITY", message));
         };
         let current = pki.current();
         match &current.authority {
@@ -73,7 +73,7 @@ impl Identities {
             None => {
                 let message = "this fleet uses an external CA (there is no ca.key in --pki): get \
                      certificates from that CA";
-                Err(status::precondition("FOREIGN_AUTHORITY", message))
+                Err(grpc_errors::precondition("FOREIGN_AUTHORITY", message))
             }
         }
     }
@@ -84,8 +84,8 @@ impl Identities {
         if maker.is_empty() {
             return Ok(());
         }
-        let note = |record: &mut AccessRecord| makers::note(record, maker, id, until);
-        let stored = access::change(&self.plane, note).await;
+        let note = |record: &mut AccessRecord| token_creators::note(record, maker, id, until);
+        let stored = auth::change(&self.plane, note).await;
         match stored {
             // If the store could not be updated, keep the record on this replica. This is allowed
             // only if the replica has read the store before, because it could not otherwise know
@@ -94,7 +94,7 @@ impl Identities {
                 if status.code() != tonic::Code::PermissionDenied
                     && self.plane.access.has_synced() =>
             {
-                access::change_here(&self.plane, note)
+                auth::change_here(&self.plane, note)
             }
             stored => stored,
         }
@@ -126,22 +126,22 @@ fn check_person(name: &str) -> Result<(), Status> {
     let message = "must be 1 to 100 letters, digits or the characters -_.@";
     holder
         .map(drop)
-        .map_err(|_| status::invalid("name", message))
+        .map_err(|_| grpc_errors::invalid("name", message))
 }
 
 /// Returns the identity of the client that is creating a token, with one entry for each name that
 /// the client is known by. The list is empty if the client presented no token or certificate.
 fn maker<T>(request: &Request<T>) -> Vec<Known> {
     let known = request.extensions().get::<Who>().and_then(Who::known);
-    let token = access::bearer(request.metadata().as_ref());
+    let token = auth::bearer(request.metadata().as_ref());
     known
-        .map(|known| access::aliases(known, token))
+        .map(|known| auth::aliases(known, token))
         .unwrap_or_default()
 }
 
 fn cannot_sign(error: AuthorityError) -> Status {
     match error {
-        AuthorityError::Request(_) => status::invalid("signing_request", error.to_string()),
+        AuthorityError::Request(_) => grpc_errors::invalid("signing_request", error.to_string()),
         AuthorityError::Files { .. } => Status::internal(error.to_string()),
     }
 }
@@ -156,7 +156,7 @@ fn life(value: Option<&prost_types::Duration>, default: Duration) -> Result<Dura
         .filter(|life| (MIN_LIFE..=MAX_LIFE).contains(life))
         .ok_or_else(|| {
             let message = format!("is {} s, but must be 1 min to 365 days", value.seconds);
-            status::invalid("expires_in", message)
+            grpc_errors::invalid("expires_in", message)
         })
 }
 
@@ -231,17 +231,17 @@ impl IdentityService for Identities {
         let request = request.into_inner();
         let caller = fields::caller_with_any_reason(&request.actor, &request.reason, from)?;
         let pop = PopId::new(&request.pop);
-        let pop = pop.map_err(|error| status::invalid("pop", error.to_string()))?;
+        let pop = pop.map_err(|error| grpc_errors::invalid("pop", error.to_string()))?;
         if let Some(fleet) = self.plane.fleet() {
             let known = fleet.config.pops.keys().map(PopId::as_str);
             if !fleet.config.pops.contains_key(&pop) {
                 let list = "rampctl status";
-                return Err(status::not_found("POP", pop.as_str(), known, list));
+                return Err(grpc_errors::not_found("POP", pop.as_str(), known, list));
             }
         }
         if request.uses > MAX_USES {
             let message = format!("is {}, but must be at most {MAX_USES}", request.uses);
-            return Err(status::invalid("uses", message));
+            return Err(grpc_errors::invalid("uses", message));
         }
         let until = SystemTime::now() + life(request.expires_in.as_ref(), JOIN_WITHIN)?;
         let token = JoinToken::new(pop, until, Some(request.uses).filter(|uses| *uses > 0));
@@ -290,7 +290,7 @@ impl IdentityService for Identities {
         let join_tokens = record
             .join_tokens
             .iter()
-            .filter(|(id, _)| !id.starts_with(makers::PREFIX));
+            .filter(|(id, _)| !id.starts_with(token_creators::PREFIX));
         let join_tokens = join_tokens.map(|(id, token)| v1::JoinTokenUse {
             id: id.clone(),
             used: u32::try_from(token.agents.len()).unwrap_or(u32::MAX),

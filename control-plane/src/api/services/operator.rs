@@ -14,7 +14,7 @@ use std::sync::Arc;
 use rampmeter_api::v1::{self, operator_service_server::OperatorService};
 use tonic::{Request, Response, Status};
 
-use crate::{orders, plane::Plane};
+use crate::plane::Plane;
 
 /// The `OperatorService` implementation.
 #[derive(Clone)]
@@ -51,7 +51,9 @@ impl OperatorService for Operator {
         &self,
         request: Request<v1::OverrideBackendRequest>,
     ) -> Result<Response<v1::OverrideBackendResponse>, Status> {
-        let set = orders::around(&self.plane, overrides::set(&self.plane, request)).await;
+        let set =
+            crate::recovery::overrides::around(&self.plane, overrides::set(&self.plane, request))
+                .await;
         set.map(Response::new)
     }
 
@@ -59,7 +61,9 @@ impl OperatorService for Operator {
         &self,
         request: Request<v1::ClearOverrideRequest>,
     ) -> Result<Response<v1::ClearOverrideResponse>, Status> {
-        let cleared = orders::around(&self.plane, overrides::clear(&self.plane, request)).await;
+        let cleared =
+            crate::recovery::overrides::around(&self.plane, overrides::clear(&self.plane, request))
+                .await;
         cleared.map(Response::new)
     }
 
@@ -67,7 +71,11 @@ impl OperatorService for Operator {
         &self,
         request: Request<v1::DrainRegionRequest>,
     ) -> Result<Response<v1::DrainRegionResponse>, Status> {
-        let drained = orders::around(&self.plane, drains::set(&self.plane, request, false)).await;
+        let drained = crate::recovery::overrides::around(
+            &self.plane,
+            drains::set(&self.plane, request, false),
+        )
+        .await;
         drained.map(Response::new)
     }
 
@@ -75,7 +83,9 @@ impl OperatorService for Operator {
         &self,
         request: Request<v1::ClearDrainRequest>,
     ) -> Result<Response<v1::ClearDrainResponse>, Status> {
-        let cleared = orders::around(&self.plane, drains::clear(&self.plane, request)).await;
+        let cleared =
+            crate::recovery::overrides::around(&self.plane, drains::clear(&self.plane, request))
+                .await;
         cleared.map(Response::new)
     }
 

@@ -3,7 +3,7 @@
 
 use tonic::Status;
 
-use crate::status;
+use crate::grpc_errors;
 
 /// The number of items in one page of a list, if the client does not ask for a page size.
 const DEFAULT: usize = 100;
@@ -16,7 +16,7 @@ pub(super) fn size(asked: u32) -> Result<usize, Status> {
     match asked {
         0 => Ok(DEFAULT),
         1..=MAX => Ok(asked as usize),
-        _ => Err(status::invalid(
+        _ => Err(grpc_errors::invalid(
             "page_size",
             format!("is {asked}, but must be 1 to {MAX}; 0 means {DEFAULT}"),
         )),

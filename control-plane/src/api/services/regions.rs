@@ -11,11 +11,14 @@ use tonic::{Request, Response, Status};
 
 use super::operator::drains;
 use crate::{
-    orders,
-    outages::region,
+    grpc_errors,
     plane::Plane,
-    status,
-    what_if::{self, shadow},
+    recovery::overrides,
+    reporting::{
+        outages::region,
+        what_if::{self, shadow},
+    },
+    state::journal::records,
 };
 
 pub(super) struct Regions(pub(super) Arc<Plane>);
@@ -26,7 +29,7 @@ impl RegionService for Regions {
         &self,
         _: Request<v1::ListRegionsRequest>,
     ) -> Result<Response<v1::ListRegionsResponse>, Status> {
-        let fleet = self.0.fleet().ok_or_else(status::no_config)?;
+        let fleet = self.0.fleet().ok_or_else(grpc_errors::no_config)?;
         let mut losses = self.0.what_if.losses();
         let mut response = v1::ListRegionsResponse::default();
         for name in what_if::regions(&fleet) {
@@ -48,7 +51,7 @@ impl RegionService for Regions {
         &self,
         request: Request<v1::PredictLossRequest>,
     ) -> Result<Response<v1::PredictLossResponse>, Status> {
-        let fleet = self.0.fleet().ok_or_else(status::no_config)?;
+        let fleet = self.0.fleet().ok_or_else(grpc_errors::no_config)?;
         let request = request.into_inner();
         let (region, mut services) = drains::targets(&fleet, &request.region, &request.service)?;
         services.retain(|name| {
@@ -63,7 +66,7 @@ impl RegionService for Regions {
         &self,
         request: Request<v1::DrainRegionRequest>,
     ) -> Result<Response<v1::DrainRegionResponse>, Status> {
-        orders::around(&self.0, drains::set(&self.0, request, true))
+        overrides::around(&self.0, drains::set(&self.0, request, true))
             .await
             .map(Response::new)
     }
@@ -75,12 +78,12 @@ impl ShadowService for Regions {
         &self,
         request: Request<v1::GetShadowReportRequest>,
     ) -> Result<Response<v1::GetShadowReportResponse>, Status> {
-        let fleet = self.0.fleet().ok_or_else(status::no_config)?;
+        let fleet = self.0.fleet().ok_or_else(grpc_errors::no_config)?;
         let span = request
             .into_inner()
             .span
             .map_or(Ok(Duration::from_hours(24)), |span| {
-                duration_up_to("span", Some(&span), shadow::LONGEST)
+                duration_up_to("span", Some(&span), records::SHADOW_HISTORY)
             });
         let span = span.map_err(|error| Status::invalid_argument(error.to_string()))?;
         Ok(Response::new(shadow::report(&self.0, &fleet, span)))

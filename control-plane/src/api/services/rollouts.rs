@@ -7,7 +7,7 @@ use rampmeter_api::v1::{self, RolloutState, rollout_service_server::RolloutServi
 use tonic::{Request, Response, Status};
 
 use super::operator::{configs::apply_status, fields};
-use crate::{journal, plane::Plane, rollouts, status};
+use crate::{decisions::rollouts, grpc_errors, plane::Plane, state::journal};
 
 pub(super) struct Rollouts(pub(super) Arc<Plane>);
 
@@ -62,7 +62,7 @@ impl Rollouts {
             .next()
             .filter(|open| asked.id.is_empty() || asked.id == open.id);
         let rollout = rollout.ok_or_else(|| {
-            status::precondition(
+            grpc_errors::precondition(
                 "NO_ROLLOUT",
                 "no such rollout is running: `rampctl rollout list` shows the finished ones",
             )

@@ -7,7 +7,12 @@ use rampmeter_api::v1::{self, split_service_server::SplitService};
 use tonic::{Request, Response, Status};
 
 use super::operator::fields;
-use crate::{events::Caller, journal, plane::Plane, splits, status};
+use crate::{
+    decisions::splits,
+    grpc_errors,
+    plane::Plane,
+    state::{events::Caller, journal},
+};
 
 /// The `SplitService` implementation.
 pub(super) struct Splits(pub(super) Arc<Plane>);
@@ -71,16 +76,16 @@ impl Splits {
         let plane = &self.0;
         journal::exchange(plane)
             .await
-            .map_err(|error| status::of_store(&error))?;
+            .map_err(|error| grpc_errors::of_store(&error))?;
         let (mut meant, others): (Vec<_>, Vec<_>) = splits::all(plane)
             .into_iter()
             .partition(|(_, split)| split.service == name || split.target == name);
         if meant.is_empty() {
             let known = BTreeSet::from_iter(others.iter().map(|(_, split)| split.target.as_str()));
             return Err(if known.is_empty() {
-                status::precondition("NO_SPLIT", "the fleet file has no split".to_owned())
+                grpc_errors::precondition("NO_SPLIT", "the fleet file has no split".to_owned())
             } else {
-                status::not_among("split", name, known.iter().copied())
+                grpc_errors::not_among("split", name, known.iter().copied())
             });
         }
         for (name, _) in meant

@@ -8,7 +8,7 @@ use redis::{ErrorKind, RedisResult, ServerErrorKind, Value};
 use super::{
     Group,
     connection::Connection,
-    trouble::{OLDEST, Trouble, too_old},
+    faults::{OLDEST, Trouble, too_old},
 };
 use crate::store::StoreError;
 

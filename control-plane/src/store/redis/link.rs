@@ -31,9 +31,9 @@ use super::{
     Settings, Timeouts,
     check::check,
     connection::Connection,
-    refusal,
+    faults::Trouble,
+    rejection,
     scripts::Scripts,
-    trouble::Trouble,
     url::{Address, Servers, Target, client},
 };
 use crate::store::{OpenError, StoreError, StoreFiles, StoreTls};
@@ -450,7 +450,7 @@ impl Builder {
         match connected.await {
             Ok(connection) => Ok(Connection::One(connection)),
             Err(error) if error.is_connection_dropped() && !error.is_connection_refusal() => {
-                let why = refusal::find(&server, connect).await;
+                let why = rejection::find(&server, connect).await;
                 Err(why.unwrap_or_else(|| explain(error)))
             }
             Err(error) => Err(explain(error)),

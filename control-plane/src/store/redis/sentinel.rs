@@ -13,7 +13,7 @@ use redis::{
 use tokio::time::timeout;
 
 use super::{
-    trouble::Trouble,
+    faults::Trouble,
     url::{Address, client},
 };
 use crate::store::StoreError;

@@ -9,12 +9,13 @@ mod wrong;
 
 use std::sync::Arc;
 
+use test_support::RedisServer;
+
 use super::{RedisStore, Settings, Timeouts};
 use crate::store::{
     EventsKept, ReplicaId, Store,
     testing::contract::{Place, contract},
 };
-use test_support::RedisServer;
 
 impl Place for RedisServer {
     async fn join(&self, replica: &str) -> Arc<dyn Store> {

@@ -5,9 +5,12 @@ use breaker_core::{BackendName, Mode, Timestamp, breaker::StateName};
 use rampmeter_api::{convert::timestamp, v1};
 
 use crate::{
-    config::{Candidate, Fleet, InForce},
-    decide::candidate::{Beside, Episode, judged_by},
+    decisions::{
+        candidate::{CandidateBreaker, Episode, judged_by},
+        config_changes,
+    },
     plane::Plane,
+    state::config::{Candidate, Fleet, InForce},
 };
 
 pub(super) fn render(plane: &Plane, fleet: &InForce, service: &str) -> v1::GetCandidateResponse {
@@ -30,7 +33,7 @@ pub(super) fn render(plane: &Plane, fleet: &InForce, service: &str) -> v1::GetCa
         .map(|name| backend(plane, fleet, candidate, name, now))
         .collect();
     let changes = fleet.file.changes_to(&fleet.candidate_file);
-    let rest = crate::config::not_judged(&changes).map(|rest| format!("; but {rest}"));
+    let rest = config_changes::not_judged(&changes).map(|rest| format!("; but {rest}"));
     v1::GetCandidateResponse {
         source: candidate.source.clone(),
         apply_time: Some(timestamp(candidate.applied)),
@@ -55,7 +58,10 @@ fn backend(
     };
     let state = beside.as_ref().map(|beside| beside.state().into());
     let state = state.unwrap_or(v1::BreakerState::Unspecified);
-    let episodes = beside.iter().flat_map(Beside::episodes).map(episode);
+    let episodes = beside
+        .iter()
+        .flat_map(CandidateBreaker::episodes)
+        .map(episode);
     let rejected = beside.as_ref().map_or(0.0, |beside| beside.total().1);
     v1::CandidateBackend {
         name: name.as_str().to_owned(),
@@ -81,7 +87,7 @@ fn in_words(
     fleet: &Fleet,
     candidate: &Candidate,
     name: &BackendName,
-    beside: Option<&Beside>,
+    beside: Option<&CandidateBreaker>,
     now: Timestamp,
 ) -> String {
     let policy = candidate.config.policy(name);
@@ -115,7 +121,7 @@ fn in_words(
 
 /// Describes what a backend's breaker would have done under the candidate configuration, such as
 /// "would have opened 14:02–14:06, rejected 31,000, moved 8,000 requests/s".
-fn outcome(beside: &Beside, now: Timestamp) -> String {
+fn outcome(beside: &CandidateBreaker, now: Timestamp) -> String {
     let (count, rejected) = beside.total();
     let Some(last) = beside.episodes().last() else {
         return "would not have opened".to_owned();

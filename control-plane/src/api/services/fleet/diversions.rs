@@ -6,7 +6,7 @@ use std::{cmp::Reverse, collections::BTreeMap};
 use breaker_core::{BackendName, PopId};
 use rampmeter_api::v1::{DiversionReason, OutageCause};
 
-use crate::{outages::words, plane::Plane, store::DiversionView};
+use crate::{plane::Plane, reporting::outages::describe, store::DiversionView};
 
 /// The maximum number of sentences about moved or rejected requests in one API response. The
 /// sentences that cover the most requests are kept.
@@ -132,7 +132,7 @@ fn why(reason: DiversionReason) -> &'static str {
         DiversionReason::FailingUrl => "the requests are for a URL that fails at this backend",
         DiversionReason::LocalOpen => "the local breaker is open",
         DiversionReason::LocalRamp => "the local breaker is ramping up after being open",
-        DiversionReason::Limit => words::cause(OutageCause::Limit),
+        DiversionReason::Limit => describe::cause(OutageCause::Limit),
         DiversionReason::AfterRefusal => {
             "the backend rejected the requests, so they are retried in another region"
         }

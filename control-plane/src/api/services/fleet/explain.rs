@@ -15,12 +15,13 @@ use tonic::Status;
 
 use super::{decode, diversions, render, services};
 use crate::{
-    board::Seen,
-    config::Fleet,
-    decide::probes,
-    endpoint_drains, outages,
+    agent_streams::adapters::weights,
+    aggregation::snapshots::BackendSnapshot,
+    decisions::health_checks,
+    grpc_errors,
     plane::Plane,
-    status,
+    reporting::outages,
+    state::{config::Fleet, endpoint_drains},
     store::{EventQuery, ReplicaView},
 };
 
@@ -32,7 +33,10 @@ pub(super) async fn explain(
     fleet: &Fleet,
     name: &BackendName,
 ) -> Result<v1::ExplainBackendResponse, Status> {
-    let configured = fleet.config.policy(name).ok_or_else(status::no_config)?;
+    let configured = fleet
+        .config
+        .policy(name)
+        .ok_or_else(grpc_errors::no_config)?;
     let now = plane.clock.now();
     let seen = plane.board.get(name);
     let in_force = configured.during_outage(
@@ -128,7 +132,7 @@ pub(super) async fn explain(
     text.push_str(&services::by_plan(plane, name));
     text.push_str(&health.text);
     text.push_str(&endpoint_drains::sentences(plane, name));
-    text.push_str(&crate::adapters::steering::sentences(plane, fleet, name));
+    text.push_str(&weights::sentences(plane, fleet, name));
     Ok(v1::ExplainBackendResponse {
         summary: text,
         backend,
@@ -195,7 +199,7 @@ fn low_coverage(evidence: &v1::Evidence, policy: &BreakerPolicy) -> String {
 
 /// Describes how recent requests failed, and names the configured timeout if any requests timed
 /// out.
-fn failed_how(fleet: &Fleet, name: &BackendName, seen: &Seen, live: bool) -> String {
+fn failed_how(fleet: &Fleet, name: &BackendName, seen: &BackendSnapshot, live: bool) -> String {
     let counts = seen.figures.failures();
     let mut text = match (live, explain::failures(&counts)) {
         // Do not list the failures while the breaker admits requests (`live`), because the "Now: …"
@@ -298,7 +302,7 @@ fn would_have_refused(
 }
 
 /// Describes the backend's throttle, and the request rates that it is based on.
-fn throttle(name: &BackendName, seen: &Seen, now: Timestamp) -> String {
+fn throttle(name: &BackendName, seen: &BackendSnapshot, now: Timestamp) -> String {
     let Some(throttle) = &seen.breaker.throttle else {
         return String::new();
     };
@@ -333,12 +337,12 @@ struct ProbeSummary {
 fn health(fleet: &Fleet, name: &BackendName, figures: Option<&ReplicaView>) -> ProbeSummary {
     let empty = ReplicaView::default();
     let figures = figures.unwrap_or(&empty);
-    let status = probes::status(&fleet.config, name, figures);
+    let status = health_checks::status(&fleet.config, name, figures);
     if status.is_empty() {
         return ProbeSummary::default();
     }
-    let unhealthy = probes::unhealthy(&fleet.config, name, figures);
-    let hopeless = probes::is_hopeless(&fleet.config, name, &unhealthy, None);
+    let unhealthy = health_checks::unhealthy(&fleet.config, name, figures);
+    let hopeless = health_checks::is_hopeless(&fleet.config, name, &unhealthy, None);
     let mut text = match (figures.endpoints.is_empty(), unhealthy.len()) {
         (true, _) => {
             " There are no recent health check results, so every endpoint counts as healthy."
@@ -356,12 +360,12 @@ fn health(fleet: &Fleet, name: &BackendName, figures: Option<&ReplicaView>) -> P
         }
     };
     for (endpoint, unhealthy) in &unhealthy {
-        let place = probes::place(unhealthy);
+        let place = health_checks::place(unhealthy);
         let of_endpoint = status.iter().find(|s| s.endpoint == *endpoint);
         let error = of_endpoint.map_or("", |s| s.error.as_str());
         text.push_str(&format!(" {endpoint} gets no requests {place} ({error})."));
     }
-    for (endpoint, error) in probes::partly_failing(figures) {
+    for (endpoint, error) in health_checks::partly_failing(figures) {
         text.push_str(&format!(" For {endpoint}, {error}."));
     }
     if hopeless {

@@ -8,12 +8,14 @@ use rampmeter_api::v1;
 
 use super::render;
 use crate::{
-    access::durability,
-    backup::losses,
-    config::{Fleet, requires},
-    outages,
+    auth::durability,
+    decisions::{config_changes::required_features, rollouts, splits},
     plane::Plane,
-    rollouts, splits, traffic,
+    reporting::{
+        outages::{self, region},
+        unrouted,
+    },
+    state::{config::Fleet, lost_decisions},
 };
 
 /// The maximum number of problems of one kind that `rampctl status` and the dashboard list. Further
@@ -38,7 +40,7 @@ pub(super) fn all(plane: &Plane, fleet: Option<&Fleet>, agents: &[v1::Agent]) ->
     // Older `rampctl` versions recognise a region outage by the command at the end of the text.
     // Newer clients show the `RegionOutage` message instead, and hide the problem whose text starts
     // with that outage's headline.
-    let regions = outages::region::ongoing(plane).into_iter();
+    let regions = region::ongoing(plane).into_iter();
     add(
         regions
             .map(|outage| format!("{}: `rampctl regions`", outage.summary))
@@ -50,10 +52,10 @@ pub(super) fn all(plane: &Plane, fleet: Option<&Fleet>, agents: &[v1::Agent]) ->
         "backends have an outage: `rampctl outages`",
     );
     add(
-        losses::sentences(plane),
+        lost_decisions::sentences(plane),
         "decisions were lost: `rampctl events`",
     );
-    add(Vec::from_iter(traffic::problem(plane)), "");
+    add(Vec::from_iter(unrouted::problem(plane)), "");
     add(
         rollouts::problems(plane)
             .iter()
@@ -64,7 +66,7 @@ pub(super) fn all(plane: &Plane, fleet: Option<&Fleet>, agents: &[v1::Agent]) ->
     add(refusing(plane), "services are rejecting requests");
     if let Some(live) = plane.in_force() {
         add(
-            requires::unmet(plane, &live.file),
+            required_features::unmet(plane, &live.file),
             "required features are unsupported",
         );
     }

@@ -11,13 +11,11 @@ use rampmeter_api::{
 
 use super::{problems, services};
 use crate::{
-    agents::hosts,
-    board,
-    board::Seen,
-    config::Fleet,
-    decide::probes,
-    outages, peers,
+    aggregation::snapshots::{self, BackendSnapshot},
+    decisions::health_checks,
     plane::Plane,
+    reporting::outages,
+    state::{config::Fleet, hosts, peers},
     store::{FileStanding, ReplicaId, ReplicaView, ServiceView},
 };
 
@@ -38,8 +36,8 @@ pub(super) fn backend(plane: &Plane, fleet: &Fleet, name: &BackendName) -> Optio
     backend.drain = services::drain_of(plane, name);
     backend.mix = seen.as_ref().map(|s| s.figures.directed.into());
     let figures = seen.as_ref().map(|s| &s.figures);
-    backend.traffic = figures.map(|figures| board::traffic(figures, now));
-    backend.pop_traffic = figures.map_or_else(Vec::new, |figures| board::by_pop(figures, now));
+    backend.traffic = figures.map(|figures| snapshots::traffic(figures, now));
+    backend.pop_traffic = figures.map_or_else(Vec::new, |figures| snapshots::by_pop(figures, now));
     let last = seen.as_ref().map(|s| s.last_transition.clone());
     // Decode the event of the breaker's last state change. This cannot fail, because a control
     // plane encoded the event. If the state has never changed, the bytes are empty and decode to an
@@ -51,7 +49,7 @@ pub(super) fn backend(plane: &Plane, fleet: &Fleet, name: &BackendName) -> Optio
         (Some(outage), last) => format!("{outage}. Last change: {last}"),
     };
     backend.agents_open_locally = figures.map_or(0, |figures| figures.open_locally);
-    backend.endpoint_status = probes::status(
+    backend.endpoint_status = health_checks::status(
         &fleet.config,
         name,
         figures.unwrap_or(&ReplicaView::default()),
@@ -78,7 +76,7 @@ pub(super) fn service(
             .map(|b| b.name.as_str().to_owned())
             .collect(),
         routes: routes.collect(),
-        traffic: Some(board::services::traffic(figures)),
+        traffic: Some(crate::aggregation::snapshots::services::traffic(figures)),
     }
 }
 
@@ -135,7 +133,7 @@ pub(super) fn fleet_with(plane: &Plane, all: Vec<v1::Agent>) -> v1::GetFleetResp
     let board = plane.board.all();
     let services = plane.board.services.all();
     let steered = services.iter().map(|(_, seen)| &seen.steering);
-    let count = |test: fn(&Seen) -> bool| {
+    let count = |test: fn(&BackendSnapshot) -> bool| {
         u32::try_from(board.iter().filter(|(_, s)| test(s)).count()).unwrap_or(u32::MAX)
     };
     let pops = fleet

@@ -13,7 +13,12 @@ use rampmeter_api::{
 };
 
 use super::{diversions, render};
-use crate::{board, config::Fleet, decide::drills, plane::Plane, quota, splits, usage::LoadLimit};
+use crate::{
+    aggregation::snapshots::services,
+    decisions::{drills, quotas, shared_resources::LoadLimit, splits},
+    plane::Plane,
+    state::config::Fleet,
+};
 
 /// Builds the `GetService` response for a configured service and its `backends`.
 pub(super) fn service(
@@ -63,8 +68,8 @@ pub(super) fn service(
         proposed_plan: steering.proposed.as_ref().map(rendered),
         drains: drains.map(|(region, of)| drain(region, of)).collect(),
         drill: drills::shown(plane, fleet, &seen).as_ref().map(drill),
-        quotas: quota::status(plane, fleet, name),
-        traffic: Some(board::services::traffic(&seen.figures)),
+        quotas: quotas::status(plane, fleet, name),
+        traffic: Some(services::traffic(&seen.figures)),
         summary,
     }
 }

@@ -18,8 +18,9 @@ use tonic::Status;
 
 use super::{Streamed, decode, render};
 use crate::{
-    plane::{Plane, until_set},
-    status,
+    grpc_errors,
+    plane::Plane,
+    state::shutdown::until_set,
     store::{EventQuery, StoreError},
 };
 
@@ -65,7 +66,7 @@ impl Watchers {
     pub(super) fn enter(&self) -> Result<OwnedSemaphorePermit, Status> {
         self.0.clone().try_acquire_owned().map_err(|_| {
             let message = format!("the limit of {WATCHERS} open watch streams is reached");
-            status::try_later(message, Duration::from_secs(5))
+            grpc_errors::try_later(message, Duration::from_secs(5))
         })
     }
 }

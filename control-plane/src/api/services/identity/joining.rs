@@ -13,8 +13,8 @@ use tonic::Status;
 
 use super::{Identities, cannot_sign};
 use crate::{
-    access::{self, Subject},
-    status,
+    auth::{self, Subject},
+    grpc_errors,
     store::{AccessRecord, JoinTokenUse},
 };
 
@@ -91,7 +91,7 @@ impl Identities {
             }
             Ok(())
         };
-        access::change(&self.plane, count).await
+        auth::change(&self.plane, count).await
     }
 
     /// Checks that neither the join token nor the agent was revoked after the token was created.
@@ -121,7 +121,7 @@ impl Identities {
             token.map_err(|error| Status::unauthenticated(error.to_string()))
         })?;
         let agent = AgentId::new(&request.agent);
-        let agent = agent.map_err(|error| status::invalid("agent", error.to_string()))?;
+        let agent = agent.map_err(|error| grpc_errors::invalid("agent", error.to_string()))?;
         self.check_revoked(&token, &agent)?;
         self.check_name(&agent, &token.pop)?;
         let holder = Holder::Agent {
@@ -142,8 +142,8 @@ impl Identities {
             .borrow()
             .revoked(&subject)
             .map(|revoked| revoked.until);
-        if until == Some(access::until_lifted()) {
-            access::change(&self.plane, |record| Ok(access::lift(record, &subject))).await?;
+        if until == Some(auth::until_lifted()) {
+            auth::change(&self.plane, |record| Ok(auth::lift(record, &subject))).await?;
         }
         self.report_join(&token, &agent);
         Ok(v1::JoinResponse {
@@ -158,7 +158,7 @@ impl Identities {
         let other = known.map(|(_, a)| a).find(|a| a.agent == *agent);
         match other {
             None => Ok(()),
-            Some(other) => Err(status::already_exists(
+            Some(other) => Err(grpc_errors::already_exists(
                 format!(
                     "agent {agent} is already connected at POP {}, and this token is for {pop}: \
                      stop that agent, or choose another --id",

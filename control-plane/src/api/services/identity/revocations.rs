@@ -8,10 +8,9 @@ use tonic::{Request, Response, Status};
 
 use super::Identities;
 use crate::{
-    access,
-    access::{MAX_NAME, REVOKED_FOR, Subject, makers, until_lifted},
     api::services::operator::fields,
-    status,
+    auth::{self, MAX_NAME, REVOKED_FOR, Subject, durability, token_creators, until_lifted},
+    grpc_errors,
     store::Revocation,
 };
 
@@ -29,7 +28,7 @@ impl Identities {
         if self.plane.access.pki.is_none() {
             let message =
                 "there is nothing to revoke, because this control plane runs without --pki";
-            return Err(status::precondition("NO_AUTHORITY", message));
+            return Err(grpc_errors::precondition("NO_AUTHORITY", message));
         }
         let subject = match &request.what {
             Some(What::Agent(agent)) => Subject::Agent(agent),
@@ -37,7 +36,7 @@ impl Identities {
             Some(What::TokenId(id)) => Subject::Token(id),
             None => {
                 let message = "must be an agent, a person or a token ID";
-                return Err(status::invalid("what", message));
+                return Err(grpc_errors::invalid("what", message));
             }
         };
         let mut warnings = vec![self.check_subject(subject)?];
@@ -48,7 +47,7 @@ impl Identities {
         };
         let subject = subject.to_string();
         let at = end_of_second(SystemTime::now());
-        let made = access::change(&self.plane, |record| {
+        let made = auth::change(&self.plane, |record| {
             // If the subject was revoked before, give the new revocation a later timestamp even if
             // the clocks disagree, because the later revocation wins when records are merged.
             let earlier = record
@@ -65,12 +64,12 @@ impl Identities {
                 reason: caller.reason.clone(),
             };
             record.revocations.insert(subject.clone(), revocation);
-            Ok(makers::made_by(record, &subject))
+            Ok(token_creators::made_by(record, &subject))
         })
         .await?;
         let summary = format!("{subject} was revoked");
         self.report(summary, Some(&caller)).await;
-        warnings.extend(access::durability::check(&self.plane).await);
+        warnings.extend(durability::check(&self.plane).await);
         // Wait until the revocation's timestamp is in the past before responding. Otherwise a token
         // that the client creates next would be revoked too.
         let rest = at.duration_since(SystemTime::now()).unwrap_or_default();
@@ -93,7 +92,8 @@ impl Identities {
         match subject {
             Subject::Agent(name) => {
                 let agent = AgentId::new(name);
-                let agent = agent.map_err(|error| status::invalid("agent", error.to_string()))?;
+                let agent =
+                    agent.map_err(|error| grpc_errors::invalid("agent", error.to_string()))?;
                 let agents = self.plane.peers.agents();
                 Ok(if agents.iter().any(|(_, a)| a.agent == agent) {
                     String::new()
@@ -104,7 +104,7 @@ impl Identities {
             // Accept any printable name, because identity providers allow arbitrary names.
             Subject::Person(name) => match name.len() {
                 1..=MAX_NAME if !name.contains(is_unprintable) => Ok(String::new()),
-                _ => Err(status::invalid("person", "must have 1 to 400 bytes")),
+                _ => Err(grpc_errors::invalid("person", "must have 1 to 400 bytes")),
             },
             Subject::Token(id) if id.len() == 12 && id.bytes().all(|b| b.is_ascii_hexdigit()) => {
                 Ok(String::new())
@@ -112,7 +112,7 @@ impl Identities {
             Subject::Token(_) => {
                 let message = "must be a token ID (12 hexadecimal digits, as shown by rampctl events), not \
                      the token itself";
-                Err(status::invalid("token_id", message))
+                Err(grpc_errors::invalid("token_id", message))
             }
         }
     }
@@ -128,11 +128,11 @@ impl RevocationService for Identities {
         let request = request.into_inner();
         let caller = fields::caller(&request.actor, &request.reason, from)?;
         let subject = &request.subject;
-        access::change(&self.plane, |record| {
+        auth::change(&self.plane, |record| {
             let why = "this name has no revocation that can be lifted: use agent/NAME or person/NAME \
                  from rampctl revoke list. Revoked credentials stay revoked, but a new token or \
                  certificate is accepted";
-            access::lift(record, subject)
+            auth::lift(record, subject)
                 .then_some(())
                 .ok_or_else(|| Status::not_found(why))
         })

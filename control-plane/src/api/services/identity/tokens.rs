@@ -11,28 +11,16 @@ use rampmeter_api::v1::{
 };
 use tonic::{Request, Response, Status};
 
-use super::{Identities, PERSON_FOR, cannot_sign, check_person, fields, life, maker};
+use super::{Identities, PERSON_FOR, cannot_sign, check_person, life, maker};
 use crate::{
-    access::Subject,
-    events::Caller,
-    journal::{self, Record, time},
-    status,
+    api::services::operator::fields,
+    auth::Subject,
+    grpc_errors,
+    state::{
+        events::Caller,
+        journal::{self, Record, time},
+    },
 };
-
-impl Record for v1::Token {
-    const KIND: &'static str = "token";
-    const IS_DECISION: bool = false;
-    const MOST: usize = 10_000;
-    const KEPT_FOR: Duration = Duration::ZERO;
-
-    fn key(&self) -> String {
-        self.id.clone()
-    }
-
-    fn time(&self) -> Timestamp {
-        time(self.expire_time)
-    }
-}
 
 #[tonic::async_trait]
 impl OwnerTokenService for Identities {
@@ -42,7 +30,7 @@ impl OwnerTokenService for Identities {
     ) -> Result<Response<v1::CreateTokenResponse>, Status> {
         let owners = request.get_ref().owners.clone();
         if !(1..=20).contains(&owners.len()) || !owners.iter().all(|name| owners::is_name(name)) {
-            return Err(status::invalid(
+            return Err(grpc_errors::invalid(
                 "owners",
                 format!("must be 1 to 20 names: {}", owners::NAME_RULE),
             ));
@@ -67,7 +55,7 @@ impl Identities {
         let role = Role::parse(&request.role).ok_or_else(|| {
             let given = &request.role;
             let message = format!("is {given:?}, but must be viewer, operator or admin");
-            status::invalid("role", message)
+            grpc_errors::invalid("role", message)
         })?;
         check_person(&request.name)?;
         let until = SystemTime::now() + life(request.expires_in.as_ref(), PERSON_FOR)?;

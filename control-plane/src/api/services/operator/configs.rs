@@ -9,12 +9,11 @@ use tonic_types::{ErrorDetails, FieldViolation};
 
 use super::fields;
 use crate::{
-    access::{Peer, Who},
-    config,
-    config::{ApplyError, Fleet},
-    events::Caller,
+    auth::{Peer, Who},
+    decisions::config_changes::{self, ApplyError},
+    grpc_errors,
     plane::Plane,
-    status,
+    state::{config::Fleet, events::Caller},
     store::{ConfigChange, ConfigRecord},
 };
 
@@ -37,7 +36,7 @@ pub(super) async fn apply(
             "has {} bytes, but the limit is {allowed}",
             request.yaml.len()
         );
-        return Err(status::invalid("yaml", message));
+        return Err(grpc_errors::invalid("yaml", message));
     }
     // Allow the operator to give no reason for the change, because `rampctl` of release f72f49e
     // does not send one.
@@ -50,9 +49,9 @@ pub(super) async fn apply(
     let expected = request.expected_revision;
     let check = request.validate_only;
     let applied = if request.candidate {
-        config::set_candidate(plane, yaml, &source, &caller, expected, check).await
+        config_changes::set_candidate(plane, yaml, &source, &caller, expected, check).await
     } else {
-        config::apply(plane, yaml, &source, &caller, expected, check).await
+        config_changes::apply(plane, yaml, &source, &caller, expected, check).await
     };
     let applied = applied.map_err(apply_status)?;
     if applied.applied {
@@ -78,7 +77,7 @@ pub(super) async fn drop_candidate(
     let from = fields::origin(&request);
     let request = request.into_inner();
     let caller = fields::caller(&request.actor, &request.reason, from)?;
-    let dropped = config::drop_candidate(plane, &caller).await;
+    let dropped = config_changes::drop_candidate(plane, &caller).await;
     dropped.map_err(apply_status)?;
     fields::audit("DropCandidate", "the candidate", &caller);
     Ok(v1::DropCandidateResponse {})
@@ -88,7 +87,7 @@ pub(super) async fn get(
     plane: &Plane,
     request: Request<v1::GetConfigRequest>,
 ) -> Result<v1::GetConfigResponse, Status> {
-    let fleet = plane.fleet().ok_or_else(status::no_config)?;
+    let fleet = plane.fleet().ok_or_else(grpc_errors::no_config)?;
     let found = match request.get_ref().revision {
         0 => ConfigRecord::from(&*fleet),
         revision if revision == fleet.revision => ConfigRecord::from(&*fleet),
@@ -138,7 +137,7 @@ pub(in crate::api) async fn earlier(
 ) -> Result<ConfigRecord, Status> {
     let found = plane.store.earlier_config(revision);
     let found = plane.look("earlier_config", found).await;
-    let found = found.map_err(|e| status::of_store(&e))?;
+    let found = found.map_err(|e| grpc_errors::of_store(&e))?;
     found
         .filter(|record| !fleet.contradicts(record))
         .ok_or_else(|| {
@@ -177,7 +176,7 @@ pub(in crate::api) fn apply_status(error: ApplyError) -> Status {
             let message = format!(
                 "{error}: read the current configuration with `rampctl config` and try again"
             );
-            status::with_details(
+            grpc_errors::with_details(
                 Code::Aborted,
                 message,
                 ErrorDetails::with_error_info(
@@ -187,20 +186,20 @@ pub(in crate::api) fn apply_status(error: ApplyError) -> Status {
                 ),
             )
         }
-        ApplyError::NothingLive => status::no_config(),
-        ApplyError::OtherBackends(_) => status::invalid("yaml", error.to_string()),
+        ApplyError::NothingLive => grpc_errors::no_config(),
+        ApplyError::OtherBackends(_) => grpc_errors::invalid("yaml", error.to_string()),
         ApplyError::NoCandidate => {
             let message = format!("{error}: set one with `rampctl candidate set`");
-            status::precondition("NO_CANDIDATE", message)
+            grpc_errors::precondition("NO_CANDIDATE", message)
         }
         ApplyError::InUse(_) => {
             let message = format!(
                 "{error}: those clients would get 404. Drain the service's regions first \
                  (`rampctl drain`), or remove the service anyway with --break-glass"
             );
-            status::precondition("SERVICE_IN_USE", message)
+            grpc_errors::precondition("SERVICE_IN_USE", message)
         }
-        ApplyError::Store(error) => status::of_store(&error),
+        ApplyError::Store(error) => grpc_errors::of_store(&error),
     }
 }
 
@@ -212,10 +211,10 @@ fn invalid_config(errors: &ConfigErrors) -> Status {
             line => format!("line {line}: {}", e.message),
         };
         FieldViolation::new(
-            status::shorten(field, VIOLATION_LIMIT),
-            status::shorten(&message, VIOLATION_LIMIT),
+            grpc_errors::shorten(field, VIOLATION_LIMIT),
+            grpc_errors::shorten(&message, VIOLATION_LIMIT),
         )
     });
     let details = ErrorDetails::with_bad_request(violations.collect::<Vec<_>>());
-    status::with_details(Code::InvalidArgument, errors.to_string(), details)
+    grpc_errors::with_details(Code::InvalidArgument, errors.to_string(), details)
 }

@@ -12,13 +12,16 @@ use tonic::{Code, Request, Status};
 
 use super::{fields, standing::ServiceStanding};
 use crate::{
-    config,
-    config::Fleet,
-    decide::commit::{ATTEMPTS, Attempt, KnownService},
-    events::Caller,
-    orders,
+    api::lookup,
+    decisions::commit::{ATTEMPTS, Attempt, ServiceRecord},
+    grpc_errors,
     plane::Plane,
-    status, what_if,
+    recovery::overrides,
+    reporting::what_if,
+    state::{
+        config::{self, Fleet},
+        events::Caller,
+    },
 };
 
 /// When a region drain is rejected for several services, the error message lists at most this many
@@ -34,7 +37,7 @@ pub(in crate::api) async fn set(
 ) -> Result<v1::DrainRegionResponse, Status> {
     let from = fields::origin(&request);
     let request = request.into_inner();
-    let fleet = plane.fleet().ok_or_else(status::no_config)?;
+    let fleet = plane.fleet().ok_or_else(grpc_errors::no_config)?;
     let (region, mut services) = targets(&fleet, &request.region, &request.service)?;
     from.keep_own(plane, &mut services, |name| name.as_str())?;
     let (services, left): (Vec<_>, Vec<_>) = services
@@ -42,7 +45,7 @@ pub(in crate::api) async fn set(
         .partition(|name| !only_movable || fleet.config.services[*name].backends.len() > 1);
     let left = Vec::from_iter(left.iter().map(|name| name.as_str())).join(", ");
     if services.is_empty() {
-        return Err(status::precondition(
+        return Err(grpc_errors::precondition(
             "DRAIN_REFUSED",
             format!("{region} is the only region of {left}; nothing was drained"),
         ));
@@ -69,7 +72,7 @@ pub(in crate::api) async fn set(
     warnings.extend(shedding(
         what_if::loss(plane, &fleet, &region, services.clone(), true).await,
     ));
-    let mut done: Vec<(KnownService, Option<Drain>)> = Vec::new();
+    let mut done: Vec<(ServiceRecord, Option<Drain>)> = Vec::new();
     for (standing, break_glass) in standings.into_iter().zip(checked) {
         caller.broke_glass |= break_glass;
         let drain = Drain {
@@ -107,7 +110,7 @@ pub(super) async fn clear(
 ) -> Result<v1::ClearDrainResponse, Status> {
     let from = fields::origin(&request);
     let request = request.into_inner();
-    let fleet = plane.fleet().ok_or_else(status::no_config)?;
+    let fleet = plane.fleet().ok_or_else(grpc_errors::no_config)?;
     let (region, mut services) = targets(&fleet, &request.region, &request.service)?;
     from.keep_own(plane, &mut services, |name| name.as_str())?;
     let caller = fields::caller(&request.actor, &request.reason, from)?;
@@ -122,7 +125,7 @@ pub(super) async fn clear(
             service => format!(" for {service}"),
         };
         let message = format!("{region} is not drained{of}");
-        return Err(status::precondition("NO_DRAIN", message));
+        return Err(grpc_errors::precondition("NO_DRAIN", message));
     }
     let mut services = Vec::new();
     for known in drained {
@@ -152,20 +155,20 @@ pub(in crate::api) fn targets<'a>(
 ) -> Result<(RegionName, Vec<&'a ServiceName>), Status> {
     if region.is_empty() {
         let message = "must be set, for example \"us-east\"";
-        return Err(status::invalid("region", message));
+        return Err(grpc_errors::invalid("region", message));
     }
     let services = &fleet.config.services;
     let all: BTreeSet<_> = services.values().flat_map(|s| s.backends.keys()).collect();
     let known = all.iter().map(|region| region.as_str());
     let found = all.iter().find(|known| known.as_str() == region);
-    let region = found.ok_or_else(|| status::not_among("region", region, known))?;
+    let region = found.ok_or_else(|| grpc_errors::not_among("region", region, known))?;
     let in_region = services
         .iter()
         .filter(|(_, service)| service.backends.contains_key(*region));
     let chosen: Vec<_> = match service {
         "" => in_region.map(|(name, _)| name).collect(),
         service => {
-            status::known_service(fleet, service)?;
+            lookup::known_service(fleet, service)?;
             let one = in_region.map(|(name, _)| name);
             one.filter(|name| name.as_str() == service).collect()
         }
@@ -177,7 +180,7 @@ pub(in crate::api) fn targets<'a>(
             "{service} has no backend in {region}; its regions are {}",
             regions.join(", ")
         );
-        return Err(status::invalid("region", message));
+        return Err(grpc_errors::invalid("region", message));
     }
     Ok(((*region).clone(), chosen))
 }
@@ -210,7 +213,7 @@ fn check_all(
         more => format!("; and {more} more"),
     };
     let message = format!("{}{more}; nothing was drained", named.join("; "));
-    Err(status::precondition("DRAIN_REFUSED", message))
+    Err(grpc_errors::precondition("DRAIN_REFUSED", message))
 }
 
 /// Sets one service's drain of `region` in the store, or clears it if `drain` is `None`. Uses
@@ -218,21 +221,21 @@ fn check_all(
 async fn put(
     plane: &Plane,
     fleet: &Fleet,
-    mut known: KnownService,
+    mut known: ServiceRecord,
     region: &RegionName,
     drain: Option<Drain>,
     caller: &Caller,
-) -> Result<KnownService, Status> {
+) -> Result<ServiceRecord, Status> {
     let settings = settings(fleet, &known.name)?;
     for _ in 0..ATTEMPTS {
         let now = plane.clock.now();
         let input = SteeringInput::Drain(region.clone(), drain.clone());
         let attempt = known.attempt(plane, &settings, input, now, Some(caller));
-        match attempt.await.map_err(|e| status::of_store(&e))? {
+        match attempt.await.map_err(|e| grpc_errors::of_store(&e))? {
             Attempt::Done(_) | Attempt::Unchanged(_) => {
-                orders::note(
+                overrides::note(
                     plane,
-                    orders::of_steering(&known.name, region, &known.steering),
+                    overrides::of_steering(&known.name, region, &known.steering),
                 );
                 plane.mailbox.urge_services([known.name.clone()]);
                 return Ok(known);
@@ -240,7 +243,7 @@ async fn put(
             Attempt::Lost => {}
         }
     }
-    Err(status::too_fast(known.name.as_str()))
+    Err(grpc_errors::too_fast(known.name.as_str()))
 }
 
 /// Rolls back a region drain that succeeded for only some services, by restoring the drain that
@@ -248,7 +251,7 @@ async fn put(
 async fn undo(
     plane: &Plane,
     fleet: &Arc<Fleet>,
-    done: Vec<(KnownService, Option<Drain>)>,
+    done: Vec<(ServiceRecord, Option<Drain>)>,
     region: &RegionName,
     caller: &Caller,
 ) {
@@ -269,5 +272,7 @@ async fn undo(
 
 fn settings(fleet: &Fleet, service: &ServiceName) -> Result<SteeringSettings, Status> {
     let service = fleet.config.services.get(service);
-    service.map(config::settings).ok_or_else(status::no_config)
+    service
+        .map(config::settings)
+        .ok_or_else(grpc_errors::no_config)
 }

@@ -14,16 +14,17 @@ use tonic::{Request, Status};
 
 use super::{fields, standing::ServiceStanding};
 use crate::{
-    config,
-    config::Fleet,
-    decide::{
+    api::lookup,
+    decisions::{
         commit::{ATTEMPTS, Attempt},
         drills,
     },
-    events,
-    events::Caller,
+    grpc_errors,
     plane::Plane,
-    status,
+    state::{
+        config::{self, Fleet},
+        events::{self, Caller},
+    },
 };
 
 /// The allowed range for the duration of a drill (a simulated backend failure). A shorter drill
@@ -47,7 +48,7 @@ pub(super) async fn start(
 ) -> Result<v1::StartDrillResponse, Status> {
     let from = fields::origin(&request);
     let request = request.into_inner();
-    let fleet = plane.fleet().ok_or_else(status::no_config)?;
+    let fleet = plane.fleet().ok_or_else(grpc_errors::no_config)?;
     let asked = CheckedDrill::read(&fleet, &request)?;
     from.check_owns(plane, asked.backend.as_str())?;
     let caller = fields::caller(&request.actor, &request.reason, from)?;
@@ -58,7 +59,7 @@ pub(super) async fn start(
             .iter()
             .all(|(_, agent)| !Kind::of(&agent.version).can().reads_fleet_file)
     {
-        return Err(status::precondition(
+        return Err(grpc_errors::precondition(
             "NO_AGENT_DRILLS",
             "all agents are Envoys or HAProxys, which cannot run a drill: drain the region instead"
                 .to_owned(),
@@ -88,7 +89,7 @@ pub(super) async fn start(
         let mut known = standing.known;
         let input = SteeringInput::StartDrill(Box::new(drill.clone()));
         let attempt = known.attempt(plane, &settings, input, now, Some(&caller));
-        if let Attempt::Done(_) = attempt.await.map_err(|e| status::of_store(&e))? {
+        if let Attempt::Done(_) = attempt.await.map_err(|e| grpc_errors::of_store(&e))? {
             plane.mailbox.urge_services([service.clone()]);
             let subject = format!("{} {}", drill.backend, drill.id);
             fields::audit("StartDrill", &subject, &caller);
@@ -96,7 +97,7 @@ pub(super) async fn start(
             return Ok(v1::StartDrillResponse { drill });
         }
     }
-    Err(status::too_fast(service.as_str()))
+    Err(grpc_errors::too_fast(service.as_str()))
 }
 
 pub(super) async fn stop(
@@ -105,7 +106,7 @@ pub(super) async fn stop(
 ) -> Result<v1::StopDrillResponse, Status> {
     let from = fields::origin(&request);
     let request = request.into_inner();
-    let fleet = plane.fleet().ok_or_else(status::no_config)?;
+    let fleet = plane.fleet().ok_or_else(grpc_errors::no_config)?;
     let backend = backend_of(plane, &request.id)?;
     from.check_owns(plane, backend.as_str())?;
     let caller = fields::caller(&request.actor, &request.reason, from)?;
@@ -135,7 +136,7 @@ async fn end(
             .filter(|drill| drill.id == id);
         let Some(drill) = drill else {
             let message = format!("drill {id} of {service} has already ended");
-            return Err(status::precondition("NO_DRILL_RUNS", message));
+            return Err(grpc_errors::precondition("NO_DRILL_RUNS", message));
         };
         let seen = plane.board.services.get(service.as_str());
         let figures = seen.map(|seen| seen.figures.clone()).unwrap_or_default();
@@ -143,7 +144,7 @@ async fn end(
         let now = plane.clock.now();
         let input = SteeringInput::EndDrill(DrillState::Stopped, &seen);
         let attempt = known.attempt(plane, &settings, input, now, Some(caller));
-        attempt.await.map_err(|e| status::of_store(&e))?;
+        attempt.await.map_err(|e| grpc_errors::of_store(&e))?;
         let ended = known.steering.drill.as_ref();
         let stopped = |drill: &&Drill| drill.id == id && drill.state == DrillState::Stopped;
         if let Some(stopped) = ended.filter(stopped) {
@@ -152,12 +153,12 @@ async fn end(
             return Ok(stopped.clone());
         }
     }
-    Err(status::too_fast(service.as_str()))
+    Err(grpc_errors::too_fast(service.as_str()))
 }
 
 fn backend_of(plane: &Plane, id: &str) -> Result<BackendName, Status> {
     if id.is_empty() {
-        return Err(status::invalid(
+        return Err(grpc_errors::invalid(
             "id",
             "must be set to an ID from `rampctl drill list`",
         ));
@@ -169,7 +170,7 @@ fn backend_of(plane: &Plane, id: &str) -> Result<BackendName, Status> {
     let found = drills.iter().find(|drill| drill.id == id);
     found.map(|drill| drill.backend.clone()).ok_or_else(|| {
         let known = drills.iter().map(|drill| drill.id.as_str());
-        status::not_found("drill", id, known, "rampctl drill list")
+        grpc_errors::not_found("drill", id, known, "rampctl drill list")
     })
 }
 
@@ -178,7 +179,7 @@ fn service<'a>(
     backend: &BackendName,
 ) -> Result<(&'a ServiceName, SteeringSettings), Status> {
     let found = fleet.config.services.get_key_value(backend.service());
-    let (name, service) = found.ok_or_else(status::no_config)?;
+    let (name, service) = found.ok_or_else(grpc_errors::no_config)?;
     Ok((name, config::settings(service)))
 }
 
@@ -212,7 +213,7 @@ impl CheckedDrill {
 fn backend(fleet: &Fleet, name: &str) -> Result<BackendName, Status> {
     if name.is_empty() {
         let message = "must be set: SERVICE/REGION, for example \"payments/us-east\"";
-        return Err(status::invalid("backend", message));
+        return Err(grpc_errors::invalid("backend", message));
     }
     let of = name.split('/').next().unwrap_or_default();
     let regions = fleet
@@ -221,12 +222,12 @@ fn backend(fleet: &Fleet, name: &str) -> Result<BackendName, Status> {
         .get(of)
         .map(|service| &service.backends);
     let Some(regions) = regions else {
-        return status::backend(fleet, name);
+        return lookup::backend(fleet, name);
     };
     let found = regions.values().find(|b| b.name.as_str() == name);
     found.map(|backend| backend.name.clone()).ok_or_else(|| {
         let known = regions.values().map(|b| b.name.as_str());
-        status::not_among("backend", name, known)
+        grpc_errors::not_among("backend", name, known)
     })
 }
 
@@ -243,7 +244,7 @@ fn fault(request: &v1::StartDrillRequest) -> Result<Fault, Status> {
                 "is {}, but must be DRILL_FAULT_ERROR, DRILL_FAULT_DELAY or DRILL_FAULT_DEAD",
                 request.fault
             );
-            return Err(status::invalid("fault", message));
+            return Err(grpc_errors::invalid("fault", message));
         }
     };
     match request.delay {
@@ -254,7 +255,7 @@ fn fault(request: &v1::StartDrillRequest) -> Result<Fault, Status> {
                  fault",
                 in_words(&delay)
             );
-            Err(status::invalid("delay", message))
+            Err(grpc_errors::invalid("delay", message))
         }
     }
 }
@@ -268,7 +269,7 @@ fn share(field: &str, value: f64, default: f64) -> Result<f64, Status> {
                 "is {value}, but must be above 0 and at most 1; omit it to use the default, \
                  {default}"
             );
-            Err(status::invalid(field, message))
+            Err(grpc_errors::invalid(field, message))
         }
     }
 }
@@ -279,7 +280,7 @@ fn pops(fleet: &Fleet, names: &[String]) -> Result<BTreeSet<PopId>, Status> {
         let found = known().find(|pop| pop.as_str() == name);
         found.cloned().ok_or_else(|| {
             let known = known().map(|pop| pop.as_str());
-            status::not_found("POP", name, known, "rampctl status")
+            grpc_errors::not_found("POP", name, known, "rampctl status")
         })
     };
     names.iter().map(find).collect()
@@ -305,7 +306,7 @@ fn guard(guard: v1::DrillGuard, lasting: Duration) -> Result<Guard, Status> {
             seconds(read.grace),
             seconds(lasting)
         );
-        Err(status::invalid("guard.grace", message))
+        Err(grpc_errors::invalid("guard.grace", message))
     }
 }
 
@@ -316,7 +317,7 @@ fn required(
 ) -> Result<Duration, Status> {
     optional(field, value, allowed)?.ok_or_else(|| {
         let message = format!("must be set to a duration from {}", span(allowed));
-        status::invalid(field, message)
+        grpc_errors::invalid(field, message)
     })
 }
 
@@ -330,7 +331,7 @@ fn optional(
     let read = read.filter(|read| allowed.contains(read));
     read.map(Some).ok_or_else(|| {
         let message = format!("is {}, but must be {}", in_words(value), span(allowed));
-        status::invalid(field, message)
+        grpc_errors::invalid(field, message)
     })
 }
 

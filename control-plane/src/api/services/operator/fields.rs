@@ -7,10 +7,10 @@ use identity::Holder;
 use tonic::{Request, Status};
 
 use crate::{
-    access::{OnlyOwners, Peer, Who},
-    events::Caller,
+    auth::{OnlyOwners, Peer, Who},
+    grpc_errors,
     plane::Plane,
-    status,
+    state::events::Caller,
 };
 
 /// The minimum duration of an operator's override or drain. It gives the override or drain enough
@@ -84,7 +84,7 @@ pub(in crate::api) fn origin<T>(request: &Request<T>) -> Origin {
 /// Builds the record of who makes a change and why. Fails if `reason` is empty.
 pub(in crate::api) fn caller(name: &str, reason: &str, from: Origin) -> Result<Caller, Status> {
     if reason.trim().is_empty() {
-        return Err(status::invalid(
+        return Err(grpc_errors::invalid(
             "reason",
             "must say why the change is made, so that whoever is on call can understand it",
         ));
@@ -122,7 +122,7 @@ pub(in crate::api) fn caller_with_any_reason(
 fn bounded(field: &str, text: &str) -> Result<String, Status> {
     if text.len() > TEXT_LIMIT {
         let message = format!("has {} bytes, but the limit is {TEXT_LIMIT}", text.len());
-        return Err(status::invalid(field, message));
+        return Err(grpc_errors::invalid(field, message));
     }
     // Escape control characters in the operator's text, because older clients and grpcurl would
     // print them to the terminal unchanged.
@@ -133,7 +133,7 @@ pub(in crate::api) fn expiry(value: Option<&prost_types::Duration>) -> Result<Du
     let allowed =
         "use 1 s to 24 h (as JSON: \"600s\"); to extend the duration, repeat the call later";
     let Some(value) = value else {
-        return Err(status::invalid(
+        return Err(grpc_errors::invalid(
             "expires_in",
             format!("must be set: {allowed}"),
         ));
@@ -143,7 +143,7 @@ pub(in crate::api) fn expiry(value: Option<&prost_types::Duration>) -> Result<Du
         .filter(|d| (MIN_LASTING..=MAX_LASTING).contains(d))
         .ok_or_else(|| {
             let message = format!("is {} s: {allowed}", value.seconds);
-            status::invalid("expires_in", message)
+            grpc_errors::invalid("expires_in", message)
         })
 }
 

@@ -9,11 +9,12 @@ use tonic::{Request, Status};
 
 use super::{fields, standing::ServiceStanding};
 use crate::{
-    decide::commit::{ATTEMPTS, Attempt, BackendRecord},
-    events::Caller,
-    orders,
+    api::lookup,
+    decisions::commit::{ATTEMPTS, Attempt, BackendRecord},
+    grpc_errors,
     plane::Plane,
-    status,
+    recovery::overrides,
+    state::events::Caller,
 };
 
 pub(super) async fn set(
@@ -22,8 +23,8 @@ pub(super) async fn set(
 ) -> Result<v1::OverrideBackendResponse, Status> {
     let from = fields::origin(&request);
     let request = request.into_inner();
-    let fleet = plane.fleet().ok_or_else(status::no_config)?;
-    let name = status::backend(&fleet, &request.name)?;
+    let fleet = plane.fleet().ok_or_else(grpc_errors::no_config)?;
+    let name = lookup::backend(&fleet, &request.name)?;
     from.check_owns(plane, name.as_str())?;
     let mode = words::mode("mode", request.mode)
         .ok()
@@ -31,7 +32,7 @@ pub(super) async fn set(
         .ok_or_else(|| {
             let allowed =
                 "must be MODE_FORCED_OPEN, MODE_FORCED_CLOSED, MODE_DISABLED or MODE_SHADOW";
-            status::invalid("mode", allowed)
+            grpc_errors::invalid("mode", allowed)
         })?;
     let mut caller = fields::caller(&request.actor, &request.reason, from)?;
     let lasting = fields::expiry(request.expires_in.as_ref())?;
@@ -69,15 +70,15 @@ pub(super) async fn clear(
 ) -> Result<v1::ClearOverrideResponse, Status> {
     let from = fields::origin(&request);
     let request = request.into_inner();
-    let fleet = plane.fleet().ok_or_else(status::no_config)?;
-    let name = status::backend(&fleet, &request.name)?;
+    let fleet = plane.fleet().ok_or_else(grpc_errors::no_config)?;
+    let name = lookup::backend(&fleet, &request.name)?;
     from.check_owns(plane, name.as_str())?;
     let caller = fields::caller(&request.actor, &request.reason, from)?;
     let standing = ServiceStanding::of_backend(plane, &fleet, &name).await?;
     let known = standing.backend(name.region())?;
     if known.breaker.over.is_none() {
         let message = format!("{name} has no active override");
-        return Err(status::precondition("NO_OVERRIDE", message));
+        return Err(grpc_errors::precondition("NO_OVERRIDE", message));
     }
     let known = put(plane, standing.policy, known, None, &caller).await?;
     fields::audit("ClearOverride", name.as_str(), &caller);
@@ -99,14 +100,14 @@ async fn put(
         let now = plane.clock.now();
         let input = Input::Override(over.clone());
         let attempt = known.attempt_by(plane, policy, input, now, Some(caller));
-        match attempt.await.map_err(|e| status::of_store(&e))? {
+        match attempt.await.map_err(|e| grpc_errors::of_store(&e))? {
             Attempt::Done(_) | Attempt::Unchanged(_) => {
-                orders::note(plane, orders::of_breaker(&known.name, &known.breaker));
+                overrides::note(plane, overrides::of_breaker(&known.name, &known.breaker));
                 plane.mailbox.urge([known.name.clone()]);
                 return Ok(known);
             }
             Attempt::Lost => {}
         }
     }
-    Err(status::too_fast(known.name.as_str()))
+    Err(grpc_errors::too_fast(known.name.as_str()))
 }

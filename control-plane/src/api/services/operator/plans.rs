@@ -9,10 +9,11 @@ use tonic::{Request, Status};
 
 use super::{fields, standing::ServiceStanding};
 use crate::{
-    config,
-    decide::commit::{ATTEMPTS, Attempt, KnownService},
+    api::lookup,
+    decisions::commit::{ATTEMPTS, Attempt, ServiceRecord},
+    grpc_errors,
     plane::Plane,
-    status,
+    state::config,
 };
 
 pub(super) async fn approve(
@@ -21,18 +22,18 @@ pub(super) async fn approve(
 ) -> Result<v1::ApprovePlanResponse, Status> {
     let from = fields::origin(&request);
     let request = request.into_inner();
-    let fleet = plane.fleet().ok_or_else(status::no_config)?;
-    status::known_service(&fleet, &request.service)?;
+    let fleet = plane.fleet().ok_or_else(grpc_errors::no_config)?;
+    lookup::known_service(&fleet, &request.service)?;
     from.check_owns(plane, &request.service)?;
     let found = fleet
         .config
         .services
         .get_key_value(request.service.as_str());
-    let (name, service) = found.ok_or_else(status::no_config)?;
+    let (name, service) = found.ok_or_else(grpc_errors::no_config)?;
     let caller = fields::caller(&request.actor, &request.reason, from)?;
     let Some(version) = request.version.map(Version::from) else {
         let message = "must be the version of the proposed plan, as shown by `rampctl plan`";
-        return Err(status::invalid("version", message));
+        return Err(grpc_errors::invalid("version", message));
     };
     let settings = config::settings(service);
     let mut known = ServiceStanding::of_service(plane, &fleet, name)
@@ -47,7 +48,7 @@ pub(super) async fn approve(
         }
         let now = plane.clock.now();
         let attempt = known.attempt(plane, &settings, SteeringInput::Approve, now, Some(&caller));
-        match attempt.await.map_err(|e| status::of_store(&e))? {
+        match attempt.await.map_err(|e| grpc_errors::of_store(&e))? {
             Attempt::Done(_) => {
                 plane.mailbox.urge_services([name.clone()]);
                 fields::audit("ApprovePlan", name.as_str(), &caller);
@@ -60,12 +61,12 @@ pub(super) async fn approve(
             Attempt::Lost => {}
         }
     }
-    Err(status::too_fast(name.as_str()))
+    Err(grpc_errors::too_fast(name.as_str()))
 }
 
 /// Returns the failover plan that is waiting for approval. Fails if there is no such plan, or if
 /// its version is not the `version` that the operator reviewed.
-fn proposed(known: &KnownService, version: Version) -> Result<Plan, Status> {
+fn proposed(known: &ServiceRecord, version: Version) -> Result<Plan, Status> {
     let plan = known.steering.proposed.clone();
     let plan = plan.ok_or_else(|| nothing(&known.name))?;
     if known.steering.version == version {
@@ -77,7 +78,7 @@ fn proposed(known: &KnownService, version: Version) -> Result<Plan, Status> {
 
 fn nothing(service: &ServiceName) -> Status {
     let message = format!("no plan for {service} is waiting for approval");
-    status::precondition("NO_PROPOSED_PLAN", message)
+    grpc_errors::precondition("NO_PROPOSED_PLAN", message)
 }
 
 fn another(service: &ServiceName, version: Version) -> Status {
@@ -86,5 +87,5 @@ fn another(service: &ServiceName, version: Version) -> Status {
          plan`, and approve that version",
         version.epoch, version.revision
     );
-    status::precondition("ANOTHER_PLAN", message)
+    grpc_errors::precondition("ANOTHER_PLAN", message)
 }

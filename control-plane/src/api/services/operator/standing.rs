@@ -12,10 +12,10 @@ use breaker_core::{
 use tonic::Status;
 
 use crate::{
-    config::Fleet,
-    decide::commit::{BackendRecord, KnownService},
+    decisions::commit::{BackendRecord, ServiceRecord},
+    grpc_errors,
     plane::Plane,
-    status,
+    state::config::Fleet,
     store::SyncRequest,
 };
 
@@ -27,7 +27,7 @@ const CHUNK: usize = 100;
 /// operator's change can be checked for safety.
 pub(super) struct ServiceStanding<'a> {
     pub(super) policy: &'a BreakerPolicy,
-    pub(super) known: KnownService,
+    pub(super) known: ServiceRecord,
     backends: BTreeMap<RegionName, BackendRecord>,
 }
 
@@ -39,7 +39,7 @@ impl<'a> ServiceStanding<'a> {
         name: &BackendName,
     ) -> Result<Self, Status> {
         let service = fleet.config.services.get_key_value(name.service());
-        let (service, _) = service.ok_or_else(status::no_config)?;
+        let (service, _) = service.ok_or_else(grpc_errors::no_config)?;
         Self::of_service(plane, fleet, service).await
     }
 
@@ -72,7 +72,7 @@ impl<'a> ServiceStanding<'a> {
                 ..SyncRequest::default()
             };
             let reply = plane.sync(request).await;
-            let reply = reply.map_err(|e| status::of_store(&e))?;
+            let reply = reply.map_err(|e| grpc_errors::of_store(&e))?;
             let mut known = BTreeMap::new();
             for state in reply.backends {
                 known.insert(state.name.clone(), BackendRecord::of(state));
@@ -87,7 +87,7 @@ impl<'a> ServiceStanding<'a> {
                 standings.push(Self {
                     policy: &service.breaker,
                     backends: known.collect(),
-                    known: KnownService::of(state),
+                    known: ServiceRecord::of(state),
                 });
             }
         }
@@ -159,7 +159,7 @@ impl<'a> ServiceStanding<'a> {
              service off. To do it anyway, set break_glass (rampctl: --break-glass)",
             self.why_others_are_not(region, now)
         );
-        Err(status::precondition("LAST_ADMITTED_REGION", message))
+        Err(grpc_errors::precondition("LAST_ADMITTED_REGION", message))
     }
 
     /// Rejects a drill that would turn the service off, or that could be confused with a real
@@ -177,7 +177,7 @@ impl<'a> ServiceStanding<'a> {
                 now.until(drill.ends).as_secs_f64(),
                 drill.reason
             );
-            return Err(status::precondition("DRILL_RUNS", message));
+            return Err(grpc_errors::precondition("DRILL_RUNS", message));
         }
         if !self.others_admitted(region, now) {
             let message = format!(
@@ -185,7 +185,7 @@ impl<'a> ServiceStanding<'a> {
                  would turn the service off",
                 self.why_others_are_not(region, now)
             );
-            return Err(status::precondition("LAST_ADMITTED_REGION", message));
+            return Err(grpc_errors::precondition("LAST_ADMITTED_REGION", message));
         }
         let drain = self.known.steering.drains.get(region);
         if let Some(drain) = drain.filter(|drain| drain.expires > now) {
@@ -194,7 +194,7 @@ impl<'a> ServiceStanding<'a> {
                  to fail",
                 drain.actor, drain.reason
             );
-            return Err(status::precondition("DRAINED", message));
+            return Err(grpc_errors::precondition("DRAINED", message));
         }
         let breaker = self.backend(region)?.breaker;
         if let Some(over) = breaker.over.as_ref().filter(|over| over.expires > now) {
@@ -204,7 +204,7 @@ impl<'a> ServiceStanding<'a> {
                 now.until(over.expires).as_secs_f64(),
                 over.reason
             );
-            return Err(status::precondition("OVERRIDDEN", message));
+            return Err(grpc_errors::precondition("OVERRIDDEN", message));
         }
         let mut circuits = breaker.circuits();
         let open = circuits.find(|(_, circuit)| circuit.state() != StateName::Closed);
@@ -216,7 +216,7 @@ impl<'a> ServiceStanding<'a> {
             "{service}/{region} is {}{place}: a drill can only start while the breaker is CLOSED",
             circuit.state().as_str()
         );
-        Err(status::precondition("NOT_CLOSED", message))
+        Err(grpc_errors::precondition("NOT_CLOSED", message))
     }
 
     /// Explains why the service's regions other than `region` admit no requests, such as " (us-west
@@ -257,7 +257,7 @@ impl<'a> ServiceStanding<'a> {
             now.until(drain.expires).as_secs_f64(),
             drain.reason
         );
-        Err(status::precondition("CONTRADICTS_DRAIN", message))
+        Err(grpc_errors::precondition("CONTRADICTS_DRAIN", message))
     }
 
     /// Rejects draining a region whose breaker an operator has forced closed.
@@ -276,7 +276,7 @@ impl<'a> ServiceStanding<'a> {
             now.until(over.expires).as_secs_f64(),
             over.reason
         );
-        Err(status::precondition("CONTRADICTS_OVERRIDE", message))
+        Err(grpc_errors::precondition("CONTRADICTS_OVERRIDE", message))
     }
 }
 
@@ -335,7 +335,7 @@ mod tests {
         };
         let standing = ServiceStanding {
             policy: &policy,
-            known: KnownService::of(state),
+            known: ServiceRecord::of(state),
             backends: [region("east", None), region("west", Some(ramp))].into(),
         };
         let warning = standing.others_ramp("east", NOW).expect("west ramps");

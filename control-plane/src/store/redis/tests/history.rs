@@ -1,16 +1,18 @@
 //! Tests that no replica goes back to an older version when Redis loses or changes its data.
 
 use breaker_core::{BackendName, Version, ids::ServiceName};
+use test_support::soon;
 
 use super::{RedisServer, join};
 use crate::store::{
-    About, Commit, EventQuery, Hint, JournalRequest, REPAIR_GRACE, Store, StoreError, SyncRequest,
+    self, About, Commit, EventQuery, Hint, JournalRequest, REPAIR_GRACE, Store, StoreError,
+    SyncRequest,
     redis::{Group, RedisStore},
     testing::{
-        Sample, State, backend, contract::wait_for, marked, open_until, read, sync, try_read, until,
+        self, Sample, State, backend, contract::wait_for, marked, open_until, read, sync, try_read,
+        until,
     },
 };
-use test_support::soon;
 
 /// Commits a record, retrying until the grace period of a new epoch is over if necessary.
 pub(super) async fn commit<S: Sample>(store: &RedisStore, name: &S, mark: u64) -> Version {
@@ -190,7 +192,7 @@ async fn lost_writes_are_noticed_where_info_is_forbidden() {
     ];
     let _: String = server.run(&allowed);
     let url = server.url().replace("://", "://cp:pw@");
-    let store = RedisStore::open(&url, crate::store::ReplicaId::new("a")).await;
+    let store = RedisStore::open(&url, store::ReplicaId::new("a")).await;
     let store = store.expect("INFO is not needed");
     let name = backend("pay/us");
     let first = commit(&store, &name, 1).await;
@@ -375,7 +377,7 @@ async fn registers_have_a_time_to_live_and_records_have_none() {
     let name = backend("pay/us");
     commit(&store, &name, 1).await;
     let request = SyncRequest {
-        registers: vec![(name.clone(), crate::store::testing::view(1))],
+        registers: vec![(name.clone(), testing::view(1))],
         ..SyncRequest::default()
     };
     sync(&*store, request).await;

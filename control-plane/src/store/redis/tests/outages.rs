@@ -8,6 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use test_support::soon;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
@@ -19,7 +20,6 @@ use crate::store::{
     redis::RedisStore,
     testing::{backend, contract::wait_for, open_until, try_read},
 };
-use test_support::soon;
 
 /// The time within which a call must fail: [`crate::store::CALL_LIMIT`] plus a margin for a busy
 /// machine.

@@ -4,6 +4,7 @@ use std::fs;
 
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use tempfile::TempDir;
+use test_support::soon;
 
 use super::RedisServer;
 use crate::store::{
@@ -11,7 +12,6 @@ use crate::store::{
     redis::RedisStore,
     testing::{backend, try_read},
 };
-use test_support::soon;
 
 /// Certificate and key in PEM.
 type Pair = (Vec<u8>, Vec<u8>);

@@ -6,10 +6,14 @@ use std::{
     net::TcpListener,
 };
 
-use super::RedisServer;
-use crate::store::testing::try_read;
-use crate::store::{OpenError, ReplicaId, Store, StoreError, redis::RedisStore, testing::backend};
 use test_support::soon;
+
+use super::RedisServer;
+use crate::store::{
+    self, OpenError, ReplicaId, Store, StoreError,
+    redis::RedisStore,
+    testing::{backend, contract, try_read},
+};
 
 /// Returns the error from opening the store at `url`. Retries while the server is slow to respond,
 /// as it can be on a busy host.
@@ -145,7 +149,7 @@ async fn an_old_server_is_named() {
 async fn keys_of_another_program_are_named() {
     let server = RedisServer::start(&[]);
     let store = super::join(&server, "a").await;
-    let key = super::super::Group::of(&backend("pay/us").into()).key("records");
+    let key = crate::store::redis::Group::of(&backend("pay/us").into()).key("records");
     let _: String = server.run(&["SET", &key, "mine"]);
     let error = try_read(&*store, &backend("pay/us")).await;
     assert!(matches!(error, Err(StoreError::Wrong(_))), "{error:?}");
@@ -185,5 +189,5 @@ async fn a_password_that_is_changed_later_is_reported_until_it_is_right_again() 
         try_read(&*store, &name).await.ok()
     })
     .await;
-    crate::store::testing::contract::wait_for(&mut hints, &crate::store::Hint::Everything).await;
+    contract::wait_for(&mut hints, &store::Hint::Everything).await;
 }

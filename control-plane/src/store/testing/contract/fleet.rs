@@ -6,6 +6,7 @@ use breaker_core::{BackendName, Timestamp, ids::ServiceName};
 use bytes::Bytes;
 use prost::Message;
 use rampmeter_api::v1;
+use test_support::{SOON, soon};
 use tokio::time::timeout;
 
 use super::Place;
@@ -14,7 +15,6 @@ use crate::store::{
     FILES_KEPT, Hint, Hints, JoinTokenUse, PutConfig, Revocation, Store,
     testing::{Sample, backend, marked},
 };
-use test_support::{SOON, soon};
 
 pub(in crate::store) async fn events_are_listed_newest_first_in_pages(place: &impl Place) {
     let store = place.join("a").await;

@@ -5,13 +5,13 @@ use std::{collections::BTreeSet, time::Duration};
 use breaker_core::Version;
 use bytes::Bytes;
 use futures_util::future::join_all;
+use test_support::soon;
 
 use super::{Place, wait_for};
 use crate::store::{
     Commit, EventQuery, Hint, MAX_VERSION, ReplicaId, Store,
     testing::{Sample, State, marked, read, sync},
 };
-use test_support::soon;
 
 pub(in crate::store) async fn a_name_without_a_record_has_an_epoch<S: Sample>(place: &impl Place) {
     let store = place.join("a").await;

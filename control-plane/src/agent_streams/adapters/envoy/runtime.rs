@@ -1,0 +1,121 @@
+//! Implements `StreamRuntime`: sends an Envoy its runtime layer whenever the layer changes, and
+//! again before it expires.
+
+use std::{convert::Infallible, sync::Arc};
+
+use bytes::Bytes;
+use futures_util::Stream;
+use prost::Message;
+use prost_types::{Any, Struct};
+use rampmeter_api::{
+    convert::duration,
+    envoy::{DiscoveryRequest, DiscoveryResponse, RESOURCE_TYPE, RUNTIME_TYPE, Resource, Runtime},
+};
+use tokio::{
+    sync::mpsc,
+    time::{Instant, sleep_until, timeout},
+};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
+
+use super::{Caller, Inbound, Role, layer::Layer, node, send, spawn};
+use crate::{
+    agent_streams::grpc::Outbound, auth, grpc_errors, plane::Plane, state::sessions::SILENCE,
+};
+
+/// How many times an unchanged runtime layer is sent to an Envoy within the layer's time to live,
+/// to keep it from expiring. Envoy extends the time to live only when it receives the whole layer
+/// again.
+const SENT_PER_TTL: u32 = 3;
+
+pub(crate) fn serve(
+    plane: Arc<Plane>,
+    caller: Caller,
+    messages: impl Stream<Item = Result<Bytes, Status>> + Unpin + Send + 'static,
+) -> ReceiverStream<Outbound> {
+    let inbound = Inbound::new(&plane, messages);
+    spawn(plane.clone(), |outbound| {
+        run(plane, caller, inbound, outbound)
+    })
+}
+
+async fn run(
+    plane: Arc<Plane>,
+    caller: Caller,
+    mut inbound: Inbound<impl Stream<Item = Result<Bytes, Status>> + Unpin>,
+    outbound: mpsc::Sender<Outbound>,
+) -> Result<Infallible, Status> {
+    let first = timeout(SILENCE, inbound.next::<DiscoveryRequest>()).await;
+    let first = first
+        .map_err(|_| Status::deadline_exceeded("no discovery request was received in time"))??;
+    let Ok([name]) = <[String; 1]>::try_from(first.resource_names) else {
+        return Err(grpc_errors::invalid(
+            "resource_names",
+            "must name exactly one runtime layer",
+        ));
+    };
+    let id = node::decode(&plane, first.node)?.id;
+    let paired = plane
+        .adapters
+        .envoys
+        .pair(&id, caller.connection(), Role::Runtime);
+    let mut layer = paired.0.layer.subscribe();
+    let proof = Vec::from_iter(caller.known);
+    let revoked = auth::until_ended(&plane, &proof);
+    tokio::pin!(revoked);
+    for version in 1_u64.. {
+        let current = layer.borrow_and_update().clone();
+        if let Some(current) = &current {
+            send(&outbound, &response(&name, current, version))?;
+        }
+        let again = current
+            .and_then(|layer| layer.ttl())
+            .map(|ttl| Instant::now() + ttl / SENT_PER_TTL);
+        loop {
+            tokio::select! {
+                biased;
+                status = &mut revoked => return Err(status),
+                _ = layer.changed() => break,
+                () = sleep_until(again.unwrap_or_else(Instant::now)), if again.is_some() => break,
+                answer = inbound.next::<DiscoveryRequest>() => {
+                    if let Some(error) = answer?.error_detail {
+                        let why: String = error.message.chars().take(200).collect();
+                        return Err(Status::failed_precondition(why)).inspect_err(|error| {
+                            tracing::warn!(id, error = error.message(), "an Envoy rejected its runtime layer");
+                        });
+                    }
+                }
+            }
+        }
+    }
+    Err(Status::unavailable(
+        "the stream has run out of version numbers",
+    ))
+}
+
+fn response(name: &str, layer: &Layer, version: u64) -> DiscoveryResponse {
+    let any = |type_url: &str, value: Vec<u8>| Any {
+        type_url: type_url.to_owned(),
+        value,
+    };
+    let fields = layer
+        .keys
+        .iter()
+        .map(|(key, value)| (key.clone(), (*value as f64).into()));
+    let mut runtime = Runtime::default();
+    runtime.name = name.to_owned();
+    runtime.layer = Some(Struct {
+        fields: fields.collect(),
+    });
+    let mut resource = Resource::default();
+    resource.name = name.to_owned();
+    resource.version = version.to_string();
+    resource.ttl = layer.ttl().map(duration);
+    resource.resource = Some(any(RUNTIME_TYPE, runtime.encode_to_vec()));
+    let mut response = DiscoveryResponse::default();
+    response.version_info = version.to_string();
+    response.nonce = version.to_string();
+    response.type_url = RUNTIME_TYPE.to_owned();
+    response.resources = vec![any(RESOURCE_TYPE, resource.encode_to_vec())];
+    response
+}

@@ -1,0 +1,116 @@
+//! Runs one agent's bidirectional stream. After the `Hello` handshake, the stream has two halves.
+//!
+//! The reading half is a task that processes the agent's reports. The writing half is the response
+//! body, which creates a message only when the connection has accepted the previous one. A slow
+//! agent therefore uses no extra memory, because its unsent updates are merged in the decision
+//! table.
+
+use std::sync::Arc;
+
+use futures_util::{Stream, StreamExt};
+use tokio::sync::{mpsc, oneshot};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Extensions, Response, Status, Streaming};
+use tonic_types::StatusExt;
+
+use super::{
+    grpc::{self, Inbound, Outbound},
+    handshake, receive_reports,
+    send_decisions::Writer,
+};
+use crate::{
+    auth::{Peer, Who},
+    plane::Plane,
+    recovery::backup::stream::Exchange,
+    state::{hosts, sessions::Session},
+};
+
+/// Opens an agent's stream for a gRPC `Connect` call, without checking the agent's credentials.
+pub async fn connect(
+    plane: Arc<Plane>,
+    inbound: Streaming<Inbound>,
+) -> Result<Response<ReceiverStream<Outbound>>, Status> {
+    let mut writer = connect_from(plane, &Extensions::new(), inbound).await?;
+    let (outbound, receiver) = mpsc::channel(1);
+    tokio::spawn(async move {
+        while let Ok(place) = outbound.reserve().await
+            && let Some(message) = writer.next().await
+        {
+            place.send(message);
+        }
+    });
+    Ok(Response::new(ReceiverStream::new(receiver)))
+}
+
+/// Opens an agent's stream for a gRPC `Connect` call, and returns the messages to send to the
+/// agent. The agent's address and authenticated identity are taken from the request's `extensions`.
+pub(crate) async fn connect_from(
+    plane: Arc<Plane>,
+    extensions: &Extensions,
+    mut inbound: impl Stream<Item = Result<Inbound, Status>> + Unpin + Send + 'static,
+) -> Result<Writer, Status> {
+    let (hello, mut first) = handshake::receive(&mut inbound).await?;
+    let digest = first.backup.take().map(|backup| backup.digest);
+    let name = hello.agent.clone();
+    let known = extensions.get::<Who>().and_then(Who::known);
+    let accepted = handshake::accept(&plane, hello, first, known).await;
+    if let (Err(status), Some(peer)) = (&accepted, extensions.get::<Peer>()) {
+        // Add the agent to the list of rejected agents, unless the error only tells it to retry
+        // later.
+        if status.get_details_retry_info().is_none() {
+            let refusals = &plane.access.refusals;
+            refusals.note(
+                peer,
+                grpc::CONNECT,
+                &handshake::shown(&name),
+                status.message(),
+            );
+        }
+    }
+    let accepted = accepted?;
+    let session = accepted.session.clone();
+    let peer = extensions.get::<Peer>().and_then(Peer::ip);
+    hosts::connected(&plane, &session.who.agent, peer);
+    // This channel holds the agent's heartbeats until they are responded to. A capacity of one is
+    // enough: if a second heartbeat is dropped, the response to the first still shows the agent
+    // that this replica is alive.
+    let (heartbeats, to_answer) = mpsc::channel(1);
+    let (mut refusal, refused) = oneshot::channel();
+    let (backup, handed_in) = oneshot::channel();
+    let backups = Exchange::new(&plane, &session.who.agent, digest, handed_in);
+    let writer = Writer::new(plane.clone(), accepted, to_answer, refused, backups);
+    tokio::spawn(async move {
+        let end = tokio::select! {
+            biased;
+            end = receive_reports::run(&plane, &session, inbound, heartbeats, backup) => end,
+            () = refusal.closed() => receive_reports::End::Lost,
+        };
+        leave(&plane, &session, &end);
+        if let receive_reports::End::Refused(status) = end {
+            // Pass the error to the stream's writing half, which sends it to the agent. A failure
+            // is ignored, because it means that the agent has already disconnected.
+            let _ = refusal.send(status);
+        }
+    });
+    Ok(writer)
+}
+
+fn leave(plane: &Plane, session: &Session, end: &receive_reports::End) {
+    if matches!(end, receive_reports::End::Silent) {
+        session.lose();
+    }
+    forget(plane, session, matches!(end, receive_reports::End::Goodbye));
+    tracing::info!(agent = %session.who.agent, pop = %session.who.pop, %end, "an agent disconnected");
+}
+
+/// Removes an agent whose stream has ended, and discards its statistics.
+pub(crate) fn forget(plane: &Plane, session: &Session, goodbye: bool) {
+    plane.agents.leave(session, goodbye);
+    if goodbye {
+        plane.rollouts.note_goodbye(session);
+    }
+    // Discard the agent's statistics, unless the agent has already reconnected on a newer stream.
+    if plane.agents.get(&session.who.agent).is_none() {
+        plane.figures.forget(&session.who.agent);
+    }
+}

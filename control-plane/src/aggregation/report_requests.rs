@@ -1,0 +1,119 @@
+//! Asks agents to report a backend's request outcomes immediately, instead of waiting for their
+//! next regular report. [`breaker_core::asking`] decides when to ask, and which agents.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    slice,
+    sync::Arc,
+};
+
+use breaker_core::{
+    AgentId, BackendName, Timestamp,
+    asking::{Asking, OTHERS_AFTER, Turns},
+    breaker::StateName,
+};
+use parking_lot::Mutex;
+use rampmeter_api::v1;
+use tokio::{sync::Notify, time::Instant};
+
+use crate::plane::Plane;
+
+/// Asks agents to report immediately on backends that are sending overload responses. The control
+/// plane needs to know how many requests those backends still serve in order to throttle their
+/// traffic.
+pub(crate) fn for_throttle(plane: &Arc<Plane>, backends: &[BackendName]) {
+    for name in plane.asked.due(backends) {
+        let users = plane.figures.users(&name);
+        let turns = plane
+            .asked
+            .with(&name, |asking, now| asking.for_throttle(users, now));
+        ask_in_turns(plane, &name, turns);
+    }
+}
+
+/// Asks agents to report immediately on a backend whose breaker is about to open. The breaker stays
+/// closed only if the new reports show that a request has succeeded after the agents' previous
+/// reports.
+pub(crate) fn for_verdict(plane: &Arc<Plane>, name: &BackendName) {
+    let users = || plane.figures.users(name);
+    let turns = plane
+        .asked
+        .with(name, |asking, now| asking.for_verdict(users, now));
+    ask_in_turns(plane, name, turns);
+}
+
+fn ask_in_turns(plane: &Arc<Plane>, name: &BackendName, turns: Turns<AgentId>) {
+    ask(plane, name, &turns.first);
+    let Some(second) = turns.second else { return };
+    let plane = plane.clone();
+    let name = name.clone();
+    tokio::spawn(async move {
+        tokio::time::sleep(OTHERS_AFTER).await;
+        let seen = plane.board.get(&name);
+        let state = seen.map_or(StateName::Closed, |seen| seen.breaker.fleet.state());
+        let users = || plane.figures.users(&name);
+        let others = plane.asked.with(&name, |asking, now| {
+            asking.second_turn(second, state, users, now)
+        });
+        ask(&plane, &name, &others);
+    });
+}
+
+fn ask(plane: &Plane, name: &BackendName, agents: &[AgentId]) {
+    let sessions = agents.iter().filter_map(|id| plane.agents.get(id));
+    for session in sessions.filter(|session| session.kind.can().reports_on_request) {
+        session.asking.put(slice::from_ref(name));
+    }
+}
+
+/// Records when this replica last asked agents for an immediate report on each backend. The times
+/// are measured by this host's clock.
+#[derive(Debug)]
+pub struct ReportRequests {
+    start: Instant,
+    backends: Mutex<BTreeMap<BackendName, Asking>>,
+}
+
+impl Default for ReportRequests {
+    fn default() -> Self {
+        Self {
+            start: Instant::now(),
+            backends: Mutex::default(),
+        }
+    }
+}
+
+impl ReportRequests {
+    /// Returns those of the overloaded `backends` for which it is time to ask agents for an
+    /// immediate report.
+    pub fn due(&self, backends: &[BackendName]) -> Vec<BackendName> {
+        let is_due = |name: &&BackendName| self.with(name, Asking::is_due_for_throttle);
+        backends.iter().filter(is_due).cloned().collect()
+    }
+
+    fn with<T>(&self, name: &BackendName, decide: impl FnOnce(&mut Asking, Timestamp) -> T) -> T {
+        let mut backends = self.backends.lock();
+        let now = Timestamp::default() + self.start.elapsed();
+        backends.retain(|_, asking| !asking.has_expired(now));
+        decide(backends.entry(name.clone()).or_default(), now)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_backend_is_asked_about_again_after_its_time() {
+        let asked = ReportRequests::default();
+        let names = ["pay/east", "pay/west"].map(|name| BackendName::parse(name).expect("a name"));
+        assert_eq!(asked.due(&names[..1]), names[..1]);
+        assert_eq!(asked.due(&names), names[1..]);
+        tokio::time::advance(Duration::from_secs(1)).await;
+        assert!(asked.due(&names).is_empty());
+        tokio::time::advance(Duration::from_secs(4)).await;
+        assert_eq!(asked.due(&names), names);
+    }
+}

@@ -1,0 +1,114 @@
+//! Caches the last evaluated state of each service, for the API, dashboard and metrics.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use breaker_core::{Steering, ids::ServiceName};
+use parking_lot::RwLock;
+use rampmeter_api::v1;
+
+use crate::store::ServiceView;
+
+/// The last evaluated state of all services.
+#[derive(Debug, Default)]
+pub struct ServiceSnapshots(RwLock<BTreeMap<ServiceName, Arc<ServiceSnapshot>>>);
+
+/// The state of one service at its last evaluation.
+#[derive(Debug, Clone, Default)]
+pub struct ServiceSnapshot {
+    /// The service's committed failover plan, drains and drill.
+    pub steering: Steering,
+    /// The service's statistics, summed over all replicas.
+    pub figures: ServiceView,
+}
+
+impl ServiceSnapshot {
+    /// Returns two rates, in requests per second, for the requests whose first-choice region is
+    /// `region`. The first is the rate that the failover plan moves to other regions, and the
+    /// second is the rate that the plan sheds (rejects).
+    pub(crate) fn moved_and_shed(&self, region: &str) -> (f64, f64) {
+        let mut moved = 0.0;
+        let mut shed = 0.0;
+        for (order, origin) in self.steering.plan.iter().flat_map(|plan| &plan.origins) {
+            if order.first().is_some_and(|first| first.as_str() == region) {
+                let demand = self.figures.origins.get(order).map_or(0.0, |d| d.total());
+                moved += demand * origin.shares.iter().skip(1).sum::<f64>();
+                shed += demand * (1.0 - origin.shares.iter().sum::<f64>()).max(0.0);
+            }
+        }
+        (moved, shed)
+    }
+}
+
+impl ServiceSnapshots {
+    /// Returns the state of one service.
+    pub fn get(&self, name: &str) -> Option<Arc<ServiceSnapshot>> {
+        self.0.read().get(name).cloned()
+    }
+
+    /// Returns the state of all services, sorted by name.
+    pub fn all(&self) -> Vec<(ServiceName, Arc<ServiceSnapshot>)> {
+        let services = self.0.read();
+        let seen = services.iter();
+        seen.map(|(name, seen)| (name.clone(), seen.clone()))
+            .collect()
+    }
+
+    /// Updates a service's statistics.
+    pub fn show_figures(&self, name: &ServiceName, figures: ServiceView) {
+        let mut services = self.0.write();
+        let held = services.get(name);
+        let steering = held.map(|held| held.steering.clone()).unwrap_or_default();
+        services.insert(
+            name.clone(),
+            Arc::new(ServiceSnapshot { steering, figures }),
+        );
+    }
+
+    /// Updates a service's cached failover plan, drains and drill, unless the cache already holds a
+    /// newer version.
+    pub fn show(&self, name: &ServiceName, steering: &Steering) {
+        let mut services = self.0.write();
+        let held = services.get(name);
+        if held.is_some_and(|held| held.steering.version > steering.version) {
+            return;
+        }
+        let seen = ServiceSnapshot {
+            steering: steering.clone(),
+            figures: held.map(|held| held.figures.clone()).unwrap_or_default(),
+        };
+        services.insert(name.clone(), Arc::new(seen));
+    }
+
+    /// Removes the services for which `keep` returns false.
+    pub fn retain(&self, keep: impl Fn(&ServiceName) -> bool) {
+        let mut services = self.0.write();
+        services.retain(|name, _| keep(name));
+    }
+}
+
+/// Summarises a service's traffic over the last ten seconds, for the API.
+pub fn traffic(figures: &ServiceView) -> v1::ServiceTraffic {
+    v1::ServiceTraffic {
+        demand: Some(figures.demand().into()),
+        succeeded_per_second: figures.rates.succeeded,
+        failed_per_second: figures.rates.failed,
+        refused_per_second: figures.rates.refused,
+        shed_per_second: figures.rates.shed,
+        shadowed_per_second: figures.rates.shadowed,
+        over_quota_per_second: figures.rates.over_quota,
+    }
+}
+
+/// Adds up several replicas' statistics for a service. Kept only for compatibility: use
+/// `views.into_iter().sum()` instead.
+#[doc(hidden)]
+pub fn merge(views: impl IntoIterator<Item = ServiceView>) -> ServiceView {
+    views.into_iter().sum()
+}
+
+/// Returns the demand for a service, by request priority. Kept only for compatibility: use
+/// [`ServiceView::demand`] instead.
+#[doc(hidden)]
+pub fn demand(figures: &ServiceView) -> breaker_core::ByPriority {
+    figures.demand()
+}

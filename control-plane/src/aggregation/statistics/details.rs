@@ -1,0 +1,148 @@
+//! Tracks details of the requests to one backend: why they failed, how long they took, and which
+//! URLs and clients the failures have in common.
+
+use std::{collections::VecDeque, time::Duration};
+
+use breaker_core::{
+    Accused, AccusedKind, FailureCounts, Timestamp, Window,
+    accused::{self, ACCUSED_KEPT, LEAST_SHARED},
+};
+use rampmeter_api::v1;
+
+use super::{
+    Noted, SPAN, TOOK_SPAN,
+    backend::AgentFigures,
+    intake::{AGE_LIMIT_MS, COUNT_LIMIT, seen},
+    seconds,
+};
+
+/// The maximum number of time slots of request outcomes that a report may contain for one URL or
+/// client. It equals the limit for a whole backend.
+const SLOTS_LIMIT: usize = 501;
+
+/// The largest sample size, in requests, that an agent may claim for its estimate of a URL's or
+/// client's share of traffic. It equals the number of requests that an agent with 16 cores
+/// remembers.
+const SHARED_LIMIT: u64 = 1024;
+
+/// The maximum total latency accepted in one report, in microseconds: a million requests of one
+/// minute each.
+const TOOK_LIMIT_US: u64 = 60_000_000 * 1_000_000;
+
+/// Failure causes and latency totals for each second of the last [`SPAN`], oldest first.
+#[derive(Debug, Default)]
+pub(super) struct How(VecDeque<(u64, Second)>);
+
+#[derive(Debug, Clone, Copy, Default)]
+struct Second {
+    failures: FailureCounts,
+    /// Three totals for the requests in this second: their actual latency, their normal (baseline)
+    /// latency, and the number of requests. Latencies are in microseconds.
+    took: [u64; 3],
+}
+
+impl How {
+    pub(super) fn record(&mut self, wire: &v1::BackendReport, now: Timestamp) {
+        let said = wire.failures.unwrap_or_default();
+        let kept = |count: u64| count.min(COUNT_LIMIT);
+        let failures = FailureCounts {
+            connect: kept(said.connect),
+            timeout: kept(said.timeout),
+            reset: kept(said.reset),
+            http_5xx: kept(said.http_5xx),
+            grpc: kept(said.grpc),
+            abandoned: kept(said.abandoned),
+        };
+        let second = Second {
+            failures,
+            took: [wire.took_us, wire.usual_us, wire.timed].map(|said| said.min(TOOK_LIMIT_US)),
+        };
+        match self.0.back_mut() {
+            Some((at, sum)) if *at >= seconds(now) => {
+                sum.failures += second.failures;
+                sum.took = added(sum.took, second.took);
+            }
+            _ => self.0.push_back((seconds(now), second)),
+        }
+    }
+
+    pub(super) fn forget(&mut self, now: Timestamp) {
+        let oldest = seconds(now).saturating_sub(SPAN.as_secs());
+        self.0.retain(|(second, _)| *second > oldest);
+    }
+
+    pub(super) fn failures(&self) -> FailureCounts {
+        let mut sum = FailureCounts::default();
+        self.0.iter().for_each(|(_, second)| sum += second.failures);
+        sum
+    }
+
+    /// Returns three totals for recent requests: their actual latency, their normal (baseline)
+    /// latency, and the number of requests. Latencies are in microseconds.
+    pub(super) fn took(&self, now: Timestamp) -> [u64; 3] {
+        let oldest = seconds(now).saturating_sub(TOOK_SPAN.as_secs());
+        let recent = self.0.iter().filter(|(second, _)| *second > oldest);
+        recent.fold([0; 3], |sum, (_, second)| added(sum, second.took))
+    }
+}
+
+pub(super) fn added(one: [u64; 3], other: [u64; 3]) -> [u64; 3] {
+    std::array::from_fn(|i| one[i].saturating_add(other[i]))
+}
+
+impl AgentFigures {
+    /// Records the URLs and clients that an agent blames for failures, which lets the breaker
+    /// discount those failures. The counts are capped at the agent's own outcomes, so that it can
+    /// only discount failures that it reported itself. Call this after recording the same report's
+    /// outcomes.
+    pub(super) fn record_accused(
+        &mut self,
+        wire: &v1::BackendReport,
+        now: Timestamp,
+        cut: &mut Noted,
+    ) {
+        for sent in wire.accused.iter().take(ACCUSED_KEPT) {
+            let kind = match sent.kind() {
+                v1::AccusedKind::Url => AccusedKind::Url,
+                v1::AccusedKind::Caller => AccusedKind::Caller,
+                v1::AccusedKind::Unspecified => continue,
+            };
+            let mut window = Window::default();
+            for slot in sent.slots.iter().rev().take(SLOTS_LIMIT) {
+                if slot.age_ms <= AGE_LIMIT_MS {
+                    let at = now - self.flight - Duration::from_millis(u64::from(slot.age_ms));
+                    window.add(at, seen(&wire.backend, slot, u32::MAX, cut));
+                }
+            }
+            let share = if sent.share.is_finite() {
+                sent.share.clamp(0.0, 1.0)
+            } else {
+                0.0
+            };
+            let accused = Accused {
+                kind,
+                hash: sent.hash,
+                window: window.within(&self.window),
+                share,
+                share_of: sent
+                    .share_of
+                    .map_or(LEAST_SHARED, u64::from)
+                    .min(SHARED_LIMIT),
+            };
+            // If the agent has reported this URL or client before, set the earlier sample size to
+            // 0, so that only the latest estimate of its share of traffic is used.
+            let same = |a: &&mut Accused| (a.kind, a.hash) == (kind, sent.hash);
+            if let Some(known) = self.accused.iter_mut().find(same) {
+                known.share_of = 0;
+            }
+            accused::merge(&mut self.accused, &[accused]);
+        }
+    }
+
+    pub(super) fn forget_accused(&mut self, window: Duration, now: Timestamp) {
+        for accused in &mut self.accused {
+            accused.window.compact(now, window);
+        }
+        self.accused.retain(|accused| !accused.window.is_empty());
+    }
+}

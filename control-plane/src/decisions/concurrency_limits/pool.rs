@@ -1,0 +1,303 @@
+//! Holds one backend's adaptive concurrency limit at this replica, and divides it among the agents
+//! that use the backend.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use breaker_core::{
+    BackendName, Timestamp,
+    asking::pace::hot_reports,
+    backpressure::{Demand, Grant, Law, Limit, Memory, Meter, STEP_MS, Terms},
+    reporting::CALM,
+    waits::Ages,
+};
+use rampmeter_api::v1;
+
+use crate::{plane::Plane, state::sessions::Session, store::ReplicaId};
+
+/// The initial period in which a replica takes over a backend's concurrency limit from its agents,
+/// instead of learning the limit again. The period begins when the replica starts tracking the
+/// backend. During it, the limit is set to the sum of the limits that connecting agents already
+/// have.
+const YOUNG: Duration = Duration::from_secs(5);
+
+/// How long an agent's longest response time is remembered. Within this period, only a longer
+/// response time replaces the remembered one. After the period, any new response time replaces it.
+const WITNESSED_FOR: Duration = Duration::from_secs(2);
+
+/// How long after its last report an agent still counts as using the backend.
+const USES_FOR: Duration = Duration::from_secs(30);
+
+/// An agent's share of a concurrency limit is sent again only if one of its values has changed by
+/// more than this fraction.
+const CHANGED: f64 = 0.05;
+
+/// The threshold for sharing a backend's demand with other replicas while no concurrency limit is
+/// active. The demand is shared if the mean number of requests in flight is at least this value.
+const SHARED_FROM: f64 = 1.0;
+
+/// The maximum number of characters of a request path that are shown to operators.
+const LONGEST_PATH: usize = 200;
+
+#[derive(Debug, Default)]
+pub(super) struct Pool {
+    law: Law,
+    /// The agents that use the backend, keyed by session number.
+    users: BTreeMap<u64, User>,
+    /// The share of the concurrency limit that was last sent to each agent, keyed by session
+    /// number. Each entry holds the share, whether it replaces the agent's throttle (which admits a
+    /// fixed fraction of requests), and the time at which it was sent.
+    granted: BTreeMap<u64, (Grant, bool, Timestamp)>,
+    demand: Demand,
+    pub(super) limit: Option<Limit>,
+    /// The request path that uses the most backend time, and the fraction of the time that it uses.
+    /// Both come from the most recent agent to report that requests were queueing.
+    pub(super) heavy: Option<(String, f32)>,
+    /// The last time that the backend was used by an agent that cannot enforce a concurrency limit.
+    pub(super) unlimited_at: Option<Timestamp>,
+    /// The sum of the concurrency limits that agents already had when they connected. The sum is
+    /// kept until it has been passed to the limit algorithm as a starting value.
+    restored: Option<Memory>,
+    made: Timestamp,
+    decided: Timestamp,
+    hot_at: Timestamp,
+}
+
+#[derive(Debug, Default)]
+struct User {
+    meter: Meter,
+    /// The offset between the agent's and this replica's numbering of measurement intervals
+    /// (steps). The agent reports a request's step when the request starts and again when it ends.
+    /// The offset is rarely changed, because both reports must map to the same step at this
+    /// replica.
+    offset: u64,
+    reported: Timestamp,
+    is_hot: bool,
+    /// The longest response time among the agent's recently completed requests. `longest_at` is
+    /// when the agent reported that response time.
+    longest: Duration,
+    longest_at: Timestamp,
+    /// The time at which the agent's oldest request in flight was sent.
+    waits_since: Timestamp,
+}
+
+fn seconds(time: Timestamp) -> f64 {
+    time.as_millis() as f64 / 1e3
+}
+
+impl Pool {
+    pub(super) fn new(now: Timestamp) -> Self {
+        Self {
+            made: now,
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn record(
+        &mut self,
+        session: &Session,
+        waits: &v1::WaitsReport,
+        flow: v1::FlowReport,
+        now: Timestamp,
+    ) {
+        if let Some(own) = flow.own_limit.map(Memory::from)
+            && now.since(self.made) < YOUNG
+            && !self.users.contains_key(&session.number)
+        {
+            let known = self.restored.or(self.limit.map(|limit| limit.memory));
+            self.restored.insert(own).places += known.map_or(0.0, |known| known.places);
+        }
+        let user = self.users.entry(session.number).or_default();
+        let newest = now.as_millis() / STEP_MS + 1;
+        if flow.now.wrapping_add(user.offset).abs_diff(newest) > CALM.as_millis() as u64 / STEP_MS {
+            user.offset = newest.wrapping_sub(flow.now);
+        }
+        for step in &flow.steps {
+            self.law.record(
+                flow.now
+                    .wrapping_add(user.offset)
+                    .saturating_sub(step.age.into()),
+                step.into(),
+            );
+        }
+        user.meter.add((&flow).into(), seconds(now));
+        user.reported = now;
+        user.is_hot = flow.is_hot;
+        user.waits_since = now - Ages::from_counts(waits.waiting.iter().copied()).longest();
+        let ended = flow
+            .steps
+            .iter()
+            .flat_map(|step| [(step.answered, step.speed), (step.lost, step.lost_speed)]);
+        let longest = ended
+            .filter_map(|(count, speed)| Duration::try_from_secs_f32(count as f32 / speed).ok())
+            .max();
+        if let Some(longest) = longest.filter(|longest| {
+            *longest >= user.longest || now.since(user.longest_at) > WITNESSED_FOR
+        }) {
+            user.longest = longest;
+            user.longest_at = now;
+        }
+        if flow.is_hot {
+            self.hot_at = now;
+        }
+        if flow.waiting.iter().any(|count| *count > 0) {
+            let path = String::from_iter(
+                flow.heavy_path
+                    .chars()
+                    .filter(char::is_ascii_graphic)
+                    .take(LONGEST_PATH),
+            );
+            self.heavy = (!path.is_empty()).then_some((path, flow.heavy_share.clamp(0.0, 1.0)));
+        }
+    }
+
+    pub(super) fn needs_share(&self, now: Timestamp) -> bool {
+        self.users.is_empty() || self.unlimited_at.is_some_and(|at| now.since(at) < USES_FOR)
+    }
+
+    pub(super) fn register(&self, name: &BackendName) -> Option<v1::LimitRegister> {
+        (self.limit.is_some() || self.demand.mean_in_flight >= SHARED_FROM).then(|| {
+            let mut register = v1::LimitRegister::from(self.demand);
+            register.backend = name.to_string();
+            register.memory = Some(self.law.memory().into());
+            register
+        })
+    }
+
+    /// Recomputes the backend's concurrency limit. This happens on every call while a limit is
+    /// active or agents report problems. At other times it happens only once per regular report
+    /// interval.
+    pub(super) fn decide(
+        &mut self,
+        plane: &Plane,
+        name: &BackendName,
+        others: &[(&ReplicaId, &v1::LimitRegister)],
+        now: Timestamp,
+    ) {
+        let is_idle = self.users.is_empty() && others.is_empty();
+        if self.limit.is_none()
+            && (is_idle || (now.since(self.hot_at) > CALM && now.since(self.decided) < CALM))
+        {
+            return;
+        }
+        self.decided = now;
+        let mut terms = self.sum_users(hot_reports(plane.agents.count()), now);
+        self.demand = terms.own;
+        for (_, register) in others {
+            terms.others += Demand::from(*register);
+        }
+        terms.target = plane
+            .tuning(name)
+            .latency_target
+            .map(|target| target.as_secs_f64());
+        terms.patience = plane.board.queue(name).patience;
+        terms.unix = seconds(now);
+        terms.leader = self.leader(&plane.name, others).or(self.restored.take());
+        self.limit = self.law.decide(&terms, seconds(now));
+        self.heavy.take_if(|_| self.limit.is_none());
+    }
+
+    fn sum_users(&mut self, hot: Duration, now: Timestamp) -> Terms {
+        let mut terms = Terms::default();
+        let mut longest = [None; 2];
+        self.users
+            .retain(|_, user| now.since(user.reported) < USES_FOR);
+        for user in self.users.values_mut() {
+            let demand = user.meter.demand(seconds(now));
+            let mut waited = user.longest;
+            terms.own += demand;
+            if demand.in_flight > 0.0 {
+                let lag = now
+                    .since(user.reported)
+                    .min(if user.is_hot { hot } else { CALM });
+                terms.lag = terms.lag.max(lag.as_secs_f64());
+                waited = waited.max((now - lag).since(user.waits_since));
+            }
+            // Ignore the wait times of an agent without recent requests, because such an agent
+            // cannot confirm how long the backend takes to respond.
+            let own = (demand.agents > CHANGED).then_some(waited);
+            longest = [longest[0].max(own), longest[1].max(longest[0].min(own))];
+        }
+        terms.confirmed = longest[1].map(|wait| wait.as_secs_f64());
+        terms
+    }
+
+    /// Returns the limit algorithm's state at the leading replica, which all replicas copy so that
+    /// they agree on the backend's limit. Returns `None` if this replica is the leader.
+    fn leader(
+        &self,
+        me: &ReplicaId,
+        others: &[(&ReplicaId, &v1::LimitRegister)],
+    ) -> Option<Memory> {
+        let own = (me, self.demand.mean_in_flight, None);
+        let all = others
+            .iter()
+            .map(|(replica, register)| (*replica, register.mean_in_flight.into(), register.memory))
+            .chain([own]);
+        let most = all
+            .clone()
+            .map(|(_, in_flight, _)| in_flight)
+            .fold(0.0, f64::max);
+        let (.., memory) = all
+            .filter(|(_, in_flight, _)| *in_flight >= most / 2.0)
+            .min_by_key(|(replica, ..)| *replica)?;
+        memory.map(Memory::from)
+    }
+
+    /// Sends each agent its share of the backend's concurrency limit, if that share has changed.
+    /// Agents that are currently idle also get a share, because together they may receive most of
+    /// the requests.
+    pub(super) fn grant(
+        &mut self,
+        plane: &Plane,
+        name: &BackendName,
+        sessions: &[Arc<Session>],
+        now: Timestamp,
+    ) {
+        let live = BTreeSet::from_iter(sessions.iter().map(|session| session.number));
+        self.users.retain(|number, _| live.contains(number));
+        let is_metered = plane
+            .board
+            .get(name)
+            .is_some_and(|seen| seen.breaker.is_metered_for_slowness());
+        let replaces_throttle = is_metered || self.limit.is_some_and(|limit| limit.share < 1.0);
+        let mut before = std::mem::take(&mut self.granted);
+        let idle = Meter::default();
+        for session in sessions {
+            let user = self.users.get(&session.number);
+            let grant = self
+                .limit
+                .map(|limit| limit.grant(user.map_or(&idle, |user| &user.meter)));
+            let stands = |(last, replaced, at): &(Grant, bool, Timestamp)| {
+                *replaced == replaces_throttle
+                    && grant.is_some_and(|grant| {
+                        is_alike(last, &grant) || (user.is_none() && now.since(*at) < CALM)
+                    })
+            };
+            let last = before.remove(&session.number).filter(stands);
+            if last.is_none() {
+                let mut wire = grant.map(v1::LimitGrant::from).unwrap_or_default();
+                wire.backend = name.to_string();
+                wire.replaces_throttle = replaces_throttle;
+                session.allowances.put_limit(Some(wire));
+            }
+            let held = last.or(grant.map(|grant| (grant, replaces_throttle, now)));
+            self.granted.extend(held.map(|held| (session.number, held)));
+        }
+    }
+}
+
+fn is_alike(a: &Grant, b: &Grant) -> bool {
+    let figures = |grant: &Grant| {
+        [grant.places, grant.reserve, grant.probes, grant.latency]
+            .into_iter()
+            .chain(grant.chance)
+            .chain(grant.served)
+    };
+    figures(a)
+        .zip(figures(b))
+        .all(|(a, b)| (a - b).abs() <= CHANGED * a.max(CHANGED) && (a == 1.0) == (b == 1.0))
+}

@@ -1,0 +1,461 @@
+//! Reads the file or directory given by `--config` at start-up, and then watches it for changes.
+//!
+//! At start-up, the store may hold a different configuration. The file is applied if it has never
+//! been active before. If it was active once and has since been replaced, it is out of date: either
+//! its host missed a change, or someone put it back to undo one. The store's configuration then
+//! stays active, and an event, a metric and a problem in `rampctl status` report this.
+//!
+//! A file that changes while the replica is running is applied. The exception is a file that
+//! reaches this host late, after other replicas have already applied it and moved on to a newer
+//! one.
+
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use breaker_core::Timestamp;
+use bytes::Bytes;
+use fleet_config::{
+    ConfigErrors,
+    files::{self, File, Files},
+};
+use prost::Message;
+use rampmeter_api::v1;
+
+use super::{
+    ApplyError, Change, ChangeError, InUse,
+    change::{Changed, digest_of_parts},
+};
+use crate::{
+    decisions::rollouts,
+    plane::Plane,
+    state::{
+        config::{
+            InForce, digest, disk_files,
+            history::input_digest,
+            merge::{self, AT_START},
+            off_runtime, refresh, sync,
+        },
+        events::{self, Caller},
+        shutdown::pause,
+    },
+    store::{About, ConfigChange, ConfigRecord, FileStanding},
+};
+
+/// The interval at which the fleet file on disk is checked for changes.
+const LOOK: Duration = Duration::from_secs(1);
+
+/// The configuration in the store is polled once per this many checks of the fleet file. Polling is
+/// only a fallback for lost change notifications.
+const REFRESH_EVERY: u32 = 5;
+
+/// The fleet file, or directory of files, that `--config` names.
+#[derive(Debug, Clone)]
+pub struct ConfigFile {
+    path: PathBuf,
+    files: Vec<File>,
+    /// The digest that identifies `files` in the configuration history, or empty if the files are
+    /// invalid.
+    digest: String,
+}
+
+impl ConfigFile {
+    /// Reads and validates the fleet file or directory at `path`.
+    ///
+    /// # Errors
+    /// Returns why the file cannot be read, or a list of all errors in it.
+    pub fn read(path: &Path) -> Result<Self, String> {
+        let files = read(path)?;
+        Ok(Self {
+            path: path.to_owned(),
+            digest: digest_of(&files).map_err(|errors| errors.to_string())?,
+            files,
+        })
+    }
+
+    fn size(&self) -> usize {
+        self.files.iter().map(|file| file.text.len()).sum()
+    }
+
+    fn source(&self) -> String {
+        format!("file:{}", self.path.display())
+    }
+
+    async fn apply(&self, plane: &Plane, at_start: bool) -> Result<Changed, ChangeError> {
+        let reason = if at_start { AT_START } else { "" }.to_owned();
+        let caller = Caller {
+            reason,
+            ..Caller::default()
+        };
+        let change = Change {
+            files: self.files.clone(),
+            source: self.source(),
+            caller,
+            ..Change::default()
+        };
+        match change.clone().make(plane).await {
+            // Another replica committed first, possibly the same file, so try once more.
+            Err(ChangeError::Apply(ApplyError::Conflict { .. })) => change.make(plane).await,
+            done => done,
+        }
+    }
+}
+
+fn read(path: &Path) -> Result<Vec<File>, String> {
+    files::read(path).map_err(|(path, why)| format!("{}: {why}", path.display()))
+}
+
+/// Validates `files`, and returns the digest that identifies them in the configuration history.
+fn digest_of(files: &[File]) -> Result<String, ConfigErrors> {
+    let parsed = Files::parse(files)?;
+    if parsed.are_partial() {
+        parsed.check().map(|_| digest_of_parts(files))
+    } else {
+        parsed.assemble(None).map(|(_, text)| digest(&text))
+    }
+}
+
+/// Keeps the active configuration up to date from the store and from `file`, if given, until the
+/// process shuts down.
+pub async fn watch(plane: &Plane, file: Option<ConfigFile>) {
+    let mut file = file.map(WatchedFile::new);
+    if let Some(file) = &mut file {
+        file.take(plane).await;
+    }
+    let mut looks = 0_u32;
+    loop {
+        if let Some(file) = &mut file {
+            file.look(plane).await;
+        }
+        if looks.is_multiple_of(REFRESH_EVERY) {
+            // Ignore a failed refresh, because the store call already logs that the store is
+            // unreachable.
+            let _ = refresh(plane).await;
+        }
+        looks = looks.wrapping_add(1);
+        if !pause(plane, LOOK).await {
+            return;
+        }
+    }
+}
+
+struct WatchedFile {
+    file: ConfigFile,
+    /// The result of the last read. A file is applied only once two consecutive reads match, so
+    /// that a partly written file is never used.
+    seen: Result<Vec<File>, String>,
+    /// Whether the file's current content has been applied or permanently rejected.
+    settled: bool,
+    /// Whether the replica has finished starting up. From then on, new content in the file counts
+    /// as a deliberate change.
+    started: bool,
+    /// Whether this file is the fleet's active configuration or was at some earlier time.
+    has_run: bool,
+    /// When the newest file seen on this replica's disk became the active configuration. Used to
+    /// recognise a file that reaches this disk late.
+    reached: Option<Timestamp>,
+    /// The change that this replica made by writing its file to an empty store. It is provisional,
+    /// because a configuration restored from an agent's backup may still replace it.
+    provisional: Option<ConfigChange>,
+    /// The ID of the rollout that must finish before this file can be applied.
+    waits_for: Option<String>,
+    /// The reason why the file was rejected, or empty if it was not. Each reason is reported once.
+    refused: String,
+    /// The revision that this file was applied as, and the services that were kept in that revision
+    /// because they still had traffic, although the file omits them.
+    kept: (u64, InUse),
+    /// The cached result of comparing the file with the active configuration: the file's digest,
+    /// the revision it was compared with, and whether the two are equivalent apart from formatting.
+    means_the_same: Option<(String, u64, bool)>,
+}
+
+impl WatchedFile {
+    fn new(file: ConfigFile) -> Self {
+        Self {
+            seen: Ok(file.files.clone()),
+            file,
+            settled: false,
+            started: false,
+            has_run: false,
+            reached: None,
+            provisional: None,
+            waits_for: None,
+            refused: String::new(),
+            kept: Default::default(),
+            means_the_same: None,
+        }
+    }
+
+    async fn look(&mut self, plane: &Plane) {
+        let found = read(&self.file.path);
+        let whole = self.seen == found;
+        self.seen = found;
+        if whole {
+            self.take(plane).await;
+        }
+        plane.config_refused.send_replace(!self.refused.is_empty());
+        let mut problem = None;
+        if let Some(fleet) = plane.in_force() {
+            self.follow_backup(plane, &fleet);
+            // Remember in the store that this file has been applied from disk. A file that changed
+            // nothing creates no revision, so it would otherwise be mistaken for a new file after a
+            // restart.
+            if self.has_run && !fleet.has_run_from_disk(&self.file.digest) {
+                // Ignore a failed write, because the next check of the file tries again.
+                let _ = sync::remember_disk_file(plane, &self.file.digest).await;
+            }
+            problem = self.problem(plane, &fleet).await;
+        }
+        plane.config_file.send_replace(FileStanding {
+            path: self.file.path.display().to_string(),
+            problem: problem.unwrap_or_default(),
+        });
+    }
+
+    /// Handles the case where this replica wrote its file to an empty store, and a configuration
+    /// restored from a backup then replaced it. The file is applied again as a normal change,
+    /// unless it has been active before.
+    fn follow_backup(&mut self, plane: &Plane, fleet: &InForce) {
+        if let Some(own) = self.provisional.take_if(|own| fleet.applied < own.applied) {
+            let mut earlier = ConfigRecord::from(&**fleet);
+            earlier.digests.retain(|entry| disk_files::is_list(entry));
+            earlier
+                .changes
+                .retain(|change| change.applied < own.applied);
+            self.settled = merge::ran_before(&earlier, &own, sync::disks(plane));
+            self.has_run = self.settled;
+        }
+    }
+
+    /// Applies the file that was last read from disk, or reports why it is not applied.
+    async fn take(&mut self, plane: &Plane) {
+        match &self.seen {
+            Err(error) => return self.refuse(plane, error.clone()).await,
+            Ok(files) if *files != self.file.files => {
+                self.file.files.clone_from(files);
+                let files = files.clone();
+                let digest = off_runtime(self.file.size(), move || {
+                    digest_of(&files).unwrap_or_default()
+                })
+                .await;
+                let before = std::mem::replace(&mut self.file.digest, digest);
+                if before != self.file.digest {
+                    rollouts::abort_file(plane, &before).await;
+                }
+                self.waits_for = None;
+                self.settled = false;
+                self.has_run = false;
+                self.started = true;
+            }
+            Ok(_) => {}
+        }
+        if self.settled && !self.may_have_all(plane) {
+            // Clear an earlier error, because the file may only have been temporarily unreadable.
+            if !self.file.digest.is_empty() {
+                self.refused.clear();
+            }
+            return;
+        }
+        self.waits_for
+            .take_if(|id| rollouts::open(plane).iter().all(|open| open.id != *id));
+        if self.waits_for.is_some() {
+            return;
+        }
+        if !self.settled && self.is_old(plane).await {
+            self.settled = true;
+            self.has_run = true;
+            return;
+        }
+        match self.file.apply(plane, !self.started).await {
+            Ok(Changed {
+                applied, rollout, ..
+            }) => {
+                self.provisional = plane
+                    .fleet()
+                    .and_then(|fleet| fleet.changes.first().cloned())
+                    .filter(merge::is_provisional);
+                self.settled = true;
+                self.started = true;
+                self.has_run = rollout.is_none() && applied.kept.is_empty();
+                self.refused.clear();
+                self.file.digest = applied.digest;
+                self.reached = plane.fleet().map(|fleet| fleet.applied);
+                let revision = rollout.map_or(applied.revision, |rollout| rollout.revision);
+                let kept = applied.kept;
+                let is_news = !kept.is_empty() && self.kept.1.names().ne(kept.names());
+                if is_news {
+                    let text = format!(
+                        "{} would remove {kept}, which clients still use. The rest of the file \
+                         was applied, and the removal is postponed until the service has no \
+                         traffic or its regions are drained. To remove the service now, run \
+                         `rampctl apply --break-glass`",
+                        self.file.source()
+                    );
+                    tracing::error!(revision, "{text}");
+                    self.report(plane, text).await;
+                }
+                self.kept = (revision, kept);
+            }
+            Err(ChangeError::Busy(rollout)) => self.waits_for = Some(rollout),
+            Err(ChangeError::Apply(error @ (ApplyError::Invalid(_) | ApplyError::InUse(_)))) => {
+                self.settled = matches!(error, ApplyError::Invalid(_));
+                self.file.digest.clear();
+                self.has_run = false;
+                self.refuse(plane, error.to_string()).await;
+            }
+            // Any other error is retried at the next check of the file. The store call has already
+            // logged it if the store is unreachable.
+            Err(error) => tracing::debug!(%error, "the configuration is not applied yet"),
+        }
+    }
+
+    /// Returns whether to apply the file again to finish removing services. That is the case if a
+    /// service that was kept because of its traffic can now be removed, and the configuration has
+    /// not changed since the service was kept.
+    fn may_have_all(&self, plane: &Plane) -> bool {
+        let (revision, kept) = &self.kept;
+        let fleet = plane.in_force().filter(|fleet| fleet.revision == *revision);
+        fleet.is_some_and(|fleet| kept.may_one_go(plane, &fleet.file))
+    }
+
+    /// Returns whether the file must be skipped because the fleet had already applied it before
+    /// this replica started, or before the file reached this disk. If another configuration has
+    /// replaced the file since, this also logs a warning and records an event.
+    async fn is_old(&mut self, plane: &Plane) -> bool {
+        // If the store is unreachable, use the configuration that this replica already has.
+        let _ = refresh(plane).await;
+        let Some(fleet) = plane.in_force() else {
+            return false;
+        };
+        let is_old = if self.started {
+            self.catches_up(&fleet)
+        } else {
+            let run = fleet
+                .changes
+                .iter()
+                .find(|change| input_digest(change) == self.file.digest);
+            self.reached = run.map(|change| change.applied);
+            fleet.has_run(&self.file.digest)
+        };
+        if is_old && let Some(problem) = self.problem(plane, &fleet).await {
+            let text = format!(
+                "{} {problem}; revision {} stays active",
+                self.file.source(),
+                fleet.revision
+            );
+            tracing::warn!("{text}");
+            self.report(plane, text).await;
+        }
+        is_old
+    }
+
+    /// Returns whether the file has merely reached this disk late, and so must not be applied. For
+    /// example, the other replicas have gone from file A to B to C, and this disk has only now
+    /// changed from A to B.
+    fn catches_up(&mut self, fleet: &InForce) -> bool {
+        let replaced = fleet.changes.iter().skip(1).rev();
+        let mut missed = replaced
+            .filter(|change| change.actor.is_empty() && Some(change.applied) > self.reached);
+        let Some(change) = missed.find(|change| input_digest(change) == self.file.digest) else {
+            return false;
+        };
+        // If the late file is the active configuration again, consider this disk fully caught up,
+        // because the disk may never receive the files that were active in between.
+        let is_in_force = fleet.digests.first() == Some(&change.digest);
+        self.reached = Some(if is_in_force {
+            fleet.applied
+        } else {
+            change.applied
+        });
+        self.refused.clear();
+        true
+    }
+
+    /// Explains why the file on disk is not the active configuration, in a phrase that follows the
+    /// file's name. Returns `None` if there is no problem to report.
+    async fn problem(&mut self, plane: &Plane, fleet: &InForce) -> Option<String> {
+        let (revision, kept) = &self.kept;
+        if !self.refused.is_empty() {
+            return Some("was rejected: `rampctl events` shows why".to_owned());
+        }
+        if *revision == fleet.revision && !kept.is_empty() {
+            return Some(format!(
+                "removes {kept}, but the removal is postponed because clients still use it: \
+                 drain it first, or run `rampctl apply --break-glass`"
+            ));
+        }
+        if fleet.digests.first() == Some(&self.file.digest) || self.means(fleet).await {
+            return None;
+        }
+        if let Some(other) = &self.waits_for {
+            return Some(format!("is waiting for rollout {other} to finish"));
+        }
+        if let Some(rollout) = rollouts::of_input(plane, &self.file.digest)
+            .filter(|last| last.state() != v1::RolloutState::Done)
+        {
+            return (!rollout.is_open()).then(|| {
+                format!(
+                    "is not active, because its rollout {} did not finish: fix the file, or try \
+                 again with `rampctl apply`",
+                    rollout.id
+                )
+            });
+        }
+        Some(match fleet.had(&self.file.digest) {
+            Some(earlier) => format!(
+                "is revision {earlier}, which has since been replaced: `rampctl apply --revision \
+                 {earlier}` restores it"
+            ),
+            None => format!(
+                "has since been replaced: `rampctl apply {}` on that host restores it",
+                self.file.path.display()
+            ),
+        })
+    }
+
+    /// Returns whether the file is equivalent to the active configuration. The result is cached,
+    /// because parsing is slow.
+    async fn means(&mut self, fleet: &InForce) -> bool {
+        let known = self.means_the_same.as_ref();
+        let known = known.filter(|(digest, revision, _)| {
+            (digest, *revision) == (&self.file.digest, fleet.revision)
+        });
+        if let Some((.., same)) = known {
+            return *same;
+        }
+        let files = self.file.files.clone();
+        let live = fleet.clone();
+        let compare = move || {
+            Files::parse(&files)
+                .and_then(|files| files.assemble(Some(&live.yaml)))
+                .is_ok_and(|(file, _)| live.file.changes_to(&file).is_empty())
+        };
+        let same = off_runtime(self.file.size() + fleet.yaml.len(), compare).await;
+        self.means_the_same = Some((self.file.digest.clone(), fleet.revision, same));
+        same
+    }
+
+    async fn refuse(&mut self, plane: &Plane, errors: String) {
+        if errors == self.refused {
+            return;
+        }
+        let stays = plane.fleet().map_or(0, |f| f.revision);
+        tracing::error!(file = %self.file.path.display(), stays, "the configuration was rejected:\n{errors}");
+        let source = self.file.source();
+        let summary = format!("{source} was rejected, and revision {stays} stays active: {errors}");
+        self.report(plane, summary).await;
+        self.refused = errors;
+    }
+
+    /// Records an event about a file that was rejected or only partly applied.
+    async fn report(&self, plane: &Plane, summary: String) {
+        let source = self.file.source();
+        let event = events::of_config(plane, v1::EventKind::ConfigRefused, summary, &source);
+        let news = vec![Bytes::from(event.encode_to_vec())];
+        plane.append(About::Fleet, news).await;
+    }
+}
+
+#[cfg(test)]
+mod tests;

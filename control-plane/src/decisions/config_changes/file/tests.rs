@@ -1,0 +1,216 @@
+use std::sync::Arc;
+
+use super::*;
+use crate::{
+    decisions::config_changes::apply,
+    state::config,
+    store::{ReplicaId, memory::MemoryStore},
+};
+
+#[tokio::test]
+async fn a_file_that_means_what_is_in_force_is_no_problem_however_it_is_written() {
+    let text = "pops: {p: {region_order: [r]}}\nservices:\n  pay:\n    routes: [{path_prefix: /}]\n    \
+                backends: {r: {endpoints: [\"http://a\"]}}\n";
+    let name = ReplicaId::new("one");
+    let store = Arc::new(MemoryStore::new(name.clone()));
+    let plane = Plane::new(name, store, "memory".to_owned());
+    let dir = tempfile::tempdir().expect("a directory");
+    let path = dir.path().join("fleet.yaml");
+    std::fs::write(&path, text).expect("a file");
+    let mut watched = WatchedFile::new(ConfigFile::read(&path).expect("valid"));
+    watched.take(&plane).await;
+    let with_comment = format!("# By hand.\n{text}");
+    let other = text.replace("http://a", "http://b");
+    let option = format!("{text}    breaker: {{latency_target: 1s}}\n");
+    for (applied, has_problem) in [(with_comment, false), (other, true), (option, true)] {
+        let applied = apply(&plane, &applied, "rampctl", "", 0, false).await;
+        applied.expect("valid");
+        watched.look(&plane).await;
+        let problem = plane.config_file.borrow().problem.clone();
+        assert_eq!(!problem.is_empty(), has_problem, "{problem}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_late_copy_changes_nothing_but_a_file_that_is_put_back_is_applied() {
+    let file = |n: u8| {
+        format!(
+            "pops: {{p: {{region_order: [r]}}}}\nservices: {{s: {{routes: [{{path: /{n}}}], backends: {{r: {{endpoints: ['http://a']}}}}}}}}"
+        )
+    };
+    let store = MemoryStore::new(ReplicaId::new("store"));
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut replicas = ["a", "b"].map(|name| {
+        let path = dir.path().join(name);
+        let name = ReplicaId::new(name);
+        std::fs::write(&path, file(1)).expect("a file");
+        let plane = Plane::new(name.clone(), Arc::new(store.join(name)), String::new());
+        plane.clock.set(Timestamp::default(), Duration::ZERO);
+        (
+            plane,
+            WatchedFile::new(ConfigFile::read(&path).expect("valid")),
+        )
+    });
+    for (at, saved, expected) in [
+        (0, 1, 1),
+        (1, 1, 1),
+        (0, 2, 2),
+        (0, 3, 3),
+        (1, 2, 3),
+        (1, 3, 3),
+        (1, 2, 2),
+        (1, 3, 3),
+        (0, 2, 3),
+    ] {
+        let (plane, watched) = &mut replicas[at];
+        std::fs::write(&watched.file.path, file(saved)).expect("a file");
+        for _ in 0..2 {
+            tokio::time::advance(LOOK).await;
+            watched.look(plane).await;
+        }
+        assert_eq!(plane.fleet().expect("a configuration").yaml, file(expected));
+        assert_eq!(
+            plane.config_file.borrow().problem.is_empty(),
+            saved == expected
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_file_is_taken_when_it_is_the_same_at_two_looks() {
+    let file = |open: &str| {
+        format!(
+            "pops: {{p: {{region_order: [r]}}}}\nservices:\n  pay:\n    routes: [{{path_prefix: /}}]\n    \
+             backends: {{r: {{endpoints: [\"http://a\"]}}}}\n    breaker: {{open_duration: {open}}}\n"
+        )
+    };
+    let name = ReplicaId::new("one");
+    let store = Arc::new(MemoryStore::new(name.clone()));
+    let plane = Plane::new(name, store, "memory".to_owned());
+    let dir = tempfile::tempdir().expect("a directory");
+    let path = dir.path().join("fleet.yaml");
+    let write = |text: &str| std::fs::write(&path, text).expect("a file");
+    let before = file("1s");
+    write(&before);
+    let mut watched = WatchedFile::new(ConfigFile::read(&path).expect("valid"));
+    let in_force = || plane.fleet().expect("a configuration").yaml.clone();
+    watched.take(&plane).await;
+    assert_eq!(in_force(), before);
+    let next = file("2s");
+    let half = next.split("    breaker").next().expect("a valid file, too");
+    for (text, expected) in [
+        (half, &before),
+        (next.as_str(), &before),
+        (next.as_str(), &next),
+        ("", &next),
+        (next.as_str(), &next),
+    ] {
+        write(text);
+        watched.look(&plane).await;
+        assert_eq!(&in_force(), expected);
+        assert!(watched.refused.is_empty(), "{}", watched.refused);
+    }
+}
+
+/// Returns a platform's fleet file with this capacity. The team `pay` has its own file if
+/// `has_owners` is set.
+fn platform(capacity: usize, has_owners: bool) -> String {
+    let owners = if has_owners {
+        "owners: {pay: {}}\n"
+    } else {
+        ""
+    };
+    format!(
+        "pops: {{p: {{region_order: [r]}}}}\n{owners}services: {{shop: {{routes: [{{path: /}}], \
+         backends: {{r: {{endpoints: ['http://a'], capacity_rps: {capacity}}}}}}}}}\n"
+    )
+}
+
+/// Returns an operator's identity, so that changes do not count as coming from a file on disk.
+fn ana() -> Caller {
+    Caller {
+        actor: "ana".to_owned(),
+        ..Caller::default()
+    }
+}
+
+async fn start(store: &MemoryStore, path: &Path, minute: u64) -> (Plane, WatchedFile) {
+    let name = ReplicaId::new("one");
+    let plane = Plane::new(name.clone(), Arc::new(store.join(name)), String::new());
+    plane
+        .clock
+        .set(Timestamp::from_millis(minute * 60_000), Duration::ZERO);
+    let mut watched = WatchedFile::new(ConfigFile::read(path).expect("valid"));
+    watched.take(&plane).await;
+    watched.look(&plane).await;
+    (plane, watched)
+}
+
+/// Applies more changes than the history keeps, and returns the last file.
+async fn outlast_the_history(plane: &Plane, has_owners: bool) -> String {
+    for capacity in 100..170 {
+        tokio::time::advance(LOOK).await;
+        let applied = apply(
+            plane,
+            &platform(capacity, has_owners),
+            "rampctl",
+            ana(),
+            0,
+            false,
+        )
+        .await;
+        applied.expect("valid");
+    }
+    plane.fleet().expect("a configuration").yaml.clone()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_restart_never_applies_the_old_file_on_disk_again() {
+    for (has_owners, loses_store) in [(false, false), (true, false), (false, true), (true, true)] {
+        let mut store = MemoryStore::new(ReplicaId::new("store"));
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        std::fs::write(&file, platform(50, has_owners)).expect("a file");
+        let (plane, _) = start(&store, file.path(), 1).await;
+        let expected = outlast_the_history(&plane, has_owners).await;
+        let backup = ConfigRecord::from(&*plane.fleet().expect("a configuration"));
+        assert!(config::is_plausible(&backup));
+
+        if loses_store {
+            store = MemoryStore::new(ReplicaId::new("store"));
+        }
+        let (restarted, mut watched) = start(&store, file.path(), 10).await;
+        config::restore(&restarted, &backup).await;
+        for _ in 0..2 {
+            watched.look(&restarted).await;
+        }
+        let case = format!("owners: {has_owners}, store lost: {loses_store}");
+        assert_eq!(
+            restarted.fleet().expect("a configuration").yaml,
+            expected,
+            "{case}"
+        );
+        assert!(
+            restarted.config_file.borrow().problem.contains("replaced"),
+            "{case}"
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_file_that_was_applied_by_hand_before_it_reached_the_disk_is_remembered_too() {
+    let store = MemoryStore::new(ReplicaId::new("store"));
+    let file = tempfile::NamedTempFile::new().expect("a file");
+    std::fs::write(&file, platform(50, false)).expect("a file");
+    let (plane, mut watched) = start(&store, file.path(), 1).await;
+    let next = platform(60, false);
+    apply(&plane, &next, "rampctl", ana(), 0, false)
+        .await
+        .expect("valid");
+    std::fs::write(&file, next).expect("a file");
+    for _ in 0..2 {
+        watched.look(&plane).await;
+    }
+    let expected = outlast_the_history(&plane, false).await;
+    let (restarted, _) = start(&store, file.path(), 10).await;
+    assert_eq!(restarted.fleet().expect("a configuration").yaml, expected);
+}

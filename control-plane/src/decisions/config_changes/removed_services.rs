@@ -1,0 +1,94 @@
+//! Finds services that a new file removes while they still have traffic. Removing such a service
+//! must be confirmed, so that a truncated file cannot cause an outage.
+
+use std::{collections::HashSet, fmt, sync::Arc};
+
+use breaker_core::ids::ServiceName;
+use fleet_config::{
+    files::{File, Files},
+    model::{self, Route, Service},
+};
+
+use super::Revision;
+use crate::{plane::Plane, state::config::Fleet};
+
+/// Services that still have traffic, each with its demand in requests per second.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct InUse(Vec<(ServiceName, f64)>);
+
+impl InUse {
+    /// Returns the services that still have traffic in `live` but are missing from the new
+    /// configuration, `next`. A service that is only renamed and keeps all its routes is not
+    /// included.
+    pub(super) fn dropped(plane: &Plane, live: &model::Fleet, next: &model::Fleet) -> Self {
+        let keys: HashSet<_> = next.routes().map(|entry| entry.route.key()).collect();
+        let dropped = live.services.iter().filter(|(name, service)| {
+            let gone = |route: &Route| !keys.contains(&route.key());
+            !next.services.contains_key(*name) && service.routes.iter().any(gone)
+        });
+        let used = dropped.filter_map(|(name, service)| {
+            let wanted = wanted(plane, name, service)?;
+            Some((name.clone(), wanted))
+        });
+        Self(used.collect())
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(super) fn names(&self) -> impl Iterator<Item = &ServiceName> {
+        self.0.iter().map(|(name, _)| name)
+    }
+
+    /// Returns whether any of these services can now be removed, because it has no traffic or is
+    /// fully drained.
+    pub(super) fn may_one_go(&self, plane: &Plane, live: &model::Fleet) -> bool {
+        let is_used = |name: &ServiceName| {
+            let service = live.services.get(name);
+            service.is_some_and(|service| wanted(plane, name, service).is_some())
+        };
+        self.0.iter().any(|(name, _)| !is_used(name))
+    }
+
+    /// Copies these still-used services from the active configuration into the new revision,
+    /// `next`, so that they are not removed. Returns `None` if they conflict with the rest of
+    /// `next`.
+    pub(super) fn kept_in(&self, next: Revision, live: &Fleet) -> Option<Revision> {
+        let names = Vec::from_iter(self.0.iter().map(|(name, _)| name.as_str()));
+        let text = fleet_config::with_services_of(&next.text, &live.yaml, &names)?;
+        let kept = Files::parse(&[File::new("", &text)])
+            .and_then(|files| files.assemble(None))
+            .ok()?
+            .0;
+        let same = |(name, service): (_, &Service)| kept.services.get(name) == Some(service);
+        let rest_is_same = kept.pops == next.file.pops && next.file.services.iter().all(same);
+        rest_is_same.then(|| Revision {
+            file: Arc::new(kept),
+            text,
+            ..next
+        })
+    }
+}
+
+/// Formats the services as `payments (45 requests/s), search (2 requests/s)`.
+impl fmt::Display for InUse {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (place, (name, wanted)) in self.0.iter().enumerate() {
+            let comma = if place > 0 { ", " } else { "" };
+            let digits = if *wanted < 10.0 { 1 } else { 0 };
+            write!(f, "{comma}{name} ({wanted:.digits$} requests/s)")?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns a service's demand in requests per second over the last ten seconds. Returns `None` if
+/// the service can be removed safely, because it has no traffic or all its regions are drained.
+fn wanted(plane: &Plane, name: &ServiceName, service: &Service) -> Option<f64> {
+    let seen = plane.board.services.get(name.as_str())?;
+    let drains = &seen.steering.drains;
+    let drained = service.backends.keys().all(|r| drains.contains_key(r));
+    let wanted = seen.figures.demand().total() + seen.figures.rates.over_quota;
+    (wanted > 0.0 && !drained).then_some(wanted)
+}

@@ -1,0 +1,166 @@
+//! Detects agents and control planes that are too old for the features that services require.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use fleet_config::{ConfigErrors, Kind, features, model::Fleet};
+
+use crate::{plane::Plane, state::config::InForce};
+
+/// The maximum number of agents or services that one message names.
+const NAMED: usize = 20;
+
+/// Rejects the new configuration, `next`, if it starts to require a feature that a running control
+/// plane is too old to enforce.
+pub(super) fn check(
+    plane: &Plane,
+    live: Option<&InForce>,
+    next: &Fleet,
+) -> Result<(), ConfigErrors> {
+    let before = live.map(|live| needs(&live.file)).unwrap_or_default();
+    let needs = needs(next);
+    match needs
+        .difference(&before)
+        .find_map(|(feature, _)| old_replicas(plane, feature))
+    {
+        Some(why) => Err(features::refusal(format!(
+            "{why}, then apply the file again"
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// Returns warnings about processes that are too old for the features that `fleet` requires: one
+/// warning per feature that some agents lack, and one more if any control plane is too old.
+pub(crate) fn unmet(plane: &Plane, fleet: &Fleet) -> Vec<String> {
+    let users = users(fleet);
+    let needed = BTreeSet::from_iter(needs(fleet).into_iter().map(|(feature, _)| feature));
+    let old = needed
+        .iter()
+        .find_map(|feature| old_replicas(plane, feature));
+    if users.is_empty() {
+        return Vec::from_iter(old);
+    }
+    // Add the agents that are connected to this replica now, because the agent lists that replicas
+    // share may be out of date.
+    let own = plane.agents.connected();
+    let all = plane.peers.agents();
+    let own = own
+        .iter()
+        .map(|session| (&session.who.agent, &session.who.version));
+    let versions: BTreeMap<_, _> = all
+        .iter()
+        .map(|(_, agent)| (&agent.agent, &agent.version))
+        .chain(own)
+        .collect();
+    let sentences = users.iter().filter_map(|(feature, services)| {
+        let lacking = versions
+            .iter()
+            .filter(|(_, version)| Kind::of(version).can().reads_fleet_file)
+            .filter(|(_, version)| features::lacks(features::level_of(version), feature));
+        let lacking = BTreeSet::from_iter(lacking.map(|(agent, _)| agent.as_str()));
+        (!lacking.is_empty()).then(|| {
+            format!(
+                "some agents do not support {feature}, and respond with 503 for {} until they \
+                 are upgraded: {}",
+                some(services),
+                some(&lacking)
+            )
+        })
+    });
+    old.into_iter().chain(sentences).collect()
+}
+
+/// Returns the features that every control plane must support, each paired with the part of the
+/// fleet file that uses the feature. Traffic splits are included. Agents need not support splits,
+/// because an older agent simply sends no traffic to a split's target.
+fn needs(fleet: &Fleet) -> BTreeSet<(String, String)> {
+    let splits = fleet.splits().into_keys();
+    let mut needs = BTreeSet::from_iter(
+        splits.map(|(service, target)| (features::SPLIT.to_owned(), format!("{service} {target}"))),
+    );
+    for (feature, services) in users(fleet) {
+        needs.extend(
+            services
+                .into_iter()
+                .map(|service| (feature.clone(), service.to_owned())),
+        );
+    }
+    needs
+}
+
+/// Returns the services that require each feature.
+fn users(fleet: &Fleet) -> BTreeMap<String, BTreeSet<&str>> {
+    let mut users = BTreeMap::<_, BTreeSet<_>>::new();
+    for service in fleet.services.keys() {
+        for feature in &fleet.service(service.as_str()).requires {
+            users
+                .entry(feature.clone())
+                .or_default()
+                .insert(service.as_str());
+        }
+    }
+    users
+}
+
+fn old_replicas(plane: &Plane, feature: &str) -> Option<String> {
+    let replicas = plane.peers.replicas();
+    let old = replicas
+        .iter()
+        .filter(|(_, replica)| features::lacks(features::level_of(&replica.version), feature));
+    let old = BTreeSet::from_iter(old.map(|(name, _)| name.as_str()));
+    let ignored = match feature {
+        features::SPLIT => "the rollback of a `split`",
+        _ => "`requires`",
+    };
+    (!old.is_empty()).then(|| {
+        format!(
+            "some control planes are too old to support {ignored}, so their agents may ignore \
+             it: upgrade {}",
+            some(&old)
+        )
+    })
+}
+
+fn some(names: &BTreeSet<&str>) -> String {
+    let named = Vec::from_iter(names.iter().copied().take(NAMED)).join(", ");
+    match names.len().saturating_sub(NAMED) {
+        0 => named,
+        more => format!("{named} and {more} more"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::{
+        decisions::config_changes::apply,
+        housekeeping,
+        store::{Presence, ReplicaId, Store, memory::MemoryStore},
+    };
+
+    #[tokio::test]
+    async fn an_older_control_plane_stops_a_new_split_and_is_named_beside_one_in_force() {
+        let name = ReplicaId::new("new");
+        let store = MemoryStore::new(ReplicaId::new("old"));
+        let plane = Plane::new(name.clone(), Arc::new(store.join(name)), String::new());
+        let split = async |target: &str, share: u8| {
+            let backends = "backends: {r: {endpoints: ['http://a']}}";
+            let yaml = format!(
+                "pops: {{p: {{region_order: [r]}}}}\nservices:\n  {target}: {{{backends}}}\n  \
+                 s: {{routes: [{{path_prefix: /, split: {{{target}: {share}%}}}}], {backends}}}"
+            );
+            apply(&plane, &yaml, "test", "", 0, false).await
+        };
+        split("v2", 5).await.unwrap();
+        store.heartbeat(Presence::default()).await.unwrap();
+        housekeeping::heartbeat(&plane).await;
+        split("v2", 1).await.unwrap();
+        let why = "`split`, so their agents may ignore it: upgrade old";
+        assert!(split("v3", 5).await.unwrap_err().to_string().contains(why));
+        let live = plane.in_force().unwrap();
+        assert!(unmet(&plane, &live.file)[0].contains(why));
+    }
+}

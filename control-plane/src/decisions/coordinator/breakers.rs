@@ -1,0 +1,239 @@
+//! Runs one backend's controller: gathers its statistics, then commits and publishes its decisions.
+//! The rules themselves are all in [`breaker_core::controller`].
+
+mod standbys;
+pub(super) mod surroundings;
+
+use std::time::Duration;
+
+use breaker_core::{
+    BackendName, Evidence, Timestamp, TrialLease,
+    breaker::{Happening, StateName},
+};
+use tokio::time::Instant;
+
+use self::surroundings::BackendSurroundings;
+use super::{Coordinator, HOT, memory::RecentEvents, policy};
+use crate::{
+    aggregation::{report_requests, snapshots::BackendSnapshot},
+    decisions::commit::{Attempt, BackendRecord},
+    plane::Plane,
+    state::{clock::jitter, config::Fleet, events, sessions::TrialGrant},
+    store::{BackendState, ReplicaView, StoreError},
+};
+
+impl Coordinator {
+    /// Evaluates one backend and commits its decisions. Returns the time until its next evaluation.
+    pub(super) async fn decide(
+        &mut self,
+        state: BackendState,
+        fleet: &Fleet,
+    ) -> Result<Duration, StoreError> {
+        let name = &state.name.clone();
+        let figures = self.figures(&state);
+        let meters = self.meters(&state);
+        self.judge_endpoints(&state, fleet, &figures).await;
+        let plane = &self.plane;
+        let mut record = BackendRecord::of(state);
+        let others = self.others(fleet, name, &record.breaker);
+        let memory = self.memory.entry(name.clone()).or_default();
+        let tuning = plane.tuning(name);
+        let mut now = plane.clock.now();
+        let configured = (policy(fleet, name), tuning);
+        let policy = memory
+            .controller
+            .policy(configured, others.is_alone, &record.breaker, now);
+        let policy = &*policy;
+        record.publish(plane, policy);
+
+        let has_new_endpoints = memory.follow_endpoints(fleet, name);
+        let around = BackendSurroundings {
+            plane,
+            fleet,
+            name,
+            health: memory.health.as_ref(),
+            meters,
+            has_new_endpoints,
+        };
+        let waits = plane.figures.take_waits(name);
+        let mut observed = figures.observations(jitter());
+        observed.waits = Some(&waits);
+        observed.latency_target = tuning.latency_target;
+        observed.served_share = plane
+            .usage
+            .limits
+            .get(name)
+            .map_or(1.0, |limit| limit.share);
+        observed.needs_share = plane.usage.limits.needs_share(name, now);
+        observed.elsewhere = others.elsewhere;
+        observed.own_view = memory.view.as_ref().map(|own| &own.fleet);
+        observed.check_interval = around.check_interval();
+        observed.idle_interval = figures.is_idle().then_some(self.idle);
+        let recent = &mut memory.recent_events;
+
+        let mut look = memory.controller.look(&observed, policy);
+        while let Some(decision) = look.next(&record.breaker, &around, now) {
+            if decision.wants_reports {
+                report_requests::for_verdict(plane, name);
+            }
+            match record.attempt(plane, policy, decision.input, now).await? {
+                Attempt::Done(step) => {
+                    look.applied(&step);
+                    send_leases(plane, name, &step.happenings);
+                }
+                Attempt::Unchanged(step) => {
+                    look.applied(&step);
+                    report_suppressed(plane, &record, recent, &step.happenings, now).await;
+                }
+                // Another replica committed first. `record` now holds that replica's breaker state,
+                // and the next iteration decides again on that basis.
+                Attempt::Lost => {}
+            }
+            now = plane.clock.now();
+        }
+        let conclusion = look.finish(&record.breaker, now);
+
+        // The backend's request queue is measured only from this replica's agents, so scale the
+        // measurement up to the whole fleet's demand.
+        let own_demand = memory.view.as_ref().map_or(0, |own| own.demand_milli);
+        let factor = figures.demand_milli.max(1) as f64 / own_demand.max(1) as f64;
+        memory.queue = memory.controller.queue().times(factor);
+        plane.board.show_queue(name, memory.queue);
+        let evidence = conclusion.verdict.evidence;
+        report_suspects(plane, &record, recent, &evidence, now).await;
+        plane
+            .candidates
+            .look(plane, &record.breaker, name, &figures);
+        if conclusion.is_about_to_open {
+            self.due.hurry(name, Instant::now());
+        }
+        let seen = BackendSnapshot {
+            breaker: record.breaker,
+            last_transition: record.last_transition,
+            evidence: Some(evidence),
+            figures,
+            wake_at: conclusion.wake_at,
+        };
+        plane.board.show(name, seen);
+        // Evaluate more often while traffic fails over to this region, because it may become
+        // overloaded at any moment.
+        Ok(if others.elsewhere.sends_callers {
+            conclusion.next_look.min(HOT)
+        } else {
+            conclusion.next_look
+        })
+    }
+
+    /// Returns whether this replica is responsible for setting a backend's throttle (the fraction
+    /// of requests admitted). A replica qualifies if its agents' demand for the backend is at least
+    /// half that of the busiest replica. Of the qualifying replicas, the one whose name sorts first
+    /// is chosen.
+    fn meters(&self, state: &BackendState) -> bool {
+        let own = self.memory.get(&state.name).and_then(|m| m.view.as_ref());
+        let own = (&self.plane.name, own.map_or(0, |view| view.demand_milli));
+        let others = state
+            .others
+            .iter()
+            .map(|(id, view)| (id, view.demand_milli));
+        let most = others
+            .clone()
+            .map(|(_, demand)| demand)
+            .fold(own.1, u64::max);
+        let busy = others
+            .chain([own])
+            .filter(|(_, demand)| *demand >= most / 2);
+        busy.map(|(id, _)| id).min() == Some(own.0)
+    }
+
+    /// Sums a backend's statistics over all replicas, and adds the counts of known, reporting and
+    /// connected agents.
+    fn figures(&mut self, state: &BackendState) -> ReplicaView {
+        let own = self.memory.get(&state.name).and_then(|m| m.view.clone());
+        let others = state.others.iter().map(|(_, view)| view.clone());
+        let mut figures: ReplicaView = own.into_iter().chain(others).sum();
+        let (known, reporting) = self.plane.peers.coverage(self.plane.clock.now());
+        figures.fleet.agents_known = known;
+        figures.fleet.agents_reporting = reporting;
+        self.count_agents(&mut figures);
+        figures
+    }
+}
+
+/// Sends agents the trial leases (permissions to send a trial request) that a committed breaker
+/// change has just granted them.
+fn send_leases(plane: &Plane, name: &BackendName, happenings: &[Happening]) {
+    for happening in happenings {
+        if let Happening::TrialGranted(lease) = happening {
+            send_lease(plane, name, lease);
+        }
+    }
+}
+
+fn send_lease(plane: &Plane, name: &BackendName, lease: &TrialLease) {
+    plane.metrics.trials.add(1);
+    let grant = TrialGrant {
+        backend: name.clone(),
+        lease: lease.id.clone(),
+        expires: lease.expires,
+    };
+    let session = plane.agents.get(&lease.agent);
+    let sent = session.is_some_and(|s| s.grants.try_send(grant).is_ok());
+    if !sent {
+        // No retry is needed, because the undelivered trial lease (permission to send a trial
+        // request) expires, and another agent then gets a new one.
+        tracing::warn!(agent = %lease.agent, backend = %name, "could not deliver a trial lease to its agent");
+    }
+}
+
+/// Records an event when a breaker met the conditions to open but was kept from opening. The event
+/// is written separately, because the breaker's state did not change and so there is no commit to
+/// carry it.
+async fn report_suppressed(
+    plane: &Plane,
+    record: &BackendRecord,
+    recent: &mut RecentEvents,
+    happenings: &[Happening],
+    now: Timestamp,
+) {
+    // Every replica sees that the breaker was kept from opening, but only the replica whose name
+    // sorts first records the event.
+    if happenings.is_empty() || !plane.peers.is_first(&plane.name) || !recent.shadowed(now) {
+        return;
+    }
+    let (news, _) = events::of_step(plane, &record.name, &record.breaker, happenings, None);
+    events::tell(plane, &record.name, record.breaker.version, happenings);
+    plane.append(record.name.clone(), news).await;
+}
+
+/// Records an event for each agent that reports failures of a backend which no other agent
+/// confirms. This is done only while the backend's breaker is closed.
+async fn report_suspects(
+    plane: &Plane,
+    record: &BackendRecord,
+    recent: &mut RecentEvents,
+    evidence: &Evidence,
+    now: Timestamp,
+) {
+    if record.breaker.fleet.state() != StateName::Closed {
+        return;
+    }
+    let mut new = recent.new_suspects(evidence, now);
+    // Keep only the agents that are connected to this replica, because the other replicas record
+    // the events about their own agents.
+    new.retain(|suspect| plane.agents.get(&suspect.agent).is_some());
+    if new.is_empty() {
+        return;
+    }
+    for suspect in &new {
+        tracing::warn!(
+            backend = %record.name, agent = %suspect.agent, pop = %suspect.pop,
+            bad = suspect.score.bad, requests = suspect.score.requests,
+            "an agent reports failures that no other agent confirms"
+        );
+    }
+    let news = new
+        .iter()
+        .map(|s| events::of_suspect(plane, &record.name, s))
+        .collect();
+    plane.append(record.name.clone(), news).await;
+}

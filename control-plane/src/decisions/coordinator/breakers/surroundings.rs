@@ -1,0 +1,137 @@
+//! Provides the controller with what it needs beyond a backend's own statistics: the state of other
+//! regions, other backends, agents and health checks.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use breaker_core::{
+    AgentId, BackendName, Breaker, PopId, Timestamp, breaker::TrialCandidate,
+    controller::Surroundings,
+};
+use tokio::time::Instant;
+
+use crate::{
+    decisions::{
+        coordinator::{
+            Coordinator,
+            endpoint_health::{EndpointHealth, is_all_unhealthy},
+        },
+        drills,
+    },
+    plane::Plane,
+    state::config::Fleet,
+    store::ReplicaView,
+};
+
+/// The interval at which the agents in each POP are recounted.
+const COUNTED: Duration = Duration::from_secs(1);
+
+/// The number of connected agents in each POP.
+#[derive(Debug, Default)]
+pub(crate) struct Population {
+    pops: BTreeMap<PopId, u32>,
+    counted: Option<Instant>,
+}
+
+impl Population {
+    /// Returns the fraction of agents that are in the POPs selected by `which`. Only agents in the
+    /// POPs selected by `of` are considered.
+    pub(crate) fn share(&self, of: impl Fn(&PopId) -> bool, which: impl Fn(&PopId) -> bool) -> f64 {
+        let all = self.pops.iter().filter(|(pop, _)| of(pop));
+        let (part, all) = all.fold((0, 0), |(part, all), (pop, agents)| {
+            (part + if which(pop) { *agents } else { 0 }, all + agents)
+        });
+        f64::from(part) / f64::from(all.max(1))
+    }
+}
+
+impl Coordinator {
+    /// Adds the number of connected agents to each POP's statistics.
+    pub(super) fn count_agents(&mut self, figures: &mut ReplicaView) {
+        let population = &mut self.population;
+        let fresh = |counted: Instant| counted.elapsed() < COUNTED;
+        if !population.counted.is_some_and(fresh) {
+            population.counted = Some(Instant::now());
+            population.pops = self.plane.peers.population();
+        }
+        for pop in &mut figures.fleet.pops {
+            pop.connected = population.pops.get(&pop.pop).copied().unwrap_or_default();
+        }
+    }
+}
+
+/// Answers the breaker controller's questions about the rest of the fleet, such as other backends,
+/// agents and health checks, while the controller evaluates one backend.
+pub(super) struct BackendSurroundings<'a> {
+    pub(super) plane: &'a Plane,
+    pub(super) fleet: &'a Fleet,
+    pub(super) name: &'a BackendName,
+    pub(super) health: Option<&'a EndpointHealth>,
+    /// Whether this replica is responsible for setting the backend's throttle, which is the
+    /// fraction of requests that agents admit.
+    pub(super) meters: bool,
+    pub(super) has_new_endpoints: bool,
+}
+
+impl BackendSurroundings<'_> {
+    /// Returns the backend's health check interval, or `None` if it has no health checks.
+    pub(super) fn check_interval(&self) -> Option<Duration> {
+        let (service, _) = self.fleet.config.backend(self.name)?;
+        service.health_check.as_ref().map(|check| check.interval)
+    }
+}
+
+impl Surroundings for BackendSurroundings<'_> {
+    fn trial_candidates(&self, now: Timestamp) -> Vec<TrialCandidate> {
+        let mut candidates = self.plane.figures.candidates(self.name, now);
+        candidates.extend(self.plane.figures.quiet_candidates(self.name, now));
+        candidates.retain(|c| self.plane.agents.get(&c.agent).is_some());
+        candidates
+    }
+
+    fn lease_id(&self) -> String {
+        uuid::Uuid::new_v4().to_string()
+    }
+
+    fn idle_for(&self, agent: &AgentId, since: Timestamp) -> Duration {
+        self.plane.figures.idle_for(self.name, agent, since)
+    }
+
+    fn probe_succeeded(&self, pop: Option<&PopId>) -> Option<Timestamp> {
+        self.plane.figures.probes.succeeded(self.name, pop)
+    }
+
+    fn is_unhealthy_at(&self, pop: &PopId) -> bool {
+        is_all_unhealthy(self.fleet, self.name, self.health, Some(pop))
+    }
+
+    fn may_open(&self, now: Timestamp) -> bool {
+        self.plane.board.may_open(self.name, now)
+    }
+
+    fn is_region_down(&self, now: Timestamp) -> bool {
+        self.plane.board.is_region_down(self.name.region(), now)
+    }
+
+    fn has_new_endpoints(&self) -> bool {
+        self.has_new_endpoints
+    }
+
+    fn is_left_by_drill(&self, breaker: &Breaker, now: Timestamp) -> bool {
+        let service = self.plane.board.services.get(self.name.service());
+        let drill = service.as_ref().and_then(|s| s.steering.drill.as_ref());
+        let drill = drill.filter(|drill| drill.backend == *self.name);
+        drill.is_some_and(|drill| drills::left_behind(drill, breaker, now))
+    }
+
+    fn has_been_away(&self) -> bool {
+        self.plane.store_has_just_returned()
+    }
+
+    fn can_ask(&self) -> bool {
+        true
+    }
+
+    fn meters(&self) -> bool {
+        self.meters
+    }
+}

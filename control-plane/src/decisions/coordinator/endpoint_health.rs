@@ -1,0 +1,150 @@
+//! Merges the health check results from all agents, and publishes which endpoints are unhealthy.
+
+use std::collections::BTreeMap;
+
+use breaker_core::{
+    AgentId, BackendName, PopId,
+    probing::{Unhealthy, partly_unhealthy},
+};
+use rampmeter_api::v1;
+
+use super::Coordinator;
+use crate::{
+    decisions::health_checks,
+    state::{config::Fleet, events},
+    store::{BackendState, EndpointView, ReplicaId, ReplicaView},
+};
+
+/// Maps each unhealthy endpoint of a backend to the POPs from which its health checks fail.
+pub(super) type EndpointHealth = BTreeMap<String, Unhealthy>;
+
+impl Coordinator {
+    /// Merges all replicas' health check results for a backend, sends any changes to agents, and
+    /// records them as events. The first message is sent only once every endpoint has a result or
+    /// some endpoint is unhealthy. Until then, agents keep the health state that they had before
+    /// this replica restarted.
+    pub(super) async fn judge_endpoints(
+        &mut self,
+        state: &BackendState,
+        fleet: &Fleet,
+        figures: &ReplicaView,
+    ) {
+        let name = &state.name;
+        let mut health = health_checks::unhealthy(&fleet.config, name, figures);
+        for endpoint in health_checks::partly_failing(figures).into_keys() {
+            health.insert(partly_unhealthy(endpoint), Unhealthy::Everywhere);
+        }
+        let memory = self.memory.entry(name.clone()).or_default();
+        let complete = health_checks::is_complete(&fleet.config, name, figures);
+        if memory.health.is_none() && health.is_empty() && !complete {
+            return;
+        }
+        let before = memory.health.replace(health.clone());
+        let known = before.is_some();
+        let before = before.unwrap_or_default();
+        if known && before == health {
+            return;
+        }
+        // Update the API's cache (the board) before notifying agents, so that the API never shows
+        // older endpoint health than the agents have.
+        self.plane.board.show_figures(name, figures);
+        self.plane
+            .table
+            .publish_health(name, health_checks::wire(name, &health));
+        let mut news = Vec::new();
+        for endpoint in health_checks::configured(&fleet.config, name) {
+            let now_is = health.get(&endpoint);
+            if before.get(&endpoint) == now_is || !self.writes_event(state, &endpoint) {
+                continue;
+            }
+            let views = figures.endpoints.iter().filter(|v| v.endpoint == endpoint);
+            let (kind, summary) = in_words(name.as_str(), &endpoint, now_is, views);
+            tracing::info!(backend = %name, endpoint, kind = kind.as_str_name(), "{summary}");
+            news.push(events::of_backend(&self.plane, name, kind, summary));
+        }
+        if !news.is_empty() {
+            self.plane.append(name.clone(), news).await;
+        }
+    }
+
+    /// Returns whether this replica should record the event for a change in an endpoint's health.
+    /// Every replica sees the change, so one is chosen to avoid duplicates: the replica whose name
+    /// sorts first among those whose agents check the endpoint.
+    fn writes_event(&self, state: &BackendState, endpoint: &str) -> bool {
+        let probes = |view: &ReplicaView| view.endpoints.iter().any(|v| v.endpoint == endpoint);
+        let memory = self.memory.get(&state.name);
+        let own = memory
+            .and_then(|m| m.view.as_ref())
+            .filter(|view| probes(view));
+        let others = state.others.iter().filter(|(_, view)| probes(view));
+        let probing = others
+            .map(|(name, _)| name)
+            .chain(own.map(|_| &self.plane.name));
+        let live = || {
+            self.plane
+                .peers
+                .replicas()
+                .into_iter()
+                .map(|(name, _)| name)
+        };
+        // If no agent checks the endpoint any more, the event is recorded by the running replica
+        // whose name sorts first.
+        let first: Option<ReplicaId> = probing.min().cloned().or_else(|| live().min());
+        first.is_none_or(|first| first == self.plane.name)
+    }
+}
+
+/// Returns whether every endpoint of a backend fails its health checks from `pop`, or from all POPs
+/// if `pop` is `None`.
+pub(super) fn is_all_unhealthy(
+    fleet: &Fleet,
+    name: &BackendName,
+    health: Option<&EndpointHealth>,
+    pop: Option<&PopId>,
+) -> bool {
+    health.is_some_and(|health| health_checks::is_hopeless(&fleet.config, name, health, pop))
+}
+
+fn in_words<'a>(
+    name: &str,
+    endpoint: &str,
+    health: Option<&Unhealthy>,
+    views: impl Iterator<Item = &'a EndpointView> + Clone,
+) -> (v1::EventKind, String) {
+    let probers = |views: &mut dyn Iterator<Item = &'a EndpointView>| {
+        let probers: Vec<_> = views
+            .flat_map(|v| &v.probers)
+            .map(AgentId::as_str)
+            .collect();
+        if probers.is_empty() {
+            "nobody".to_owned()
+        } else {
+            probers.join(", ")
+        }
+    };
+    match health {
+        Some(unhealthy) => {
+            let finders = probers(&mut views.clone().filter(|v| v.unhealthy > 0));
+            let error = health_checks::why(views);
+            let why = if error.is_empty() {
+                "reason unknown"
+            } else {
+                &error
+            };
+            let text = format!(
+                "{endpoint} of {name} gets no requests {}, because health checks by {finders} \
+                 fail: {why}",
+                health_checks::place(unhealthy)
+            );
+            (v1::EventKind::EndpointUnhealthy, text)
+        }
+        None => {
+            let finders = probers(&mut views.clone());
+            let text = format!(
+                "{endpoint} of {name} gets requests from every POP again; it is health-checked \
+                 by {finders}"
+            );
+            (v1::EventKind::EndpointHealthy, text)
+        }
+    }
+}

@@ -1,0 +1,407 @@
+//! Computes a service's failover plan from its regions' breakers and capacities, and from the
+//! demand at all replicas' agents.
+
+mod regions;
+
+use std::{collections::BTreeMap, time::Duration};
+
+use breaker_core::{
+    BackendName, ByPriority, PopId, Version,
+    capacity::LearnedCapacity,
+    ids::{RegionName, ServiceName},
+    plan::{OriginPlan, RegionOrder},
+    steering::{Drill, DrillState, Observed, SteeringInput, SteeringSettings, SteeringStep},
+};
+use fleet_config::Service;
+use tokio::time::Instant;
+
+use self::regions::Regions;
+use super::{CALM, Coordinator, HOT, SPACING, breakers::surroundings::Population};
+use crate::{
+    decisions::{
+        commit::{ATTEMPTS, Attempt, ServiceRecord},
+        drills,
+    },
+    plane::Plane,
+    state::config::{self, Fleet},
+    store::{ServiceState, ServiceView, StoreError},
+};
+
+/// The largest relative change in a service's demand between two evaluations that still counts as
+/// steady. After a larger change, the service is evaluated more often.
+const STEADY: f64 = 0.2;
+
+/// The threshold for detecting that traffic has failed over. A group of POPs has failed over if the
+/// failover plan sends less than this share of its requests to its first-choice region.
+const HOME: f64 = 0.99;
+
+/// The coordinator's state for one service between evaluations.
+#[derive(Debug)]
+pub(super) struct ServiceSteering {
+    /// The service's failover state and its version, as last read from the store.
+    known: ServiceRecord,
+    /// The other replicas' statistics for the service, summed.
+    others: ServiceView,
+    /// The version of each region's breaker when the failover plan was last computed. A different
+    /// version means that the plan must be recomputed.
+    breakers: BTreeMap<RegionName, Version>,
+    /// The capacity of each region that has none configured, as estimated from the traffic that the
+    /// region has served.
+    capacities: BTreeMap<RegionName, LearnedCapacity>,
+    /// The service's demand at the last evaluation, in requests per second.
+    demand: f64,
+}
+
+impl Coordinator {
+    /// Returns this replica's statistics for the `due` services, to send to the store in a sync.
+    pub(super) fn request_services(
+        &mut self,
+        due: &[ServiceName],
+        fleet: &Fleet,
+    ) -> Vec<(ServiceName, Option<ServiceView>)> {
+        let view = |name: &ServiceName| (name.clone(), own_view(&self.plane, name, fleet));
+        let views: Vec<_> = due.iter().map(view).collect();
+        self.views = views.iter().cloned().collect();
+        views
+    }
+
+    /// Updates this replica's copy of a service's failover state, its quotas and the other
+    /// replicas' statistics for it, from the store's response.
+    pub(super) fn update_service(&mut self, state: ServiceState, fleet: &Fleet) {
+        let Some(service) = fleet.config.services.get(&state.name) else {
+            return;
+        };
+        if service.throttle.is_some() {
+            let quotas = state.others.iter().map(|(id, view)| (id, &view.quotas));
+            self.plane.quotas.learn(&state.name, quotas);
+        }
+        // Scale down each other replica's statistics by the share of its agents that have since
+        // moved to this replica. Otherwise those agents would be counted twice.
+        let (_, moved) = &self.moved;
+        let others = state.others.iter().map(|(replica, view)| {
+            let left = 1.0 - moved.get(replica).copied().unwrap_or_default();
+            let mut view = view.clone();
+            for demand in view.origins.values_mut() {
+                *demand = ByPriority(demand.0.map(|rate| rate * left));
+            }
+            view
+        });
+        let others: ServiceView = others.sum();
+        let known = ServiceRecord::of(state);
+        known.publish(&self.plane);
+        let name = known.name.clone();
+        match self.services.get_mut(&name) {
+            Some(held) => {
+                held.known = known;
+                held.others = others;
+            }
+            None => {
+                self.services
+                    .insert(name, ServiceSteering::new(known, others));
+            }
+        }
+    }
+
+    /// Returns the backend's service if its failover plan must be recomputed, because the backend's
+    /// breaker has changed since the plan was made.
+    pub(super) fn unsettled(&self, backend: &BackendName) -> Option<ServiceName> {
+        let (name, held) = self.services.get_key_value(backend.service())?;
+        let seen = self.plane.board.get(backend)?;
+        let decided = held.breakers.get(backend.region());
+        (decided != Some(&seen.breaker.version)).then(|| name.clone())
+    }
+
+    /// Returns whether requests are queueing at any region of the service. If so, failed-over
+    /// traffic should return to its own region immediately.
+    fn is_any_region_full(&self, name: &ServiceName, fleet: &Fleet) -> bool {
+        let service = fleet.config.services.get(name);
+        let mut backends = service.iter().flat_map(|service| service.backends.values());
+        backends.any(|backend| self.queue(&backend.name).is_full)
+    }
+
+    /// Evaluates one service and commits its failover plan. Returns the time until the service's
+    /// next evaluation.
+    pub(super) async fn steer(
+        &mut self,
+        name: &ServiceName,
+        fleet: &Fleet,
+    ) -> Result<Duration, StoreError> {
+        // Compute no failover plan until agents have had time to reconnect at start-up. Agents keep
+        // copies of operators' region drains and may restore them if the store has lost its data.
+        // The first plan must respect those drains.
+        if !*self.plane.settled.borrow() {
+            return Ok(HOT);
+        }
+        // Compute no failover plan while the stored breaker state of any of the service's backends
+        // cannot be read.
+        if self
+            .unread
+            .iter()
+            .any(|backend| backend.service() == name.as_str())
+        {
+            return Ok(CALM);
+        }
+        let plane = self.plane.clone();
+        let is_full = self.is_any_region_full(name, fleet);
+        let own = self.views.remove(name);
+        let own = own.unwrap_or_else(|| own_view(&plane, name, fleet));
+        let (Some(service), Some(held)) =
+            (fleet.config.services.get(name), self.services.get_mut(name))
+        else {
+            return Ok(SPACING);
+        };
+        let figures: ServiceView = own.into_iter().chain([held.others.clone()]).sum();
+        plane.board.services.show_figures(name, figures.clone());
+        let mut settings = config::settings(service);
+        // Return failed-over traffic to its own region at once, rather than gradually, if any
+        // region is overloaded. Do the same just after a store outage, because agents may already
+        // have moved the traffic back by themselves.
+        if (is_full || plane.store_has_just_returned())
+            && settings.failback_per_second == SteeringSettings::default().failback_per_second
+        {
+            settings.failback_per_second = f64::INFINITY;
+        }
+        held.forget_gone_regions(&plane, fleet, service, &figures)
+            .await?;
+        let regions = Regions::read(&plane, service);
+        let cut_off = cut_off(&plane, fleet, name, &self.population);
+        held.learn(&regions);
+        let observed = Observed {
+            regions: regions.inputs(),
+            demand: of_orders(fleet, name, &figures),
+            // Only the replica whose name sorts first commits the region capacities that it has
+            // learned from traffic. Each replica has observed a different period, so several
+            // replicas would keep overwriting each other's values.
+            learned: if plane.peers.is_first(&plane.name) {
+                held.learned()
+            } else {
+                BTreeMap::new()
+            },
+            cut_off,
+            drill: held
+                .known
+                .steering
+                .running_drill()
+                .map(|drill| drills::observe(&plane, fleet, drill, &figures)),
+        };
+        let step = held.decide(&plane, &settings, &observed).await?;
+        held.breakers = regions.versions();
+        let demand = figures.demand().total();
+        let before = std::mem::replace(&mut held.demand, demand);
+        let jumps = (demand - before).abs() > STEADY * before.max(demand);
+        let steering = &held.known.steering;
+        let rehearsed = steering.running_drill().is_some();
+        if rehearsed {
+            // Evaluate the service's backends frequently during a failover drill (a simulated
+            // outage), so that the drill's abort conditions are checked in time.
+            let next = Instant::now() + HOT;
+            for backend in service.backends.values() {
+                self.due.at(backend.name.clone(), next);
+            }
+        } else if let Some(drill) = &steering.drill {
+            let seen = plane.board.get(&drill.backend);
+            let now = plane.clock.now();
+            if seen.is_some_and(|seen| drills::left_behind(drill, &seen.breaker, now)) {
+                self.due.urge(drill.backend.clone(), Instant::now());
+            }
+        }
+        let hot = jumps || rehearsed || !regions.all_closed() || held.away_from_home();
+        let regular = if hot {
+            HOT
+        } else if figures.is_idle() {
+            self.idle
+        } else {
+            CALM
+        };
+        let wake_at = step.and_then(|step| step.wake_at);
+        let wake = wake_at.map(|at| self.until(at) + Duration::from_millis(1));
+        Ok(wake.unwrap_or(regular).min(regular).max(SPACING))
+    }
+}
+
+impl ServiceSteering {
+    fn new(known: ServiceRecord, others: ServiceView) -> Self {
+        Self {
+            known,
+            others,
+            breakers: BTreeMap::new(),
+            capacities: BTreeMap::new(),
+            demand: 0.0,
+        }
+    }
+
+    /// Computes the service's next failover state and commits it to the store. Returns `None` if
+    /// another replica committed first on every attempt.
+    async fn decide(
+        &mut self,
+        plane: &Plane,
+        settings: &SteeringSettings,
+        observed: &Observed,
+    ) -> Result<Option<SteeringStep>, StoreError> {
+        for _ in 0..ATTEMPTS {
+            let now = plane.clock.now();
+            let input = SteeringInput::Tick(observed);
+            match self
+                .known
+                .attempt(plane, settings, input, now, None)
+                .await?
+            {
+                Attempt::Unchanged(step) | Attempt::Done(step) => return Ok(Some(step)),
+                Attempt::Lost => {}
+            }
+        }
+        Ok(None)
+    }
+
+    /// Cleans up after regions that have been removed from the service's configuration: clears
+    /// their drains, and stops a failover drill that targets one of them.
+    async fn forget_gone_regions(
+        &mut self,
+        plane: &Plane,
+        fleet: &Fleet,
+        service: &Service,
+        figures: &ServiceView,
+    ) -> Result<(), StoreError> {
+        let settings = &config::settings(service);
+        self.capacities
+            .retain(|region, _| service.backends.contains_key(region));
+        let drains = self.known.steering.drains.keys();
+        let gone = drains.filter(|region| !service.backends.contains_key(*region));
+        for region in gone.cloned().collect::<Vec<_>>() {
+            let input = SteeringInput::Drain(region, None);
+            let now = plane.clock.now();
+            // If another replica commits first, the drain is cleared at the service's next
+            // evaluation instead.
+            self.known
+                .attempt(plane, settings, input, now, None)
+                .await?;
+        }
+        let drill = self.known.steering.running_drill();
+        let gone = |drill: &&Drill| !service.backends.contains_key(drill.backend.region());
+        if let Some(drill) = drill.filter(gone) {
+            let seen = drills::observe(plane, fleet, drill, figures);
+            let input = SteeringInput::EndDrill(DrillState::Stopped, &seen);
+            let now = plane.clock.now();
+            self.known
+                .attempt(plane, settings, input, now, None)
+                .await?;
+        }
+        Ok(())
+    }
+
+    fn learn(&mut self, regions: &Regions) {
+        for (region, served, at) in regions.served() {
+            let held = &self.known.steering.learned;
+            let learning = self.capacities.entry(region.clone()).or_insert_with(|| {
+                let known = held.get(region);
+                known.map_or_else(LearnedCapacity::default, |known| {
+                    LearnedCapacity::resume(*known)
+                })
+            });
+            learning.observe(served, at);
+        }
+    }
+
+    fn learned(&self) -> BTreeMap<RegionName, f64> {
+        let known = self.capacities.iter();
+        known
+            .filter_map(|(region, learned)| Some((region.clone(), learned.capacity()?)))
+            .collect()
+    }
+
+    /// Returns whether the failover plan sends some traffic away from its first-choice region, or
+    /// sheds it. Demand must then be tracked closely, because other regions are closer to their
+    /// capacity or requests are being rejected.
+    fn away_from_home(&self) -> bool {
+        let plan = self.known.steering.plan.iter();
+        let mut origins = plan.flat_map(|plan| plan.origins.values());
+        let home = |origin: &OriginPlan| origin.shares.first().is_none_or(|share| *share >= HOME);
+        origins.any(|origin| origin.demand > 0.0 && !home(origin))
+    }
+}
+
+/// Estimates how much demand comes from POPs that are cut off from their first-choice region. A POP
+/// is cut off if its own breaker blocks the region while the fleet-wide breaker does not. Returns a
+/// share from 0 to 1 for each group of POPs with the same region order.
+fn cut_off(
+    plane: &Plane,
+    fleet: &Fleet,
+    name: &ServiceName,
+    population: &Population,
+) -> BTreeMap<RegionOrder, f64> {
+    let mut shares = BTreeMap::new();
+    let service = fleet.config.services.get(name);
+    for (region, backend) in service.iter().flat_map(|service| &service.backends) {
+        let Some(seen) = plane.board.get(&backend.name) else {
+            continue;
+        };
+        let now = plane.clock.now();
+        let pops = &seen.breaker.pops;
+        let shut = |pop: &PopId| pops.get(pop).is_some_and(|own| own.admission(now) <= 0.0);
+        if seen.breaker.fleet.admission(now) <= 0.0 || !pops.keys().any(shut) {
+            continue;
+        }
+        for order in fleet.orders(name) {
+            if order.first() != Some(region) {
+                continue;
+            }
+            let of_order = |pop: &PopId| fleet.order(pop, name) == order;
+            let wants = seen.figures.candidates.iter().filter(|c| of_order(&c.pop));
+            let demand = wants.clone().map(|c| c.demand).sum::<f64>();
+            let shut_out = wants.filter(|c| shut(&c.pop)).map(|c| c.demand);
+            let by_demand = shut_out.sum::<f64>() / demand.max(1e-9);
+            // Take the larger of two estimates of the traffic from POPs that cannot use this
+            // region: their share of the demand, and their share of the agents. The first alone may
+            // be too low, because it is computed from a truncated list of agents.
+            let part = by_demand.max(population.share(of_order, shut));
+            if part > 0.0 {
+                shares.insert(order, part.min(1.0));
+            }
+        }
+    }
+    shares
+}
+
+/// Returns this replica's statistics for a service, or `None` if it has had no activity.
+fn own_view(plane: &Plane, name: &ServiceName, fleet: &Fleet) -> Option<ServiceView> {
+    let order = |pop: &PopId| fleet.order(pop, name);
+    let figures = &plane.figures;
+    let now = plane.clock.now();
+    let seen = plane.board.services.get(name.as_str());
+    let drill = seen.as_ref().and_then(|seen| seen.steering.running_drill());
+    let id = drill.map(|drill| drill.id.as_str());
+    let view = figures.services.view(name, order, id, now);
+    let view = view.map(|view| ServiceView {
+        latency: match drill {
+            Some(_) => figures.recent_latency(name, now),
+            None => Vec::new(),
+        },
+        ..view
+    });
+    let service = fleet.config.services.get(name);
+    let throttle = service.and_then(|service| service.throttle.as_ref());
+    let quotas = throttle.map(|throttle| plane.quotas.register(name, throttle.rate));
+    match quotas.filter(|quotas| !quotas.is_empty()) {
+        None => view,
+        Some(quotas) => Some(ServiceView {
+            quotas,
+            ..view.unwrap_or_default()
+        }),
+    }
+}
+
+/// Returns a service's demand, grouped by the order in which the sending POPs prefer its regions.
+/// Orders that are not in the current configuration are left out, because their regions may no
+/// longer exist.
+fn of_orders(
+    fleet: &Fleet,
+    name: &ServiceName,
+    figures: &ServiceView,
+) -> BTreeMap<RegionOrder, ByPriority> {
+    let orders = fleet.orders(name).into_iter();
+    let with_demand = orders.map(|order| {
+        let demand = figures.origins.get(&order).copied();
+        (order, demand.unwrap_or_default())
+    });
+    with_demand.collect()
+}

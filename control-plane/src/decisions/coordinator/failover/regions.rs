@@ -1,0 +1,132 @@
+//! Converts the breaker states and capacities of a service's regions into inputs for its failover
+//! plan.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use breaker_core::{
+    BreakerPolicy, Mode, Timestamp, Version, health::Availability, ids::RegionName,
+    plan::RegionInput,
+};
+use fleet_config::{Backend, Service};
+
+use crate::{aggregation::snapshots::BackendSnapshot, plane::Plane};
+
+/// How old request counts must be before they are used to measure the rate that a region serves.
+/// Newer counts are incomplete, because agents' reports arrive up to two seconds late.
+const COMPLETE_AFTER: Duration = Duration::from_secs(2);
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// The breaker states and capacities of all regions of one service at one moment, from which its
+/// failover plan is computed.
+pub(super) struct Regions {
+    regions: BTreeMap<RegionName, Region>,
+    now: Timestamp,
+}
+
+struct Region {
+    /// The backend's last evaluated state, or `None` before its first evaluation.
+    seen: Option<Arc<BackendSnapshot>>,
+    input: RegionInput,
+    /// Whether the rate that the region currently serves can be used to learn its capacity.
+    shows_capacity: bool,
+}
+
+impl Regions {
+    pub(super) fn read(plane: &Plane, service: &Service) -> Self {
+        let now = plane.clock.now();
+        let is_empty = |backend: &Backend| plane.usage.capacity(backend) == Some(0.0);
+        // Check whether all regions have no endpoints. A region without endpoints normally gets no
+        // traffic. If all are empty, however, the failover plan rejects no requests, so that the
+        // first endpoint to appear gets requests immediately.
+        let are_all_empty = service.backends.values().all(is_empty);
+        let regions = service.backends.iter().map(|(region, backend)| {
+            let seen = plane.board.get(&backend.name);
+            let by_load = plane
+                .usage
+                .load_limit(&backend.name)
+                .map(|limit| limit.rate);
+            let capacity = plane.usage.capacity(backend).filter(|_| !is_empty(backend));
+            let capacity = capacity.into_iter().chain(by_load).reduce(f64::min);
+            // Ignore the region's capacity in SHADOW (observe-only) mode. With a capacity, the
+            // failover plan could make agents move or reject traffic, which must not happen in this
+            // mode.
+            let capacity = capacity.filter(|_| service.breaker.mode != Mode::Shadow);
+            let mut read = Region::read(seen, capacity, &service.breaker, now);
+            if is_empty(backend) && !are_all_empty {
+                read.input.admission = 0.0;
+                read.shows_capacity = false;
+            }
+            (region.clone(), read)
+        });
+        Self {
+            regions: regions.collect(),
+            now,
+        }
+    }
+
+    pub(super) fn inputs(&self) -> BTreeMap<RegionName, RegionInput> {
+        let regions = self.regions.iter();
+        regions.map(|(name, r)| (name.clone(), r.input)).collect()
+    }
+
+    /// Returns the version of each region's breaker, so that the caller can later tell whether a
+    /// breaker has changed since the failover plan was computed.
+    pub(super) fn versions(&self) -> BTreeMap<RegionName, Version> {
+        let version = |(name, region): (&RegionName, &Region)| {
+            let seen = region.seen.as_ref()?;
+            Some((name.clone(), seen.breaker.version))
+        };
+        self.regions.iter().filter_map(version).collect()
+    }
+
+    /// Returns the measurements from which regions' capacities are estimated. There is one for each
+    /// healthy region without a configured capacity. It holds the region's name, the requests per
+    /// second that it served, and the time of measurement.
+    pub(super) fn served(&self) -> impl Iterator<Item = (&RegionName, f64, Timestamp)> {
+        let to_learn = |region: &Region| region.shows_capacity && !region.input.configured;
+        let regions = self.regions.iter().filter(move |(_, r)| to_learn(r));
+        regions.filter_map(|(name, region)| {
+            let to = self.now - COMPLETE_AFTER;
+            let seen = region.seen.as_ref()?;
+            let mut served = 0;
+            for pop in &seen.figures.fleet.pops {
+                let since = pop.total.total_since(to - SECOND);
+                let counts = since.saturating_sub(pop.total.total_since(to));
+                served +=
+                    counts.requests - (counts.failures + counts.overloads).min(counts.requests);
+            }
+            Some((name, served as f64 / SECOND.as_secs_f64(), self.now))
+        })
+    }
+
+    /// Returns whether every region's breaker is CLOSED and not ramping up.
+    pub(super) fn all_closed(&self) -> bool {
+        let mut seen = self.regions.values().filter_map(|r| r.seen.as_ref());
+        seen.all(|seen| seen.breaker.is_steady())
+    }
+}
+
+impl Region {
+    fn read(
+        seen: Option<Arc<BackendSnapshot>>,
+        capacity: Option<f64>,
+        policy: &BreakerPolicy,
+        now: Timestamp,
+    ) -> Self {
+        let region = seen.as_ref().map_or(Availability::admitting(1.0), |seen| {
+            Availability::for_plan(&seen.breaker, seen.evidence.as_ref(), policy, now)
+        });
+        Self {
+            input: RegionInput {
+                capacity,
+                configured: capacity.is_some(),
+                admission: region.admission(),
+                drained: false,
+                calm: !region.is_failing(),
+            },
+            shows_capacity: region.shows_capacity(),
+            seen,
+        }
+    }
+}

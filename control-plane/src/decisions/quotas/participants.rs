@@ -1,0 +1,64 @@
+//! Determines which agents share the quotas, from this replica's point of view.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use breaker_core::{AgentId, Timestamp};
+use fleet_config::Kind;
+
+use crate::{plane::Plane, state::sessions::Session};
+
+/// The agents among which the quotas are divided, as seen in one pass of the loop that grants them
+/// their shares.
+#[derive(Default)]
+pub(super) struct Participants {
+    pub(super) now: Timestamp,
+    /// The agents to which this replica grants quota leases (time-limited shares of a quota's
+    /// rate).
+    pub(super) own: BTreeMap<AgentId, Arc<Session>>,
+    /// The number of agents across all replicas.
+    pub(super) known: u32,
+    /// Whether any other replica is alive.
+    pub(super) accompanied: bool,
+    /// Whether this replica is cut off from the other replicas, and so cannot learn how much of
+    /// each quota their agents use.
+    pub(super) is_apart: bool,
+}
+
+impl Participants {
+    pub(super) fn of(plane: &Plane) -> Self {
+        let now = plane.clock.now();
+        let peers = plane.peers.agents().into_iter();
+        let elsewhere = peers.filter(|(replica, agent)| {
+            *replica != plane.name && Kind::of(&agent.version).can().reads_fleet_file
+        });
+        let elsewhere: BTreeSet<_> = elsewhere.map(|(_, agent)| agent.agent).collect();
+        let own = plane
+            .agents
+            .may_send(now)
+            .into_iter()
+            .filter(|s| s.kind.can().reads_fleet_file);
+        // Skip an agent that disconnected from this replica and reconnected to another, because the
+        // other replica now grants the agent its quota shares.
+        let own = own.filter(|s| !s.is_gone() || !elsewhere.contains(&s.who.agent));
+        let own: BTreeMap<_, _> = own.map(|s| (s.who.agent.clone(), s)).collect();
+        let others = elsewhere.iter().filter(|agent| !own.contains_key(*agent));
+        let known = own.len() + others.count();
+        let replicas = plane.peers.replicas();
+        Self {
+            now,
+            known: u32::try_from(known).unwrap_or(u32::MAX),
+            accompanied: replicas.iter().any(|(replica, _)| *replica != plane.name),
+            is_apart: plane.usage.is_apart(),
+            own,
+        }
+    }
+
+    /// Returns the combined share of `rate` that this replica's agents get if it is divided equally
+    /// among all agents.
+    pub(super) fn equal_parts(&self, rate: f64) -> f64 {
+        rate * self.own.len() as f64 / f64::from(self.known.max(1))
+    }
+}

@@ -1,0 +1,213 @@
+//! The loop that exchanges usage data with other replicas and acts on the totals: it divides
+//! concurrency limits among agents, updates backends' capacities and rolls back failing traffic
+//! splits. The loop runs more often while there is usage that changes quickly.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use breaker_core::{BackendName, ids::ServiceName};
+use prost::Message;
+use rampmeter_api::store::UsageRegister;
+
+use super::slots;
+use crate::{
+    decisions::splits::{self, SplitName},
+    plane::Plane,
+    state::{config::InForce, journal::Record, shutdown::pause},
+};
+
+/// The intervals at which usage data is exchanged with other replicas:
+///
+/// * `QUICK` applies while concurrency limits are active, or requests pass through a traffic split
+///   or a quota.
+/// * `BUSY` applies while there is anything else to share.
+/// * `IDLE` applies the rest of the time.
+pub(crate) const QUICK: Duration = Duration::from_millis(100);
+
+const BUSY: Duration = Duration::from_millis(250);
+
+const IDLE: Duration = Duration::from_secs(1);
+
+/// The minimum interval between two exchanges of usage data with other replicas, even if an early
+/// exchange is requested.
+const HURRIED: Duration = Duration::from_millis(20);
+
+/// The extra time, per agent, that is added to the `QUICK` interval between exchanges of usage
+/// data. The interval grows because every exchange has to process all agents.
+pub(crate) const FOR_EACH_AGENT: Duration = Duration::from_micros(50);
+
+/// Exchanges usage data with other replicas and updates each agent's share of the fleet-wide
+/// limits, until the process shuts down. Then releases this replica's share of the concurrency
+/// limits.
+pub(crate) async fn run(plane: Arc<Plane>) {
+    let mut configured = Configured::default();
+    while !*plane.ending.borrow() {
+        let wait = match plane.in_force() {
+            Some(fleet) => {
+                configured.follow(&fleet);
+                let wait = pass(&plane, &configured).await;
+                follow_endpoints(&plane, &configured);
+                judge_splits(&plane).await;
+                wait
+            }
+            None => BUSY,
+        };
+        let hurried = async {
+            tokio::time::sleep(HURRIED).await;
+            plane.usage.hurry.notified().await;
+        };
+        tokio::select! {
+            biased;
+            _ = pause(&plane, wait) => {}
+            () = hurried => {}
+        }
+    }
+    if !configured.limits.is_empty() {
+        pass(&plane, &configured).await;
+    }
+    plane.usage.has_left.send_replace(true);
+}
+
+/// The settings from the fleet file that the usage exchange between replicas needs. They are cached
+/// until the file's revision changes.
+#[derive(Default)]
+struct Configured {
+    revision: u64,
+    /// The backends that have a `fleet_concurrency` limit, with that limit.
+    limits: Vec<(BackendName, u32)>,
+    has_quotas_or_loads: bool,
+    splits: Vec<SplitName>,
+    /// For each backend that sets `capacity_rps_per_endpoint`, that value and the number of
+    /// configured endpoints. The number is `None` if agents discover the endpoints.
+    per_endpoint: BTreeMap<BackendName, (f64, Option<u32>)>,
+}
+
+impl Configured {
+    pub(super) fn follow(&mut self, fleet: &InForce) {
+        if self.revision == fleet.revision {
+            return;
+        }
+        *self = Self::default();
+        self.revision = fleet.revision;
+        self.splits = fleet.file.splits().into_keys().collect();
+        for backend in fleet.file.backends() {
+            let name = &backend.name;
+            let service = fleet.file.service(backend.name.service());
+            if let Some(each) = backend.capacity_rps_per_endpoint {
+                let listed = (!backend.is_discovered()).then_some(backend.endpoints.len() as u32);
+                self.per_endpoint.insert(name.clone(), (each, listed));
+            }
+            self.limits
+                .extend(service.fleet_concurrency.map(|limit| (name.clone(), limit)));
+            self.has_quotas_or_loads |= service.quota.is_some() || service.load_report.is_some();
+        }
+    }
+}
+
+/// Runs one exchange of usage with the other replicas, and returns the time to wait before the next
+/// one.
+async fn pass(plane: &Plane, configured: &Configured) -> Duration {
+    let now = plane.clock.now();
+    let sessions = if configured.limits.is_empty() {
+        Vec::new()
+    } else {
+        plane.agents.may_send(now)
+    };
+    let round = slots::Round {
+        me: &plane.name,
+        sessions: &sessions,
+        agents_known: plane.usage.agents_known(plane.peers.coverage(now).0),
+        is_apart: plane.usage.is_apart(),
+        now,
+    };
+    let mut own = UsageRegister::default();
+    own.stage = plane.rollouts.register();
+    own.split_changes = splits::urgent_changes(plane);
+    let splits = configured.splits.iter().filter_map(|name| {
+        let record = splits::get(plane, name);
+        (!record.rolled_back).then(|| (name.clone(), record.time()))
+    });
+    let running = splits.collect();
+    {
+        let state = &mut *plane.usage.state.lock();
+        state.splits.follow(running);
+        own.splits = state.splits.register(now);
+        let is_wanted = |name: &BackendName| configured.per_endpoint.contains_key(name);
+        own.endpoints = state.endpoints.register(is_wanted, now);
+        own.slots = if *plane.ending.borrow() {
+            state.slots.release()
+        } else {
+            state.slots.claim(&configured.limits, &round, &state.others)
+        };
+        own.callers = state.callers.register(now);
+        own.loads = state.loads.register(now);
+        own.drains = state.drains.register(now);
+        own.quotas = state.quotas.register();
+    }
+    let is_busy = configured.has_quotas_or_loads
+        || !configured.splits.is_empty()
+        || own != UsageRegister::default();
+    let is_quick = !own.slots.is_empty() || !own.quotas.is_empty() || !own.splits.is_empty();
+    own.unrouted = plane.traffic.unrouted(now).encode_to_vec();
+    let is_limiting;
+    (own.limits, is_limiting) = plane.usage.limits.register();
+    let others = if plane.peers.has_others(&plane.name) {
+        plane.look("usage", plane.store.share_usage(own)).await.ok()
+    } else {
+        Some(Vec::new())
+    };
+    for (_, register) in others.iter().flatten() {
+        splits::learn(plane, &register.split_changes);
+    }
+    if let Some(others) = &others {
+        plane.usage.limits.learn(others, now);
+    }
+    let state = &mut *plane.usage.state.lock();
+    let is_read = others.is_some();
+    state.learn(others, now);
+    state.slots.grant(&round, is_read.then_some(&state.others));
+    state.callers.learn(&state.others);
+    let changed = state.loads.learn(&plane.name, &state.others, now);
+    plane.mailbox.urge_services(changed);
+    match (is_quick || is_limiting, is_busy) {
+        (true, _) => QUICK + FOR_EACH_AGENT.mul_f64(sessions.len() as f64),
+        (false, true) => BUSY,
+        (false, false) => IDLE,
+    }
+}
+
+/// Recomputes each backend's capacity from its ready endpoints, and requests a new failover plan
+/// for services whose capacity changed.
+fn follow_endpoints(plane: &Plane, configured: &Configured) {
+    let mut capacities = BTreeMap::new();
+    for (name, (each, listed)) in &configured.per_endpoint {
+        let state = &mut *plane.usage.state.lock();
+        let ready = listed.or_else(|| state.endpoints.ready(name, &state.others));
+        capacities.extend(ready.map(|ready| (name.clone(), each * f64::from(ready))));
+    }
+    let before = std::mem::replace(&mut *plane.usage.capacities.lock(), capacities.clone());
+    let changed = capacities
+        .iter()
+        .filter(|(name, now)| before.get(*name) != Some(*now));
+    let services =
+        Vec::from_iter(changed.filter_map(|(name, _)| ServiceName::new(name.service()).ok()));
+    if !services.is_empty() {
+        plane.mailbox.urge_services(services);
+    }
+}
+
+/// Rolls back every traffic split whose target service performs clearly worse than the original
+/// service.
+async fn judge_splits(plane: &Plane) {
+    let verdicts = {
+        let state = plane.usage.state.lock();
+        state
+            .splits
+            .judge(&plane.name, &state.others, plane.clock.now())
+    };
+    for (name, verdict) in verdicts {
+        if !splits::get(plane, &name).rolled_back {
+            let split = splits::change(plane, &name, true, verdict.to_string(), None);
+            splits::report(plane, &name, &split, None).await;
+        }
+    }
+}

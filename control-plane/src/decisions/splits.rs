@@ -1,0 +1,251 @@
+//! Tracks which traffic splits have been rolled back. A split sends a share of one service's
+//! traffic to another service, such as a canary. A rollback lasts until an operator resumes the
+//! split or the split is removed from the fleet file. Agents receive the whole list of rolled-back
+//! splits. The evidence for automatic rollbacks is collected in `usage/splits.rs`.
+
+use std::time::Duration;
+
+use breaker_core::{Timestamp, ids::ServiceName};
+use prost::Message;
+use rampmeter_api::{convert::timestamp, v1};
+
+use crate::{
+    plane::Plane,
+    state::{
+        config,
+        events::{self, Caller},
+        journal::{self, Record, time},
+    },
+};
+
+/// Identifies a split by the service whose traffic is split and the target service that receives a
+/// share.
+pub(crate) type SplitName = (ServiceName, ServiceName);
+
+/// For this long after a traffic split is rolled back or resumed, the change is also sent with the
+/// replica's usage data, because that data reaches other replicas sooner than the journal does.
+const URGENT_FOR: Duration = Duration::from_secs(3);
+
+/// The minimum age of a traffic split's rollback before it may be cleared for naming a split that
+/// is not in this replica's fleet file. The delay is needed because another replica may already
+/// have a newer file that defines the split.
+const CONFIG_LAG: Duration = Duration::from_secs(5);
+
+/// Returns the stored record of a traffic split's rollback state, or a blank record if the split
+/// was never rolled back.
+pub(crate) fn get(plane: &Plane, (service, target): &SplitName) -> v1::Split {
+    let mut blank = v1::Split::default();
+    blank.service = service.to_string();
+    blank.target = target.to_string();
+    let stored = plane.journal.lock().splits.get(&blank.key()).cloned();
+    stored.unwrap_or(blank)
+}
+
+/// Returns all splits in the fleet file, with their configured shares.
+pub(crate) fn all(plane: &Plane) -> Vec<(SplitName, v1::Split)> {
+    let configured = plane.in_force().map(|fleet| fleet.file.splits());
+    let with_share = |(name, share)| {
+        let mut split = get(plane, &name);
+        split.share = share;
+        (name, split)
+    };
+    configured.into_iter().flatten().map(with_share).collect()
+}
+
+/// Returns all traffic splits in the fleet file, each with the recent request outcomes of the
+/// original service and of the target service that receives a share of its traffic.
+pub(crate) fn with_outcomes(plane: &Plane) -> Vec<v1::Split> {
+    let mut splits = Vec::new();
+    for (name, mut split) in all(plane) {
+        let outcomes = plane.usage.split_outcomes(&name, plane.clock.now());
+        [split.service_outcomes, split.target_outcomes] = outcomes.map(|outcomes| {
+            let mut wire = v1::SplitOutcomes::default();
+            wire.requests = outcomes.requests.round();
+            wire.failed = outcomes.failed.round();
+            wire.slow = outcomes.slow.round();
+            (!split.rolled_back).then_some(wire)
+        });
+        splits.push(split);
+    }
+    splits
+}
+
+/// Builds the message that lists the rolled-back splits for agents.
+pub(crate) fn for_agents(plane: &Plane) -> v1::RolledBackSplits {
+    let mut message = v1::RolledBackSplits::default();
+    for stored in plane
+        .journal
+        .lock()
+        .splits
+        .all()
+        .filter(|split| split.rolled_back)
+    {
+        let mut split = v1::Split::default();
+        split.service = stored.service.clone();
+        split.target = stored.target.clone();
+        message.splits.push(split);
+    }
+    message
+}
+
+/// Describes each rolled-back split in one sentence. If `about` is given, only splits that involve
+/// that service are included.
+pub(crate) fn sentences(plane: &Plane, about: Option<&str>) -> Vec<String> {
+    let tables = plane.journal.lock();
+    let involves =
+        |split: &v1::Split| about.is_none_or(|name| name == split.service || name == split.target);
+    let rolled_back = tables
+        .splits
+        .all()
+        .filter(|split| split.rolled_back && involves(split));
+    let sentence = |v1::Split {
+                        service,
+                        target,
+                        reason,
+                        ..
+                    }: &v1::Split| {
+        format!(
+            "the split of {service} to {target} is rolled back ({reason}): to resume it, run \
+             `rampctl split resume {target}`"
+        )
+    };
+    rolled_back.map(sentence).collect()
+}
+
+/// Rolls back or resumes a split, and notifies this replica's agents. `caller` is `None` if the
+/// replica made the decision automatically.
+pub(crate) fn change(
+    plane: &Plane,
+    name: &SplitName,
+    rolled_back: bool,
+    reason: String,
+    caller: Option<&Caller>,
+) -> v1::Split {
+    let mut split = get(plane, name);
+    // Make the update time later than the split's previous one, even if the replicas' clocks
+    // disagree, because the newer copy wins when replicas merge their copies of the record.
+    let at = plane
+        .clock
+        .now()
+        .max(split.time() + Duration::from_millis(1));
+    split.rolled_back = rolled_back;
+    split.reason = reason;
+    split.update_time = Some(timestamp(at));
+    split.actor = caller.map_or_else(|| plane.name.to_string(), |caller| caller.actor.clone());
+    plane.journal.lock().splits.put(split.clone());
+    journal::announce(plane);
+    plane.usage.hurry();
+    split
+}
+
+/// Sets the timestamp of a traffic split's rollback to the present, so that the split stays rolled
+/// back. An agent's backup may still hold a record that resumes the split, even though the store
+/// has lost that record. When the two records are merged, the later timestamp wins.
+pub(crate) fn repeat(plane: &Plane, name: &SplitName) {
+    let mut split = get(plane, name);
+    split.update_time = Some(timestamp(plane.clock.now()));
+    plane.journal.lock().splits.merge(split);
+}
+
+/// Logs and stores the event for a traffic split that was rolled back or resumed. The event borrows
+/// the kinds `DrainSet` and `DrainCleared`, because already released API clients know no event kind
+/// for splits.
+pub(crate) async fn report(
+    plane: &Plane,
+    name: &SplitName,
+    split: &v1::Split,
+    caller: Option<&Caller>,
+) {
+    let (service, target) = name;
+    let reason = &split.reason;
+    let by = caller
+        .map(|caller| format!(" by {}", caller.actor))
+        .unwrap_or_default();
+    let (kind, what) = if split.rolled_back {
+        (v1::EventKind::DrainSet, "rolled back")
+    } else {
+        (v1::EventKind::DrainCleared, "resumed")
+    };
+    let summary = format!("the split of {service} to {target} was {what}{by}: {reason}");
+    tracing::warn!(%service, %target, "{summary}");
+    let mut event = events::stamp(plane, None, None).event(kind, summary);
+    event.service = service.to_string();
+    if let Some(caller) = caller {
+        caller.sign(&mut event);
+    }
+    plane
+        .append(service.clone(), vec![event.encode_to_vec().into()])
+        .await;
+}
+
+/// Returns the records of the traffic splits that were rolled back or resumed in the last few
+/// seconds, encoded for sending to other replicas.
+pub(crate) fn urgent_changes(plane: &Plane) -> Vec<Vec<u8>> {
+    let now = plane.clock.now();
+    let tables = plane.journal.lock();
+    let recent = tables
+        .splits
+        .all()
+        .filter(|split| now.since(split.time()) < URGENT_FOR);
+    recent.map(Message::encode_to_vec).collect()
+}
+
+/// Merges the records of traffic splits that another replica has just rolled back or resumed into
+/// this replica's records.
+pub(crate) fn learn(plane: &Plane, changes: &[Vec<u8>]) {
+    for split in changes
+        .iter()
+        .filter_map(|bytes| v1::Split::decode(&bytes[..]).ok())
+    {
+        plane.journal.lock().splits.merge(split);
+    }
+    journal::announce(plane);
+}
+
+/// Clears the rollbacks of traffic splits that have been removed from the fleet file, because a
+/// later canary may reuse the split's name. Only the replica whose name sorts first does this.
+pub(crate) async fn forget_removed(plane: &Plane) {
+    // Reload the configuration from the store before clearing any rollback, because this replica's
+    // fleet file may be outdated. It may even have written that outdated file to a store that lost
+    // its data.
+    if removed(plane).is_empty() || config::refresh(plane).await.is_err() {
+        return;
+    }
+    for name in &removed(plane) {
+        change(
+            plane,
+            name,
+            false,
+            "it was removed from the fleet file".to_owned(),
+            None,
+        );
+    }
+}
+
+fn removed(plane: &Plane) -> Vec<SplitName> {
+    let now = plane.clock.now();
+    let is_due = |split: &&v1::Split| split.rolled_back && now.since(split.time()) > CONFIG_LAG;
+    let name = |split: &v1::Split| {
+        ServiceName::new(&split.service)
+            .ok()
+            .zip(ServiceName::new(&split.target).ok())
+    };
+    let mut names = Vec::from_iter(
+        plane
+            .journal
+            .lock()
+            .splits
+            .all()
+            .filter(is_due)
+            .filter_map(name),
+    );
+    let Some(fleet) = plane
+        .in_force()
+        .filter(|_| !names.is_empty() && plane.peers.is_first(&plane.name))
+    else {
+        return Vec::new();
+    };
+    let configured = fleet.file.splits();
+    names.retain(|name| !configured.contains_key(name));
+    names
+}

@@ -1,0 +1,158 @@
+//! Restores decisions from the agents' copies if the store has lost its data. Only decisions of the
+//! store's own fleet are restored.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use breaker_core::{AgentId, Version};
+
+use crate::{
+    plane::Plane,
+    state::agent_copies::gathering::AgentDecisions,
+    store::{About, Current, Identify, Identity, SyncRequest},
+};
+
+/// How far in the future, by the store's clock, the epoch in an agent's decision may be. The epoch
+/// is the part of a decision's version that gives the time at which the store's history began. The
+/// limit is needed because agents of older releases may hold an epoch from a host with a wrong
+/// clock.
+const AHEAD: Duration = Duration::from_secs(24 * 3600);
+
+/// Accepts the decisions that an agent sent when it connected, and writes them to the store if they
+/// belong to this fleet. While the store is unreachable, the decisions are buffered until the next
+/// successful sync.
+pub async fn take(plane: &Plane, agent: &AgentId, brought: AgentDecisions) {
+    let identity = plane.identity.borrow().clone();
+    let Some(identity) = identity else {
+        plane.held.gathering.add(agent, brought);
+        // Read the fleet's ID again. If the ID was determined just before this agent's decisions
+        // were buffered, they missed the restore that ran then, so restore them now.
+        let decided = plane.identity.borrow().clone();
+        if let Some(identity) = decided {
+            adopt(plane, &identity).await;
+        }
+        return;
+    };
+    if brought.backends.is_empty() && brought.services.is_empty() {
+        return;
+    }
+    if brought.fleet == identity.fleet {
+        keep(plane, brought).await;
+    } else if brought.fleet.is_empty() {
+        outdo(plane, &brought).await;
+    } else {
+        tracing::warn!(
+            %agent, fleet = %brought.fleet, own = %identity.fleet,
+            "ignoring an agent's decisions, because they belong to another fleet"
+        );
+    }
+}
+
+/// Reads the fleet identity (the ID that distinguishes this fleet from others) from the store. If
+/// `decide` is set and the store has no identity, one may be assigned. Set `decide` only after
+/// agents have had time to connect and report the identity that they know.
+pub async fn identify(plane: &Plane, decide: bool) -> Option<Arc<Identity>> {
+    let known = plane.identity.borrow().clone();
+    let ask = Identify {
+        known: known.as_ref().map(|known| known.fleet.clone()),
+        votes: plane.held.gathering.votes(),
+        fresh: decide.then(|| uuid::Uuid::new_v4().simple().to_string()),
+    };
+    // Return `None` if the store is unreachable. The caller then keeps using the fleet identity
+    // that it already has.
+    let answer = plane.look("identify", plane.store.identify(ask)).await;
+    answer.ok().flatten().map(Arc::new)
+}
+
+/// Restores the decisions that were gathered from agents before the fleet's identity was known.
+pub async fn adopt(plane: &Plane, identity: &Identity) {
+    // Choose which agents' decisions to restore. If the fleet's ID was newly generated, most agents
+    // reported no ID, so restore the decisions that came without one. If the ID already existed,
+    // restore only the decisions that came with that ID.
+    let fleet = if identity.made { "" } else { &identity.fleet };
+    let (brought, others) = plane.held.gathering.take(fleet);
+    if others > 0 {
+        tracing::warn!(
+            agents = others, own = %identity.fleet,
+            "some reconnected agents do not identify themselves as part of this fleet: their \
+             decisions are not restored"
+        );
+    }
+    if !(brought.backends.is_empty() && brought.services.is_empty()) {
+        keep(plane, brought).await;
+    }
+}
+
+pub(crate) async fn keep(plane: &Plane, brought: AgentDecisions) {
+    let backends: Vec<_> = brought.backends.iter().map(|d| d.backend.clone()).collect();
+    let services: Vec<_> = brought.services.iter().map(|(n, _)| n.clone()).collect();
+    for decision in brought.backends {
+        plane.held.keep(decision);
+    }
+    for (name, steering) in brought.services {
+        plane.held.keep_service(name, steering);
+    }
+    if plane.fleet().is_some() && plane.sync(SyncRequest::default()).await.is_ok() {
+        plane.mailbox.urge(backends);
+        plane.mailbox.urge_services(services);
+    }
+}
+
+/// Makes an agent of an older release, which does not say which fleet it belongs to, accept this
+/// fleet's decisions.
+///
+/// If the agent's decisions have higher versions than the store's, they come from another fleet and
+/// are not restored. However, the agent would ignore this fleet's decisions because of their lower
+/// versions. The store's versions are therefore raised above the agent's.
+async fn outdo(plane: &Plane, brought: &AgentDecisions) {
+    let latest = (plane.clock.now() + AHEAD).as_millis();
+    let is_ahead = |ours: Option<Version>, held: Version| {
+        ours.is_some_and(|ours| ours < held) && held.epoch <= latest
+    };
+    let backends = brought.backends.iter();
+    let backends = backends.map(|decision| (decision.backend.clone(), decision.version));
+    let backends: BTreeMap<_, _> = backends
+        .filter(|(name, held)| is_ahead(plane.table.version(name), *held))
+        .collect();
+    let services = brought.services.iter();
+    let services = services.map(|(name, steering)| (name.clone(), steering.version));
+    let services: BTreeMap<_, _> = services
+        .filter(|(name, held)| is_ahead(plane.table.service_version(name), *held))
+        .collect();
+    if backends.is_empty() && services.is_empty() {
+        return;
+    }
+    // Read the current decision versions from the store before raising them. The agent's versions
+    // may be legitimate ones that another replica has committed and this replica has not seen yet.
+    let request = SyncRequest {
+        read: backends.keys().cloned().collect(),
+        services: services.keys().map(|name| (name.clone(), None)).collect(),
+        ..SyncRequest::default()
+    };
+    let Ok(stored) = plane.sync(request).await else {
+        return;
+    };
+    let outdo = ahead(&stored.backends, &backends).chain(ahead(&stored.services, &services));
+    let outdo: Vec<_> = outdo.collect();
+    if outdo.is_empty() {
+        return;
+    }
+    let request = SyncRequest {
+        outdo,
+        ..SyncRequest::default()
+    };
+    // Raise the decision versions in the store. The result is not needed, because the store's
+    // change notification causes every backend to be re-evaluated.
+    let _ = plane.sync(request).await;
+}
+
+/// Returns each backend or service for which an agent holds a newer decision version (`held`) than
+/// the store does (`stored`), together with the agent's version.
+fn ahead<'a, N: Ord + Clone + Into<About>, R, V>(
+    stored: &'a [Current<N, R, V>],
+    held: &'a BTreeMap<N, Version>,
+) -> impl Iterator<Item = (About, Version)> + 'a {
+    stored.iter().filter_map(|ours| {
+        let held = held.get(&ours.name).copied()?;
+        (ours.version < Some(held)).then(|| (ours.name.clone().into(), held))
+    })
+}

@@ -1,0 +1,389 @@
+//! Keeps overrides and region drains in the journal, so that they survive a loss of data in the
+//! store.
+//!
+//! An override or drain takes effect as part of the committed record of its backend or service.
+//! Those records change constantly. After a data loss, a new failover plan would create a newer
+//! record without the drain, and that record would win over the copies that replicas or agents
+//! still hold. Each override and drain is therefore also saved as a separate journal record, an
+//! `Order`, which only a later `Order` can replace.
+//!
+//! The two are kept consistent by comparing their epochs, because the store starts a new epoch
+//! whenever it loses data:
+//!
+//! * If the epoch is the same, nothing was lost. The `Order` is updated to match the committed
+//!   record, which an older control plane may have changed.
+//! * If the epoch differs, the override or drain in the `Order` is committed again.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use breaker_core::{
+    BackendName, Breaker, Steering, Timestamp, Version,
+    breaker::Input,
+    ids::{RegionName, ServiceName},
+    steering::SteeringInput,
+};
+use rampmeter_api::store::Order;
+
+use crate::{
+    decisions::commit::{ATTEMPTS, Attempt, BackendRecord, ServiceRecord},
+    plane::Plane,
+    state::{
+        config::{self, Fleet},
+        journal::{self, Record, records::key},
+        lost_decisions,
+        shutdown::pause,
+    },
+    store::{self, Commit, SyncRequest, codec},
+};
+
+/// Builds the journal record (`Order`) that matches the override in a backend's committed breaker.
+pub(crate) fn of_breaker(name: &BackendName, breaker: &Breaker) -> Order {
+    let mut order = Order::default();
+    order.backend = name.to_string();
+    order.over = breaker.over.as_ref().map(codec::over);
+    at_version(order, breaker.version)
+}
+
+/// Builds the journal record (`Order`) that matches a region's drain in a service's committed
+/// state.
+pub(crate) fn of_steering(
+    service: &ServiceName,
+    region: &RegionName,
+    steering: &Steering,
+) -> Order {
+    let mut order = Order::default();
+    order.backend = format!("{service}/{region}");
+    order.is_drain = true;
+    order.drain = steering
+        .drains
+        .get(region)
+        .map(|drain| codec::drain(region, drain));
+    at_version(order, steering.version)
+}
+
+fn at_version(mut order: Order, version: Version) -> Order {
+    order.epoch = version.epoch;
+    order.revision = version.revision;
+    order
+}
+
+/// Saves to the journal an override or drain that an operator has just committed.
+pub(crate) fn note(plane: &Plane, mut order: Order) {
+    let orders = &mut plane.journal.lock().orders;
+    // When replicas merge two copies of a journal record, the later timestamp wins. So give this
+    // record a later timestamp than the one it replaces, even if clocks disagree. Add 2 ms rather
+    // than 1, because another replica may be advancing the old record by 1 ms while reconciling it.
+    let after = orders
+        .get(&order.key())
+        .map_or(0, |before| before.time_ms + 2);
+    order.time_ms = plane.clock.now().as_millis().max(after);
+    orders.put(order);
+}
+
+/// Runs an operator's API call, keeping the journal's copies of overrides and drains in sync.
+/// Before the call, the overrides and drains in the journal are applied to the committed state of
+/// their backends and services. After the call, new journal records are written to the store.
+pub(crate) async fn around<T>(plane: &Plane, call: impl Future<Output = T>) -> T {
+    reconcile(plane).await;
+    let answer = call.await;
+    // If this write fails, the next periodic journal exchange stores the changes.
+    let _ = journal::exchange(plane).await;
+    answer
+}
+
+/// Periodically reconciles the journal's overrides and drains with the committed records, until the
+/// process exits.
+pub(crate) async fn run(plane: Arc<Plane>) {
+    while pause(&plane, journal::EVERY).await {
+        reconcile(&plane).await;
+    }
+}
+
+/// Makes the overrides and drains saved in the journal agree with the committed state of their
+/// backends and services. If the store is unreachable, the remaining differences are left for a
+/// later call.
+pub(crate) async fn reconcile(plane: &Plane) {
+    for _ in 0..ATTEMPTS {
+        if reconcile_once(plane).await.is_none() {
+            return;
+        }
+    }
+}
+
+/// Makes one attempt to bring the journal's overrides and drains into agreement with the committed
+/// state of their backends and services. Returns `None` if there was nothing to do or nothing can
+/// be done at the moment.
+async fn reconcile_once(plane: &Plane) -> Option<()> {
+    let fleet = plane.fleet()?;
+    let orders = Vec::from_iter(plane.journal.lock().orders.all().cloned());
+    let is_due = |order| {
+        let place = Place::of(order, &fleet)?;
+        let agrees = |published| judge(order, &published, plane.clock.now()) == Verdict::Agrees;
+        (!place.published(plane).is_some_and(agrees)).then(|| (order.key(), place))
+    };
+    let due = Vec::from_iter(orders.iter().filter_map(is_due));
+    let mut records = Records::read(plane, &due).await?;
+    // Read the journal now, between reading the committed records and committing, so that an
+    // outdated override or drain (an `Order`) is never committed. Replicas always write an `Order`
+    // to the journal before they commit it again. So if another replica has a newer `Order`, this
+    // replica either reads it here or fails its own compare-and-set.
+    journal::catch_up(plane).await.then_some(())?;
+    for (key, place) in &due {
+        let order = plane.journal.lock().orders.get(key).cloned()?;
+        if let Some(mut next) = records.reconcile(plane, &fleet, place, &order).await {
+            // Advance the journal record's timestamp by only 1 ms. When two copies are merged, the
+            // later timestamp wins, so any later change by an operator takes precedence over this
+            // automatic update.
+            next.time_ms = order.time_ms + 1;
+            plane.journal.lock().orders.merge(next);
+        }
+    }
+    Some(())
+}
+
+/// How the journal's copy of an override or drain compares with the committed state of its backend
+/// or service, and so which of the two must be updated.
+#[derive(Debug, PartialEq, Eq)]
+enum Verdict {
+    Agrees,
+    /// The override or drain was changed after the journal's copy was saved, and the store has lost
+    /// no data since. The journal's copy must be updated to match.
+    Follow,
+    /// The committed override or drain equals the journal's copy, but the store has lost data since
+    /// (the epoch differs). It must be committed again, so that older copies cannot replace it.
+    Confirm,
+    /// The committed record has lost the override or drain, which must be committed again.
+    Restore,
+}
+
+fn judge(order: &Order, committed: &Order, now: Timestamp) -> Verdict {
+    let is_unbroken = committed.epoch == order.epoch && committed.revision >= order.revision;
+    let [order, committed] = [order, committed].map(|order| lasting(order, now));
+    match (
+        is_unbroken,
+        (order.drain, order.over) == (committed.drain, committed.over),
+    ) {
+        (true, true) => Verdict::Agrees,
+        (true, false) => Verdict::Follow,
+        (false, true) => Verdict::Confirm,
+        (false, false) => Verdict::Restore,
+    }
+}
+
+/// Returns a copy of the journal record `order` with its override or drain removed if that has
+/// expired. An expired override or drain then compares equal to a cleared one.
+fn lasting(order: &Order, now: Timestamp) -> Order {
+    let mut order = order.clone();
+    order
+        .drain
+        .take_if(|drain| drain.expires_ms <= now.as_millis());
+    order
+        .over
+        .take_if(|over| over.expires_ms <= now.as_millis());
+    order
+}
+
+/// Identifies where an override or drain is committed: an override in its backend's record, and a
+/// region drain in its service's record.
+enum Place {
+    Backend(BackendName),
+    Service(ServiceName, RegionName),
+}
+
+impl Place {
+    /// Returns where the override or drain in `order` is committed, or `None` if its backend is not
+    /// configured.
+    fn of(order: &Order, fleet: &Fleet) -> Option<Self> {
+        let name = BackendName::parse(&order.backend).ok()?;
+        fleet.config.backend(&name)?;
+        Some(if order.is_drain {
+            Self::Service(
+                ServiceName::new(name.service()).ok()?,
+                RegionName::new(name.region()).ok()?,
+            )
+        } else {
+            Self::Backend(name)
+        })
+    }
+
+    /// Returns the override or drain that this replica currently publishes to its agents.
+    fn published(&self, plane: &Plane) -> Option<Order> {
+        match self {
+            Self::Backend(name) => plane
+                .table
+                .read(name, |breaker, _| of_breaker(name, breaker)),
+            Self::Service(name, region) => {
+                Some(of_steering(name, region, &plane.table.steering(name)?))
+            }
+        }
+    }
+}
+
+/// The committed states of the backends and services whose overrides or drains need reconciling,
+/// read from the store in one call. Each state can be used for at most one commit.
+struct Records {
+    backends: BTreeMap<BackendName, BackendRecord>,
+    services: BTreeMap<ServiceName, ServiceRecord>,
+}
+
+impl Records {
+    async fn read(plane: &Plane, due: &[(String, Place)]) -> Option<Self> {
+        let mut request = SyncRequest::default();
+        for (_, place) in due {
+            match place {
+                Place::Backend(name) => request.read.push(name.clone()),
+                Place::Service(name, _) => request.services.push((name.clone(), None)),
+            }
+        }
+        if request.is_empty() {
+            return None;
+        }
+        let reply = plane.sync(request).await.ok()?;
+        let backends = reply.backends.into_iter();
+        let services = reply.services.into_iter();
+        Some(Self {
+            backends: backends
+                .map(|state| (state.name.clone(), BackendRecord::of(state)))
+                .collect(),
+            services: services
+                .map(|state| (state.name.clone(), ServiceRecord::of(state)))
+                .collect(),
+        })
+    }
+
+    /// Makes the journal's copy of one override or drain, `order`, agree with the committed state
+    /// of its backend or service. Returns the new journal record, or `None` if the journal needs no
+    /// update.
+    async fn reconcile(
+        &mut self,
+        plane: &Plane,
+        fleet: &Fleet,
+        place: &Place,
+        order: &Order,
+    ) -> Option<Order> {
+        match place {
+            Place::Backend(name) => {
+                let next =
+                    reconcile_override(plane, fleet, self.backends.remove(name)?, order).await;
+                plane.mailbox.urge([name.clone()]);
+                next
+            }
+            Place::Service(name, region) => {
+                let next =
+                    reconcile_drain(plane, fleet, self.services.remove(name)?, region, order).await;
+                plane.mailbox.urge_services([name.clone()]);
+                next
+            }
+        }
+    }
+}
+
+async fn reconcile_override(
+    plane: &Plane,
+    fleet: &Fleet,
+    mut known: BackendRecord,
+    order: &Order,
+) -> Option<Order> {
+    let committed = of_breaker(&known.name, &known.breaker);
+    let now = plane.clock.now();
+    match judge(order, &committed, now) {
+        Verdict::Agrees => None,
+        Verdict::Follow => Some(committed),
+        Verdict::Confirm => {
+            let same = store::Record {
+                breaker: known.breaker,
+                last_transition: known.last_transition,
+            };
+            let commit = plane
+                .store
+                .commit(known.name, known.version, same, Vec::new());
+            confirmed(committed, plane.ask("commit", commit).await.ok()?)
+        }
+        Verdict::Restore => {
+            let over = lasting(order, now)
+                .over
+                .map(codec::read_over)
+                .transpose()
+                .ok()?;
+            let policy = fleet.config.policy(&known.name)?;
+            let attempt = known
+                .attempt(plane, policy, Input::Override(over), now)
+                .await;
+            matches!(attempt, Ok(Attempt::Done(_))).then(|| of_breaker(&known.name, &known.breaker))
+        }
+    }
+}
+
+async fn reconcile_drain(
+    plane: &Plane,
+    fleet: &Fleet,
+    mut known: ServiceRecord,
+    region: &RegionName,
+    order: &Order,
+) -> Option<Order> {
+    let committed = of_steering(&known.name, region, &known.steering);
+    let now = plane.clock.now();
+    let service = fleet.config.services.get(&known.name)?;
+    match judge(order, &committed, now) {
+        Verdict::Agrees => None,
+        Verdict::Follow => Some(committed),
+        Verdict::Confirm => {
+            let commit =
+                plane
+                    .store
+                    .commit_service(known.name, known.version, known.steering, Vec::new());
+            confirmed(committed, plane.ask("commit_service", commit).await.ok()?)
+        }
+        Verdict::Restore
+            if committed.drain.is_none() && is_one_too_many(plane, order, &known.name, service) =>
+        {
+            let text = format!(
+                "the store lost the drain of {}; the drain was not restored, because all other \
+                 regions are now drained",
+                order.backend
+            );
+            lost_decisions::report(plane, &order.key(), text).await;
+            Some(committed)
+        }
+        Verdict::Restore => {
+            let drain = lasting(order, now)
+                .drain
+                .map(codec::read_drain)
+                .transpose()
+                .ok()?;
+            let input = SteeringInput::Drain(region.clone(), drain.map(|(_, drain)| drain));
+            let attempt = known
+                .attempt(plane, &config::settings(service), input, now, None)
+                .await;
+            matches!(attempt, Ok(Attempt::Done(_)))
+                .then(|| of_steering(&known.name, region, &known.steering))
+        }
+    }
+}
+
+fn confirmed<R>(order: Order, commit: Commit<R>) -> Option<Order> {
+    match commit {
+        Commit::Done(version) => Some(at_version(order, version)),
+        Commit::Lost(_) => None,
+    }
+}
+
+/// Returns whether restoring this drain would turn the service off by accident. That is the case if
+/// every other region of the service has a more recent drain, and none of the drains was confirmed
+/// with `--break-glass`.
+fn is_one_too_many(
+    plane: &Plane,
+    order: &Order,
+    name: &ServiceName,
+    service: &fleet_config::Service,
+) -> bool {
+    let orders = &plane.journal.lock().orders;
+    let now = plane.clock.now();
+    service.backends.keys().all(|region| {
+        let other = orders.get(&key(&format!("{name}/{region}"), true));
+        let later = other.filter(|other| other.time_ms >= order.time_ms);
+        later
+            .and_then(|later| lasting(later, now).drain)
+            .is_some_and(|drain| !drain.break_glass)
+    })
+}

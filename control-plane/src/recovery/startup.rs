@@ -1,0 +1,141 @@
+//! Determines when a starting replica may begin to send decisions to agents.
+//!
+//! An empty store may be new, or it may have lost its data while agents still hold decisions. The
+//! replica therefore waits for agents to reconnect before it announces that every breaker is
+//! CLOSED. If the store has no fleet identity, the identity reported by the majority of agents is
+//! used.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, timeout};
+
+use super::adoption;
+use crate::{
+    decisions::commit::{BackendRecord, ServiceRecord},
+    plane::Plane,
+    state::shutdown::pause,
+    store::SyncRequest,
+};
+
+/// How long a starting replica waits for agents to connect before it treats an empty store as new.
+/// If the store has lost its data instead, the agents have copies of earlier decisions that can be
+/// restored.
+const WAIT_FOR_FIRST: Duration = Duration::from_secs(1);
+
+/// How long a starting replica waits for more agents after the first has connected, before it
+/// decides which fleet it belongs to. The first agent alone is not trusted, because it may belong
+/// to another fleet.
+const WAIT_FOR_OTHERS: Duration = Duration::from_millis(500);
+
+/// The interval between attempts to read the store.
+const RETRY: Duration = Duration::from_millis(250);
+
+/// Runs at startup, and lets the replica send decisions to agents as soon as the store's contents
+/// can be trusted.
+pub async fn run(plane: &Plane) {
+    let start = Instant::now();
+    until_configured(plane).await;
+    loop {
+        let waited = start.elapsed() >= WAIT_FOR_FIRST;
+        let first = plane.held.gathering.first();
+        let waited_for_others = first.is_some_and(|first| first.elapsed() >= WAIT_FOR_OTHERS);
+        let known = plane.identity.borrow().clone();
+        let identity = match known {
+            None => adoption::identify(plane, waited && waited_for_others).await,
+            known => known,
+        };
+        if let Some(identity) = &identity {
+            adoption::adopt(plane, identity).await;
+        }
+        // Publish nothing yet if agents have sent their copies of earlier decisions, but this
+        // replica does not yet know which fleet it belongs to. Wait for more agents to connect
+        // instead.
+        let waiting = identity.is_none() && !plane.held.gathering.votes().is_empty();
+        let settled = *plane.settled.borrow();
+        if (!settled || identity.is_some()) && !waiting && publish(plane, waited).await {
+            plane.settled.send_replace(true);
+            if let Some(identity) = identity {
+                plane.identity.send_replace(Some(identity.clone()));
+                // Restore earlier decisions from the agents' copies a second time, because more
+                // agents may have connected after the first call to `adopt`.
+                adoption::adopt(plane, &identity).await;
+                return;
+            }
+        }
+        let rest = WAIT_FOR_FIRST.saturating_sub(start.elapsed());
+        let wait = if rest.is_zero() { RETRY } else { rest };
+        if !pause(plane, wait.min(RETRY)).await {
+            return;
+        }
+    }
+}
+
+/// Waits until this replica has a configuration. The configuration may have to come from an agent's
+/// backup, which is accepted only once the fleet identity is known, so this function also
+/// determines the identity.
+async fn until_configured(plane: &Plane) {
+    let mut fleet = plane.fleet.subscribe();
+    let gathering = &plane.held.gathering;
+    while timeout(RETRY, fleet.wait_for(Option::is_some))
+        .await
+        .is_err()
+    {
+        let waited = gathering
+            .first()
+            .is_some_and(|first| first.elapsed() >= WAIT_FOR_FIRST);
+        let is_named = gathering.votes().keys().any(|fleet| !fleet.is_empty());
+        let is_known = plane.identity.borrow().is_some();
+        if is_named
+            && !is_known
+            && let Some(identity) = adoption::identify(plane, waited).await
+        {
+            plane.identity.send_replace(Some(identity));
+        }
+    }
+}
+
+/// Reads all records from the store and publishes them to agents. Returns `false` if the store is
+/// unreachable, or if it is empty and `believe_empty` is not set.
+async fn publish(plane: &Plane, believe_empty: bool) -> bool {
+    let Some(configured) = plane.fleet() else {
+        return false;
+    };
+    let backends = configured.config.backends();
+    let services = configured.config.services.keys();
+    let request = SyncRequest {
+        read: backends.map(|(name, ..)| name.clone()).collect(),
+        services: services.map(|name| (name.clone(), None)).collect(),
+        ..SyncRequest::default()
+    };
+    let Ok(reply) = plane.sync(request).await else {
+        return false;
+    };
+    let empty = reply.backends.iter().all(|b| b.record.is_none())
+        && reply.services.iter().all(|s| s.record.is_none());
+    if empty && !believe_empty {
+        return false;
+    }
+    for state in reply.backends {
+        if let Some(policy) = configured.config.policy(&state.name) {
+            BackendRecord::of(state).publish(plane, policy);
+        }
+    }
+    for state in reply.services {
+        ServiceRecord::of(state).publish(plane);
+    }
+    true
+}
+
+/// Writes the fleet identity back to a store that has lost it. If the store already holds a
+/// different identity, this replica adopts the store's identity, because the other replicas agreed
+/// on it while this replica was cut off from the store.
+pub async fn remember_identity(plane: &Plane) {
+    let known = plane.identity.borrow().clone();
+    let Some(known) = known else { return };
+    if let Some(stored) = adoption::identify(plane, false).await
+        && stored.fleet != known.fleet
+    {
+        tracing::warn!(was = %known.fleet, now = %stored.fleet, "the store has a different fleet identity; adopting it");
+        plane.identity.send_replace(Some(stored));
+    }
+}

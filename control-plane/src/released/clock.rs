@@ -1,0 +1,3 @@
+//! The released items of `control_plane::clock`.
+
+pub use crate::state::clock::{Clock, jitter};

@@ -1,0 +1,6 @@
+//! x
+
+pub(crate) mod graphs;
+pub(crate) mod outages;
+pub(crate) mod unrouted;
+pub(crate) mod what_if;

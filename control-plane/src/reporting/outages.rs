@@ -1,0 +1,231 @@
+//! Records outages. An outage lasts from the moment a backend's breaker first opens or it is first
+//! throttled until the backend has its traffic back. Outage records are only for operators; no
+//! decision depends on them.
+//!
+//! All replicas see the same breakers and statistics, so each one updates its own copy of every
+//! record once per second. The [journal](crate::state::journal) merges the copies and preserves them
+//! across restarts.
+
+pub(crate) mod describe;
+mod record;
+pub(crate) mod region;
+mod situation;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use breaker_core::{BackendName, Timestamp};
+use parking_lot::Mutex;
+use rampmeter_api::{
+    convert::{duration, timestamp},
+    store::OutageRecord,
+    v1::{self, OutageCause, OutageState},
+};
+
+use self::situation::Situation;
+use crate::{
+    plane::Plane,
+    state::{
+        config::{self, Fleet},
+        journal::{Record, Table},
+        shutdown::pause,
+    },
+};
+
+/// The interval at which outage records are updated.
+const EVERY: Duration = Duration::from_secs(1);
+
+/// If a service's configuration changed within this time before an outage began, the outage record
+/// names the configuration revision that made the change.
+const JUST_AFTER: Duration = Duration::from_mins(2);
+
+/// Opens, updates and closes outage records until the process exits.
+pub(crate) async fn run(plane: Arc<Plane>) {
+    while pause(&plane, EVERY).await {
+        let Some(fleet) = plane.fleet() else { continue };
+        let ongoing = ongoing_records(&plane).into_iter();
+        let mut names = BTreeSet::from_iter(ongoing.flat_map(|o| BackendName::parse(&o.backend)));
+        for (name, seen) in plane.board.all() {
+            if situation::may_be_in_trouble(&seen) || situation::is_at_limit(&plane, &name) {
+                names.insert(name);
+            }
+        }
+        for (_, service) in plane.board.services.all() {
+            names.extend(
+                service
+                    .steering
+                    .running_drill()
+                    .map(|drill| drill.backend.clone()),
+            );
+        }
+        for name in &names {
+            observe(&plane, &fleet, name);
+            tokio::task::consume_budget().await;
+        }
+        region::observe(&plane, &fleet).await;
+    }
+}
+
+/// Updates a backend's outage record from its current state, opening or closing the record if
+/// necessary.
+pub(crate) fn observe(plane: &Plane, fleet: &Fleet, name: &BackendName) {
+    // Skip the update while the store is unreachable, because the backend's statistics are then
+    // stale. Also skip it until the journal (the stored history) has been read, because the journal
+    // may already contain a record of this outage.
+    if !*plane.store_up.borrow() || !plane.journal.lock().is_read {
+        return;
+    }
+    let now = plane.clock.now();
+    let Some(situation) = Situation::of(plane, fleet, name, now) else {
+        return;
+    };
+    let trials = (plane.name.as_str(), plane.failed_trials.take(name));
+    let change = config::last_change(plane, name.service());
+    let outages = &mut plane.journal.lock().outages;
+    let latest = latest(outages, name.as_str());
+    for mut next in record::advance(latest.clone(), name.as_str(), &situation, trials, now) {
+        if let Some((revision, at)) = change.filter(|(_, at)| {
+            (*at..*at + JUST_AFTER).contains(&start(&next)) && next.drill_id.is_empty()
+        }) {
+            next.revision = revision;
+            next.revision_ms = at.as_millis();
+        }
+        if latest
+            .as_ref()
+            .is_none_or(|latest| record::is_news(latest, &next))
+        {
+            outages.put(next)
+        } else {
+            outages.put_here(next)
+        }
+    }
+}
+
+/// Returns a backend's most recent outage. If two replicas each opened a record for the same
+/// outage, the later record is removed.
+fn latest(outages: &mut Table<OutageRecord>, backend: &str) -> Option<OutageRecord> {
+    loop {
+        let mut newest = outages.of(backend).rev().cloned();
+        let last = newest.next()?;
+        let before = newest.next();
+        drop(newest);
+        match before {
+            Some(before) if before.end_ms == 0 || before.end_ms > last.start_ms => {
+                outages.remove(&last.key());
+            }
+            _ => return Some(last),
+        }
+    }
+}
+
+/// Returns the records of ongoing outages, oldest first and at most one per backend.
+pub(crate) fn ongoing_records(plane: &Plane) -> Vec<OutageRecord> {
+    let outages = &plane.journal.lock().outages;
+    let mut ongoing: Vec<_> = outages.all().filter(|o| o.end_ms == 0).cloned().collect();
+    ongoing.dedup_by(|later, first| later.backend == first.backend);
+    ongoing.sort_by_key(|outage| outage.start_ms);
+    ongoing
+}
+
+/// Returns the ongoing outages as API messages, oldest first.
+pub(crate) fn ongoing(plane: &Plane) -> Vec<v1::Outage> {
+    let now = plane.clock.now();
+    ongoing_records(plane)
+        .iter()
+        .map(|outage| wire(outage, now))
+        .collect()
+}
+
+/// Describes each ongoing outage in one sentence, starting with the one that affects the most
+/// requests. Backends that are already recovering are omitted.
+pub(crate) fn sentences(plane: &Plane) -> Vec<String> {
+    let mut outages = ongoing_records(plane);
+    let now = plane.clock.now();
+    outages.retain(|outage| state(outage.state) != OutageState::Recovering);
+    let hurt = |outage: &OutageRecord| {
+        BackendName::parse(&outage.backend).map_or(0.0, |name| hurt_per_second(plane, &name))
+    };
+    outages.sort_by_cached_key(|outage| std::cmp::Reverse((1e3 * hurt(outage)) as u64));
+    outages
+        .iter()
+        .map(|outage| describe::sentence(outage, now))
+        .collect()
+}
+
+/// Returns how many requests per second fail or are rejected across the whole service to which the
+/// backend `name` belongs. This rate ranks outages by their impact.
+fn hurt_per_second(plane: &Plane, name: &BackendName) -> f64 {
+    let rates = plane
+        .board
+        .services
+        .get(name.service())
+        .map(|seen| seen.figures.rates)
+        .unwrap_or_default();
+    rates.failed + rates.refused
+}
+
+/// Describes a backend's ongoing outage in one sentence, or returns `None` if the backend has no
+/// ongoing outage.
+pub(crate) fn sentence_about(plane: &Plane, name: &BackendName) -> Option<String> {
+    let outages = &plane.journal.lock().outages;
+    let latest = outages.of(name.as_str()).next_back();
+    Some(describe::sentence(
+        latest.filter(|outage| outage.end_ms == 0)?,
+        plane.clock.now(),
+    ))
+}
+
+/// Converts an outage record to its API message.
+pub(crate) fn wire(record: &OutageRecord, now: Timestamp) -> v1::Outage {
+    let mut outage = v1::Outage::default();
+    outage.id = record.key();
+    outage.backend = record.backend.clone();
+    outage.summary = describe::summary(record, now);
+    outage.state = record.state;
+    outage.first_cause = record.first_cause;
+    outage.cause = record.cause;
+    outage.start_time = Some(timestamp(start(record)));
+    outage.end_time = end(record).map(timestamp);
+    outage.after_revision = record.revision;
+    outage.failed_trials = failed_trials(record);
+    [
+        outage.failed_requests,
+        outage.refused_requests,
+        outage.moved_requests,
+    ] = [record.failed, record.refused, record.moved].map(|count| count.round() as u64);
+    outage.uncounted =
+        (record.uncounted_ms > 0).then(|| duration(Duration::from_millis(record.uncounted_ms)));
+    outage.pops = record.pops.clone();
+    outage.shadow = record.shadow;
+    outage.drill_id.clone_from(&record.drill_id);
+    outage.drill_actor.clone_from(&record.drill_actor);
+    outage.drill_reason.clone_from(&record.drill_reason);
+    outage
+}
+
+pub(crate) fn start(outage: &OutageRecord) -> Timestamp {
+    Timestamp::from_millis(outage.start_ms)
+}
+
+fn end(outage: &OutageRecord) -> Option<Timestamp> {
+    (outage.end_ms > 0).then(|| Timestamp::from_millis(outage.end_ms))
+}
+
+pub(crate) fn failed_trials(outage: &OutageRecord) -> u64 {
+    let counts = outage.failed_trials.iter().map(|trials| trials.count);
+    counts.fold(0, u64::saturating_add)
+}
+
+fn state(stored: i32) -> OutageState {
+    stored.try_into().unwrap_or_default()
+}
+
+pub(crate) fn cause(stored: i32) -> OutageCause {
+    stored.try_into().unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,260 @@
+//! Describes an outage for operators, as a single sentence or as a Markdown report.
+//!
+//! Take care when rewording the sentence, because the dashboard and `rampctl top` search it for its
+//! start ("SERVICE/REGION is down") and for the words "requests failed".
+
+use std::{fmt::Write, time::Duration};
+
+use breaker_core::{Timestamp, text::whole};
+use rampmeter_api::{
+    convert::timestamp,
+    store::OutageRecord,
+    v1::{self, EventKind, OutageCause, OutageState},
+};
+
+use super::{end, failed_trials, start, state};
+use crate::state::journal::{Record, records::date_and_time, time};
+
+/// Describes an outage in one sentence, such as "payments/us-east is down since 18:30 UTC (11 min):
+/// …".
+pub(super) fn sentence(outage: &OutageRecord, now: Timestamp) -> String {
+    let verb = if end(outage).is_some() { "was" } else { "is" };
+    format!("{} {verb} {}", outage.backend, summary(outage, now))
+}
+
+/// Describes an outage without naming its backend, such as "down since 18:30 UTC (11 min):
+/// connections fail; 34 trials failed; 12 requests failed, 19,400 moved".
+pub(super) fn summary(outage: &OutageRecord, now: Timestamp) -> String {
+    let is_drill = !outage.drill_id.is_empty();
+    let began = clock(start(outage), now);
+    let took = lasted(outage, now);
+    let what = |stored| match state(stored) {
+        _ if is_drill => format!("in a drill by {}", outage.drill_actor),
+        OutageState::Throttled => "throttled".to_owned(),
+        OutageState::DownAtPops => format!("down at {}", outage.pops.join(", ")),
+        _ => "down".to_owned(),
+    };
+    let when = match (end(outage), state(outage.state)) {
+        (Some(_), _) => format!("{} for {took} from {began}", what(outage.worst_state)),
+        (None, OutageState::Recovering) => {
+            format!(
+                "recovering, after being {} since {began} ({took})",
+                what(outage.worst_state)
+            )
+        }
+        (None, _) => format!("{} since {began} ({took})", what(outage.state)),
+    };
+    let mut parts = vec![if is_drill {
+        outage.drill_reason.clone()
+    } else {
+        causes(outage)
+    }];
+    match failed_trials(outage) {
+        0 => {}
+        1 => parts.push("1 trial failed".to_owned()),
+        trials => parts.push(format!("{} trials failed", whole(trials as f64))),
+    }
+    parts.push(cost(outage));
+    if outage.revision > 0 {
+        let after =
+            Duration::from_millis(outage.start_ms.saturating_sub(outage.revision_ms).max(1000));
+        parts.push(format!(
+            "the outage began {} after configuration revision {}",
+            span(after),
+            outage.revision
+        ));
+    }
+    if outage.shadow {
+        parts.push("the breaker is in SHADOW mode, so it does not affect traffic".to_owned());
+    }
+    if is_drill && state(outage.state) == OutageState::Down {
+        parts.push(format!(
+            "run `rampctl drill stop {} --reason …` to end the drill",
+            outage.drill_id
+        ));
+    }
+    format!("{when}: {}", parts.join("; "))
+}
+
+/// Returns the description of an outage cause, worded to follow a colon.
+pub(crate) const fn cause(cause: OutageCause) -> &'static str {
+    match cause {
+        OutageCause::Connect => "connections fail",
+        OutageCause::Timeout => "requests time out",
+        OutageCause::Reset => "connections are reset",
+        OutageCause::Http5xx => "the backend returns 5xx errors",
+        OutageCause::Grpc => "the backend returns gRPC errors",
+        OutageCause::Abandoned => "clients give up waiting",
+        OutageCause::Overload => "the backend returns 503 or 429",
+        OutageCause::Slow => "the backend responds slowly",
+        OutageCause::HealthChecks => "every endpoint fails its health checks",
+        OutageCause::Failures => "requests fail",
+        OutageCause::Limit => {
+            "limits.max_concurrency, fleet_concurrency or max_connections is reached"
+        }
+        OutageCause::Drill => "a drill",
+        _ => "the cause is unknown",
+    }
+}
+
+/// Returns the value of the metric label `cause` for an outage cause. The values must keep the
+/// wording of earlier releases, because queries and alert routes match them.
+pub(crate) const fn cause_label(of: OutageCause) -> &'static str {
+    match of {
+        OutageCause::Reset => "connections break",
+        OutageCause::Http5xx => "it answers with 5xx",
+        OutageCause::Grpc => "it answers with gRPC errors",
+        OutageCause::Abandoned => "callers give up waiting",
+        OutageCause::Overload => "it answers 503 or 429",
+        OutageCause::Slow => "it is slow",
+        other => cause(other),
+    }
+}
+
+fn causes(outage: &OutageRecord) -> String {
+    let [first, latest] =
+        [outage.first_cause, outage.cause].map(|stored| cause(super::cause(stored)));
+    if first == latest {
+        latest.to_owned()
+    } else {
+        format!("{latest} (at first: {first})")
+    }
+}
+
+/// Describes an outage's impact on requests, such as "12 requests failed, 3 rejected, 19,400
+/// moved".
+fn cost(outage: &OutageRecord) -> String {
+    let mut text = match &*whole(outage.failed) {
+        "0" => "no request failed".to_owned(),
+        "1" => "1 request failed".to_owned(),
+        failed => format!("{failed} requests failed"),
+    };
+    for (count, what) in [(outage.refused, "rejected"), (outage.moved, "moved")] {
+        if count > 0.5 {
+            let _ = write!(text, ", {} {what}", whole(count));
+        }
+    }
+    if outage.uncounted_ms > 0 {
+        let _ = write!(
+            text,
+            " ({} not counted)",
+            span(Duration::from_millis(outage.uncounted_ms))
+        );
+    }
+    text
+}
+
+fn lasted(outage: &OutageRecord, now: Timestamp) -> String {
+    span(end(outage).unwrap_or(now).since(start(outage)))
+}
+
+pub(super) fn span(span: Duration) -> String {
+    match span.as_secs() {
+        seconds @ 0..120 => format!("{seconds} s"),
+        seconds @ 120..7200 => format!("{} min", seconds / 60),
+        seconds => format!("{} h {} min", seconds / 3600, seconds / 60 % 60),
+    }
+}
+
+/// Formats a time as "18:30 UTC", adding the date if it is not today.
+pub(super) fn clock(at: Timestamp, now: Timestamp) -> String {
+    let at = date_and_time(at);
+    let now = date_and_time(now);
+    let from = if at.get(..10) == now.get(..10) { 11 } else { 0 };
+    format!("{} UTC", at.get(from..16).unwrap_or(&at))
+}
+
+/// Renders an outage's facts and timeline as a Markdown report for a post-mortem. `events` is
+/// `None` if the events could not be read from the store.
+pub(crate) fn markdown(
+    outage: &OutageRecord,
+    events: Option<&[v1::FoldedEvent]>,
+    now: Timestamp,
+) -> String {
+    let title = if outage.drill_id.is_empty() {
+        "Outage"
+    } else {
+        "Drill"
+    };
+    let began = date_and_time(start(outage));
+    let mut text = format!(
+        "# {title} of {}, {began} UTC\n\n{}.\n\n| | |\n|---|---|\n",
+        outage.backend,
+        plain(&sentence(outage, now))
+    );
+    let ended = end(outage).map_or_else(|| "not yet".to_owned(), |at| date_and_time(at) + " UTC");
+    let service = outage.backend.split('/').next().unwrap_or_default();
+    for (name, value) in [
+        ("Began", began + " UTC"),
+        ("Ended", ended),
+        ("Lasted", lasted(outage, now)),
+        (
+            "First cause",
+            cause(super::cause(outage.first_cause)).to_owned(),
+        ),
+        ("Last cause", cause(super::cause(outage.cause)).to_owned()),
+        ("Failed trials", whole(failed_trials(outage) as f64)),
+        (
+            &format!("Failed requests of {service}"),
+            whole(outage.failed),
+        ),
+        (
+            &format!("Rejected requests of {service}"),
+            whole(outage.refused),
+        ),
+        ("Requests moved to other regions", whole(outage.moved)),
+        ("Id", outage.key()),
+    ] {
+        let _ = writeln!(text, "| {name} | {value} |");
+    }
+    text += "\nRequest counts are estimated from rates and may be off by a few percent.\n\n## \
+         Timeline\n\n";
+    match events {
+        None => text + "The events cannot be read because the store is unreachable.\n",
+        Some([]) => text + "The events of this outage are no longer stored.\n",
+        Some(events) => {
+            text + "| Time (UTC) | What | Details |\n|---|---|---|\n"
+                + &events.iter().filter_map(row).collect::<String>()
+        }
+    }
+}
+
+fn row(folded: &v1::FoldedEvent) -> Option<String> {
+    let event = folded.event.as_ref()?;
+    let clock = |at| {
+        date_and_time(time(at))
+            .get(11..)
+            .unwrap_or_default()
+            .to_owned()
+    };
+    let what = match event.kind() {
+        EventKind::Transition => format!(
+            "{} → {}",
+            event.from_state().word(),
+            event.to_state().word()
+        ),
+        kind => kind.word().to_owned(),
+    };
+    let first = clock(folded.first_time);
+    let details = plain(&event.summary);
+    Some(match folded.count {
+        1 => format!("| {first} | {what} | {details} |\n"),
+        count => format!(
+            "| {first} to {} | {what}, {count} times | most recent: {details} |\n",
+            clock(event.event_time)
+        ),
+    })
+}
+
+/// Escapes operator-supplied text for Markdown, so that it cannot end a table cell or be rendered
+/// as HTML or a link.
+fn plain(text: &str) -> String {
+    let mut escaped = String::new();
+    for character in breaker_core::text::escape(text).chars() {
+        if "\\|<>[]*".contains(character) {
+            escaped.push('\\');
+        }
+        escaped.push(character);
+    }
+    escaped
+}

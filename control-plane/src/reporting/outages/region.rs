@@ -1,0 +1,368 @@
+//! Records the outage of a whole region. A single record covers the time during which [several of
+//! its services are down](breaker_core::region), so that operators see one incident instead of one
+//! per backend.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::Write,
+    time::Duration,
+};
+
+use breaker_core::{
+    BackendName, Timestamp,
+    region::{Sign, is_down},
+    text::whole,
+};
+use rampmeter_api::{
+    convert::timestamp,
+    store::OutageRecord,
+    v1::{AffectedService, Fate, RegionOutage},
+};
+
+use super::{describe, end, hurt_per_second, record::CONTINUES_WITHIN, start};
+use crate::{
+    plane::Plane,
+    reporting::what_if::{self, prediction::in_words},
+    state::{
+        config::Fleet,
+        journal::{Record, records, time},
+    },
+};
+
+/// The interval at which the record of an ongoing region outage is written to the store, in
+/// milliseconds.
+const STORED_EVERY_MS: u64 = 10_000;
+
+/// A service that has failed over is reported as shedding load if more than this fraction of its
+/// requests is rejected.
+const SHEDS_FROM: f64 = 0.05;
+
+/// Opens, updates and closes the outage records of all regions.
+pub(super) async fn observe(plane: &Plane, fleet: &Fleet) {
+    if !*plane.store_up.borrow() || !plane.journal.lock().is_read {
+        return;
+    }
+    let backends = plane.board.all();
+    let now = plane.clock.now();
+    let troubled = backends
+        .iter()
+        .filter(|(_, seen)| seen.is_down())
+        .map(|(name, _)| name.region().to_owned());
+    for region in
+        BTreeSet::from_iter(troubled.chain(ongoing(plane).into_iter().map(|outage| outage.region)))
+    {
+        let signs = Vec::from_iter(
+            backends
+                .iter()
+                .filter(|(name, _)| name.region() == region)
+                .map(|(name, seen)| (name, seen.sign(now))),
+        );
+        let before = latest(plane, &region);
+        let mut outage = if is_down(signs.iter().map(|(_, sign)| *sign)) {
+            advance(plane, fleet, before.clone(), &region, &signs).await
+        } else {
+            let Some(mut ended) = before.clone().filter(|outage| outage.end_time.is_none()) else {
+                continue;
+            };
+            ended
+                .services
+                .iter_mut()
+                .for_each(|service| service.hurt_per_second = 0.0);
+            ended.end_time = Some(timestamp(now));
+            ended
+        };
+        outage.services.sort_by_key(|one| {
+            std::cmp::Reverse((
+                (1e3 * one.hurt_per_second) as u64,
+                one.failed_requests + one.refused_requests,
+            ))
+        });
+        outage.update_time = Some(timestamp(now));
+        describe(&mut outage, now);
+        let notable =
+            |outage: &RegionOutage| (outage.end_time, outage.time().as_millis() / STORED_EVERY_MS);
+        let outages = &mut plane.journal.lock().region_outages;
+        if before.is_some_and(|before| notable(&before) == notable(&outage)) {
+            outages.put_here(outage)
+        } else {
+            outages.put(outage)
+        }
+    }
+}
+
+/// Returns the updated outage record of a region that is down. Continues the `latest` outage if it
+/// is ongoing or ended recently, and otherwise opens a new one.
+async fn advance(
+    plane: &Plane,
+    fleet: &Fleet,
+    latest: Option<RegionOutage>,
+    region: &str,
+    signs: &[(&BackendName, Sign)],
+) -> RegionOutage {
+    let now = plane.clock.now();
+    let mut records = super::ongoing_records(plane);
+    records.retain(|record| {
+        record
+            .backend
+            .split_once('/')
+            .is_some_and(|(_, own)| own == region)
+    });
+    let is_drill = 2 * records
+        .iter()
+        .filter(|record| !record.drill_id.is_empty())
+        .count()
+        > records.len();
+    let ended = latest
+        .as_ref()
+        .and_then(|latest| latest.end_time)
+        .map(|at| time(Some(at)));
+    let continued = latest.filter(|latest| {
+        ended.is_none_or(|at| now.since(at) < CONTINUES_WITHIN && latest.drill == is_drill)
+    });
+    let mut outage = continued.unwrap_or_else(|| {
+        // A region's outage starts with the earliest recent outage of one of its backends. Backends
+        // that have been down for a long time are ignored.
+        let starts = records
+            .iter()
+            .map(start)
+            .filter(|at| now.since(*at) < CONTINUES_WITHIN);
+        let began = starts.min().unwrap_or(now).max(ended.unwrap_or_default());
+        let mut outage = RegionOutage::default();
+        outage.id = format!(
+            "{region}@{}Z",
+            records::date_and_time(began).replace(' ', "T")
+        );
+        outage.region = region.to_owned();
+        outage.start_time = Some(timestamp(began));
+        outage
+    });
+    let mut services = BTreeMap::from_iter(
+        outage
+            .services
+            .drain(..)
+            .map(|one| (one.service.clone(), one)),
+    );
+    for (name, sign) in signs {
+        if matches!(sign, Sign::Down | Sign::Failing) {
+            let service = services.entry(name.service().to_owned()).or_default();
+            service.service = name.service().to_owned();
+            service.recovered = false;
+            service.set_fate(fate(plane, fleet, name, *sign));
+        }
+        if let Some(service) = services.get_mut(name.service()) {
+            service.recovered |= *sign == Sign::Serving;
+            count(plane, name, time(outage.start_time), service);
+        }
+        tokio::task::consume_budget().await;
+    }
+    outage.services = services.into_values().collect();
+    outage.serving = signs
+        .iter()
+        .filter(|(_, sign)| *sign == Sign::Serving)
+        .count() as u32;
+    outage.end_time = None;
+    outage.drill = is_drill;
+    outage
+}
+
+/// Determines what happens to the traffic of a backend that is down or failing. For example, the
+/// traffic may be moved to another region, or shed (rejected).
+fn fate(plane: &Plane, fleet: &Fleet, name: &BackendName, sign: Sign) -> Fate {
+    let service = fleet.config.services.get_key_value(name.service());
+    let planned = service.and_then(|(service, _)| {
+        what_if::service_loss(plane, fleet, service, name.region(), false)?.now
+    });
+    let rates = plane
+        .board
+        .services
+        .get(name.service())
+        .map(|seen| seen.figures.rates)
+        .unwrap_or_default();
+    match planned.unwrap_or_default().fate() {
+        fate if fate >= Fate::Shed => fate,
+        _ if sign == Sign::Failing
+            && plane.figures.diversions.moved(name, plane.clock.now()) <= rates.failed
+            && hurt_per_second(plane, name) > 0.0 =>
+        {
+            Fate::Stays
+        }
+        _ if rates.refused > SHEDS_FROM * (rates.succeeded + rates.refused) => Fate::Shed,
+        _ => Fate::Moved,
+    }
+}
+
+fn count(plane: &Plane, name: &BackendName, began: Timestamp, service: &mut AffectedService) {
+    service.hurt_per_second = hurt_per_second(plane, name);
+    service.failed_requests = 0;
+    service.refused_requests = 0;
+    for record in plane
+        .journal
+        .lock()
+        .outages
+        .of(name.as_str())
+        .rev()
+        .take_while(|record| end(record).is_none_or(|at| at > began))
+    {
+        service.failed_requests += record.failed.round() as u64;
+        service.refused_requests += record.refused.round() as u64;
+    }
+}
+
+/// Returns a region's most recent outage. If two replicas each opened a record for the same outage,
+/// the later record is removed.
+pub(crate) fn latest(plane: &Plane, region: &str) -> Option<RegionOutage> {
+    let outages = &mut plane.journal.lock().region_outages;
+    let twins = outages
+        .of(region)
+        .skip_while(|outage| outage.end_time.is_some())
+        .skip(1);
+    for id in Vec::from_iter(twins.map(Record::key)) {
+        outages.remove(&id);
+    }
+    outages.of(region).next_back().cloned()
+}
+
+/// Returns the ongoing outage of each region that is down.
+pub(crate) fn ongoing(plane: &Plane) -> Vec<RegionOutage> {
+    let mut ongoing = Vec::from_iter(
+        plane
+            .journal
+            .lock()
+            .region_outages
+            .all()
+            .filter(|outage| outage.end_time.is_none())
+            .cloned(),
+    );
+    ongoing.dedup_by(|later, first| later.region == first.region);
+    ongoing
+}
+
+/// Returns the region outage that overlaps with a backend's outage, if there is one.
+pub(crate) fn around(plane: &Plane, record: &OutageRecord) -> Option<RegionOutage> {
+    let (_, region) = record.backend.split_once('/')?;
+    let overlaps = |outage: &&RegionOutage| {
+        time(outage.start_time) <= record.time() && start(record) <= outage.time()
+    };
+    plane
+        .journal
+        .lock()
+        .region_outages
+        .of(region)
+        .rfind(overlaps)
+        .cloned()
+}
+
+/// Sets an outage's `headline`, `details` and `summary`. The summary must keep the form
+/// "HEADLINE: DETAILS", because older clients split it at the first ": ".
+fn describe(outage: &mut RegionOutage, now: Timestamp) {
+    let (headline, details) = headline_and_details(outage, now);
+    outage.summary = format!("{headline}: {details}");
+    outage.headline = headline;
+    outage.details = details;
+}
+
+/// Returns a headline, such as "us-east is down since 16:54 UTC", and a description of what
+/// happened to the region's services.
+fn headline_and_details(outage: &RegionOutage, now: Timestamp) -> (String, String) {
+    let region = &outage.region;
+    let began = time(outage.start_time);
+    let has_ended = outage.end_time.is_some();
+    let fates = outage
+        .services
+        .iter()
+        .filter(|one| has_ended || !one.recovered)
+        .map(AffectedService::fate);
+    let what = if outage.drill {
+        "in a drill"
+    } else if outage.serving as usize > fates.clone().count() {
+        "partly down"
+    } else {
+        "down"
+    };
+    let counts = in_words(fates, true);
+    let headline = if has_ended {
+        format!(
+            "{region} was {what} for {} from {} UTC",
+            describe::span(now.since(began)),
+            records::date_and_time(began)
+        )
+    } else {
+        format!("{region} is {what} since {}", describe::clock(began, now))
+    };
+    let details = match (has_ended, outage.serving) {
+        (true, _) | (false, 0) => counts,
+        (false, serving) => format!("{counts}; {serving} more still served there"),
+    };
+    (headline, details)
+}
+
+/// Returns the lower-case name of a `Fate` (what happened to a service's traffic in a region
+/// outage), as used in metrics and tables.
+pub(crate) fn word(fate: Fate) -> String {
+    fate.as_str_name()
+        .trim_start_matches("FATE_")
+        .to_lowercase()
+}
+
+/// Renders a region outage as a Markdown report for a post-mortem.
+pub(crate) fn markdown(outage: &RegionOutage) -> String {
+    let RegionOutage {
+        region, summary, ..
+    } = outage;
+    let began = records::date_and_time(time(outage.start_time));
+    let mut text = format!(
+        "# Outage of {region}, {began} UTC\n\n{summary}.\n\n| Service | Outcome | Failed \
+         requests | Rejected requests |\n|---|---|---|---|\n"
+    );
+    for one in &outage.services {
+        let _ = writeln!(
+            text,
+            "| {} | {} | {} | {} |",
+            one.service,
+            word(one.fate()),
+            whole(one.failed_requests as f64),
+            whole(one.refused_requests as f64)
+        );
+    }
+    text + &format!(
+        "\nRequests are counted from the time each backend's breaker opened. Run `rampctl outage \
+         SERVICE/{region}` for a backend's timeline.\n"
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn older_clients_can_split_the_summary_into_headline_and_details() {
+        let now = Timestamp::from_millis(90_000);
+        let mut service = AffectedService::default();
+        service.set_fate(Fate::Moved);
+        let mut outage = RegionOutage::default();
+        outage.region = "east".to_owned();
+        outage.services = vec![service; 2];
+        outage.start_time = Some(timestamp(Timestamp::from_millis(60_000)));
+        let mut check = |drill, serving, end: Option<Timestamp>, expected: (&str, &str)| {
+            outage.drill = drill;
+            outage.serving = serving;
+            outage.end_time = end.map(timestamp);
+            describe(&mut outage, now);
+            let parts = (outage.headline.as_str(), outage.details.as_str());
+            assert_eq!(parts, expected);
+            assert_eq!(outage.summary.split_once(": "), Some(expected));
+        };
+        let moved = "2 services moved";
+        check(false, 0, None, ("east is down since 00:01 UTC", moved));
+        check(true, 0, None, ("east is in a drill since 00:01 UTC", moved));
+        let some = "2 services moved; 3 more still served there";
+        check(
+            false,
+            3,
+            None,
+            ("east is partly down since 00:01 UTC", some),
+        );
+        let ended = "east was down for 30 s from 1970-01-01 00:01:00 UTC";
+        check(false, 1, Some(now), (ended, moved));
+    }
+}

@@ -1,0 +1,183 @@
+//! Captures the current state of a backend, reduced to the facts that its outage record needs.
+
+use std::time::Duration;
+
+use breaker_core::{BackendName, Circuit, Mode, Timestamp, steering::DrillState};
+use rampmeter_api::{
+    convert::backend::since,
+    v1::{OutageCause, OutageState},
+};
+
+use crate::{
+    aggregation::{snapshots::BackendSnapshot, statistics::SPAN},
+    decisions::health_checks,
+    plane::Plane,
+    state::config::Fleet,
+};
+
+/// The time allowed for a breaker to close after a drill (a simulated outage) ends. A breaker that
+/// stays open longer counts as a real outage.
+const AFTER_DRILL: Duration = Duration::from_secs(10);
+
+/// If a limit set in the fleet file rejects at least this fraction of a service's requests, the
+/// rejections count as an outage.
+const REFUSED_AT_LIMIT: f64 = 0.1;
+
+/// The state of a backend at one moment, as input for its outage record.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Situation {
+    /// The backend's outage state, or `None` if its breaker admits all requests.
+    pub(super) state: Option<OutageState>,
+    /// The time at which the backend entered its current outage state (`state`).
+    pub(super) since: Timestamp,
+    /// The main cause of recent failures, or `Unspecified` if no request failed recently.
+    pub(super) cause: OutageCause,
+    pub(super) pops: Vec<String>,
+    pub(super) is_shadow: bool,
+    /// If a drill (a simulated outage) is running on the backend or has just ended: the drill's ID,
+    /// who started it, and the reason given.
+    pub(super) drill: Option<[String; 3]>,
+    /// The service's failed requests per second over the last [`SPAN`]. `refused` is the
+    /// corresponding rate of rejected requests.
+    pub(super) failed: f64,
+    pub(super) refused: f64,
+    /// The requests per second that are sent to other regions instead of this backend.
+    pub(super) moved: f64,
+    /// Whether the failover plan is still moving traffic back to the backend.
+    pub(super) is_returning: bool,
+}
+
+/// Cheaply checks whether a backend might be in an outage, which is the case if its breaker
+/// restricts traffic or an endpoint is unhealthy. The check does not detect outages caused by a
+/// drill or by a limit in the fleet file.
+pub(super) fn may_be_in_trouble(seen: &BackendSnapshot) -> bool {
+    !seen.breaker.is_unrestricted() || seen.figures.endpoints.iter().any(|view| view.unhealthy > 0)
+}
+
+/// Returns whether agents reject a significant share of the service's requests, and at least one
+/// per second, because of a limit set in the fleet file.
+pub(super) fn is_at_limit(plane: &Plane, name: &BackendName) -> bool {
+    plane
+        .board
+        .services
+        .get(name.service())
+        .is_some_and(|service| {
+            let least = (REFUSED_AT_LIMIT * service.figures.demand().total()).max(1.0);
+            service.figures.rates.refused >= least
+                && plane
+                    .figures
+                    .diversions
+                    .refused_at_limit(name, plane.clock.now())
+                    >= least
+        })
+}
+
+impl Situation {
+    /// Returns a backend's current state, or `None` if this replica has not evaluated the backend
+    /// yet. A backend that was removed from the fleet file counts as healthy.
+    pub(super) fn of(
+        plane: &Plane,
+        fleet: &Fleet,
+        name: &BackendName,
+        now: Timestamp,
+    ) -> Option<Self> {
+        let Some(policy) = fleet.config.policy(name) else {
+            return Some(Self::default());
+        };
+        let seen = plane
+            .board
+            .get(name)
+            .filter(|seen| seen.evidence.is_some())?;
+        let service = plane.board.services.get(name.service()).unwrap_or_default();
+        let breaker = &seen.breaker;
+        let steering = &service.steering;
+        let drill = steering.drill.as_ref().filter(|drill| {
+            drill.backend == *name
+                && (drill.state == DrillState::Running || now.since(drill.ends) < AFTER_DRILL)
+        });
+        let unhealthy = health_checks::unhealthy(&fleet.config, name, &seen.figures);
+        let is_unhealthy = health_checks::is_hopeless(&fleet.config, name, &unhealthy, None);
+        let is_open = |circuit: &Circuit| !matches!(circuit, Circuit::Closed { .. });
+        let open_pops = breaker.pops.iter().filter(|(_, circuit)| is_open(circuit));
+        let is_at_limit = is_at_limit(plane, name);
+        let states = [
+            (
+                OutageState::Down,
+                drill
+                    .filter(|d| d.state == DrillState::Running)
+                    .map(|d| d.started),
+            ),
+            (
+                OutageState::Down,
+                is_open(&breaker.fleet).then(|| since(&breaker.fleet)),
+            ),
+            (OutageState::Down, is_unhealthy.then_some(now)),
+            (
+                OutageState::DownAtPops,
+                open_pops.clone().map(|(_, circuit)| since(circuit)).min(),
+            ),
+            (
+                OutageState::Throttled,
+                breaker.throttle.map(|throttle| throttle.since),
+            ),
+            (OutageState::Throttled, is_at_limit.then_some(now)),
+            (
+                OutageState::Recovering,
+                (!breaker.is_steady()).then_some(now),
+            ),
+        ];
+        let worst = states
+            .into_iter()
+            .find_map(|(state, since)| Some((state, since?)));
+        let (planned_away, _) = service.moved_and_shed(name.region());
+        let is_held_away =
+            steering.proposed.is_some() || steering.drains.contains_key(name.region());
+        Some(Self {
+            state: worst.map(|(state, _)| state),
+            since: worst.map_or(now, |(_, since)| since.min(now)),
+            cause: match drill {
+                Some(_) => OutageCause::Drill,
+                None if is_at_limit && !may_be_in_trouble(&seen) => OutageCause::Limit,
+                None => cause(&seen, is_unhealthy, now),
+            },
+            pops: open_pops.map(|(pop, _)| pop.to_string()).collect(),
+            is_shadow: breaker.mode(policy) == Mode::Shadow,
+            drill: drill.map(|drill| [drill.id.clone(), drill.actor.clone(), drill.reason.clone()]),
+            failed: service.figures.rates.failed,
+            refused: service.figures.rates.refused,
+            moved: planned_away + plane.figures.diversions.moved(name, now),
+            is_returning: planned_away > 0.01 && !is_held_away,
+        })
+    }
+}
+
+/// Returns the most common cause of the backend's failed or slow requests in the last few seconds.
+fn cause(seen: &BackendSnapshot, is_unhealthy: bool, now: Timestamp) -> OutageCause {
+    let failures = seen.figures.failures();
+    let lately = seen.figures.seen_since(now - SPAN).counts;
+    let counts = [
+        (failures.abandoned, OutageCause::Abandoned),
+        (failures.grpc, OutageCause::Grpc),
+        (failures.http_5xx, OutageCause::Http5xx),
+        (lately.overloads, OutageCause::Overload),
+        (failures.reset, OutageCause::Reset),
+        (failures.timeout, OutageCause::Timeout),
+        (failures.connect, OutageCause::Connect),
+    ];
+    let most = counts.into_iter().filter(|(count, _)| *count > 0);
+    let most = most.max_by_key(|(count, _)| *count).map(|(_, cause)| cause);
+    let breaker = &seen.breaker;
+    match most {
+        // If the backend is throttled for being slow, report slowness as the cause rather than the
+        // backend's ordinary background errors.
+        _ if breaker.is_metered_for_slowness() => OutageCause::Slow,
+        None | Some(OutageCause::Abandoned) if breaker.slow && !breaker.is_steady() => {
+            OutageCause::Slow
+        }
+        _ if breaker.throttle.is_some() && breaker.is_steady() => OutageCause::Overload,
+        Some(cause) => cause,
+        None if is_unhealthy => OutageCause::HealthChecks,
+        None if lately.failures > 0 => OutageCause::Failures,
+        None => OutageCause::Unspecified,
+    }
+}

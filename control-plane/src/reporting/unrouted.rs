@@ -1,0 +1,43 @@
+//! Reports the requests that match no route, across all replicas.
+
+use prost::Message;
+use rampmeter_api::v1;
+
+use crate::plane::Plane;
+
+/// Returns the rate of requests that match no route, summed over all replicas.
+pub(crate) fn unrouted(plane: &Plane) -> v1::Unrouted {
+    let mut all = plane.traffic.unrouted(plane.clock.now());
+    for (_, theirs) in plane
+        .usage
+        .of_others(|register| v1::Unrouted::decode(&*register.unrouted).ok())
+    {
+        all.requests_per_second += theirs.requests_per_second;
+        all.example = all.example.max(theirs.example);
+    }
+    all
+}
+
+/// Returns a warning for `rampctl status` if more than 1% of requests match no route. Smaller
+/// amounts are normal, because scanners always request unknown paths.
+pub(crate) fn problem(plane: &Plane) -> Option<String> {
+    let v1::Unrouted {
+        requests_per_second: lost,
+        example,
+        ..
+    } = unrouted(plane);
+    let all = lost
+        + plane
+            .board
+            .services
+            .all()
+            .iter()
+            .map(|(_, seen)| seen.figures.demand().total())
+            .sum::<f64>();
+    (100.0 * lost > all).then(|| {
+        format!(
+            "{lost:.1} requests/s match no route and get 404, such as {example}: check recent \
+         changes with `rampctl config --history`"
+        )
+    })
+}

@@ -1,0 +1,239 @@
+//! Predicts what the failover planner would do if a region were lost, or if a service in SHADOW
+//! mode were switched to ENFORCE. The predictions are only shown to operators; no decision depends
+//! on them.
+//!
+//! * `demand.rs` tracks each service's current and peak demand.
+//! * `prediction.rs` predicts the loss of one region for one service, without any I/O.
+//! * `shadow.rs` estimates the requests that ENFORCE mode would have saved and rejected.
+
+mod demand;
+pub(crate) mod prediction;
+pub(crate) mod shadow;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use breaker_core::{
+    Mode,
+    health::Availability,
+    ids::{RegionName, ServiceName},
+    plan::{PlanInput, RegionInput},
+    region::Sign,
+    steering::FailoverMode,
+};
+use fleet_config::Service;
+use parking_lot::Mutex;
+use rampmeter_api::v1::{self, Fate};
+
+use self::demand::{Demand, MeanDemand};
+use crate::{
+    plane::Plane,
+    state::{
+        config::{self, Fleet},
+        shutdown::pause,
+    },
+};
+
+/// The interval at which the demand of all services is sampled.
+const EVERY: Duration = Duration::from_secs(1);
+
+/// The effect of losing each region is predicted again after this many samples of the services'
+/// demand.
+const LOOKS_PER_PREDICTION: u64 = 10;
+
+#[derive(Debug, Default)]
+pub(crate) struct WhatIf(Mutex<State>);
+
+#[derive(Debug, Default)]
+struct State {
+    demand: BTreeMap<ServiceName, MeanDemand>,
+    /// The latest prediction for the loss of each region. Only the totals are kept, not the
+    /// per-service details.
+    losses: BTreeMap<RegionName, v1::PredictLossResponse>,
+}
+
+impl WhatIf {
+    /// Returns, for each region, the latest prediction of what losing that region would do,
+    /// totalled over all services.
+    pub(crate) fn losses(&self) -> BTreeMap<RegionName, v1::PredictLossResponse> {
+        self.0.lock().losses.clone()
+    }
+
+    fn demand(&self, service: &ServiceName) -> Demand {
+        self.0
+            .lock()
+            .demand
+            .get(service)
+            .map(MeanDemand::get)
+            .unwrap_or_default()
+    }
+}
+
+/// Samples the demand of all services and refreshes the predictions, until the process exits.
+pub(crate) async fn run(plane: Arc<Plane>) {
+    let mut looks = 0_u64;
+    let mut estimator = shadow::Estimator::default();
+    while pause(&plane, EVERY).await {
+        // Skip sampling the services' demand while the store is unreachable, because the fleet's
+        // statistics are then not being updated.
+        let Some(fleet) = plane
+            .fleet()
+            .filter(|_| *plane.store_up.borrow() && plane.journal.lock().is_read)
+        else {
+            continue;
+        };
+        for (name, service) in &fleet.config.services {
+            demand::observe(&plane, name);
+            estimator.observe(&plane, &fleet, name, service);
+            tokio::task::consume_budget().await;
+        }
+        estimator.end_look();
+        if looks.is_multiple_of(LOOKS_PER_PREDICTION) {
+            plane
+                .what_if
+                .0
+                .lock()
+                .demand
+                .retain(|name, _| fleet.config.services.contains_key(name));
+            let mut losses = BTreeMap::new();
+            for region in regions(&fleet) {
+                let used = fleet
+                    .config
+                    .services
+                    .keys()
+                    .filter(|name| !demand::peak(&plane, name).is_empty());
+                let mut loss = loss(&plane, &fleet, region, Vec::from_iter(used), false).await;
+                loss.services = Vec::new();
+                losses.insert(region.clone(), loss);
+            }
+            plane.what_if.0.lock().losses = losses;
+        }
+        looks += 1;
+    }
+}
+
+pub(crate) fn regions(fleet: &Fleet) -> BTreeSet<&RegionName> {
+    fleet
+        .config
+        .services
+        .values()
+        .flat_map(|service| service.backends.keys())
+        .collect()
+}
+
+/// Predicts the effect of losing `region` on each of the given `services`, and totals the results.
+/// Services that do not run in `region` are skipped.
+pub(crate) async fn loss(
+    plane: &Plane,
+    fleet: &Fleet,
+    region: &RegionName,
+    services: Vec<&ServiceName>,
+    is_drain: bool,
+) -> v1::PredictLossResponse {
+    let mut losses = Vec::new();
+    for name in services {
+        losses.extend(service_loss(plane, fleet, name, region.as_str(), is_drain));
+        tokio::task::consume_budget().await;
+    }
+    prediction::sum_up(losses)
+}
+
+/// Predicts the effect of losing `region` on one service. Returns `None` if the service does not
+/// run in that region.
+pub(crate) fn service_loss(
+    plane: &Plane,
+    fleet: &Fleet,
+    name: &ServiceName,
+    region: &str,
+    is_drain: bool,
+) -> Option<v1::ServiceLoss> {
+    let service = fleet.config.services.get(name)?;
+    let seen = plane.board.get(&service.backends.get(region)?.name);
+    let mode = seen.map_or(service.breaker.mode, |seen| {
+        seen.breaker.mode(&service.breaker)
+    });
+    let steering = &plane
+        .board
+        .services
+        .get(name.as_str())
+        .unwrap_or_default()
+        .steering;
+    let is_approved = || {
+        service
+            .backends
+            .keys()
+            .any(|other| other.as_str() != region && steering.has_approved(region, other.as_str()))
+    };
+    let obstacle = match mode {
+        _ if is_drain => None,
+        Mode::Shadow | Mode::Disabled | Mode::ForcedClosed => Some(Fate::Stays),
+        Mode::Enforce | Mode::ForcedOpen => {
+            (config::settings(service).mode == FailoverMode::Manual && !is_approved())
+                .then_some(Fate::NeedsApproval)
+        }
+    };
+    let now = plane.what_if.demand(name);
+    let peak =
+        Some(demand::peak(plane, name)).filter(|peak| demand::total(peak) > demand::total(&now));
+    let predict = |demand: &Demand| {
+        prediction::predict(input(plane, fleet, name, service, demand), region, obstacle)
+    };
+    let mut loss = v1::ServiceLoss::default();
+    loss.service = name.to_string();
+    loss.now = Some(predict(&now));
+    loss.peak = Some(predict(peak.as_ref().unwrap_or(&now)));
+    Some(loss)
+}
+
+/// Builds the failover planner's input from a service's current state and the given demand. A
+/// region that is down or failing gets no traffic, whatever the breaker's mode.
+fn input(
+    plane: &Plane,
+    fleet: &Fleet,
+    name: &ServiceName,
+    service: &Service,
+    demand: &Demand,
+) -> PlanInput {
+    let seen = plane.board.services.get(name.as_str()).unwrap_or_default();
+    let now = plane.clock.now();
+    let regions = service.backends.iter().map(|(region, backend)| {
+        let by_load = plane
+            .usage
+            .load_limit(&backend.name)
+            .map(|limit| limit.rate);
+        let limit = plane
+            .usage
+            .capacity(backend)
+            .into_iter()
+            .chain(by_load)
+            .reduce(f64::min);
+        let admission = plane
+            .board
+            .get(&backend.name)
+            .map_or(1.0, |seen| match seen.sign(now) {
+                Sign::Down | Sign::Failing => 0.0,
+                _ => Availability::for_plan(&seen.breaker, None, &service.breaker, now).admission(),
+            });
+        let input = RegionInput {
+            capacity: limit.or_else(|| seen.steering.learned.get(region).copied()),
+            configured: limit.is_some(),
+            admission,
+            drained: seen.steering.is_drained(region.as_str(), now),
+            calm: true,
+        };
+        (region.clone(), input)
+    });
+    let origins = fleet.orders(name).into_iter().map(|order| {
+        let rates = demand.get(&order).copied().unwrap_or_default();
+        (order, rates)
+    });
+    PlanInput {
+        regions: regions.collect(),
+        origins: origins.collect(),
+        target_utilization: config::settings(service).target_utilization,
+        failback_per_second: f64::INFINITY,
+    }
+}

@@ -1,0 +1,117 @@
+//! Tracks each service's average demand over about ten seconds, and its peak over the last day.
+//! Peaks are kept in the journal so that they survive restarts.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use breaker_core::{
+    ByPriority, Timestamp,
+    ids::{RegionName, ServiceName},
+    plan::RegionOrder,
+};
+use rampmeter_api::store::{Peak, PeakOrigin};
+
+use crate::{
+    plane::Plane,
+    state::journal::{Record, records::height},
+};
+
+/// A service's requests per second. POPs that prefer the regions in the same order share one entry.
+pub(super) type Demand = BTreeMap<RegionOrder, ByPriority>;
+
+/// The factor by which the moving average of demand scales down its earlier samples each time a new
+/// sample is added.
+const KEPT: f64 = 0.9;
+
+/// The rate, in requests per second, below which demand is treated as zero.
+const NONE: f64 = 1e-4;
+
+/// The factor by which demand must exceed the stored peak for a new peak to be stored.
+const HIGHER: f64 = 1.05;
+
+pub(super) fn total(demand: &Demand) -> f64 {
+    demand.values().map(ByPriority::total).sum()
+}
+
+#[derive(Debug, Default)]
+pub(super) struct MeanDemand {
+    sums: Demand,
+    weight: f64,
+}
+
+impl MeanDemand {
+    fn add(&mut self, demand: &Demand) {
+        self.sums.retain(|_, sum| {
+            sum.0 = sum.0.map(|rate| rate * KEPT);
+            sum.total() > NONE
+        });
+        for (order, rates) in demand {
+            *self.sums.entry(order.clone()).or_default() += *rates;
+        }
+        self.weight = self.weight * KEPT + 1.0;
+    }
+
+    pub(super) fn get(&self) -> Demand {
+        self.sums
+            .iter()
+            .map(|(order, sum)| {
+                (
+                    order.clone(),
+                    ByPriority(sum.0.map(|rate| rate / self.weight)),
+                )
+            })
+            .collect()
+    }
+}
+
+/// Adds a service's current demand to its moving average, and stores the average as the new peak if
+/// it clearly exceeds the stored peak.
+pub(super) fn observe(plane: &Plane, name: &ServiceName) {
+    let Some(seen) = plane.board.services.get(name.as_str()) else {
+        return;
+    };
+    let mut state = plane.what_if.0.lock();
+    if seen.figures.origins.is_empty() && !state.demand.contains_key(name) {
+        return;
+    }
+    let mean = state.demand.entry(name.clone()).or_default();
+    mean.add(&seen.figures.origins);
+    let mut peak = Peak::default();
+    peak.service = name.to_string();
+    peak.time_ms = plane.clock.now().as_millis();
+    for (order, sum) in &mean.sums {
+        let mut origin = PeakOrigin::default();
+        // Convert the decaying sum of demand samples to an average, as if the sum already covered a
+        // full history of samples. This underestimates demand at first, so that the first few
+        // samples alone cannot set a peak.
+        origin.regions = order.iter().map(RegionName::to_string).collect();
+        origin.demand = sum.0.map(|rate| rate * (1.0 - KEPT)).into();
+        peak.origins.push(origin);
+    }
+    drop(state);
+    let peaks = &mut plane.journal.lock().peaks;
+    if height(&peak) > HIGHER * peaks.get(&peak.key()).map_or(NONE, height) {
+        peaks.put(peak);
+    }
+}
+
+/// Returns a service's highest demand in the last day, or an empty map if it had none.
+pub(super) fn peak(plane: &Plane, name: &ServiceName) -> Demand {
+    let peaks = &plane.journal.lock().peaks;
+    let highest = peaks
+        .of(name.as_str())
+        .max_by(|a, b| height(a).total_cmp(&height(b)));
+    let origins = highest
+        .iter()
+        .flat_map(|peak| &peak.origins)
+        .filter_map(|origin| {
+            let order = origin
+                .regions
+                .iter()
+                .map(|region| RegionName::new(region).ok());
+            Some((
+                order.collect::<Option<_>>()?,
+                ByPriority(origin.demand[..].try_into().ok()?),
+            ))
+        });
+    origins.collect()
+}

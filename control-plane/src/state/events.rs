@@ -1,0 +1,321 @@
+//! Builds the events that operators see in the event log. Each event includes the evidence for what
+//! happened, so that a decision can be understood afterwards.
+
+use std::collections::BTreeMap;
+
+use breaker_core::{
+    BackendName, Breaker, Steering, Version,
+    breaker::{Happening, Override, TrialOutcome},
+    evidence::Suspect,
+    ids::ServiceName,
+    steering::Steered,
+};
+use bytes::Bytes;
+use fleet_config::secrets;
+use parking_lot::Mutex;
+use prost::Message;
+use rampmeter_api::{
+    convert::event::{self, Stamp, steering::steered},
+    v1,
+};
+
+use crate::{
+    decisions::quotas::QuotaEvent,
+    plane::Plane,
+    store::{About, AgentPresence, QuotaView},
+};
+
+/// The maximum length of an event summary, in bytes. Without a limit, a rejected fleet file could
+/// list a thousand errors.
+const SUMMARY_LIMIT: usize = 4000;
+
+/// The person or program that requested a change, and the reason they gave.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Caller {
+    /// The requester's name, taken from their token or certificate. Without either, this is the
+    /// name they supplied.
+    pub actor: String,
+    /// The reason that the requester gave for the change.
+    pub reason: String,
+    /// The network address that the request came from.
+    pub address: String,
+    /// Whether the operator confirmed, with `--break-glass`, a change that turns a service off.
+    pub broke_glass: bool,
+    /// Whether `actor` was authenticated rather than merely supplied by the requester.
+    pub is_verified: bool,
+}
+
+impl Caller {
+    /// Records in `event` who requested the change, from which address, and for what reason.
+    pub(crate) fn sign(&self, event: &mut v1::Event) {
+        if !self.actor.is_empty() {
+            event.actor.clone_from(&self.actor);
+        }
+        event.actor_address.clone_from(&self.address);
+        event.actor_reason.clone_from(&self.reason);
+        event.actor_verified = self.is_verified;
+    }
+
+    /// Appends the requester's name and reason to the event's summary text.
+    fn explain(&self, event: &mut v1::Event) {
+        let Self { actor, reason, .. } = self;
+        event.summary.push_str(&format!(", by {actor}: {reason}"));
+    }
+}
+
+/// Creates an anonymous `Caller` from a network address.
+impl From<&str> for Caller {
+    fn from(address: &str) -> Self {
+        Self {
+            address: address.to_owned(),
+            ..Self::default()
+        }
+    }
+}
+
+impl From<&Caller> for Caller {
+    fn from(caller: &Caller) -> Self {
+        caller.clone()
+    }
+}
+
+/// Builds an event about the configuration, truncating the summary if it is too long.
+pub fn of_config(plane: &Plane, kind: v1::EventKind, summary: String, source: &str) -> v1::Event {
+    let mut summary = summary;
+    if summary.len() > SUMMARY_LIMIT {
+        let end = (0..=SUMMARY_LIMIT)
+            .rev()
+            .find(|at| summary.is_char_boundary(*at));
+        summary.truncate(end.unwrap_or(0));
+        summary.push('…');
+    }
+    v1::Event {
+        actor: source.to_owned(),
+        ..stamp(plane, None, None).event(kind, summary)
+    }
+}
+
+/// Builds the encoded event which reports that the store has lost or changed its data, and has
+/// therefore started a new history (epoch).
+pub fn of_epoch(plane: &Plane, epoch: u64) -> Bytes {
+    let summary = format!(
+        "the store lost or changed its data, so a new history (epoch {epoch}) started; the \
+         decisions held by replicas and agents were written to the store again"
+    );
+    let event = stamp(plane, None, None).event(v1::EventKind::EpochStarted, summary);
+    Bytes::from(event.encode_to_vec())
+}
+
+/// Builds the events for one change to a backend's breaker. Returns two values: all the encoded
+/// events, and the last of them that is a fleet-wide state transition, which is kept in the
+/// backend's record.
+pub fn of_step(
+    plane: &Plane,
+    name: &BackendName,
+    next: &Breaker,
+    happenings: &[Happening],
+    caller: Option<&Caller>,
+) -> (Vec<Bytes>, Option<Bytes>) {
+    let mut transition = None;
+    let encoded = happenings.iter().map(|happening| {
+        let stamp = stamp(plane, Some(name), Some(next.version));
+        let mut event = event::event(happening, stamp);
+        if let Some(caller) = caller {
+            match happening {
+                Happening::OverrideEnded(_, false) => caller.explain(&mut event),
+                Happening::OverrideSet(_) if caller.broke_glass => {
+                    let text = " (break-glass: no other region is accepting requests)";
+                    event.summary.push_str(text);
+                }
+                _ => {}
+            }
+            caller.sign(&mut event);
+        }
+        let bytes = Bytes::from(event.encode_to_vec());
+        if matches!(happening, Happening::Transition { pop: None, .. }) {
+            transition = Some(bytes.clone());
+        }
+        bytes
+    });
+    let encoded = encoded.collect();
+    (encoded, transition)
+}
+
+/// Builds the encoded events for one change to a service's failover plan, drains or drill.
+/// [`of_step`] does the same for a backend's breaker.
+pub fn of_steering(
+    plane: &Plane,
+    name: &ServiceName,
+    next: &Steering,
+    happenings: &[Steered],
+    caller: Option<&Caller>,
+) -> Vec<Bytes> {
+    let encoded = happenings.iter().map(|happening| {
+        let stamp = stamp(plane, None, Some(next.version));
+        let mut event = steered(name, happening, stamp);
+        // A drain that expired was not ended by anyone, so its event has no actor.
+        if let Some(caller) = caller.filter(|_| !matches!(happening, Steered::DrainEnded(.., true)))
+        {
+            if let Steered::DrainEnded(..) | Steered::PlanApproved(_) | Steered::DrillEnded(_) =
+                happening
+            {
+                caller.explain(&mut event);
+            }
+            caller.sign(&mut event);
+        }
+        Bytes::from(event.encode_to_vec())
+    });
+    encoded.collect()
+}
+
+/// Logs one line for each change to a service's failover plan, drains or drill. [`tell`] does the
+/// same for a backend's breaker.
+pub fn tell_steering(plane: &Plane, name: &ServiceName, version: Version, happenings: &[Steered]) {
+    for happening in happenings {
+        let wide = steered(name, happening, stamp(plane, None, Some(version)));
+        tracing::info!(
+            service = %name, epoch = version.epoch, revision = version.revision,
+            kind = wide.kind().as_str_name(), "{}", wide.summary
+        );
+    }
+}
+
+/// Logs that an operator's override of a breaker was restored from agents after the store lost it.
+/// Returns the encoded event that reports this.
+pub fn of_adopted(plane: &Plane, name: &BackendName, over: &Override) -> Bytes {
+    let happening = Happening::OverrideSet(over.clone());
+    let mut event = event::event(&happening, stamp(plane, Some(name), None));
+    let text = " (restored from agents after the store lost it)";
+    event.summary.push_str(text);
+    tracing::warn!(backend = %name, "{}", event.summary);
+    Bytes::from(event.encode_to_vec())
+}
+
+/// Logs a warning that the agents in `lost` disconnected unexpectedly. Returns the encoded event
+/// that reports this.
+pub fn of_lost(plane: &Plane, lost: &[AgentPresence]) -> Bytes {
+    const NAMED: usize = 20;
+    let named = lost.iter().take(NAMED);
+    let named: Vec<_> = named
+        .map(|a| format!("{} of POP {} at {}", a.agent, a.pop, a.address))
+        .collect();
+    let more = match lost.len().saturating_sub(NAMED) {
+        0 => String::new(),
+        more => format!(" and {more} more"),
+    };
+    let (agents, are) = match lost.len() {
+        1 => ("agent", "is"),
+        _ => ("agents", "are"),
+    };
+    let summary = format!(
+        "{agents} {}{more} {are} lost: the connection closed or went silent without a clean \
+         shutdown",
+        named.join(", ")
+    );
+    tracing::warn!("{summary}");
+    let event = stamp(plane, None, None).event(v1::EventKind::AgentLost, summary);
+    Bytes::from(event.encode_to_vec())
+}
+
+/// Builds the encoded event for an agent that reports failures which no other agent confirms.
+pub fn of_suspect(plane: &Plane, name: &BackendName, suspect: &Suspect) -> Bytes {
+    let event = event::suspect(suspect, stamp(plane, Some(name), None));
+    Bytes::from(event.encode_to_vec())
+}
+
+/// Builds an encoded event about a backend, for occurrences that do not change its stored breaker
+/// state, such as an endpoint becoming unhealthy.
+pub fn of_backend(
+    plane: &Plane,
+    name: &BackendName,
+    kind: v1::EventKind,
+    summary: String,
+) -> Bytes {
+    let event = stamp(plane, Some(name), None).event(kind, summary);
+    Bytes::from(event.encode_to_vec())
+}
+
+/// Logs one line for each thing that happened to a backend's breaker, and counts state transitions
+/// and failed trial requests.
+pub fn tell(plane: &Plane, name: &BackendName, version: Version, happenings: &[Happening]) {
+    for happening in happenings {
+        let stamp = stamp(plane, Some(name), Some(version));
+        let wide = event::event(happening, stamp);
+        if let Happening::Transition { to, .. } = happening {
+            plane.metrics.transition(name, wide.scope(), *to);
+        }
+        if let Happening::TrialEnded(_, TrialOutcome::Failed) = happening {
+            plane.failed_trials.add(name);
+        }
+        tracing::info!(
+            backend = %name, epoch = version.epoch, revision = version.revision,
+            kind = wide.kind().as_str_name(), "{}", wide.summary
+        );
+    }
+}
+
+/// Returns the common fields (ID, time, actor) for an event that happens now.
+pub(crate) fn stamp<'a>(
+    plane: &'a Plane,
+    backend: Option<&'a BackendName>,
+    version: Option<Version>,
+) -> Stamp<'a> {
+    let at = plane.clock.now();
+    Stamp {
+        id: id(at.as_millis()),
+        at,
+        backend,
+        version,
+        actor: plane.name.as_str(),
+    }
+}
+
+/// Returns a unique event ID that sorts by time: a version 7 UUID based on the store's clock.
+pub fn id(millis: u64) -> String {
+    static CONTEXT: std::sync::Mutex<uuid::ContextV7> =
+        std::sync::Mutex::new(uuid::ContextV7::new());
+    let context = &CONTEXT;
+    let nanos = (millis % 1000) as u32 * 1_000_000;
+    let at = uuid::Timestamp::from_unix(context, millis / 1000, nanos);
+    uuid::Uuid::new_v7(at).to_string()
+}
+
+/// Redacts the values of health check headers from a stored event about a fleet file, because they
+/// may be secrets. Control planes built from commit e8bd73a wrote those headers into such events.
+pub(crate) fn hide_secrets(stored: &mut Bytes) {
+    let key = secrets::PROBE_HEADERS.as_bytes();
+    if stored.windows(key.len()).any(|part| part == key)
+        && let Ok(mut event) = v1::Event::decode(stored.clone())
+    {
+        secrets::hide_in_summary(&mut event.summary);
+        *stored = event.encode_to_vec().into();
+    }
+}
+
+/// Logs that decisions were lost or restored, and records that as an event. The event has the kind
+/// `EpochStarted`, which also signals data loss in the store, because released clients know no
+/// better kind.
+pub(crate) async fn report_recovery(plane: &Plane, summary: String) {
+    tracing::warn!("{summary}");
+    let event = stamp(plane, None, None).event(v1::EventKind::EpochStarted, summary);
+    plane
+        .append(About::Fleet, vec![event.encode_to_vec().into()])
+        .await;
+}
+
+/// For each backend, the number of failed trial requests (requests that test whether the backend
+/// has recovered) that this replica has committed but not yet added to an outage record.
+#[derive(Debug, Default)]
+pub(crate) struct FailedTrials(Mutex<BTreeMap<BackendName, u64>>);
+
+impl FailedTrials {
+    pub(crate) fn add(&self, name: &BackendName) {
+        let mut counts = self.0.lock();
+        *counts.entry(name.clone()).or_default() += 1;
+    }
+
+    pub(crate) fn take(&self, name: &BackendName) -> u64 {
+        let mut counts = self.0.lock();
+        counts.remove(name).unwrap_or_default()
+    }
+}

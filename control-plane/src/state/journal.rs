@@ -1,0 +1,198 @@
+//! The journal: records that replicas share through the store and merge. It holds endpoint drains,
+//! splits, rollouts, overrides and region drains, lost decisions, outages, demand peaks, SHADOW
+//! mode estimates, hosts and tokens.
+//!
+//! Every replica keeps all records in memory. Once per second it appends the records that it
+//! changed to the store's journal, removes their older entries, and merges what other replicas
+//! appended. No compare-and-set is needed, because two copies of a record merge to the same result
+//! in any order. If the store loses writes, all records are written again. Agents also keep a
+//! backup of the records that are decisions.
+
+pub(crate) mod records;
+mod table;
+
+use std::{sync::Arc, time::Duration};
+
+use parking_lot::{Mutex, MutexGuard};
+use rampmeter_api::{
+    store::{Loss, Order, OutageRecord, Peak, ShadowHour},
+    v1,
+};
+use tokio::{sync::watch, time::Instant};
+
+use super::{config, shutdown::pause};
+use crate::{
+    plane::Plane,
+    store::{JournalId, JournalReply, JournalRequest, StoreError},
+};
+
+pub(crate) use self::table::{AnyTable, Record, Table, time};
+
+/// The interval at which a replica writes its changed journal records to the store and reads the
+/// changes of other replicas.
+pub(crate) const EVERY: Duration = Duration::from_secs(1);
+
+/// The maximum number of times in a row that `catch_up` syncs the journal with the store. This
+/// bounds how long its caller has to wait.
+const CATCH_UP: usize = 8;
+
+/// One replica's in-memory copy of the journal: the records, such as drains, rollouts and tokens,
+/// that replicas share through the store.
+#[derive(Debug, Default)]
+pub(crate) struct Journal {
+    tables: Mutex<Tables>,
+    /// How far this replica has read the store's journal: the journal's name, and the ID of the
+    /// last entry read. The lock is held for the whole of each sync with the store.
+    position: tokio::sync::Mutex<(String, JournalId)>,
+    /// A counter that increases when the endpoint drains change, which wakes the tasks that send
+    /// them to agents. It is 0 until the journal has been read from the store.
+    pub(crate) drains_changed: watch::Sender<u64>,
+    /// A counter that increases when a traffic split's record changes, which wakes the tasks that
+    /// send splits to agents. It is 0 until the journal has been read from the store.
+    pub(crate) splits_changed: watch::Sender<u64>,
+    /// A counter that increases whenever a journal record changes that is part of the backup kept
+    /// by agents. It is 0 until the journal has been read from the store.
+    pub(crate) decisions_changed: watch::Sender<u64>,
+}
+
+/// All journal records, with one table for each kind.
+#[derive(Debug, Default)]
+pub(crate) struct Tables {
+    pub(crate) endpoint_drains: Table<v1::EndpointDrain>,
+    pub(crate) splits: Table<v1::Split>,
+    pub(crate) staged_files: Table<v1::StagedFile>,
+    pub(crate) rollouts: Table<v1::Rollout>,
+    pub(crate) traffic: Table<v1::ReplicaTraffic>,
+    pub(crate) orders: Table<Order>,
+    pub(crate) losses: Table<Loss>,
+    pub(crate) tokens: Table<v1::Token>,
+    pub(crate) outages: Table<OutageRecord>,
+    pub(crate) region_outages: Table<v1::RegionOutage>,
+    pub(crate) peaks: Table<Peak>,
+    pub(crate) shadow_hours: Table<ShadowHour>,
+    pub(crate) hosts: Table<v1::Host>,
+    /// Whether this replica has read the store's journal to its end at least once.
+    pub(crate) is_read: bool,
+}
+
+impl Journal {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, Tables> {
+        self.tables.lock()
+    }
+}
+
+impl Tables {
+    /// Returns the journal tables that hold decisions. Agents keep a backup of these tables in case
+    /// the store loses its data.
+    pub(crate) fn decisions(&mut self) -> impl Iterator<Item = &mut dyn AnyTable> {
+        self.all().into_iter().filter(|table| table.has_decisions())
+    }
+
+    pub(crate) fn all(&mut self) -> [&mut dyn AnyTable; 13] {
+        [
+            &mut self.endpoint_drains,
+            &mut self.splits,
+            &mut self.staged_files,
+            &mut self.rollouts,
+            &mut self.traffic,
+            &mut self.orders,
+            &mut self.losses,
+            &mut self.tokens,
+            &mut self.outages,
+            &mut self.region_outages,
+            &mut self.peaks,
+            &mut self.shadow_hours,
+            &mut self.hosts,
+        ]
+    }
+
+    /// Merges the journal entries in the store's reply into this replica's tables, and advances
+    /// `position` to the last entry read. Returns whether more entries are waiting to be read or
+    /// written.
+    fn merge(&mut self, reply: &JournalReply, position: &mut (String, JournalId)) -> bool {
+        let is_same = position.0 == reply.journal;
+        if !is_same {
+            *position = (reply.journal.clone(), JournalId::default());
+        }
+        let mut has_backlog = reply.is_full();
+        self.is_read |= !has_backlog;
+        for table in self.all() {
+            if is_same {
+                table.confirm()
+            } else {
+                table.write_all_again()
+            }
+            for (id, entry) in &reply.entries {
+                table.read(*id, entry);
+            }
+            has_backlog |= table.has_changes();
+        }
+        position.1 = reply.entries.last().map_or(position.1, |(id, _)| *id);
+        has_backlog
+    }
+}
+
+/// Writes this replica's journal changes to the store and reads those of other replicas. Returns
+/// whether more entries are waiting.
+pub(crate) async fn exchange(plane: &Plane) -> Result<bool, StoreError> {
+    let journal = &plane.journal;
+    let mut position = journal.position.lock().await;
+    let mut request = JournalRequest {
+        journal: position.0.clone(),
+        fresh: uuid::Uuid::now_v7().to_string(),
+        after: position.1,
+        ..JournalRequest::default()
+    };
+    for table in journal.lock().all() {
+        table.write(&mut request);
+    }
+    let reply = plane.measure("journal", plane.store.journal(request));
+    let reply = reply.await?;
+    if reply.journal != position.0 && !position.0.is_empty() {
+        // The store has lost data. Restore the configuration first, because journal records refer
+        // to it.
+        let _ = config::refresh(plane).await;
+    }
+    let has_backlog = journal.lock().merge(&reply, &mut position);
+    announce(plane);
+    Ok(has_backlog)
+}
+
+/// Syncs the journal with the store repeatedly, up to a fixed number of times, until no entries are
+/// left to write or read. Returns whether that point was reached.
+pub(crate) async fn catch_up(plane: &Plane) -> bool {
+    for _ in 0..CATCH_UP {
+        match exchange(plane).await {
+            Ok(true) => {}
+            done => return done.is_ok(),
+        }
+    }
+    false
+}
+
+/// Notifies the agents' streams of any change to endpoint drains, splits or backed-up decisions, so
+/// that they send the new lists.
+pub(crate) fn announce(plane: &Plane) {
+    let journal = &plane.journal;
+    let mut tables = plane.journal.lock();
+    // Notify no agent until the whole journal has been read from the store. Agents treat each list
+    // of endpoint drains or split rollbacks as complete, so a partial list would cancel those that
+    // it omits.
+    if !tables.is_read {
+        return;
+    }
+    let decisions: u64 = tables.decisions().map(|table| table.changes()).sum();
+    for (sender, changes) in [
+        (&journal.decisions_changed, decisions + 1),
+        (
+            &journal.drains_changed,
+            tables.endpoint_drains.changes() + 1,
+        ),
+        (&journal.splits_changed, tables.splits.changes() + 1),
+    ] {
+        sender.send_if_modified(|sent| std::mem::replace(sent, changes) != changes);
+    }
+}
+
+#[cfg(test)]
+mod tests;

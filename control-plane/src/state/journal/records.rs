@@ -1,0 +1,306 @@
+//! Defines each kind of journal record: its key, how long it is kept, and how two copies of it are
+//! merged.
+
+use std::time::Duration;
+
+use breaker_core::Timestamp;
+use prost::Message;
+use rampmeter_api::{
+    convert::timestamp,
+    store::{FailedTrials, Loss, Order, OutageRecord, Peak, ShadowHour},
+    v1::{self, RegionOutage},
+};
+
+use super::{Record, time};
+
+impl Record for v1::EndpointDrain {
+    const KIND: &'static str = "endpoint-drain";
+    const MOST: usize = 20_000;
+    /// How long a drain record is kept. This is longer than any drain can last, because the record
+    /// of a cleared drain must outlive older copies that still show it as active.
+    const KEPT_FOR: Duration = Duration::from_hours(25);
+
+    fn key(&self) -> String {
+        format!("{} {}", self.backend, self.endpoint)
+    }
+
+    fn time(&self) -> Timestamp {
+        time(self.update_time)
+    }
+}
+
+impl Record for v1::Split {
+    const KIND: &'static str = "split";
+    const MOST: usize = 20_000;
+    const KEPT_FOR: Duration = Duration::from_hours(10 * 365 * 24);
+
+    fn key(&self) -> String {
+        format!("{} {}", self.service, self.target)
+    }
+
+    fn time(&self) -> Timestamp {
+        time(self.update_time)
+    }
+}
+
+impl Record for v1::Rollout {
+    const KIND: &'static str = "rollout";
+    const MOST: usize = 100;
+    const KEPT_FOR: Duration = Duration::from_hours(10 * 365 * 24);
+
+    fn key(&self) -> String {
+        self.id.clone()
+    }
+
+    fn time(&self) -> Timestamp {
+        time(self.update_time)
+    }
+
+    /// Merges another replica's copy of this rollout record into this one. If either copy shows the
+    /// rollout as finished, that copy wins. If neither does, the result has the higher of the two
+    /// stages, and the state that was set most recently.
+    fn merge_copy(&mut self, mut other: Self) {
+        let end = |of: &Self| if of.is_open() { 0 } else { of.state };
+        let rank = |of: &Self| {
+            (
+                end(of),
+                of.stage,
+                time(of.stage_start_time),
+                of.encode_to_vec(),
+            )
+        };
+        if rank(&other) > rank(self) {
+            std::mem::swap(self, &mut other);
+        }
+        if self.is_open() && (other.time(), other.state) > (self.time(), self.state) {
+            self.state = other.state;
+            self.reason = other.reason;
+            self.update_time = other.update_time;
+        }
+    }
+}
+
+impl Record for v1::StagedFile {
+    const KIND: &'static str = "staged-file";
+    const IS_DECISION: bool = false;
+    const MOST: usize = 8;
+    const KEPT_FOR: Duration = Duration::from_hours(30 * 24);
+
+    fn key(&self) -> String {
+        self.rollout.clone()
+    }
+
+    fn time(&self) -> Timestamp {
+        Timestamp::from_millis(self.time_ms)
+    }
+}
+
+impl Record for v1::ReplicaTraffic {
+    const KIND: &'static str = "traffic";
+    const IS_DECISION: bool = false;
+    const MOST: usize = 32;
+    const KEPT_FOR: Duration = Duration::from_mins(10);
+
+    fn key(&self) -> String {
+        self.replica.clone()
+    }
+
+    fn time(&self) -> Timestamp {
+        Timestamp::from_millis(self.time_ms)
+    }
+}
+
+impl Record for Order {
+    const KIND: &'static str = "order";
+    const MOST: usize = 20_000;
+    /// How long the journal keeps the record of an override or region drain. This is longer than
+    /// either can last, because the record of a cleared one must outlive older copies that still
+    /// show it as active.
+    const KEPT_FOR: Duration = Duration::from_hours(25);
+
+    fn key(&self) -> String {
+        key(&self.backend, self.is_drain)
+    }
+
+    fn time(&self) -> Timestamp {
+        Timestamp::from_millis(self.time_ms)
+    }
+}
+
+pub(crate) fn key(backend: &str, is_drain: bool) -> String {
+    format!("{backend} {}", if is_drain { "drain" } else { "override" })
+}
+
+impl Record for Loss {
+    const KIND: &'static str = "loss";
+    const IS_DECISION: bool = false;
+    const MOST: usize = 100;
+    const KEPT_FOR: Duration = Duration::from_hours(1);
+
+    fn key(&self) -> String {
+        self.key.clone()
+    }
+
+    fn time(&self) -> Timestamp {
+        Timestamp::from_millis(self.time_ms)
+    }
+}
+
+impl Record for v1::Token {
+    const KIND: &'static str = "token";
+    const IS_DECISION: bool = false;
+    const MOST: usize = 10_000;
+    const KEPT_FOR: Duration = Duration::ZERO;
+
+    fn key(&self) -> String {
+        self.id.clone()
+    }
+
+    fn time(&self) -> Timestamp {
+        time(self.expire_time)
+    }
+}
+
+impl Record for OutageRecord {
+    const KIND: &'static str = "outage";
+    const IS_DECISION: bool = false;
+    const MOST: usize = 20_000;
+    const KEPT_FOR: Duration = Duration::from_hours(90 * 24);
+
+    fn key(&self) -> String {
+        format!(
+            "{}@{}Z",
+            self.backend,
+            date_and_time(Timestamp::from_millis(self.start_ms)).replace(' ', "T")
+        )
+    }
+
+    fn time(&self) -> Timestamp {
+        Timestamp::from_millis(self.update_ms)
+    }
+
+    fn merge_copy(&mut self, mut other: Self) {
+        if (other.update_ms, other.end_ms) > (self.update_ms, self.end_ms) {
+            std::mem::swap(self, &mut other);
+        }
+        (self.revision, self.revision_ms) =
+            (self.revision, self.revision_ms).max((other.revision, other.revision_ms));
+        self.failed = self.failed.max(other.failed);
+        self.refused = self.refused.max(other.refused);
+        self.moved = self.moved.max(other.moved);
+        for theirs in other.failed_trials {
+            let ours = trials_of(self, &theirs.replica);
+            *ours = theirs.count.max(*ours);
+        }
+    }
+}
+
+/// Returns the counter of failed trial requests that the outage record keeps for `replica`. Adds a
+/// counter at zero if the replica has none yet.
+pub(crate) fn trials_of<'a>(outage: &'a mut OutageRecord, replica: &str) -> &'a mut u64 {
+    let all = &mut outage.failed_trials;
+    let found = all.binary_search_by(|trials| trials.replica.as_str().cmp(replica));
+    let at = found.unwrap_or_else(|at| {
+        let mut trials = FailedTrials::default();
+        replica.clone_into(&mut trials.replica);
+        all.insert(at, trials);
+        at
+    });
+    &mut all[at].count
+}
+
+/// Formats a time in UTC, such as "2026-11-23 18:30:12".
+pub(crate) fn date_and_time(at: Timestamp) -> String {
+    let text = timestamp(at).to_string();
+    text.get(..19).unwrap_or(&text).replace('T', " ")
+}
+
+impl Record for RegionOutage {
+    const KIND: &'static str = "region_outage";
+    const IS_DECISION: bool = false;
+    const MOST: usize = 200;
+    const KEPT_FOR: Duration = OutageRecord::KEPT_FOR;
+
+    fn key(&self) -> String {
+        self.id.clone()
+    }
+
+    fn time(&self) -> Timestamp {
+        time(self.update_time)
+    }
+}
+
+/// The length of the periods for which a service's peak demand is recorded, in milliseconds.
+const PEAK_PERIOD_MS: u64 = 3 * 3_600_000;
+
+pub(crate) fn height(peak: &Peak) -> f64 {
+    peak.origins.iter().flat_map(|origin| &origin.demand).sum()
+}
+
+impl Record for Peak {
+    const KIND: &'static str = "peak";
+    const IS_DECISION: bool = false;
+    const MOST: usize = 30_000;
+    /// How long a peak in demand is kept: one day plus one recording period. The extra period is
+    /// needed because only the highest peak of each period is stored, so that peak must stand in
+    /// for lower peaks up to the end of its period.
+    const KEPT_FOR: Duration = Duration::from_millis(24 * 3_600_000 + PEAK_PERIOD_MS);
+
+    fn key(&self) -> String {
+        format!("{}@{}", self.service, self.time_ms / PEAK_PERIOD_MS)
+    }
+
+    fn time(&self) -> Timestamp {
+        Timestamp::from_millis(self.time_ms)
+    }
+
+    fn merge_copy(&mut self, other: Self) {
+        if (height(&other), other.time_ms) > (height(self), self.time_ms) {
+            *self = other;
+        }
+    }
+}
+
+/// The longest period that can be covered by the report on what ENFORCE mode would have done for
+/// services in SHADOW mode.
+pub(crate) const SHADOW_HISTORY: Duration = Duration::from_hours(7 * 24);
+
+pub(crate) const HOUR_MS: u64 = 3_600_000;
+
+impl Record for ShadowHour {
+    const KIND: &'static str = "shadow_hour";
+    const IS_DECISION: bool = false;
+    const MOST: usize = 30_000;
+    const KEPT_FOR: Duration = SHADOW_HISTORY.saturating_add(Duration::from_hours(1));
+
+    fn key(&self) -> String {
+        format!("{}@{}", self.service, self.start_ms / HOUR_MS)
+    }
+
+    fn time(&self) -> Timestamp {
+        Timestamp::from_millis(self.start_ms)
+    }
+
+    fn merge_copy(&mut self, other: Self) {
+        self.saved = self.saved.max(other.saved);
+        self.refused = self.refused.max(other.refused);
+        self.failed_anyway = self.failed_anyway.max(other.failed_anyway);
+    }
+}
+
+impl Record for v1::Host {
+    const KIND: &'static str = "host";
+    const IS_DECISION: bool = false;
+    const MOST: usize = 50_000;
+    /// How long a host record is kept. This is slightly longer than the one day for which lost
+    /// agents are listed.
+    const KEPT_FOR: Duration = Duration::from_hours(25);
+
+    fn key(&self) -> String {
+        self.agent.clone()
+    }
+
+    fn time(&self) -> Timestamp {
+        time(self.update_time)
+    }
+}
